@@ -6,81 +6,80 @@ support := tests/support/scripts
 # so only `test-features` builds it.
 optional := kafka,nats,opentelemetry
 
-.PHONY: help demo test test-gate test-all test-suite test-doc test-features test-downstream build-tests \
-	soak mutants lint lint-code lint-tiers lint-features lint-downstream lint-release docs packages \
-	bench bench-full micro instructions up down
+.PHONY: help demo test test-gate test-all test-suite test-doc build-tests release-check test-third-party \
+	test-features test-downstream soak mutants lint lint-rust lint-sources lint-clients lint-features \
+	lint-release docs packages bench bench-full micro instructions up down
 
 help:
 	@sed -n 's/^\([a-z-]*\):.* ## \(.*\)/  make \1\t\2/p' Makefile
 
 demo: ## kill a service, stop the broker, and verify that no event is lost; falls back to SQLite
-	@$(support)/prerequisites.sh rust
-	@set -e; demo='run --package teapots'; \
-	if docker info >/dev/null 2>&1 && servers=$$($(support)/up.sh); then \
-		eval "$$servers"; \
-	elif $(support)/install.sh; then \
-		unset TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP; \
-	else \
-		echo 'MongoDB and RabbitMQ are not available. Running the SQLite demo instead, which needs neither.'; \
-		demo='demo --events 200'; \
-	fi; \
-	echo 'Building the demo. The first build takes a few minutes.'; \
-	cargo --quiet $$demo
-
-# .config/nextest.toml declares the tiers. FEATURES lists Cargo features to add.
-nextest := .servers/nextest/bin/cargo-nextest nextest
-tests = --lib --test '*' --features '$(FEATURES)'
-
-# Several brokers share the cores, so each gets a single scheduler that is not pinned to one. The
-# tests and brokers hold many connections at once.
-run_tests = ulimit -Sn "$$(ulimit -Hn)"; ERL_FLAGS='+S 1:1' RABBITMQ_SCHEDULER_BIND_TYPE=u \
-	$(nextest) run $(tests) --run-ignored all
+	@$(support)/demo.sh
 
 # Makes the randomized tests of the merge gate repeatable.
 test test-gate: export SEED ?= 1
-build-tests test-gate test-all test-suite test-doc lint-tiers: FEATURES = $(optional)
 
-test: ## run the core tier: unit tests, and the main features on SQLite, MongoDB and RabbitMQ
-	@$(support)/install.sh rust nextest
-	@$(run_tests) --profile core
-	@cargo test --quiet --doc --package toa-outbox --features '$(FEATURES)'
+test: ## run the core tests against MongoDB and RabbitMQ; `cargo test` runs the quick ones
+	@$(support)/test.sh
 
-test-gate: ## run the rest of the merge gate; see CONTRIBUTING.md for what it needs
-	@$(support)/install.sh rust nextest clients browser promtool sql kafka nats
-	@$(run_tests) --profile gate
+# Several brokers share the cores, so each gets a single scheduler that is not pinned to one. The
+# tests and brokers hold many connections at once.
+run_tier = ulimit -Sn "$$(ulimit -Hn)"; unset TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP; \
+	ERL_FLAGS='+S 1:1' RABBITMQ_SCHEDULER_BIND_TYPE=u $(support)/tiers.py
 
-test-all: ## run every test with random seeds; SUITE is a module, such as replay, or a nextest filterset
-	@$(support)/install.sh rust nextest clients writers examples browser promtool sql kafka kafka-tools nats \
-		collector broker-clients debezium latest-clients migration-tools
-	@$(MAKE) --no-print-directory --keep-going test-suite $(if $(SUITE),,test-doc test-features test-downstream)
+# The groups of install.sh that each tier needs.
+gate_groups := rust python nextest clients browser promtool sql
+all_groups := $(gate_groups) kafka nats collector
+third_party_groups := $(all_groups) writers examples kafka-tools broker-clients debezium latest-clients \
+	migration-tools
 
+build-tests:
+	@$(support)/install.sh $(gate_groups)
+	cargo test --no-run --lib --test '*'
+
+test-gate: build-tests ## run the rest of the merge gate; see CONTRIBUTING.md for what it needs
+	@$(run_tier) gate
+
+test-all: ## run each test with all features and random seeds; SUITE is a module or a nextest filterset
+	@$(support)/install.sh $(all_groups)
+	@$(MAKE) --no-print-directory --keep-going test-suite $(if $(SUITE),,test-doc)
+
+# A SUITE runs with all its cases, as in `make soak`.
 filterset = $(if $(findstring $(open),$(value SUITE)),$(value SUITE),test(/^$(SUITE)\b/))
+suite = $(if $(SUITE),--filterset '$(filterset)')
 open := (
 
-# The example services run from the packages.
 test-suite:
-	@set -e; selected=$$($(nextest) list $(tests) --run-ignored all --filterset '$(filterset)'); \
-	case $$selected in *services_run_from_the_packages*) $(MAKE) --no-print-directory packages; esac
-	@$(run_tests) --filterset '$(filterset)'
+	@$(run_tier) $(if $(SUITE),soak,all) --features $(optional) $(suite)
 
 test-doc:
-	cargo test --quiet --doc --package toa-outbox --features '$(FEATURES)'
+	cargo test --quiet --doc --features $(optional)
+
+soak: ## run every test on every store, with optimizations and all chaos runs at full length
+	@$(support)/install.sh $(all_groups)
+	@export SOAK=1 CARGO_PROFILE_DEV_OPT_LEVEL=2; $(run_tier) soak --features $(optional) $(suite)
+
+release-check: ## check the packages, third-party tools, the feature matrix and the latest dependencies
+	@$(MAKE) --no-print-directory --keep-going test-third-party $(if $(SUITE),,test-features test-downstream)
+
+# The example services run from the packages.
+test-third-party:
+	@$(support)/install.sh $(third_party_groups)
+	@set -e; selected=$$($(support)/tiers.py --list release --features $(optional) $(suite)); \
+	case $$selected in *services_run_from_the_packages*) $(MAKE) --no-print-directory packages; esac
+	@$(run_tier) release --features $(optional) $(suite)
 
 test-features: lint-features
-	cargo test --quiet --test integration cli::
 	cargo test --quiet --features mongodb-cloud-auth --test integration cloud_identity -- --include-ignored
-	cargo demo --events 20
 
 downstream := --manifest-path tests/downstream/Cargo.toml
 
-test-downstream: lint-downstream
+# Resolves the latest dependencies, as a new user's crate does.
+test-downstream:
+	cargo generate-lockfile --quiet $(downstream)
+	@providers=$$(cargo tree $(downstream) --invert rustls --depth 0 --format '{f}' | grep -owE 'ring|aws_lc_rs'); \
+	test "$$providers" = aws_lc_rs || { echo "rustls should have only the provider aws_lc_rs: $$providers"; exit 1; }
 	cargo run $(downstream) --target-dir $(or $(CARGO_TARGET_DIR),target)/downstream
-
-build-tests:
-	cargo test --no-run $(tests)
-
-soak: ## run `test-all` with optimizations and long fault-injection runs
-	SOAK=1 CARGO_PROFILE_DEV_OPT_LEVEL=2 $(MAKE) test-all
 
 mutants: ## mutate the code that finishes deliveries, for at most two hours; ARGS=--iterate resumes
 	@$(support)/install.sh rust mutants
@@ -89,9 +88,10 @@ mutants: ## mutate the code that finishes deliveries, for at most two hours; ARG
 # Source files that must not know the stored format of delivery state.
 others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/relay/pipeline/completer*' ! -path 'src/registry/backfill*'
 
-lint: lint-code lint-tiers ## check formatting, clippy, licenses, module layering, test tiers, docs, workflows and deployment files
+lint: ## check the Rust, Python and JavaScript code, licenses, docs, workflows and deployment files
+	@$(MAKE) --no-print-directory --keep-going lint-sources lint-clients lint-release lint-rust
 
-lint-code: lint-release
+lint-sources:
 	@$(support)/install.sh rust python deny
 	cargo fmt --check
 	@python3 $(support)/layers.py
@@ -100,21 +100,19 @@ lint-code: lint-release
 	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay/apply.rs ! -path src/relay/upkeep/cleanup.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer, route cleanup, backfill and replay may change delivery state'; exit 1; }
 	@! grep -rn ReadConcern src/store/mongo/inspect* src/store/mongo/rows/backlog.rs || { echo "operators' row queries must all use the connection's read concern"; exit 1; }
 	@! grep -rnE '\b(counter|gauge|histogram)!\("' src || { echo 'declare the metric and its help text in src/telemetry/metrics/catalog.rs'; exit 1; }
-	cargo clippy --workspace --lib --bins --examples --benches --test '*' --features micro,$(optional) -- -D warnings
-	cargo clippy --workspace --lib --bins --examples --test '*' -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --features $(optional)
 	@python3 $(support)/links.py
 	@if command -v docker-compose >/dev/null; then docker-compose --profile sidecar --profile kafka config -q; fi
 
-lint-tiers:
-	@$(support)/install.sh rust python nextest
-	@python3 $(support)/tiers.py $(nextest) list $(tests) --run-ignored all --cargo-quiet
+# Nothing is linked, so this turns off the build script that compiles librdkafka for minutes.
+skip_librdkafka = --config 'target.$(shell rustc --print host-tuple).rdkafka.rustc-link-lib=[]'
 
-# Resolves the latest dependencies, as a new user's crate does.
-lint-downstream:
-	cargo generate-lockfile --quiet $(downstream)
-	@providers=$$(cargo tree $(downstream) --invert rustls --depth 0 --format '{f}' | grep -owE 'ring|aws_lc_rs'); \
-	test "$$providers" = aws_lc_rs || { echo "rustls should have only the provider aws_lc_rs: $$providers"; exit 1; }
+lint-rust:
+	cargo clippy $(skip_librdkafka) --workspace --lib --bins --examples --benches --test '*' --features $(optional) -- -D warnings
+	RUSTDOCFLAGS="-D warnings" cargo doc $(skip_librdkafka) --no-deps --features $(optional)
+
+lint-clients:
+	@$(support)/install.sh clients
+	@$(support)/lint_clients.sh
 
 lint-features:
 	cargo clippy --no-default-features --features cli,sqlite -- -D warnings
@@ -127,7 +125,7 @@ lint-features:
 	cargo clippy --no-default-features --features sqlite,nats,cel -- -D warnings
 	cargo clippy --no-default-features --features mongodb-cloud-auth -- -D warnings
 	cargo clippy --no-default-features -- -D warnings
-	cargo clippy --lib --bins --benches -- -D warnings
+	cargo clippy --lib --bins --examples --benches --test '*' -- -D warnings
 
 chart := examples/deploy/helm
 release_tools := $(CURDIR)/.servers/release/bin
@@ -136,7 +134,7 @@ lint-release:
 	@$(support)/install.sh python release
 	@python3 packages/version.py >/dev/null
 	$(release_tools)/actionlint -shellcheck $(release_tools)/shellcheck .github/workflows/*.yml
-	$(release_tools)/shellcheck packages/*.sh packages/js/bin/toa-outbox
+	$(release_tools)/shellcheck .ci/run $(addprefix $(support)/,demo.sh servers.sh test.sh) packages/*.sh packages/js/bin/toa-outbox
 	@set -e; for values in $(chart)/ci/*.yaml; do \
 		$(release_tools)/helm lint --quiet --strict $(chart) --values $$values; \
 		$(release_tools)/helm template $(chart) --values $$values >/dev/null; \
@@ -163,14 +161,14 @@ bench-full: ## run all benchmarks at full size; installs Debezium if there is a 
 	FULL=1 cargo bench --features kafka --bench bench
 
 micro: ## run the microbenchmarks, measuring wall time
-	cargo bench --features micro --bench micro
+	cargo bench --package micro
 
 instructions: ## run the microbenchmarks under Valgrind, counting instructions (unaffected by load)
 	@$(support)/prerequisites.sh rust valgrind
-	INSTRUCTIONS=1 cargo bench --features micro --bench micro
+	INSTRUCTIONS=1 cargo bench --package micro
 
 up: ## start MongoDB and RabbitMQ for local development
-	@$(support)/up.sh
+	@$(support)/servers.sh up
 
 down: ## stop the servers started by `make up` and delete their data
-	@$(support)/down.sh
+	@$(support)/servers.sh down

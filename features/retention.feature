@@ -5,6 +5,7 @@ Feature: Retention
     Given a pots component with the label created
     And a consumer of every label
 
+  @own-servers
   Scenario: A published row expires, an unpublished one never does
     Given a retention of 1 s
     And a crashed writer's row for the pot "late", due in 3600000 ms
@@ -17,7 +18,7 @@ Feature: Retention
     And the row of the pot "broken" is unchanged
 
   # Only an entity change can have several labels.
-  @mongodb @rabbitmq
+  @mongodb @rabbitmq @own-servers
   Scenario: A partially delivered row does not expire
     Given a retention of 1 s
     And a label "priced" whose payload fails

@@ -54,7 +54,7 @@ Feature: Sinks
       And every row is unpublished, with only "amqp/created amqp/updated amqp/deleted" outstanding
 
     # Only MongoDB has servers without transactions.
-    @mongodb
+    @mongodb @own-servers
     Scenario: On a standalone server, a write waits for all sinks
       Given a standalone MongoDB
       And a consumer of every label

@@ -149,7 +149,7 @@ Feature: Write
       And the row of the pot "blue" is marked published
 
     # Only MongoDB has servers without transactions.
-    @mongodb
+    @mongodb @own-servers
     Scenario: A standalone server rejects scheduled events
       Given a standalone MongoDB
       When the event { "_id": "blue" } is scheduled with a delay of 2000 ms, expecting an error
@@ -379,7 +379,7 @@ Feature: Write
       And "created" arrives at least once for each of the 8 pots
 
   # Only MongoDB has servers without transactions.
-  @mongodb
+  @mongodb @own-servers
   Rule: A standalone server has no transactions, so operations publish their events inline
 
     Background:

@@ -6,9 +6,10 @@
 //! data are safe, and that the CLI is truthful. It judges delivery only by the writers' and
 //! receivers' logs and the CLI's output.
 //!
-//! `random_schedules` runs five seeds on PostgreSQL and one on each other store. `SEEDS` sets
-//! another number, and `SEED` repeats one. A seed fixes the steps, but not their timing relative to
-//! the writers. With every third seed, the sidecars send batches instead of single messages.
+//! `random_schedules` runs one seed, or with `SOAK=1` 20 on MongoDB and five on PostgreSQL. `SEEDS`
+//! sets another number, and `SEED` repeats one. A seed fixes the steps, but not their timing
+//! relative to the writers. With every third seed, the sidecars send batches instead of single
+//! messages.
 //!
 //! A SQL schedule also kills the database and, except on SQLite, commits transactions out of id
 //! order.
@@ -43,19 +44,19 @@ const SHORT_ACTIONS: usize = 10;
 /// The minimum number of expected messages, below which a run proves too little to pass.
 const MIN_EXPECTED: usize = 100;
 
-#[store_test(mongodb, serial)]
+#[store_test(mongodb, rotating, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_schedule() {
     run(SHORT_SEED, SHORT_ACTIONS).await;
 }
 
 /// Two schedules at once would saturate two cores, and leases would expire without a fault.
-#[store_test(mongodb, sql, nightly, serial)]
+#[store_test(mongodb, sql, main_stores, nightly, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_schedules() {
     let count = match Engine::current() {
         None if is_soak() => 20,
-        Some(Engine::Postgres) => 5,
+        Some(Engine::Postgres) if is_soak() => 5,
         _ => 1,
     };
     let runs = stream::iter(seeds(count)).filter_map(async |seed| {

@@ -58,7 +58,7 @@ async fn identical_instances_lose_nothing() {
 }
 
 /// Each kill or stop leaves only one instance running, which lacks the webhook or a label.
-#[store_test(mongodb, nightly, serial)]
+#[store_test(mongodb, rotating, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn temporarily_orphaned_routes_lose_nothing() {
     let without_sync = InstanceConfig {
@@ -71,7 +71,7 @@ async fn temporarily_orphaned_routes_lose_nothing() {
 }
 
 /// Replica set members and broker nodes are killed in turn.
-#[store_test(mongodb, nightly, serial)]
+#[store_test(mongodb, rotating, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clustered_servers_lose_nothing() {
     let servers = Servers::clustered().await;
@@ -80,13 +80,13 @@ async fn clustered_servers_lose_nothing() {
         .await;
 }
 
-#[store_test(sql, nightly, serial)]
+#[store_test(sql, main_stores, nightly, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sql_instances_lose_nothing() {
     run_sql(async |server| Topology::Direct(server)).await;
 }
 
-#[store_test(pgbouncer, serial, gate)]
+#[store_test(pgbouncer, rotating, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pooled_instances_lose_nothing() {
     run_sql(Topology::pooled).await;
@@ -109,7 +109,7 @@ async fn run_sql(topology: impl AsyncFn(SqlServer) -> Topology) {
 }
 
 /// One of the faults promotes a streaming standby, while the former primary stays up.
-#[store_test(postgres, nightly, serial)]
+#[store_test(postgres, rotating, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn switchover_loses_nothing() {
     run_limited(async |server, broker, seed| {

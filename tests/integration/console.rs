@@ -68,13 +68,11 @@ impl Console {
     async fn start(mut base: Fixture) -> Self {
         if base.config.is_empty() {
             base.add_sink("shop", "capture_response = true");
-            base.store.create_groups(&["shop"]).await;
         }
         let path = base.dir().join("tokens");
         let tokens = format!("anna write {WRITE_TOKEN}\nscreen read {READ_TOKEN}\n");
         fs::write(&path, tokens).unwrap();
-        // The heartbeat is long enough to keep the lease on a loaded machine.
-        let base = base.with_timers(INTERVAL_MS, 2000);
+        let base = base.with("INTERVAL", INTERVAL_MS);
         let base = base.with("CONSOLE_TOKENS", path.display());
         let sidecar = base.start();
         Self {

@@ -223,7 +223,7 @@ async fn start_postgres() -> SqlServer {
     SqlServer::start_with(Engine::Postgres, &["--wal_level=logical"]).await
 }
 
-#[store_test(postgres, nightly)]
+#[store_test(postgres, third_party)]
 async fn switch_under_load_and_back_loses_nothing() {
     let server = start_postgres().await;
     let service = &Service::new(&server).await;
@@ -306,7 +306,7 @@ async fn switch_under_load_and_back_loses_nothing() {
     }
 }
 
-#[store_test(postgres, nightly)]
+#[store_test(postgres, third_party)]
 async fn documented_settings_match_the_json_converter() {
     let (plain, wrapped) = ("`JsonConverter` without schemas", "`JsonConverter`");
     let expand = format!("{NO_SCHEMAS}\ntransforms.outbox.table.expand.json.payload=true");

@@ -39,19 +39,17 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(20);
 /// Half of the gap at [`SLOW_INTERVAL`].
 const HALF_GAP: Duration = Duration::from_secs(30);
 
-/// Returns a fixture with a webhook sink for each name, whose first relay owns its lanes at once.
+/// Returns a fixture with a webhook sink for each name.
 async fn webhook_fixture(sinks: &[&str]) -> Fixture {
     let fixture = Fixture::new().await;
-    fixture.store.create_groups(sinks).await;
     sinks
         .iter()
         .fold(fixture, |fixture, name| fixture.with_sink(name, ""))
 }
 
-/// Adds the default sink, with timers at which leases survive a busy machine.
+/// Adds the default sink, and sets a poll interval of 2 s.
 async fn with_broker(fixture: Fixture) -> Fixture {
-    fixture.store.create_groups(&["amqp"]).await;
-    fixture.with_broker().await.with_timers(2000, 2000)
+    fixture.with_broker().await.with("INTERVAL", 2000)
 }
 
 /// Returns a library that accepts rows before it is opened, and owns the lanes of `sinks` at once.

@@ -48,20 +48,19 @@ fn long_timeout() -> Duration {
 
 /// Returns a fixture for sidecars that deliver to [`SINK`], with these lines of TOML.
 async fn with_sink(options: &str) -> Fixture {
-    create_groups(Fixture::new().await.with_sink(SINK, options)).await
+    Fixture::new().await.with_sink(SINK, options)
 }
 
 /// Like [`with_sink`], without an outbox that a sidecar would discover.
 async fn without_outbox(options: &str) -> Fixture {
-    // Tests assert zero duplicates, so the lease must not expire on a busy machine.
-    let fixture = Fixture::empty().await.with_timers(500, 2000);
+    let fixture = Fixture::empty().await;
     fixture.create_table().await;
-    create_groups(fixture.with_sink(SINK, options)).await
+    fixture.with_sink(SINK, options)
 }
 
+/// Spares the wait for one lease to a library, or to a sidecar with its own heartbeat.
 async fn create_groups(fixture: Fixture) -> Fixture {
-    let sinks = [SINK, "search", "audit", "log"];
-    fixture.store.create_groups(&sinks).await;
+    fixture.store.create_groups(&[SINK, "search"]).await;
     fixture
 }
 

@@ -31,8 +31,6 @@ async fn initialized(options: &str) -> Fixture {
     let fixture = empty_fixture().await;
     let init = format!("init {} {options}", fixture.outbox);
     fixture.run(&init).await;
-    let sinks = ["all", "placed", "late", "keyed", "commit", "now"];
-    fixture.store.create_groups(&sinks).await;
     fixture
 }
 

@@ -10,6 +10,8 @@
 //! - `@mongodb`: only on MongoDB. A comment above the tag gives the reason.
 //! - `@sql`: only on SQL stores.
 //! - `@concurrent-relays`: not on SQLite, which allows one relay per file.
+//! - `@own-servers`: not in the `core` test, whose servers may be anyone's. On MongoDB, the
+//!   scenario needs a standalone server or a fast TTL monitor.
 
 mod amqp;
 mod change;
@@ -52,27 +54,53 @@ thread_local! {
     static HAS_RABBITMQ: Cell<bool> = const { Cell::new(false) };
 }
 
+/// Selects scenarios by the tag `@own-servers`.
+#[derive(Clone, Copy)]
+enum Selection {
+    All,
+    StockServers,
+    OwnServers,
+}
+
+impl Selection {
+    fn includes(self, tags: &[&str]) -> bool {
+        let needs_own_servers = tags.contains(&"own-servers");
+        match self {
+            Self::All => true,
+            Self::StockServers => !needs_own_servers,
+            Self::OwnServers => needs_own_servers,
+        }
+    }
+}
+
 #[store_test(sqlite)]
 #[tokio::test(flavor = "multi_thread")]
 async fn without_broker() {
-    run_scenarios().await;
+    run_scenarios(Selection::All).await;
+}
+
+#[store_test(mongodb, core)]
+#[tokio::test(flavor = "multi_thread")]
+async fn with_rabbitmq() {
+    HAS_RABBITMQ.set(true);
+    run_scenarios(Selection::StockServers).await;
 }
 
 #[store_test(mongodb)]
 #[tokio::test(flavor = "multi_thread")]
-async fn with_rabbitmq() {
+async fn with_own_servers() {
     HAS_RABBITMQ.set(true);
-    run_scenarios().await;
+    run_scenarios(Selection::OwnServers).await;
 }
 
 #[store_test(sql, nightly)]
 #[tokio::test(flavor = "multi_thread")]
 async fn sql_with_rabbitmq() {
     HAS_RABBITMQ.set(true);
-    run_scenarios().await;
+    run_scenarios(Selection::All).await;
 }
 
-async fn run_scenarios() {
+async fn run_scenarios(selection: Selection) {
     // Cucumber silences the panic hook, which under `cargo test` all other tests share.
     if env::var_os("NEXTEST").is_none() && !run_isolated() {
         return;
@@ -87,8 +115,12 @@ async fn run_scenarios() {
         .with_default_cli()
         .filter_run(features, move |feature, rule, scenario| {
             let rule_tags = rule.iter().flat_map(|rule| &rule.tags);
-            let mut tags = feature.tags.iter().chain(rule_tags).chain(&scenario.tags);
-            tags.all(|tag| allows_run(tag)) && filter.is_match(&scenario.name)
+            let tags = feature.tags.iter().chain(rule_tags).chain(&scenario.tags);
+            let tags: Vec<_> = tags.map(String::as_str).collect();
+
+            selection.includes(&tags)
+                && tags.iter().copied().all(allows_run)
+                && filter.is_match(&scenario.name)
         })
         .await;
     assert!(!results.execution_has_failed(), "see the steps marked ✘");

@@ -35,11 +35,9 @@ async fn library(sinks: &[&str]) -> Library {
     fixture
 }
 
-/// Returns a fixture whose `sinks` own their lanes at once, and keep them on a busy machine.
-async fn steady(sinks: &[&str]) -> Fixture {
-    let fixture = Fixture::empty().await.with_timers(2000, 2000);
-    fixture.store.create_groups(sinks).await;
-    fixture
+/// Returns a fixture without an outbox, whose sidecars poll every 2 s.
+async fn with_slow_polls() -> Fixture {
+    Fixture::empty().await.with("INTERVAL", 2000)
 }
 
 /// Commits one event per number, which is its key and the `n` of its payload.

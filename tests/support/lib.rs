@@ -1,4 +1,4 @@
-//! Support code for the tests, the benchmarks and the demo.
+//! Support code for the tests and the benchmarks.
 //!
 //! - `servers/`: databases, brokers, a webhook and a TCP proxy, shared or private to a test
 //! - `fixture/`: the [`Fixture`], which works on every store, and other helpers

@@ -11,7 +11,7 @@ fn row_id(id: &str) -> RowRef {
     RowRef::any(RowId::Text(id.into()))
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn new_owner_fences_the_previous_one() {
     let fixture = Fixture::new().await;
     let (store, row) = (fixture.cursor("a"), &row_id("blocking"));
@@ -45,7 +45,7 @@ async fn new_owner_fences_the_previous_one() {
     assert_eq!(acquire().await.failures(row), 0);
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn snapshot_makes_existing_rows_outstanding_once() {
     let fixture = Fixture::new().await;
     let (store, ids) = (fixture.cursor("c"), fixture.fill(MANY).await);
@@ -86,7 +86,7 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
     assert_eq!(read_until(&mut *feed, &ids[MANY - 1]).await, ids[1..]);
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn feed_follows_commit_order_while_rows_are_routed() {
     let fixture = Fixture::new().await;
     let (store, mut registry) = (fixture.cursor("a"), registry(&["a", "b"]));
@@ -111,7 +111,7 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
     assert_eq!(read, Vec::from_iter(rows.iter().map(|it| &*it.id)));
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn feed_reports_the_rows_that_bypass_it() {
     let fixture = Fixture::new().await;
     let (store, routes) = (fixture.cursor("a"), &[RouteId::new("a", "*:boil*")]);
@@ -147,7 +147,7 @@ async fn feed_reports_the_rows_that_bypass_it() {
     assert_eq!(sorted(passed), ["due", "remote"]);
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn lookups_see_the_latest_state() {
     let (fixture, ids) = (Fixture::new().await, ["discarded", "new", "published"]);
     let store = fixture.cursor("a");

@@ -5,7 +5,7 @@ use std::{cell::RefCell, collections::HashMap};
 use mongodb::{ClientSession, options::WriteConcern};
 use sqlx::Executor;
 use test_support::{
-    shared_mongo,
+    mongodb_uri,
     sql::{Engine, Pooler, SqlServer, TestDatabase},
     unique,
 };
@@ -137,11 +137,9 @@ impl Fixture {
             };
             (url, Writer::Sql(database))
         } else {
-            let server = shared_mongo().await;
-            (
-                server.uri(),
-                Writer::Mongo(server.client().await.database(&name)),
-            )
+            let uri = mongodb_uri().await;
+            let client = mongodb::Client::with_uri_str(&uri).await.unwrap();
+            (uri, Writer::Mongo(client.database(&name)))
         };
         let options = ConnectOptions {
             url_file: None,

@@ -156,7 +156,7 @@ async fn populate() -> (Fixture, Date) {
     (fixture, middle)
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn query_selects_by_state_and_filter() {
     let (fixture, middle) = populate().await;
     for line in QUERIES
@@ -177,7 +177,7 @@ async fn query_selects_by_state_and_filter() {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn reports_summarize_the_rows() {
     let (fixture, middle) = populate().await;
     let store = &fixture.store;
@@ -283,7 +283,7 @@ async fn reports_summarize_the_rows() {
     assert_eq!(store.unknown_routes(&[]).await.unwrap().len(), 20);
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn failures_are_grouped_and_selected_by_cause() {
     let fixture = Fixture::new().await;
     let ids = fixture.fill(12).await;
@@ -323,7 +323,7 @@ async fn failures_are_grouped_and_selected_by_cause() {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn bounded_query_reports_unexamined_rows() {
     let fixture = Fixture::new().await;
     let exceeds = async |is_bounded| {
@@ -339,7 +339,7 @@ async fn bounded_query_reports_unexamined_rows() {
     assert!(exceeds(true).await && !exceeds(false).await);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, quick, core, every_store)]
 async fn search_crosses_slices_unless_the_key_is_indexed() {
     let fixture = Fixture::new().await;
     // The first and the last rows are on both sides of a slice's end, in either direction.
@@ -398,7 +398,7 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
     assert_eq!(coverage(&recent).await, Coverage::Complete);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, quick, core, every_store)]
 async fn backfill_of_another_pattern_does_not_hide_a_missed_row() {
     let fixture = Fixture::new().await;
     fixture.insert(&[row("missed")]).await;
@@ -430,7 +430,7 @@ async fn list_for(fixture: &Fixture, labels: &[&str], options: &str) -> Vec<(Str
     rows
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, quick, core, every_store)]
 async fn row_that_a_former_pattern_delivered_is_not_skipped() {
     let fixture = Fixture::new().await;
     fixture.insert(&["done", "retry"].map(row)).await;
@@ -443,7 +443,7 @@ async fn row_that_a_former_pattern_delivered_is_not_skipped() {
     assert!(skipped.is_empty(), "{skipped:?}");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, quick, core, every_store)]
 async fn row_that_no_sink_selects_is_only_finished() {
     let fixture = Fixture::new().await;
     fixture.insert(&[row("done")]).await;

@@ -18,7 +18,7 @@ use crate::{
 
 const OPERATION: &str = "testing";
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn swap_checks_the_whole_record_and_the_deadline() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
@@ -95,7 +95,7 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
     assert_eq!(sorted(stored), sorted(&names[1..]));
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
@@ -127,7 +127,7 @@ async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
     assert_eq!(sorted(records.iter().map(|it| &it["_id"])), sorted(&needed));
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn contended_swap_has_one_winner() {
     let fixture = Fixture::new().await;
     let (database, id) = (&fixture.database, &doc! { "sink": "a" });
@@ -165,7 +165,7 @@ fn member(id: &str) -> Member {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn membership_requests_are_atomic() {
     let fixture = Fixture::new().await;
     let (database, ids) = (&fixture.database, ["a", "b", "c", "d", "e", "f"]);
@@ -256,7 +256,7 @@ async fn membership_requests_are_atomic() {
     assert_eq!(race(ids.map(|id| evict(id, 3, &group.epoch))).await, 1);
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn repeated_or_delayed_statistics_change_nothing() {
     let fixture = Fixture::new().await;
     let (database, minute) = (&fixture.database, minute_of(now_millis()));
@@ -290,7 +290,7 @@ async fn repeated_or_delayed_statistics_change_nothing() {
     );
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn audit_log_lists_the_latest_entries() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;

@@ -9,7 +9,7 @@ use crate::store::{
 
 const COUNT_NOTES: &str = "SELECT count(*) FROM tea_pots_outbox_notes";
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn migration_is_repeatable_and_keeps_the_rows() {
     let fixture = Fixture::new().await;
     let (ids, schema) = (fixture.fill(2).await, &fixture.store);
@@ -26,7 +26,7 @@ async fn migration_is_repeatable_and_keeps_the_rows() {
     assert_eq!(fixture.due().await, ids);
 }
 
-#[store_test(sql)]
+#[store_test(sql, quick, every_store)]
 async fn migration_is_printed_alone() {
     let fixture = Fixture::new().await;
     let database = fixture.sql().unwrap();

@@ -18,7 +18,7 @@ async fn next_insert(feed: &mut dyn InsertFeed) -> Insert {
     .await
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn schema_is_created_concurrently_and_discovered() {
     let fixture = Fixture::empty().await;
     let (database, store, settings) = (&fixture.database, &fixture.store, Settings::default());
@@ -88,7 +88,7 @@ async fn schema_is_created_concurrently_and_discovered() {
         .unwrap();
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn similar_ids_and_keys_stay_distinct() {
     let (fixture, longest) = (Fixture::new().await, "€".repeat(85));
     let store = &fixture.store;
@@ -143,7 +143,7 @@ async fn similar_ids_and_keys_stay_distinct() {
     assert_eq!(Vec::from_iter(keys.iter().map(|(it, _)| &*it.key)), names);
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn scans_page_through_equal_times() {
     let fixture = Fixture::new().await;
     let (store, ids) = (&fixture.store, fixture.fill(MANY).await);
@@ -189,7 +189,7 @@ async fn scans_page_through_equal_times() {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn key_scan_continues_after_a_long_key() {
     let fixture = Fixture::new().await;
     let key = |index: usize| format!("{:03}", index.saturating_sub(120));
@@ -218,7 +218,7 @@ async fn key_scan_continues_after_a_long_key() {
     assert_eq!(keys, distinct((0..250).map(key)));
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn sequenced_rows_have_no_gap_while_they_are_routed() {
     let fixture = Fixture::new().await;
     let ids = sorted(10..40);
@@ -245,7 +245,7 @@ async fn sequenced_rows_have_no_gap_while_they_are_routed() {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn batches_are_bounded_in_bytes() {
     const MIB: usize = 1 << 20;
     let (fixture, ids) = (Fixture::new().await, sorted(0..17));
@@ -280,7 +280,7 @@ async fn batches_are_bounded_in_bytes() {
     assert_eq!([total, capped].map(|bytes| bytes as usize / MIB), [17, 3]);
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn poll_reads_lazily_and_ends_while_rows_arrive() {
     let fixture = Fixture::new().await;
     let ids = fixture.fill(20).await;
@@ -312,7 +312,7 @@ async fn poll_reads_lazily_and_ends_while_rows_arrive() {
     );
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn late_commit_is_invisible_and_then_found() {
     let fixture = Fixture::new().await;
     let (store, cursor) = (&fixture.store, fixture.cursor("a"));
@@ -360,7 +360,7 @@ async fn late_commit_is_invisible_and_then_found() {
     assert!(recent().await.is_empty());
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn feeds_return_rows_as_they_were_inserted() {
     let fixture = Fixture::new().await;
     let (database, store) = (&fixture.database, &fixture.store);
@@ -385,7 +385,7 @@ async fn feeds_return_rows_as_they_were_inserted() {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn retention_deletes_only_finished_rows() {
     let fixture = Fixture::new().await;
     let (store, kept) = (&fixture.store, ["dead", "new", "partial", "reopened"]);

@@ -460,7 +460,7 @@ impl Model {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn random_transitions_match_the_model() {
     let (seeds, mut effective) = (seeds(SEEDS), HashSet::new());
     for seed in seeds.start.. {
@@ -527,7 +527,7 @@ async fn random_transitions_match_the_model() {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn stale_snapshot_matches_nothing() {
     let (fixture, ids) = (Fixture::new().await, ["new", "routed"]);
     fixture.insert(&ids.map(row)).await;
@@ -561,7 +561,7 @@ async fn stale_snapshot_matches_nothing() {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn each_group_gets_its_own_updates() {
     let fixture = Fixture::new().await;
     let (store, ids) = (&*fixture.store, fixture.fill(60).await);
@@ -602,7 +602,7 @@ async fn each_group_gets_its_own_updates() {
     }
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn groups_may_exceed_the_size_of_a_command() {
     let fixture = Fixture::new().await;
     let (store, ids) = (&*fixture.store, fixture.fill(40).await);
@@ -620,7 +620,7 @@ async fn groups_may_exceed_the_size_of_a_command() {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn concurrent_transitions_lose_no_update() {
     let (fixture, sinks) = (Fixture::new().await, ["a", "b", "c", "d", "e", "f"]);
     let (ids, registry) = (fixture.fill(40).await, &registry(&sinks));
@@ -653,7 +653,7 @@ async fn concurrent_transitions_lose_no_update() {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn competing_transitions_have_one_winner_per_row() {
     let fixture = Fixture::new().await;
     let (ids, routes, registry) = (
@@ -678,7 +678,7 @@ async fn competing_transitions_have_one_winner_per_row() {
     }
 }
 
-#[store_test(mongodb, sql, pgbouncer)]
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
     let fixture = Fixture::new().await;
     let ids = fixture.fill(12).await;

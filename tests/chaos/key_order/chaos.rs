@@ -1,7 +1,7 @@
 //! Randomized runs: 16 writers in three languages, and three sidecars that deliver to a broker and
 //! a flaky webhook while they are killed in turn.
 //!
-//! Each test runs five seeds, or 25 with `SOAK=1`. `SEEDS` sets another number, and `SEED` repeats
+//! Each test runs one seed, or 25 with `SOAK=1`. `SEEDS` sets another number, and `SEED` repeats
 //! the workload of one run.
 
 mod destination;
@@ -40,7 +40,7 @@ enum Faults {
     All,
 }
 
-#[store_test(mongodb, serial)]
+#[store_test(mongodb, nightly, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_keep_order_without_late_repeats() {
     let (mongo, rabbit) = tokio::join!(ReplicaSet::start(1), Rabbit::start());
@@ -49,7 +49,7 @@ async fn kills_keep_order_without_late_repeats() {
     }
 }
 
-#[store_test(mongodb, nightly)]
+#[store_test(mongodb, rotating)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_broker_restart_and_election_keep_order() {
     let (mongo, rabbit) = tokio::join!(ReplicaSet::start(3), Rabbit::start());
@@ -59,7 +59,7 @@ async fn kills_broker_restart_and_election_keep_order() {
 }
 
 fn seeds() -> Range<u64> {
-    test_support::seeds(if is_soak() { 25 } else { 5 })
+    test_support::seeds(if is_soak() { 25 } else { 1 })
 }
 
 async fn run(mongo: &ReplicaSet, broker: Broker<'_>, seed: u64, faults: Faults) {

@@ -35,12 +35,12 @@ struct Cost {
     rows_read: f64,
 }
 
-#[store_test(mongodb, postgres, gate)]
+#[store_test(mongodb, postgres, every_store)]
 async fn cost_is_flat_with_one_key() {
     assert_flat(1, 2000, 8000).await;
 }
 
-#[store_test(mongodb, postgres, gate)]
+#[store_test(mongodb, postgres, every_store)]
 async fn cost_is_flat_with_100_keys() {
     assert_flat(100, 2000, 8000).await;
 }

@@ -6,7 +6,7 @@ use bson::{Document, doc};
 use test_support::{Fixture, Sidecar, TIMEOUT, eventually, store_test};
 use tokio::time::{Instant, sleep};
 
-/// The heartbeat of a new fixture.
+/// The heartbeat of [`Fixture::with_short_lease`].
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// Replaces the configuration with the outbox's declaration and these sinks.
@@ -31,7 +31,7 @@ async fn crash_loop(start: impl Fn() -> Sidecar, uptime: Duration, kills: &Cell<
 /// Delivers rows to `hook` while a sidecar with `sink` for another outbox crashes more often than
 /// its lease expires. Returns the healthy sidecar.
 async fn deliver_during_crash_loop(sink: &str) -> Sidecar {
-    let fixture = with_sinks(Fixture::new().await, &["hook"]).await;
+    let fixture = with_sinks(Fixture::new().await.with_short_lease(), &["hook"]).await;
     let other = with_sinks(fixture.sibling("mugs_outbox").init().await, &[sink]).await;
     let healthy = fixture.start();
     healthy.wait_for_log("acquired lanes").await;
@@ -69,7 +69,8 @@ async fn crash_loop_does_not_stall_same_sink_of_other_outbox() {
 /// Counts the writes with the profiler.
 #[store_test(mongodb)]
 async fn idle_instance_writes_once_per_group_and_heartbeat() {
-    let fixture = with_sinks(Fixture::new().await, &["first", "second"]).await;
+    let fixture = Fixture::new().await.with_short_lease();
+    let fixture = with_sinks(fixture, &["first", "second"]).await;
     let (database, sidecar) = (fixture.mongo(), fixture.start());
     eventually(TIMEOUT, "both groups assign lanes", async || {
         sidecar.logs("acquired lanes").len() >= 2
@@ -97,7 +98,7 @@ async fn idle_instance_writes_once_per_group_and_heartbeat() {
 }
 
 /// Prints the delivery delay while one of three instances of a sink is killed every four seconds.
-#[store_test(mongodb, postgres, mysql, mariadb, nightly)]
+#[store_test(mongodb, postgres, mysql, mariadb, rotating)]
 async fn measure_delay_during_crash_loop() {
     let fixture = with_sinks(Fixture::new().await.with_default_timers(), &["hook"]).await;
     let healthy = [fixture.start(), fixture.start()];

@@ -112,7 +112,7 @@ async fn identical_instances_own_different_lanes() {
     assert_one_owner(&cluster);
 }
 
-#[store_test(mongodb, nightly, serial)]
+#[store_test(mongodb, rotating, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_scales_past_lane_count() {
     let mut service = Service::new().await.slow_heartbeat();

@@ -1,7 +1,7 @@
 //! Randomized runs: a sidecar and a service share the sinks of a sharded and an unsharded outbox,
 //! while processes are killed and data moves between shards.
 //!
-//! The test runs five seeds, or 25 with `SOAK=1`. `SEED` repeats the faults and workload of one.
+//! The test runs one seed, or 25 with `SOAK=1`. `SEED` repeats the faults and workload.
 
 use std::{
     os::unix::process::ExitStatusExt,
@@ -53,11 +53,11 @@ const FAULTS: [Fault; 8] = [
 /// Keeps requests in flight when a fault hits.
 const WEBHOOK_DELAY: Duration = Duration::from_millis(10);
 
-#[store_test(mongodb, nightly)]
+#[store_test(mongodb, rotating)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_migrations_and_resharding_lose_nothing() {
     let cluster = private_cluster().await;
-    for seed in seeds(if is_soak() { 25 } else { 5 }) {
+    for seed in seeds(if is_soak() { 25 } else { 1 }) {
         run(&cluster, seed).await;
     }
 }

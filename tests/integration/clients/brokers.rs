@@ -149,7 +149,7 @@ async fn run(database: &Database, command: &[&str], env: &[(&str, &str)]) {
 }
 
 /// It needs no store, only the Kafka and NATS client libraries.
-#[store_test(sqlite, nightly)]
+#[store_test(sqlite, third_party)]
 async fn typescript_accepts_client_message_types() {
     let tsc = "../../../.servers/node/node_modules/typescript/bin/tsc";
     assert_succeeds_with("../tests/consumers/brokers", &["node", tsc], &[]).await;

@@ -20,19 +20,19 @@ async fn assert_tests_pass(args: &[&str], env: &[(&str, &str)]) {
     assert_succeeds_with(TESTS, &command, &[&common, env].concat()).await;
 }
 
-#[store_test(sqlite, postgres, mysql, nightly)]
+#[store_test(sqlite, postgres, mysql, third_party)]
 async fn migration_recipes_work() {
     assert_tests_pass(&["discover", "-s", "migration_tools", "-t", "."], &[]).await;
 }
 
 /// Flyway, golang-migrate, goose and Liquibase.
-#[store_test(sql, nightly)]
+#[store_test(sql, third_party)]
 async fn sql_file_recipes_work() {
     assert_tests_pass(&["migration_tools.sql_files"], &[]).await;
 }
 
 /// Needs `make packages`.
-#[store_test(postgres, nightly)]
+#[store_test(postgres, third_party)]
 async fn services_run_from_the_packages() {
     let packages = concat!(env!("CARGO_MANIFEST_DIR"), "/target/packages");
     let broker = shared_rabbit().await.create_vhost().await;

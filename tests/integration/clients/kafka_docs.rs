@@ -20,17 +20,17 @@ async fn assert_passes(test: &str) {
     assert_succeeds_with("../tests/examples", &command, &env).await;
 }
 
-#[store_test(postgres, nightly)]
+#[store_test(postgres, third_party)]
 async fn quickstart_survives_an_outage() {
     assert_passes("test_quickstart").await;
 }
 
-#[store_test(postgres, nightly)]
+#[store_test(postgres, third_party)]
 async fn spring_boot_example_bills_each_order_once() {
     assert_passes("test_examples.SpringBootTest").await;
 }
 
-#[store_test(postgres, nightly)]
+#[store_test(postgres, third_party)]
 async fn go_example_bills_each_order_once() {
     assert_passes("test_examples.GoTest").await;
 }

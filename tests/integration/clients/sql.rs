@@ -66,7 +66,7 @@ async fn assert_package_works(package: Package) {
 /// Runs the relay until it has handled the writer's events. Returns the messages sorted by row id.
 async fn deliver(fixture: &Fixture) -> Vec<Value> {
     let [output, log] = ["output", "log"].map(|name| fixture.dir().join(name));
-    let mut fixture = fixture.clone();
+    let mut fixture = fixture.clone().with_short_lease();
     fixture.config =
         fixture.declaration("integrity = true") + "[[sink]]\nname = 'out'\nkind = 'stdout'\n";
     let mut command = fixture.command("run");
@@ -92,14 +92,13 @@ async fn deliver(fixture: &Fixture) -> Vec<Value> {
     messages
 }
 
-#[store_test(sql)]
-#[ignore = "needs Node"]
+#[store_test(sql, every_store)]
 async fn node_package_works() {
     assert_package_works(NODE).await;
 }
 
 /// Prisma 8 and others, which need a newer Node.js.
-#[store_test(postgres, nightly)]
+#[store_test(postgres, third_party)]
 async fn node_package_works_with_the_latest_libraries() {
     let fixture = with_outboxes().await;
     let servers = concat!(env!("CARGO_MANIFEST_DIR"), "/.servers");
@@ -113,13 +112,12 @@ async fn node_package_works_with_the_latest_libraries() {
     assert_succeeds_with(NODE.dir, &command, &env).await;
 }
 
-#[store_test(sql)]
-#[ignore = "needs Python"]
+#[store_test(sql, every_store)]
 async fn python_package_works() {
     assert_package_works(PYTHON).await;
 }
 
-#[store_test(pgbouncer, gate)]
+#[store_test(pgbouncer, every_store)]
 async fn packages_work_through_a_transaction_pooler() {
     let pooler = Pooler::start(SqlServer::shared(Engine::Postgres).await).await;
     for package in [NODE, PYTHON] {

@@ -172,7 +172,7 @@ async fn deliver(fixture: &Fixture) -> (String, Vec<Value>) {
     .await
 }
 
-#[store_test(mongodb, postgres, nightly)]
+#[store_test(mongodb, postgres, third_party)]
 async fn go_writer_works() {
     match Engine::current() {
         None => assert_writes_to_mongodb(Language::Go, "./mongodb").await,
@@ -180,7 +180,7 @@ async fn go_writer_works() {
     }
 }
 
-#[store_test(mongodb, postgres, mysql, nightly)]
+#[store_test(mongodb, postgres, mysql, third_party)]
 async fn java_writer_works() {
     match Engine::current() {
         None => assert_writes_to_mongodb(Language::Java, "MongoWriter").await,

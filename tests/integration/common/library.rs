@@ -3,7 +3,7 @@
 use std::{ops::Deref, time::Duration};
 
 use sqlx::Pool;
-use test_support::{Fixture, Store, TestConsumer, shared_rabbit, sql::Engine};
+use test_support::{Fixture, Store, TestConsumer, amqp_uri, sql::Engine};
 use toa_outbox::{Amqp, Component, Label, Outbox, Settings, SqlOutbox};
 
 use super::{AnyBuilder, Service};
@@ -48,7 +48,7 @@ impl Library {
 
     /// Adds the default sink, on the shared RabbitMQ.
     pub async fn with_broker(self) -> Self {
-        self.with_broker_at(&shared_rabbit().await.uri()).await
+        self.with_broker_at(&amqp_uri().await).await
     }
 
     pub async fn with_broker_at(mut self, uri: &str) -> Self {

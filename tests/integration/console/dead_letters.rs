@@ -7,7 +7,6 @@ use super::{Browser, Console, TIMEOUT, WRITE_TOKEN};
 use crate::common::seeded::{created, keyed};
 
 #[store_test(mongodb, sqlite)]
-#[ignore = "needs Chromium"]
 async fn dead_letter_is_inspected_and_replayed() {
     let console = Console::new().await;
     console.hook.respond_with(|_| Reply::status(400));
@@ -79,9 +78,7 @@ async fn named_event_is_reported_by_name() {
 /// RabbitMQ drops messages for an exchange without a bound queue. Other exchanges are unaffected.
 #[store_test(mongodb, sqlite, nightly)]
 async fn exchange_that_never_had_a_consumer_is_a_note() {
-    let console = Fixture::new().await.with_broker().await;
-    console.store.create_groups(&["amqp"]).await;
-    let console = Console::start(console).await;
+    let console = Console::start(Fixture::new().await.with_broker().await).await;
     console.write(1).await;
     console.wait_published().await;
     let browser = console.sign_in(WRITE_TOKEN).await;

@@ -50,7 +50,6 @@ impl Demo {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs Chromium"]
 async fn visitor_resolves_the_incident() {
     let mut demo = Demo::start();
     let mut read = async |prefix: &str| demo.read(prefix).await;

@@ -1,6 +1,6 @@
 //! The live page, which shows rows as they are committed.
 
-use test_support::{eventually, store_test};
+use test_support::{Fixture, eventually, store_test};
 
 use super::{Browser, Console, TIMEOUT};
 
@@ -18,7 +18,7 @@ async fn wait_for_live_rows(console: &Console, browser: &Browser) {
 /// MongoDB ends the change stream when the database is dropped.
 #[store_test(mongodb, nightly)]
 async fn live_page_survives_change_stream_end() {
-    let console = Console::new().await;
+    let console = Console::start(Fixture::new().await.with_short_lease()).await;
     let browser = console.browse("/live").await;
     wait_for_live_rows(&console, &browser).await;
     console.mongo().drop().await.unwrap();

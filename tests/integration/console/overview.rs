@@ -47,7 +47,6 @@ async fn assert_leads_with(browser: &Browser, selectors: &[&str]) {
 const VERDICT_AND_ACTION: [&str; 3] = [".verdict", ".stat-tiles", ".causes .button"];
 
 #[store_test(sqlite)]
-#[ignore = "needs Chromium"]
 async fn no_issue_shows_the_verdict_and_the_flow() {
     let console = Console::new().await;
     console.write(3).await;
@@ -73,7 +72,6 @@ async fn no_issue_shows_the_verdict_and_the_flow() {
 
 /// One error makes three issues: two keys are blocked, and their deliveries are retried.
 #[store_test(mongodb, sqlite)]
-#[ignore = "needs Chromium"]
 async fn one_cause_takes_one_line() {
     let base = Fixture::empty().await;
     base.run(&["init", &base.outbox, "--ordered"]).await;
@@ -140,7 +138,6 @@ async fn one_cause_takes_one_line() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs Chromium"]
 async fn twenty_causes_are_listed_worst_first() {
     let base = Fixture::new().await.with_sink("shop", "");
     let console = Console::start(base.with_sink("search", "")).await;
@@ -187,7 +184,6 @@ async fn twenty_causes_are_listed_worst_first() {
 
 /// Every sink of every outbox is unserved and lags, for one reason.
 #[store_test(sqlite)]
-#[ignore = "needs Chromium"]
 async fn stopped_relay_is_one_cause() {
     let fixture = Fixture::new().await.with_sink("shop", "");
     let fixture = fixture.with_sink("search", "");
@@ -208,7 +204,6 @@ async fn stopped_relay_is_one_cause() {
 }
 
 #[store_test(mongodb, sqlite)]
-#[ignore = "needs Chromium"]
 async fn total_includes_dead_letters_of_a_sink_that_only_another_outbox_has() {
     let fixture = Fixture::new().await;
     fixture.create_table().await;

@@ -8,7 +8,7 @@ use tokio::{
 
 use crate::common::seeded::rows_in_every_state;
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn console_serves_every_page() {
     let (fixture, sidecar) = rows_in_every_state().await;
     let assert_page = async |path: &str, text: &str| {

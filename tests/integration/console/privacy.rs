@@ -34,7 +34,6 @@ async fn start() -> Console {
             name,
             &format!("events = ['{events}']\ncapture_response = true"),
         );
-        base.store.create_groups(&[name]).await;
     }
     Console::start(base).await
 }

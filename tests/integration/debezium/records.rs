@@ -299,7 +299,7 @@ impl Case {
     }
 }
 
-#[store_test(postgres, mysql, nightly)]
+#[store_test(postgres, mysql, third_party, every_store)]
 async fn keys_headers_and_tombstones_match() {
     let (arguments, streams): (&[_], _) = match engine() {
         Engine::Postgres => (

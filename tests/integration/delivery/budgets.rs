@@ -142,6 +142,7 @@ async fn expression_over_its_budget_fails_only_its_message() {
 async fn idle_connections_stop_neither_delivery_nor_probes() {
     let fixture = webhook_fixture(&["hook"]).await;
     let sidecar = fixture.start();
+    #[cfg(target_os = "linux")]
     sidecar.limit_open_files(1024);
     let (address, mut clients) = (sidecar.address().await, Vec::new());
     let requests = [

@@ -17,9 +17,10 @@ use toa_outbox::{Event, Outbox};
 use super::{Transaction, commit_change, webhook_fixture, with_broker};
 use crate::common::Library;
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn relay_killed_during_delivery_loses_nothing() {
     let fixture = webhook_fixture(&["hook"]).await.with("HEARTBEAT", 500);
+    fixture.store.create_groups(&["hook"]).await;
     let mut committed = BTreeSet::new();
     for round in 0..3 {
         for index in 0..60 {
@@ -225,6 +226,7 @@ async fn stalled_writes_end_on_the_server() {
     let fixture = with_broker(Fixture::on_mongo(&mongo.uri()).await)
         .await
         .with_timers(500, 300);
+    fixture.store.create_groups(&["amqp"]).await;
     let sidecar = fixture.start();
     commit_change(&fixture).await;
     fixture.wait_published().await;

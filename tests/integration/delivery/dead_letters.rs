@@ -18,7 +18,6 @@ fn rejecting_sink() -> RecordingSink {
 
 /// Every rejected delivery becomes a dead letter, and the broker still receives each row once.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn rejecting_sink_does_not_block_others() {
     let mut fixture = library(&["no"]).await.with_broker().await.with_long_lease();
     fixture.settings.interval = Duration::from_millis(200);

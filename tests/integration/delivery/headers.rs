@@ -29,7 +29,6 @@ async fn non_finite_headers_are_sent_as_text() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn reserved_headers_do_not_block_stream_queues() {
     let fixture = with_broker(Fixture::new().await).await;
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
@@ -50,7 +49,6 @@ async fn reserved_headers_do_not_block_stream_queues() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn invalid_stream_filter_values_are_reported_and_block_nothing() {
     let fixture = with_broker(Fixture::new().await).await;
     let admin = BrokerAdmin::connect(fixture.amqp()).await;

@@ -10,8 +10,7 @@ use test_support::{
 
 use super::{Transaction, commit_change, row_with_id, seed, webhook_fixture, with_broker};
 
-#[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
+#[store_test(mongodb, sql, every_store)]
 async fn foreign_rows_are_published_immediately() {
     // No full poll happens during the test, so only the feed of new rows can deliver.
     let fixture = with_broker(Fixture::new().await)
@@ -33,7 +32,7 @@ async fn foreign_rows_are_published_immediately() {
     assert!(sidecar.stop().await.success());
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn plain_insert_is_delivered_and_then_expires() {
     let fixture = Fixture::empty()
         .await
@@ -76,7 +75,7 @@ async fn plain_insert_is_delivered_and_then_expires() {
     assert!(sidecar.stop().await.success());
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn payload_is_delivered_verbatim() {
     let unchanged = [
         "[123456789012345678901234567890,18446744073709551615,9007199254740993]",
@@ -126,10 +125,9 @@ async fn payload_is_delivered_verbatim() {
     }
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn malformed_rows_are_reported_and_block_nothing() {
-    let mut fixture = webhook_fixture(&["hook"]).await.with_long_lease();
-    fixture.store.create_groups(&["commit"]).await;
+    let mut fixture = webhook_fixture(&["hook"]).await;
     fixture.add_sink("commit", "order = 'commit'");
     let digest = hex::encode(digest(&SHA256, b"placed\n\n\n[1, 2]"));
     // Valid JSON that BSON cannot represent.
@@ -170,10 +168,13 @@ async fn malformed_rows_are_reported_and_block_nothing() {
 }
 
 /// SQLite has one writer at a time, so it commits in id order.
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn late_commit_with_lower_id_is_delivered() {
     let mut fixture = webhook_fixture(&["hook"]).await.with_default_timers();
-    fixture.store.create_groups(&["commit", "audit"]).await;
+    fixture
+        .store
+        .create_groups(&["hook", "commit", "audit"])
+        .await;
     fixture.add_sink("commit", "order = 'commit'");
     fixture.add_sink("audit", "order = 'audit'");
     let _sidecar = fixture.start();
@@ -192,7 +193,7 @@ async fn late_commit_with_lower_id_is_delivered() {
     }
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn invalid_byte_in_sql_ascii_database_blocks_only_its_row() {
     // The pool is lazy, so the database has no connections yet.
     let fixture = Fixture::empty().await.with_sink("hook", "");
@@ -220,7 +221,7 @@ async fn invalid_byte_in_sql_ascii_database_blocks_only_its_row() {
 }
 
 /// MySQL checks updates too.
-#[store_test(mongodb, postgres, sqlite, gate)]
+#[store_test(mongodb, postgres, sqlite)]
 async fn huge_name_is_not_logged_whole() {
     let fixture = webhook_fixture(&["hook"]).await;
     let name = "x".repeat(60_000);

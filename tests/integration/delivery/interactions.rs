@@ -26,7 +26,6 @@ fn paused_sink() -> RecordingSink {
 
 /// Rows are resent to the broker after a disconnect while they are still in flight to a slow sink.
 #[store_test(mongodb, sqlite)]
-#[ignore = "needs RabbitMQ"]
 async fn disconnect_beside_busy_sink_loses_no_completions() {
     let (fixture, proxy, _) = proxied().await;
     fixture.store.create_groups(&["busy"]).await;

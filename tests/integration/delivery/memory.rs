@@ -7,9 +7,8 @@ use test_support::{Fixture, Reply, Sidecar, Store, TIMEOUT, eventually, store_te
 
 use super::webhook_fixture;
 
-/// Uses a long heartbeat, because these rows keep a debug build and the server busy.
 async fn fixture(reply: Reply) -> Fixture {
-    let fixture = webhook_fixture(&["hook"]).await.with("HEARTBEAT", 5000);
+    let fixture = webhook_fixture(&["hook"]).await;
     fixture.hook.respond_with(move |_| reply.clone());
     fixture
 }

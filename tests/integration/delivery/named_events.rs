@@ -41,8 +41,7 @@ fn recorder<T: DeserializeOwned>(
     }
 }
 
-#[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
+#[store_test(mongodb, sql, every_store)]
 async fn named_event_needs_no_declaration() {
     let fixture = library(&["billing"]).await.with_broker().await;
     let placed = fixture.consumer("placed").await;

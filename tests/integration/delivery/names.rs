@@ -76,7 +76,7 @@ async fn compare(
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn statements_do_not_depend_on_names() {
     let configure = |it: &mut Fixture, _| it.add_sink("hook", "batch_size = 100");
     compare(&["hook"], configure, async |_| {}).await;
@@ -92,7 +92,7 @@ async fn statements_of_ordered_sinks_do_not_depend_on_names() {
 
 /// One sink fails some messages once, with an error per name. Another has a pattern per name, and
 /// is down until the first has all messages.
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn statements_of_failing_sinks_do_not_depend_on_names() {
     let down = WebhookServer::start().await;
     down.stop().await;
@@ -130,7 +130,6 @@ async fn statements_of_failing_sinks_do_not_depend_on_names() {
 
 /// Each row records the exchange that had no queue.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn statements_for_unroutable_messages_do_not_depend_on_names() {
     let uri = shared_rabbit().await.uri();
     let configure = |it: &mut Fixture, _| drop(it.settings.insert("AMQP", uri.clone()));
@@ -139,7 +138,6 @@ async fn statements_for_unroutable_messages_do_not_depend_on_names() {
 
 /// A batch in commit order spans exchanges. The loss of one must still block the later messages.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn commit_order_holds_across_exchanges() {
     let mut fixture = ordered_fixture(&["amqp"]).await.with_broker().await;
     fixture.config += "[[sink]]\nname = 'amqp'\nkind = 'amqp'\norder = 'commit'\n";

@@ -28,7 +28,6 @@ pub(super) async fn proxied() -> (Library, Proxy, TestConsumer) {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn failing_batch_does_not_block_later_rows() {
     let mut fixture = library(&[]).await.with_broker().await;
     let good = fixture.consumer("good").await;
@@ -54,7 +53,6 @@ async fn failing_batch_does_not_block_later_rows() {
 
 /// The publisher confirms are delayed for several polls.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn late_confirm_causes_no_duplicate() {
     let (fixture, proxy, created) = proxied().await;
     let fixture = fixture.with_long_lease();
@@ -111,7 +109,6 @@ async fn crashed_writer_row_is_recovered_after_gap() {
 
 /// A row written while no sink is available is due immediately.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn rows_written_during_outage_do_not_wait_for_gap() {
     let (mut fixture, proxy, created) = proxied().await;
     fixture.settings.interval = SLOW_INTERVAL;
@@ -126,7 +123,6 @@ async fn rows_written_during_outage_do_not_wait_for_gap() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn pump_resends_rows_in_flight_on_lost_connection() {
     let (mut fixture, proxy, created) = proxied().await;
     fixture.settings.interval = Duration::from_secs(1);
@@ -191,7 +187,6 @@ async fn rows_written_after_shutdown_are_due_immediately() {
 
 /// One poll drains a backlog much larger than the batch size, without duplicates.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn backlog_drains_in_one_poll() {
     let mut fixture = library(&[]).await.with_broker().await.with_long_lease();
     fixture.settings.batch = Some(50);

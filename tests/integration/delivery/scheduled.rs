@@ -45,10 +45,9 @@ async fn scheduled_rows_are_published_when_due() {
     assert!(sidecar.stop().await.success());
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn scheduled_row_waits_until_due() {
-    let mut fixture = webhook_fixture(&["hook"]).await.with_long_lease();
-    fixture.store.create_groups(&["commit"]).await;
+    let mut fixture = webhook_fixture(&["hook"]).await;
     fixture.add_sink("commit", "order = 'commit'");
     schedule(&fixture, "tomorrow", now_millis() + 86_400_000).await;
     schedule(&fixture, "existing", 1).await;
@@ -80,16 +79,9 @@ async fn scheduled_row_waits_until_due() {
 
 /// A row becomes due while a transaction is replacing it. If the relay sent the old event, it would
 /// record that delivery on the new one.
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn event_that_replaces_a_scheduled_one_is_delivered_instead() {
-    let fixture = webhook_fixture(&["hook"]).await;
-    // On SQLite, the transaction blocks heartbeats, and the lease must outlast it.
-    let heartbeat = if fixture.store.is_sqlite() {
-        10_000
-    } else {
-        1000
-    };
-    let fixture = fixture.with_timers(200, heartbeat);
+    let fixture = webhook_fixture(&["hook"]).await.with("INTERVAL", 200);
     fixture.write(1).await;
     let _sidecar = fixture.start();
     fixture.wait_finished().await;

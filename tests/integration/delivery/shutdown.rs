@@ -76,7 +76,6 @@ impl InFlight {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn graceful_shutdown_sends_no_duplicates() {
     let mut relay = InFlight::start(Fixture::new().await, shared_rabbit().await).await;
     relay.sidecar.signal(Signal::TERM);

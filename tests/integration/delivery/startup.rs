@@ -10,6 +10,7 @@ use super::{Transaction, seed, webhook_fixture, with_broker};
 async fn standalone_server_is_rejected_with_one_line() {
     let mongo = shared("standalone-mongodb", Mongo::standalone()).await;
     let fixture = Fixture::on_mongo(&mongo.uri()).await.with_sink("hook", "");
+    let fixture = fixture.with_short_lease();
     let mut sidecar = fixture.start();
     assert_eq!(sidecar.wait().await.code(), Some(1));
     let lines = sidecar.logs("toa-outbox:");
@@ -32,7 +33,7 @@ async fn indexes_are_built_while_secondary_is_down() {
     assert!(sidecar.stop().await.success());
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn row_level_security_is_reported() {
     let mut fixture = webhook_fixture(&["hook"]).await;
     fixture.write(1).await;
@@ -50,7 +51,7 @@ async fn row_level_security_is_reported() {
     fixture.start().wait_for_log("row-level security").await;
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn init_behind_an_open_transaction_does_not_block_inserts() {
     let fixture = Fixture::new().await;
     let database = fixture.sql();
@@ -74,7 +75,7 @@ async fn init_behind_an_open_transaction_does_not_block_inserts() {
     assert_eq!(database.count(&keys).await, 0);
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn password_after_a_misplaced_ampersand_is_not_echoed() {
     let fixture = Fixture::empty().await.with_sink("hook", "");
     let url = format!("{}&password=hunter2", fixture.url);
@@ -85,7 +86,7 @@ async fn password_after_a_misplaced_ampersand_is_not_echoed() {
     }
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn check_passes_with_a_running_relay_and_an_empty_outbox() {
     let mut fixture = Fixture::empty().await.with_sink("hook", "");
     // An empty outbox is served only if it is declared, or is the default table of a SQL store.
@@ -100,10 +101,10 @@ async fn check_passes_with_a_running_relay_and_an_empty_outbox() {
     fixture.run("check").await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn first_start_says_when_delivery_begins() {
     let fixture = Fixture::new().await.with_sink("hook", "");
-    let fixture = fixture.with("HEARTBEAT", 1000);
+    let fixture = fixture.with_short_lease();
     fixture.write(1).await;
     let sidecar = fixture.start();
     fixture.wait_published().await;
@@ -118,6 +119,7 @@ async fn first_start_says_when_delivery_begins() {
 #[store_test(mongodb, sql)]
 async fn first_start_without_rows_says_what_it_waits_for() {
     let fixture = Fixture::new().await.with_sink("hook", "");
+    let fixture = fixture.with_short_lease();
     let sidecar = fixture.start();
     sidecar
         .wait_for_log("delivery begins when one has a row")

@@ -114,7 +114,8 @@ async fn outage_is_one_failure_group() {
 
 #[store_test(mongodb, sql)]
 async fn killed_instance_does_not_keep_its_sink_down() {
-    let fixture = Fixture::new().await.with_sink("hook", "");
+    let fixture = Fixture::new().await.with_short_lease();
+    let fixture = fixture.with_sink("hook", "");
     fixture.hook.stop().await;
     fixture.write(1).await;
     let sidecar = fixture.start();
@@ -133,7 +134,6 @@ async fn killed_instance_does_not_keep_its_sink_down() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs RabbitMQ"]
 async fn failed_reload_of_broker_credentials_is_an_issue() {
     let broker = Fixture::new().await.with_broker().await;
     let fixture = Fixture::new().await;

@@ -86,8 +86,7 @@ async fn deleted_exchange_does_not_delay_others() {
     let rabbit = shared_rabbit().await;
     let proxy = Proxy::start(rabbit.port()).await;
     let proxy_uri = format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port());
-    // A lease expiry on a busy machine would cause a reconnect and fail the test.
-    let good = Fixture::empty().await.with("HEARTBEAT", 2000);
+    let good = Fixture::empty().await;
     let (bad, good) = (good.sibling("cups_outbox"), good.with("AMQP", proxy_uri));
     let write = async |fixture: &Fixture, count| {
         let rows = (0..count).map(|_| row(doc! { "material": "glass" }));
@@ -97,7 +96,6 @@ async fn deleted_exchange_does_not_delay_others() {
     write(&bad, 1).await;
     write(&good, 1).await;
     let consumer = TestConsumer::bind(&rabbit.uri(), &good.exchange("created")).await;
-    good.store.create_groups(&["amqp"]).await;
     let sidecar = good.start();
     consumer.wait_for(1, TIMEOUT).await;
     for fixture in [&good, &bad] {
@@ -146,7 +144,8 @@ async fn deleted_exchange_does_not_delay_others() {
 /// Alerts depend on the backlog age, so it must keep growing without indexes, broker or database.
 #[store_test(mongodb, nightly)]
 async fn backlog_age_is_reported_without_index_or_mongodb() {
-    let mut fixture = Fixture::empty().await.with("AUTO_MIGRATE", 0);
+    let fixture = Fixture::empty().await.with_short_lease();
+    let mut fixture = fixture.with("AUTO_MIGRATE", 0);
     let proxy = fixture.proxy_store().await;
     fixture.write(3).await;
     let sidecar = fixture.with("AMQP", "amqp://127.0.0.1:1").start();
@@ -161,7 +160,8 @@ async fn backlog_age_is_reported_without_index_or_mongodb() {
 /// last successful query.
 #[store_test(mongodb, postgres, mysql, mariadb, nightly)]
 async fn backlog_age_grows_while_the_store_is_unresponsive() {
-    let mut fixture = Fixture::new().await.with_sink("hook", "");
+    let mut fixture = Fixture::new().await.with_short_lease();
+    fixture.add_sink("hook", "");
     let proxy = fixture.proxy_store().await;
     fixture.write(1).await;
     let sidecar = fixture.start();

@@ -31,9 +31,7 @@ async fn wait_unattached(fixture: &Fixture, sink: &str, state: &str) -> Value {
 /// request timeout. The server is private, because clearing the fail point would wait that long.
 async fn start_blocked(command: &str, collection: &str) -> (ReplicaSet, Fixture, Sidecar) {
     let mongo = ReplicaSet::start(1).await;
-    let fixture = Fixture::on_mongo(&mongo.uri()).await;
-    let fixture = fixture.with_long_lease().with_sink("hook", "");
-    fixture.store.create_groups(&["hook"]).await;
+    let fixture = Fixture::on_mongo(&mongo.uri()).await.with_sink("hook", "");
     fixture.write(1).await;
     let mut relay = fixture.clone();
     relay.url += "&appName=relay";
@@ -89,7 +87,9 @@ async fn uri_options_do_not_affect_the_relay() {
         "readConcernLevel=snapshot&w=1&journal=false&maxPoolSize=1",
     ];
     let runs = options.map(async |options| {
-        let mut fixture = Fixture::empty().await.with_sink("hook", "");
+        // The relay creates its groups itself, with these options.
+        let mut fixture = Fixture::empty().await.with_short_lease();
+        fixture.add_sink("hook", "");
         fixture.add_sink("ledger", "order = 'commit'");
         fixture.url += &format!("&{options}");
         fixture.write(1).await;
@@ -110,21 +110,22 @@ async fn uri_options_do_not_affect_the_relay() {
 /// On a SQL store, a relay does not start without a table.
 #[store_test(mongodb)]
 async fn sink_of_new_database_is_idle() {
-    let fixture = Fixture::empty().await.with_sink("hook", "");
+    let fixture = Fixture::empty().await.with_short_lease();
+    let fixture = fixture.with_sink("hook", "");
     let sidecar = fixture.start();
     sidecar.wait_for_log("sink is active").await;
     let issue = wait_unattached(&fixture, "hook", "idle").await;
     assert_eq!(issue["severity"], "note", "{issue}");
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn sink_that_nothing_serves_is_shown() {
     let fixture = Fixture::new().await.with_sink("hook", "");
     let issue = wait_unattached(&fixture, "hook", "down").await;
     assert_eq!(issue["kind"], "unregistered", "{issue}");
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn entity_labels_are_not_shown() {
     let mut fixture = Fixture::new().await.with_sink("all", "");
     fixture.run(&["init", OUTBOX, "--name=shop.orders"]).await;
@@ -149,7 +150,7 @@ async fn entity_labels_are_not_shown() {
     }
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn kind_is_shown_without_the_configuration() {
     let fixture = Fixture::new().await.with_sink("hook", "");
     fixture.write(1).await;
@@ -158,7 +159,7 @@ async fn kind_is_shown_without_the_configuration() {
     assert_eq!(line["kind"], "http", "{line}");
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn unmatched_pattern_is_an_issue_on_every_surface() {
     let mut fixture = Fixture::new().await;
     fixture.add_sink("partner", "events = ['shop.orders.*']");
@@ -189,7 +190,7 @@ async fn unmatched_pattern_is_an_issue_on_every_surface() {
     .await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn sql_quickstart_and_webhook_example_combine() {
     let quickstart = include_str!("../../../docs/start/sql.md");
     let line = |start: &str| quickstart.lines().find(|it| it.starts_with(start)).unwrap();
@@ -213,7 +214,7 @@ async fn sql_quickstart_and_webhook_example_combine() {
     wait_state(&fixture, "hook", "healthy").await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn failing_updates_are_not_cleared_by_polls_or_another_outbox() {
     let fixture = Fixture::new().await.with_sink("hook", "");
     let cups = fixture.sibling("cups_outbox").init().await;

@@ -79,7 +79,7 @@ async fn capped_or_expiring_collection_is_an_error() {
     }
 }
 
-#[store_test(sql)]
+#[store_test(sql, every_store)]
 async fn cascading_foreign_key_is_an_error() {
     let fixture = declared().await;
     let cascade = "REFERENCES orders (id) ON DELETE CASCADE";
@@ -96,7 +96,7 @@ async fn cascading_foreign_key_is_an_error() {
     assert_reported(&fixture, "ON DELETE SET NULL").await;
 }
 
-#[store_test(postgres, mysql, mariadb)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn table_that_is_not_crash_safe_is_an_error() {
     let fixture = declared().await;
     let (options, change, remedy) = match engine() {
@@ -120,7 +120,7 @@ async fn table_that_is_not_crash_safe_is_an_error() {
     assert_reported(&fixture, remedy).await;
 }
 
-#[store_test(postgres, sqlite)]
+#[store_test(postgres, sqlite, every_store)]
 async fn trigger_that_deletes_unfinished_rows_is_an_error() {
     let fixture = declared().await;
     let create = |condition: &str| {

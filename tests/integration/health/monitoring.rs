@@ -79,7 +79,6 @@ async fn empty_outbox_is_served_by_discovering_sidecar() {
 
 /// The broker is unreachable, which the instance reports as a health issue of the sink.
 #[store_test(mongodb, sql)]
-#[ignore = "needs promtool"]
 async fn metrics_have_help_and_pass_promtool() {
     let fixture = Fixture::new().await.with("AMQP", "amqp://127.0.0.1:1");
     fixture.write(1).await;
@@ -117,7 +116,6 @@ async fn metrics_have_help_and_pass_promtool() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs promtool"]
 async fn alert_rules_pass_promtool() {
     for args in [
         "check rules examples/deploy/alerts.yaml",

@@ -29,11 +29,10 @@ fn traced(traceparent: &str) -> Document {
 
 /// Returns a fixture that exports to `collector` without delay.
 async fn exporting(collector: &OtelCollector, sinks: &[(&str, &str)]) -> Fixture {
-    let mut fixture = Fixture::empty().await.with_long_lease();
+    let mut fixture = Fixture::empty().await;
     fixture.declare("");
     for (name, options) in sinks {
         fixture.add_sink(name, options);
-        fixture.store.create_groups(&[name]).await;
     }
     fixture.run("init").await;
     let fixture = fixture.with("OTEL_BSP_SCHEDULE_DELAY", 50);

@@ -213,7 +213,7 @@ async fn assert_metadata_is_reported(relay @ (fixture, _): Relay<'_>) {
     assert_reported(relay, pause, insert, "database", "paus").await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn each_refused_write_is_an_issue() {
     let options = "order = 'key'\nretry = 'webhook'\nfilter = 'payload != 0'";
     let fixture = declared(options).await.with_timers(300, 1000);
@@ -251,7 +251,6 @@ async fn each_refused_write_is_an_issue() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn refused_consumers_are_an_issue() {
     let fixture = declared("").await.with_broker().await;
     let _consumer = fixture.consumer(EVENT).await;
@@ -278,7 +277,7 @@ async fn refused_watermark_is_an_issue() {
     wait_cleared(&fixture, &sidecar).await;
 }
 
-#[store_test(postgres, sqlite)]
+#[store_test(postgres, sqlite, every_store)]
 async fn results_that_a_trigger_ignores_are_retried() {
     let fixture = declared("").await;
     let trigger = format!("CREATE TRIGGER refuse_{OUTBOX}_UPDATE BEFORE UPDATE ON {OUTBOX}");
@@ -301,7 +300,7 @@ async fn results_that_a_trigger_ignores_are_retried() {
 
 /// Rejects the result of each row, as opposed to failing the statement. SQLite cannot add a
 /// constraint.
-#[store_test(mongodb, postgres, mysql, mariadb)]
+#[store_test(mongodb, postgres, mysql, mariadb, every_store)]
 async fn results_that_a_constraint_rejects_are_retried() {
     let fixture = declared("batch_size = 100").await;
     let is_mongo = fixture.store.is_mongo();

@@ -22,7 +22,7 @@ async fn builder(fixture: &Library) -> Builder<mongodb::Database> {
 }
 
 /// The handler writes and emits, but fails on its first attempt. The row is later redelivered.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn handler_writes_and_emits_exactly_once() {
     let fixture = Library::new().await.with_broker().await;
     let billed = fixture.consumer("billed").await;
@@ -71,7 +71,7 @@ async fn handler_writes_and_emits_exactly_once() {
 }
 
 /// On the first attempt the handler swallows a duplicate key error, which aborts its transaction.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn handler_is_retried_when_commit_fails() {
     let mut fixture = Library::new().await;
     fixture.settings.transaction_timeout = Duration::from_secs(1);
@@ -99,7 +99,7 @@ async fn handler_is_retried_when_commit_fails() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn concurrent_duplicates_apply_once() {
     let fixture = Fixture::empty().await;
     let inbox = Inbox::open(fixture.mongo()).await.unwrap();
@@ -154,7 +154,7 @@ async fn cancelled_work_holds_no_locks() {
     assert_eq!(result.await.unwrap(), Some(5));
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn failed_work_is_unrecorded_and_foreign_collection_rejected() {
     let fixture = Fixture::empty().await;
     let inbox = Inbox::open(fixture.mongo()).await.unwrap();
@@ -179,7 +179,7 @@ async fn failed_work_is_unrecorded_and_foreign_collection_rejected() {
 }
 
 /// Services may choose their own event ids, so two components can use the same one.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn inbox_distinguishes_components_with_the_same_row_id() {
     let fixture = Fixture::empty().await;
     let inbox = Inbox::open(fixture.mongo()).await.unwrap();

@@ -30,7 +30,7 @@ fn example_key() -> &'static str {
     spans.find(|span| span.starts_with("billing/")).unwrap()
 }
 
-#[store_test(sql)]
+#[store_test(sql, every_store)]
 async fn table_is_as_documented() {
     async fn test<DB: SqlDatabase>(fixture: &Library, pool: Pool<DB>) {
         let (database, inbox) = (fixture.sql(), SqlInbox::open(&pool).await.unwrap());
@@ -75,7 +75,7 @@ async fn table_is_as_documented() {
     with_pool!(test);
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn collection_is_as_documented() {
     let fixture = Fixture::empty().await;
     let inbox = Inbox::open(fixture.mongo()).await.unwrap();

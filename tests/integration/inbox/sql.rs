@@ -16,7 +16,7 @@ use toa_outbox::{Event, RowId, Settings, SqlDatabase, SqlInbox, SqlOutbox};
 use crate::common::{Library, with_pool};
 
 /// The handler writes, but fails on its first attempt. The row is later replayed.
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn consume_once_applies_effects_once() {
     async fn test<DB: SqlDatabase>(fixture: &Library, pool: Pool<DB>)
     where
@@ -63,7 +63,7 @@ async fn consume_once_applies_effects_once() {
     with_pool!(test);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn inbox_admits_one_of_concurrent_duplicates() {
     async fn test<DB: SqlDatabase>(fixture: &Library, pool: Pool<DB>) {
         let inbox = SqlInbox::open(&pool).await.unwrap();

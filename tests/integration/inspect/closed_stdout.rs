@@ -22,7 +22,7 @@ async fn close_stdout(mut child: Child) -> CliOutput {
     child.wait_with_output().await.unwrap().into()
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn init_completes_when_stdout_is_closed() {
     let fixture = Fixture::empty().await;
     let init = spawn(&fixture, &format!("init {OUTBOX} tea_cups_outbox"));
@@ -33,7 +33,7 @@ async fn init_completes_when_stdout_is_closed() {
     assert_eq!(names.len(), 2, "{names:?}");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn list_succeeds_when_stdout_is_closed() {
     let fixture = Fixture::new().await;
     fixture.write(5000).await;
@@ -43,7 +43,7 @@ async fn list_succeeds_when_stdout_is_closed() {
     assert_eq!(close_stdout(list).await.assert_code(0).stderr, "");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn replay_completes_when_stdout_is_closed() {
     let fixture = Fixture::new().await;
     fixture.register("amqp/*").await;
@@ -55,7 +55,7 @@ async fn replay_completes_when_stdout_is_closed() {
     assert_eq!(fixture.unpublished().await, 21);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn check_keeps_exit_code_when_stdout_is_closed() {
     let mut fixture = Fixture::empty().await.with_sink("hook", "");
     // The check fails for the missing indexes on MongoDB, and otherwise for the missing table.

@@ -15,9 +15,10 @@ fn lane_counts(status: &Value) -> Vec<u64> {
 }
 
 /// One instance declares pots and cups. The other declares only pots, with the label `boiled`.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn commands_use_labels_registered_by_instances() {
-    let fixture = Fixture::empty().await.with_long_lease().with_broker().await;
+    let fixture = Fixture::empty().await.with("HEARTBEAT", 3000);
+    let fixture = fixture.with_broker().await;
     let outbox = |name| fixture.sibling(&format!("{}_{name}_outbox", fixture.name));
     let (cups, pots) = (outbox("cups").init().await, outbox("pots").init().await);
     for outbox in [&cups, &pots] {

@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::common::seeded::{change, published};
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn commands_do_not_scan_published_rows() {
     let fixture = Fixture::new().await.with_broker().await;
     let done = (0..500).map(|n| published(change(format!("done-{n}"), 9)));
@@ -37,7 +37,7 @@ async fn commands_do_not_scan_published_rows() {
     }
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn search_for_unregistered_sinks_passes_no_other_dead_letters() {
     let fixture = Fixture::new().await;
     for route in ["ledger/*", "till/*"] {

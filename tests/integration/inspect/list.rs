@@ -6,7 +6,7 @@ use test_support::{Fixture, now_millis, store_test, with};
 use super::cups;
 use crate::common::seeded::{change, created, due, outstanding_for, published};
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn list_sorts_oldest_first_across_components() {
     let fixture = Fixture::new().await;
     let (cups, is_mongo) = (cups(&fixture).await, fixture.store.is_mongo());
@@ -53,7 +53,7 @@ async fn list_sorts_oldest_first_across_components() {
     assert_eq!(columns[4..], [name, "-", "all"]);
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn list_filters_by_label() {
     let fixture = Fixture::new().await;
     let rows = vec![
@@ -68,7 +68,7 @@ async fn list_filters_by_label() {
 }
 
 /// A row without `deliveries` is outstanding for every sink registered on its outbox.
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn list_filters_by_sink() {
     let fixture = Fixture::new().await;
     let others = outstanding_for(due("others", 3), "amqp/*");
@@ -85,7 +85,7 @@ async fn list_filters_by_sink() {
     assert!(typo.stderr.contains(expected), "{typo:?}");
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn decimal_fields_are_parsed_as_numbers() {
     let fixture = Fixture::new().await;
     let decimal = |number: i64| number.to_string().parse::<Decimal128>().unwrap();
@@ -98,7 +98,7 @@ async fn decimal_fields_are_parsed_as_numbers() {
     assert!(status["oldestSeconds"].as_i64() >= Some(60), "{status}");
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn reads_use_primary_despite_read_preference() {
     let mut fixture = Fixture::new().await;
     fixture.insert(due("x", 1)).await;

@@ -18,7 +18,7 @@ fn overdue() -> Document {
     with(due("overdue", 1), fields)
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn deliveries_of_named_event_are_displayed_by_name() {
     let fixture = Fixture::new().await;
     for route in ["mail/*:pla*", "mail/*:shipped"] {
@@ -54,7 +54,7 @@ async fn deliveries_of_named_event_are_displayed_by_name() {
     );
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn rows_show_key_sequence_and_schedule() {
     let fixture = Fixture::new().await;
     fixture.register("mail/*").await;
@@ -86,7 +86,7 @@ async fn rows_show_key_sequence_and_schedule() {
 }
 
 /// A SQL store has only text keys.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn list_finds_every_kind_of_key() {
     let fixture = Fixture::new().await;
     let (uuid, object_id) = (bson::Uuid::new(), ObjectId::new());
@@ -117,7 +117,7 @@ async fn list_finds_every_kind_of_key() {
     assert!(output.stderr.contains("to unblock a key"), "{output:?}");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn scheduled_events_have_their_own_state() {
     let fixture = Fixture::new().await;
     let rows = vec![scheduled("later", 3600), overdue()];

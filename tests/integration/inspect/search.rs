@@ -28,7 +28,7 @@ async fn add_key_index(fixture: &Fixture) {
     fixture.run(&["init", &fixture.outbox, "--key-index"]).await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core, every_store)]
 async fn key_index_is_created_once_and_passes_check() {
     let fixture = Fixture::new().await.with_sink("hook", "");
     insert_history(&fixture, 10).await;
@@ -53,7 +53,7 @@ async fn key_index_is_created_once_and_passes_check() {
 }
 
 /// An open transaction that has written to the outbox keeps the build waiting.
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn key_index_is_built_beside_writers_and_after_an_interruption() {
     let fixture = Fixture::new().await;
     let outbox = &fixture.outbox;
@@ -82,7 +82,7 @@ async fn key_index_is_built_beside_writers_and_after_an_interruption() {
     assert_eq!(fixture.count_sql(&valid).await, 1);
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn key_index_leaves_an_invalid_index_of_the_user() {
     let fixture = Fixture::new().await;
     let outbox = &fixture.outbox;
@@ -97,7 +97,7 @@ async fn key_index_leaves_an_invalid_index_of_the_user() {
     assert_eq!(fixture.count_sql(indexes).await, 2);
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn key_index_covers_each_partition_once() {
     let fixture = Fixture::new().await;
     let outbox = &fixture.outbox;
@@ -118,7 +118,7 @@ async fn key_index_covers_each_partition_once() {
     assert_eq!(fixture.count_sql(indexes).await, 3);
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn key_index_finds_keys_of_every_type() {
     let fixture = Fixture::new().await;
     let (object_id, uuid) = (ObjectId::new(), bson::Uuid::new());

@@ -10,7 +10,7 @@ use crate::common::{
     seeded::{change, created, published},
 };
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn show_accepts_any_id_format() {
     let fixture = Fixture::empty().await;
     let (uuid, object_id) = (bson::Uuid::new(), ObjectId::new());
@@ -34,7 +34,7 @@ async fn show_accepts_any_id_format() {
     assert!(missing.stderr.contains("no row 8"), "{missing:?}");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn published_row_is_shown_as_delivered() {
     let fixture = Fixture::new().await;
     fixture
@@ -48,9 +48,8 @@ async fn published_row_is_shown_as_delivered() {
     assert!(output.line(" created ").contains("delivered"), "{output:?}");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs RabbitMQ"]
 async fn show_reports_state_per_sink() {
     let library = Library::new().await.with_cli_timers().with_broker().await;
     let [good, bad, stuck] =

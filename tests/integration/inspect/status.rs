@@ -1,14 +1,14 @@
 //! What `status` reports, and what it works without.
 
 use bson::{DateTime, doc};
+use lapin::uri::AMQPUri;
 use serde_json::json;
 use test_support::{Fixture, TIMEOUT, eventually, store_test, with};
 
 use super::unprepared;
 use crate::common::seeded::{due, published, scheduled};
 
-#[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
+#[store_test(mongodb, sql, core)]
 async fn status_reports_backlog_and_owners() {
     let fixture = Fixture::new().await.with_broker().await;
     let mut rows = vec![
@@ -54,17 +54,19 @@ async fn status_reports_backlog_and_owners() {
 
     let table = fixture.run("status").await;
     table.line("0 of 2 alive");
-    assert!(table.line("broker amqp://127.0.0.1").ends_with("up"));
+    let uri: AMQPUri = fixture.amqp().parse().unwrap();
+    let broker = format!("broker amqp://{}", uri.authority.host);
+    assert!(table.line(&broker).ends_with("up"));
     assert!(
         table.stdout.is_ascii(),
         "piped output should have no box-drawing characters: {table:?}"
     );
 }
 
-#[store_test(mongodb, sqlite)]
+#[store_test(mongodb, sqlite, core)]
 async fn good_status_fits_one_screen() {
     let fixture = Fixture::empty().await.with_sink("billing", "");
-    let fixture = fixture.with_sink("search", "").with_long_lease();
+    let fixture = fixture.with_sink("search", "");
     for number in 0..9 {
         let outbox = fixture.sibling(&format!("shop_pots{number}_outbox"));
         outbox.init().await.write(1).await;
@@ -99,7 +101,7 @@ async fn good_status_fits_one_screen() {
     );
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn status_works_without_broker_or_index() {
     let fixture = unprepared().await;
     fixture.insert(due("a", 100)).await;
@@ -116,7 +118,7 @@ async fn status_works_without_broker_or_index() {
     assert_eq!(status["unpublished"], 1);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn inspection_needs_no_webhook_credentials() {
     let mut fixture = Fixture::new().await;
     fixture.insert(due("a", 100)).await;

@@ -54,7 +54,7 @@ async fn insert_binary(fixture: &Fixture) {
     database.execute(&insert).await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn tail_streams_rows_until_interrupted() {
     let fixture = unprepared().await;
     let (child, mut rows) = spawn_tail(&fixture, "--state --json").await;
@@ -75,7 +75,7 @@ async fn tail_streams_rows_until_interrupted() {
     assert_eq!(exit_code(child).await, Some(0));
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, core, every_store)]
 async fn tail_filters_component_and_tolerates_closed_stdout() {
     let fixture = Fixture::new().await.with_default_timers();
     let (cups, component) = (cups(&fixture).await, fixture.component());

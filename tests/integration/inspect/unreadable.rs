@@ -12,7 +12,7 @@ fn binary(bytes: Vec<u8>) -> Bson {
 }
 
 /// `status` counts these rows, so an operator must be able to find them.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn list_includes_rows_with_broken_delivery_lists() {
     let fixture = unprepared().await;
     let empty = with(change("empty", 2), doc! { DELIVERIES: [] });
@@ -31,7 +31,7 @@ async fn list_includes_rows_with_broken_delivery_lists() {
     }
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn list_shows_why_rows_are_unreadable() {
     let fixture = unprepared().await;
     let unreadable = [
@@ -64,7 +64,7 @@ async fn list_shows_why_rows_are_unreadable() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn altered_rows_are_listed_but_not_replayed() {
     let fixture = unprepared().await;
     // Only MongoDB accepts an invalid lane, which makes the row unreadable for a second reason.
@@ -93,7 +93,7 @@ async fn altered_rows_are_listed_but_not_replayed() {
     assert!(replay.text().contains("digest"), "{replay:?}");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn integrity_reports_rows_without_digest() {
     let mut fixture = Fixture::new().await.with_sink("hook", "");
     fixture.insert(due("bare", 1)).await;

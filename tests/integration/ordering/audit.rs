@@ -48,7 +48,7 @@ async fn audit_gets_full_events_and_never_dead_letters() {
 
 #[store_test(mongodb, sql)]
 async fn audit_sink_gets_full_events_and_never_skips() {
-    let mut fixture = with_sink(AUDIT).await.with_long_lease();
+    let mut fixture = with_sink(AUDIT).await;
     let log = fixture.dir().join("audit.jsonl");
     fixture.config += &format!("[[sink]]\nname = 'log'\nkind = 'file'\n{AUDIT}\npath = {log:?}\n");
     let mut ids = insert_published(&fixture, changes(&fixture, 20)).await;
@@ -92,7 +92,7 @@ async fn actions(fixture: &Fixture) -> Vec<Value> {
 
 #[store_test(mongodb, sql)]
 async fn discard_unblocks_audit_sink_and_is_audited() {
-    let fixture = with_sink(AUDIT).await.with_long_lease();
+    let fixture = with_sink(AUDIT).await;
     let first = fixture.write(1).await.remove(0);
     let sidecar = fixture.start();
     fixture.wait_distinct(SINK, 1).await;

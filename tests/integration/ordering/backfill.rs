@@ -105,7 +105,7 @@ async fn backfill_tolerates_malformed_rows() {
 
 /// The backfill first marks the retained rows as outstanding, which can take minutes on a large
 /// outbox. Here an open transaction stalls that step. On SQLite, it would stall every write.
-#[store_test(mongodb, postgres, mysql, mariadb)]
+#[store_test(mongodb, postgres, mysql, mariadb, every_store)]
 async fn backfill_does_not_block_other_sinks() {
     let fixture = with_sink(COMMIT).await.with_sink("search", "");
     let (outbox, retained) = (&fixture.outbox, vec![named_row("retained")]);
@@ -140,7 +140,6 @@ async fn backfill_does_not_block_other_sinks() {
 /// The broker confirms at once, so rows are completed before the sidecar has reloaded the registry
 /// and seen the new sink.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn rows_written_during_startup_stay_in_order() {
     // The interval makes registry refreshes as infrequent as possible. The test asserts zero
     // duplicates, so the lease must not expire on a busy machine.

@@ -76,8 +76,7 @@ async fn disabling_integrity_releases_rows_to_ordered_sinks() {
 /// Starts a sink that never skips a row, and writes three rows. Returns the second, which blocks it
 /// until [`repair`] is called: its label fails to render, or on a SQL store it is unreadable.
 async fn start_blocked() -> (Fixture, Sidecar, Document) {
-    // An expired lease would add log lines.
-    let mut fixture = create_groups(Fixture::new().await.with_long_lease()).await;
+    let mut fixture = Fixture::new().await;
     let rows = if fixture.store.is_mongo() {
         let label = "[[component.label]]\nname = 'hot'\npayload = \"{'t': state.temperature}\"";
         fixture.declare(&format!("labels = []\n{label}"));

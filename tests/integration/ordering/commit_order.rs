@@ -52,7 +52,6 @@ async fn rows_arrive_in_commit_order_not_id_order() {
 
 #[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs RabbitMQ"]
 async fn ordered_sink_and_broker_each_receive_once() {
     let library = library().await.with_long_lease().with_broker().await;
     let (consumer, sink) = (library.consumer(EVENT).await, RecordingSink::default());

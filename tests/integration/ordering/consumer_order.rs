@@ -110,8 +110,7 @@ async fn write_backlog(fixture: &Fixture) {
 #[store_test(mongodb)]
 async fn key_order_holds_across_queues_and_consumer_failover() {
     let fixture = Fixture::empty().await.with_broker().await;
-    let fixture = fixture.with_timers(2000, 2000);
-    fixture.store.create_groups(&["amqp"]).await;
+    let fixture = fixture.with("INTERVAL", 2000);
     let connection = Connection::connect(fixture.amqp(), ConnectionProperties::default());
     let connection = connection.await.unwrap();
     let admin = connection.create_channel().await.unwrap();

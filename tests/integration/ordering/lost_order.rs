@@ -85,6 +85,8 @@ async fn commit_sink_reports_lost_order_and_continues() {
 #[store_test(mongodb)]
 async fn audit_sink_waits_for_operator_after_lost_order() {
     let (fixture, mut ids) = deliver_then_lose_history(AUDIT).await;
+    // The second sidecar waits for the lease of the killed one.
+    let fixture = fixture.with("HEARTBEAT", 2000);
     let mut outstanding = write_random(&fixture, 20).await;
 
     let sidecar = fixture.start();

@@ -30,7 +30,7 @@ async fn standalone_server_is_rejected() {
 
 #[store_test(mongodb, sql)]
 async fn changing_registered_order_is_rejected() {
-    let fixture = create_groups(Fixture::new().await).await;
+    let fixture = Fixture::new().await;
     for (old, new) in [("", COMMIT), (COMMIT, "")] {
         fixture.write(1).await;
         let sidecar = fixture.start_with(&fixture.sink(SINK, old));
@@ -55,7 +55,7 @@ async fn changing_registered_order_is_rejected() {
 /// the registration. Such an instance may still treat the sink as ordered.
 #[store_test(mongodb, sql)]
 async fn removed_sink_can_return_with_another_order() {
-    let fixture = create_groups(Fixture::new().await).await;
+    let fixture = Fixture::new().await;
     for (count, order) in [(2, ""), (4, COMMIT), (6, "")] {
         let fixture = fixture.clone().with_sink(SINK, order);
         fixture.write(1).await;

@@ -27,7 +27,7 @@ async fn assert_new_outbox_is_in_commit_order(options: &str) {
     assert_receives(&fixture, &write_random(&fixture, 60).await).await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn running_audit_sink_gets_new_outbox_in_commit_order() {
     assert_new_outbox_is_in_commit_order(AUDIT).await;
 }

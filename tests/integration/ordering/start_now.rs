@@ -9,7 +9,7 @@ fn start_now() -> SinkOptions {
     SinkOptions::commit_order().start_now()
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 #[tokio::test(flavor = "multi_thread")]
 async fn start_now_delivers_only_later_commits() {
     let (library, sink) = (library().await, RecordingSink::default());
@@ -26,7 +26,6 @@ async fn start_now_delivers_only_later_commits() {
 #[store_test(mongodb, sql)]
 async fn ordered_sink_starts_at_beginning_or_now() {
     let fixture = with_sink(COMMIT).await.with_sink("search", START_NOW);
-    let fixture = fixture.with_long_lease();
     let before = insert_published(&fixture, events(300)).await;
     let sidecar = fixture.start();
     fixture.wait_distinct(SINK, 300).await;

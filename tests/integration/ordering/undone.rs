@@ -7,7 +7,7 @@ use test_support::store_test;
 use super::*;
 
 async fn declared(options: &str) -> Fixture {
-    let mut fixture = with_sink(options).await.with_default_timers();
+    let mut fixture = create_groups(with_sink(options).await.with_default_timers()).await;
     fixture.declare("");
     fixture
 }
@@ -59,7 +59,7 @@ async fn commit_sink_skips_rows_that_a_restore_undid() {
     assert_received(&fixture, &["first", "kept0", "kept1", "later"]).await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn audit_sink_gets_rows_as_they_are_stored() {
     let fixture = stopped(AUDIT).await;
     write(&fixture, &["edited", "deleted", "reused", "kept"]).await;

@@ -44,8 +44,7 @@ fn objects(fixture: &Fixture, sink: &str) -> Vec<Value> {
         .collect()
 }
 
-#[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
+#[store_test(mongodb, sql, every_store)]
 async fn bytes_arrive_unchanged_in_every_sink() {
     let mut fixture = Fixture::new().await.with_broker().await;
     let consumer = fixture.consumer(EVENT).await;
@@ -122,7 +121,6 @@ async fn full_event_has_base64_and_the_content_type() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn expression_that_reads_bytes_fails_visibly() {
     let mut fixture = Fixture::new().await.with_broker().await;
     let consumer = fixture.consumer(EVENT).await;

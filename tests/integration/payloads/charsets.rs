@@ -14,7 +14,7 @@ use super::named_row;
 
 const TEXT: &str = "Привет🙂";
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn url_charset_does_not_alter_events() {
     let queries = match Engine::current() {
         Some(Engine::Postgres) => [
@@ -25,7 +25,6 @@ async fn url_charset_does_not_alter_events() {
     };
     let runs = queries.map(async |query| {
         let mut fixture = Fixture::new().await.with_sink("hook", "");
-        fixture.store.create_groups(&["hook"]).await;
         fixture.url += &format!("?{query}");
         let row = with(event(EVENT, TEXT), doc! { "_id": TEXT });
         fixture.insert(row).await;
@@ -86,7 +85,7 @@ async fn assert_round_trip<DB: SqlDatabase>(fixture: &Fixture, pool: Pool<DB>) {
     outbox.shutdown().await;
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn session_charset_does_not_alter_events() {
     let sessions: &[_] = match Engine::current() {
         Some(Engine::Postgres) => &[("", "SET client_encoding = 'LATIN1'")],
@@ -116,7 +115,7 @@ async fn session_charset_does_not_alter_events() {
     futures::future::join_all(runs).await;
 }
 
-#[store_test(postgres, mysql, gate)]
+#[store_test(postgres, mysql, every_store)]
 async fn latin1_database_stores_any_error() {
     let fixture = Fixture::empty().await.with_default_timers();
     let (name, engine) = (&fixture.name, fixture.sql().engine);

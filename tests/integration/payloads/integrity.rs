@@ -45,7 +45,7 @@ fn received_ids(consumer: &TestConsumer) -> BTreeSet<String> {
 /// Covers both sources: the first poll finds the backlog, and the feed of inserts the later rows.
 async fn assert_delivery(requires_digest: bool) {
     let fixture = Fixture::new().await.with_broker().await;
-    let mut fixture = fixture.with_timers(60_000, 2000);
+    let mut fixture = fixture.with("INTERVAL", 60_000);
     if requires_digest {
         fixture.declare("integrity = true");
     }
@@ -78,14 +78,12 @@ async fn assert_delivery(requires_digest: bool) {
     assert!(sidecar.stop().await.success());
 }
 
-#[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
+#[store_test(mongodb, sql, every_store)]
 async fn altered_row_is_never_delivered() {
     assert_delivery(false).await;
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn integrity_blocks_rows_without_digest() {
     assert_delivery(true).await;
 }

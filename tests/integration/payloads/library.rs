@@ -64,7 +64,7 @@ fn text(message: &Message) -> &str {
     std::str::from_utf8(message.body()).unwrap()
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn library_emits_bytes() {
     let mut library = Library::new().await;
     library.component = library.component.integrity(true);
@@ -146,7 +146,7 @@ fn order<Total: Serialize>(total: Total) -> Event {
     Event::named("placed", order).header("price", 19.99_f32)
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn library_keeps_values_and_redacts_them() {
     let mut library = Library::new().await;
     library.component = library

@@ -124,7 +124,7 @@ async fn row_without_room_for_its_result() {
 }
 
 /// MariaDB's `utf8mb4` admits encoded surrogates. MySQL and a UTF-8 database in PostgreSQL do not.
-#[store_test(sqlite, mariadb)]
+#[store_test(sqlite, mariadb, every_store)]
 async fn invalid_utf8_in_a_column() {
     let fixture = with_webhooks().await;
     // MariaDB refuses such a name.

@@ -111,7 +111,7 @@ async fn first_collection_is_streamed() {
 
 #[store_test(mongodb)]
 async fn empty_collection_is_skipped_until_first_row() {
-    let fixture = new_fixture().await.with_timers(2000, 2000);
+    let fixture = new_fixture().await.with("INTERVAL", 2000);
     let (rows, fixture) = (fixture.collection(), fixture.with_broker().await);
     fixture.mongo().create_collection(OUTBOX).await.unwrap();
     let (consumer, sidecar) = (fixture.consumer("created").await, fixture.start());

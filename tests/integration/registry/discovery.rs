@@ -144,7 +144,7 @@ async fn start_now_survives_restart_before_first_row() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn start_now_delivers_first_rows_of_emptied_outbox() {
     let fixture = new_fixture().await.with_sink("hook", "start = 'now'");
     fixture.write(1).await;
@@ -163,7 +163,8 @@ async fn start_now_delivers_first_rows_of_emptied_outbox() {
 
 #[store_test(mongodb, sql)]
 async fn start_now_survives_deleted_registry() {
-    let fixture = new_fixture().await.with_sink("hook", "start = 'now'");
+    let fixture = new_fixture().await.with_short_lease();
+    let fixture = fixture.with_sink("hook", "start = 'now'");
     let sidecar = fixture.start();
     sidecar.wait_for_log("no outboxes to relay").await;
     fixture.store.restore_registry(Vec::new()).await;
@@ -191,7 +192,6 @@ async fn removed_sink_starts_now_again() {
 async fn unreadable_collection_is_reported_and_blocks_no_other() {
     let mongo = exclusive_mongo().await;
     let fixture = Fixture::on_mongo(&mongo.uri()).await.with_sink("hook", "");
-    fixture.store.create_groups(&["hook"]).await;
     let sidecar = fixture.start();
     sidecar.wait_for_log("no outboxes to relay").await;
     let unreadable = fixture.sibling("unreadable_outbox");

@@ -99,7 +99,8 @@ async fn embedded_flag_does_not_take_outbox_from_stopped_sink() {
 /// Holds even if the sidecar started first, and while the service is down.
 #[store_test(mongodb)]
 async fn discovery_skips_outbox_relayed_by_service() {
-    let direct = new_fixture().await.init().await.with_broker().await;
+    let direct = new_fixture().await.with_short_lease();
+    let direct = direct.init().await.with_broker().await;
     let proxy = Proxy::start(shared_rabbit().await.port()).await;
     let uri = format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port());
     let fixture = direct.clone().with("AMQP", &uri);

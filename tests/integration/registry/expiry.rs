@@ -8,9 +8,7 @@ use super::{register_sinks, stop};
 
 /// Returns a fixture with the sink `all`.
 async fn new_fixture() -> Fixture {
-    let fixture = Fixture::new().await.with_sink("all", "");
-    fixture.store.create_groups(&["all", "late"]).await;
-    fixture
+    Fixture::new().await.with_sink("all", "")
 }
 
 /// Returns the fixture's configuration with the sink `late` added.

@@ -42,7 +42,7 @@ async fn write_after_member_loss(fixture: &Fixture) {
 
 #[store_test(mongodb)]
 async fn label_loses_nothing_while_its_instance_is_down() {
-    let fixture = new_fixture().await.with_broker().await;
+    let fixture = new_fixture().await.with_short_lease().with_broker().await;
     let created = fixture.consumer("created").await;
     let sync = fixture.consumer("sync").await;
     let old = start_serving(&fixture, &fixture.declaration(CREATED)).await;
@@ -62,7 +62,7 @@ async fn label_loses_nothing_while_its_instance_is_down() {
 /// One instance serves only the broker, the other only the webhook.
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn sinks_lose_nothing_while_their_instance_is_down() {
-    let fixture = new_fixture().await;
+    let fixture = new_fixture().await.with_short_lease();
     let with_broker = fixture.clone().with_broker().await;
     let created = with_broker.consumer("created").await;
     let sink = fixture.sink("hook", "events = ['*.created']");
@@ -94,7 +94,7 @@ async fn sinks_lose_nothing_while_their_instance_is_down() {
 /// While the new instance is down, the old one may either skip the unknown label or wait for it.
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn ordered_sink_keeps_label_while_instance_is_down() {
-    let fixture = new_fixture().await;
+    let fixture = new_fixture().await.with_short_lease();
     let [old_config, new_config] = ["'*.created'", "'*.created', '*.updated'"]
         .map(|events| fixture.sink("hook", &format!("events = [{events}]\norder = 'commit'")));
     write_changes(&fixture, "created", 1).await;
@@ -150,7 +150,7 @@ async fn orphaned_label_is_reported() {
 /// down.
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn offline_sink_survives_registry_loss() {
-    let mut fixture = new_fixture().await;
+    let mut fixture = new_fixture().await.with_short_lease();
     let with_broker = fixture.clone().with_broker().await;
     let created = with_broker.consumer("created").await;
     write_changes(&fixture, "created", 1).await;

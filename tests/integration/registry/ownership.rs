@@ -148,7 +148,7 @@ async fn manually_reopened_row_is_resent_and_retained() {
     let (rows, created) = (fixture.collection(), fixture.consumer("created").await);
     let proxy = Proxy::start(shared_rabbit().await.port()).await;
     let uri = format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port());
-    let fixture = fixture.with("AMQP", uri).with_timers(2000, 2000);
+    let fixture = fixture.with("AMQP", uri).with("INTERVAL", 2000);
     write_changes(&fixture, "created", 3).await;
     let sidecar = fixture.start();
     fixture.wait_published().await;

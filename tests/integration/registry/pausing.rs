@@ -45,7 +45,6 @@ async fn assert_stays_paused(library: &Library, circuit: &str, args: &str, code:
 
 #[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs RabbitMQ"]
 async fn resume_requires_matching_circuit() {
     let library = Library::new().await.with_cli_timers().with_broker().await;
     let mock = MockSink::default();
@@ -208,7 +207,6 @@ async fn fail_point_hits(fixture: &Fixture) -> i64 {
 async fn failed_pause_write_is_retried_with_backoff() {
     let mongo = exclusive_mongo().await;
     let fixture = Fixture::on_mongo(&mongo.uri()).await;
-    fixture.store.create_groups(&["hook"]).await;
     fixture.write(1).await;
     let _sidecar = start_ready(&fixture, &fixture.sink("hook", "")).await;
     fixture.wait_published().await;

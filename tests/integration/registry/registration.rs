@@ -69,7 +69,7 @@ async fn frozen_sidecar_restores_deleted_registration() {
 #[store_test(mongodb)]
 async fn sidecar_registers_before_it_is_ready_without_any_outbox() {
     let mongo = exclusive_mongo().await;
-    let fixture = Fixture::on_mongo(&mongo.uri()).await;
+    let fixture = Fixture::on_mongo(&mongo.uri()).await.with_short_lease();
     let mut data = state::registry_writes(fixture.mongo());
     data.extend(doc! { "blockConnection": true, "blockTimeMS": 1000 });
     let fail_point = doc! { "mode": "alwaysOn", "data": data };

@@ -45,7 +45,7 @@ async fn wait_for_writes(fixture: &Fixture, min_rows: u64) {
 
 /// Sidecars are replaced one at a time. Old ones must leave unknown routes outstanding.
 async fn assert_deploy_loses_nothing() {
-    let fixture = new_fixture().await.with_broker().await;
+    let fixture = new_fixture().await.with_short_lease().with_broker().await;
     write_changes(&fixture, "created", 1).await;
     let old = fixture.sink("hook", "events = ['*.created']");
     // The new configuration adds a label to the webhook, and a file sink.

@@ -57,7 +57,7 @@ async fn writer_feeds_declared_sidecar_once_ready() {
     assert_writer_feeds_new_sidecar(fixture.with_sink("hook", "events = ['*.created']")).await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn discovering_sink_matches_component_name_of_writer() {
     let fixture = Fixture::empty().await;
     // On a SQL store, a sidecar does not start without any outbox.

@@ -133,7 +133,7 @@ fn assert_refused<T>(result: Result<T>, expected: &str) {
     );
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn dead_letters_are_listed_replayed_and_discarded() {
     let (library, handler) = (library().await, Arc::new(Handler::default()));
     let service = handler.open(&library).await;
@@ -184,7 +184,7 @@ async fn dead_letters_are_listed_replayed_and_discarded() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn status_reports_the_dead_letters_of_an_unregistered_sink() {
     let (library, handler) = (library().await, Arc::new(Handler::default()));
     let service = handler.open(&library).await;
@@ -201,7 +201,7 @@ async fn status_reports_the_dead_letters_of_an_unregistered_sink() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn outbox_without_sinks_pauses_and_resumes_a_handler() {
     let (library, handler) = (library().await, Arc::new(Handler::default()));
     handler.open(&library).await.shutdown().await;
@@ -255,7 +255,7 @@ async fn outbox_without_sinks_pauses_and_resumes_a_handler() {
     writer.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn unsafe_actions_are_refused() {
     let (library, handler) = (library().await, Arc::new(Handler::default()));
     let service = handler.open(&library).await;
@@ -288,7 +288,7 @@ async fn unsafe_actions_are_refused() {
     assert_eq!(approved.await.unwrap().rows, 101);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn delivered_rows_are_replayed_by_time_range_to_one_sink() {
     let sibling = Arc::new(AtomicUsize::new(0));
     let handler = Arc::new(Handler {
@@ -323,7 +323,7 @@ async fn delivered_rows_are_replayed_by_time_range_to_one_sink() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn dead_letters_of_one_batch_are_paged_and_replayed_once() {
     let (library, handler) = (library().await, Arc::new(Handler::default()));
     let service = handler.open(&library).await;
@@ -349,7 +349,7 @@ async fn dead_letters_of_one_batch_are_paged_and_replayed_once() {
     assert_eq!(admin.list(Filter::new()).await.unwrap().rows.len(), 30);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn discarding_a_blocking_row_unblocks_its_key() {
     let handler = Arc::new(Handler {
         poison: Some("a"),

@@ -6,7 +6,7 @@ use toa_outbox::{Event, SinkOptions};
 
 use crate::common::{Behavior, Library, MockSink, seeded::due};
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_replays_send_each_dead_letter_once() {
     let library = Library::new().await.with_cli_timers();
@@ -48,7 +48,7 @@ async fn concurrent_replays_send_each_dead_letter_once() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replay_after_retention_targets_only_its_sink() {
     let library = Library::new().await.with_cli_timers();
@@ -86,7 +86,7 @@ async fn replay_after_retention_targets_only_its_sink() {
 }
 
 /// `start_now` skips existing rows, but a replayed dead letter names the sink and must reach it.
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replay_reaches_reregistered_start_now_sink() {
     let library = Library::new().await.with_cli_timers();
@@ -116,7 +116,7 @@ async fn replay_reaches_reregistered_start_now_sink() {
 }
 
 /// An operator has reset `published` by hand, so the row is outstanding on every other route.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn dead_letter_commands_do_not_complete_a_reset_row() {
     let fixture = Fixture::new().await;
     for route in ["amqp/*", "till/*"] {

@@ -9,7 +9,7 @@ use crate::common::{
     seeded::{due, outstanding_for, published, rows_in_every_state},
 };
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, core, every_store)]
 async fn commands_inspect_and_replay_rows_in_every_state() {
     let (fixture, _sidecar) = rows_in_every_state().await;
     for (filter, id) in [
@@ -73,7 +73,7 @@ async fn commands_inspect_and_replay_rows_in_every_state() {
     );
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replay_resends_a_row_that_is_outstanding_for_another_sink() {
     let library = Library::new().await.with_cli_timers();
@@ -107,7 +107,7 @@ async fn replay_resends_a_row_that_is_outstanding_for_another_sink() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn replay_reports_unchanged_ids_and_missing_relays() {
     let fixture = Fixture::new().await;
     fixture.register("amqp/*").await;
@@ -134,7 +134,7 @@ async fn replay_reports_unchanged_ids_and_missing_relays() {
     assert!(state::published_at(&done).is_none(), "{done}");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn replayed_row_lags_only_since_the_replay() {
     let fixture = Fixture::new().await;
     fixture.insert(published(due("old", 36_000))).await;
@@ -146,7 +146,7 @@ async fn replayed_row_lags_only_since_the_replay() {
     assert!((0..3600).contains(&seconds), "{sink}");
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn audit_replay_sends_full_event() {
     let (library, sink) = (Library::new().await, Collector::default());
     library.store.create_groups(&["audit"]).await;

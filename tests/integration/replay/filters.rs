@@ -8,7 +8,7 @@ use test_support::{CliOutput, Fixture, state, store_test, with};
 
 use crate::common::seeded::{change, due, published, renamed};
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn replay_respects_filter_limit_dry_run_and_approval() {
     let fixture = Fixture::new().await;
     for route in ["amqp/*", "till/*:shipped"] {
@@ -48,7 +48,7 @@ async fn replay_respects_filter_limit_dry_run_and_approval() {
     assert_eq!(reopened().await, 150);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn list_previews_replay_by_label_event_name_and_sink() {
     let fixture = Fixture::new().await;
     for route in ["amqp/*", "mail/*:ship*", "till/created"] {
@@ -98,7 +98,7 @@ async fn list_previews_replay_by_label_event_name_and_sink() {
     assert!(output.stderr.contains("not a dead letter"), "{output:?}");
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn replay_ignores_labels_that_the_event_does_not_have() {
     let fixture = Fixture::new().await;
     for route in ["amqp/created", "till/deleted"] {
@@ -112,7 +112,7 @@ async fn replay_ignores_labels_that_the_event_does_not_have() {
     output.line("replayed 1 row (1 delivery");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn arguments_are_printed_without_passwords() {
     let fixture = Fixture::new().await;
     fixture.insert(due("x", 1)).await;
@@ -133,7 +133,7 @@ async fn arguments_are_printed_without_passwords() {
 }
 
 /// No relay runs, so the replay waits for its canary until it is interrupted.
-#[store_test(mongodb, sqlite)]
+#[store_test(mongodb, sqlite, core)]
 async fn interrupted_replay_reports_what_remains() {
     let fixture = Fixture::new().await;
     fixture.register("amqp/*").await;

@@ -11,10 +11,9 @@ use crate::common::seeded::{due, keyed, renamed};
 /// Starts a relay whose webhook rejects events not named `accepted`, and echoes their id. Each
 /// event is an id, a name and a key.
 async fn start(events: &[(impl AsRef<str>, &str, &str)]) -> (Fixture, Sidecar) {
-    let mut fixture = Fixture::empty().await.with_long_lease();
+    let mut fixture = Fixture::empty().await;
     fixture.run(&["init", OUTBOX, "--ordered"]).await;
     fixture.add_sink("hook", "order = 'key'\ncapture_response = true");
-    fixture.store.create_groups(&["hook"]).await;
     let hook = &fixture.hook;
     hook.respond_with(|request| match request.header("toa-label") {
         "accepted" => Reply::status(204),
@@ -39,7 +38,7 @@ fn ids(rows: &[Value]) -> Vec<&str> {
     rows.iter().map(|row| row["id"].as_str().unwrap()).collect()
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, core)]
 async fn cause_from_status_selects_its_group() {
     let events = [
         ("e1", "invalid", "k"),
@@ -64,7 +63,7 @@ async fn cause_from_status_selects_its_group() {
     }
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, core, every_store)]
 async fn key_is_listed_in_sequence_order_across_pages() {
     // Dead letters and finished rows are in different indexes, and the ids sort differently.
     let all = Vec::from_iter((1..=105).map(|seq| format!("e{seq}")));
@@ -85,7 +84,7 @@ async fn key_is_listed_in_sequence_order_across_pages() {
     }
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, core)]
 async fn replay_warns_only_if_later_events_overtake() {
     let events = [
         ("a1", "invalid", "a"),

@@ -71,7 +71,7 @@ async fn assert_replayed(fixture: &Fixture, sink: &str) {
     assert_eq!(list(fixture, "delivered", sink).await.len(), 1);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn discarded_dead_letter_is_skipped_and_replayable() {
     let library = Library::new().await.with_cli_timers();
@@ -91,9 +91,8 @@ async fn discarded_dead_letter_is_skipped_and_replayable() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs RabbitMQ"]
 async fn unroutable_message_is_skipped_and_replayable() {
     let library = Library::new().await.with_cli_timers().with_broker().await;
     let service = library.open().await;
@@ -116,7 +115,7 @@ async fn unroutable_message_is_skipped_and_replayable() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn row_that_predates_a_sink_is_skipped_and_replayable() {
     let library = Library::new().await.with_cli_timers();
@@ -139,7 +138,7 @@ async fn row_that_predates_a_sink_is_skipped_and_replayable() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delivery_to_a_removed_sink_is_cancelled_and_replayable() {
     let library = Library::new().await.with_cli_timers();
@@ -162,11 +161,10 @@ async fn delivery_to_a_removed_sink_is_cancelled_and_replayable() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, core)]
 async fn sink_can_be_paused_resumed_and_removed() {
     let fixture = Fixture::new().await;
     let mut fixture = fixture.with_sink("hook", "").with_sink("other", "");
-    fixture.store.create_groups(&["hook", "other"]).await;
     fixture.insert(due("first", 0)).await;
     let sidecar = fixture.start();
     fixture.wait_published().await;
@@ -199,7 +197,7 @@ async fn sink_can_be_paused_resumed_and_removed() {
     assert_eq!(cancelled.await, ["orphaned"]);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_replay_increments_the_count() {
     let (library, mock) = (Library::new().await.with_cli_timers(), MockSink::default());
@@ -222,7 +220,7 @@ async fn every_replay_increments_the_count() {
 }
 
 /// The client library attaches returns to the confirms of other messages on the same channel.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_returned_messages_are_skipped() {
     let mut library = Library::new().await.with_broker().await;

@@ -27,7 +27,7 @@ async fn partly_delivered(options: &str) -> Fixture {
     fixture
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn init_rebuilds_the_deliveries() {
     let fixture = partly_delivered("").await;
     let wrong =
@@ -46,7 +46,7 @@ async fn init_rebuilds_the_deliveries() {
     fixture.run("check").await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn relay_repairs_the_deliveries_that_printed_ddl_left_empty() {
     let fixture = partly_delivered("").await;
     fixture.sql().execute(DROP_DELIVERIES).await;
@@ -56,7 +56,7 @@ async fn relay_repairs_the_deliveries_that_printed_ddl_left_empty() {
     assert_eq!(fixture.distinct("late"), ROWS);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn stale_entries_are_ignored() {
     let fixture = partly_delivered("order = 'commit'").await;
     truncate(&fixture).await;
@@ -72,7 +72,7 @@ async fn stale_entries_are_ignored() {
     assert_eq!(fixture.count_sql("orders_outbox_deliveries").await, 0);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn key_counters_continue_from_the_rows() {
     let fixture = initialized("--ordered").await;
     let database = fixture.sql();
@@ -142,7 +142,7 @@ async fn init_recounts_the_usage() {
     assert_eq!(usage.await, 1);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn unknown_columns_and_fields_are_preserved() {
     let fixture = initialized("--ordered").await;
     let database = fixture.sql();

@@ -41,14 +41,14 @@ async fn assert_refused(mut fixture: Fixture) {
     assert_eq!(after, before);
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn newer_format_is_left_unchanged() {
     let fixture = new_fixture().await;
     migrate_incompatibly(&fixture).await;
     assert_refused(fixture).await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn unknown_order_is_a_newer_format() {
     let fixture = new_fixture().await;
     let (ids, sidecar) = (fixture.write(1).await, fixture.start());
@@ -59,7 +59,7 @@ async fn unknown_order_is_a_newer_format() {
     assert_refused(fixture).await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn running_relay_stops_serving_only_the_migrated_outbox() {
     let fixture = new_fixture().await;
     let other = fixture.sibling("other_outbox").init().await;

@@ -48,7 +48,7 @@ async fn restore_elsewhere(fixture: &mut Fixture) {
     (fixture.store, fixture.name, fixture.url) = (target.store, target.name, target.url);
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn name_survives_a_restore_under_another_name() {
     let mut fixture = new_fixture().await;
     let event = format!("{}.orders.placed", fixture.name);
@@ -64,7 +64,7 @@ async fn name_survives_a_restore_under_another_name() {
     sidecar.wait_for_log(notice).await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn outbox_created_after_a_restore_is_named_like_the_others() {
     let mut fixture = initialized("--name a.b").await.sibling("refunds_outbox");
     let old = fixture.name.clone();
@@ -80,7 +80,7 @@ async fn outbox_created_after_a_restore_is_named_like_the_others() {
     }
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn rename_keeps_registered_patterns_matching() {
     let mut fixture = new_fixture().await;
     let (former, new) = (fixture.exchange("placed"), "shop.sales.placed");
@@ -97,7 +97,7 @@ async fn rename_keeps_registered_patterns_matching() {
     }
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn shared_name_is_an_issue() {
     let fixture = initialized("--name shop.sales").await;
     fixture.run("init sales_outbox --name shop.sales").await;
@@ -106,7 +106,7 @@ async fn shared_name_is_an_issue() {
     check.line("ok: shop.sales (table orders_outbox): ");
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn outbox_is_shown_and_selected_by_its_name() {
     let fixture = initialized("--name shop.sales").await;
     let ids = fixture.write(1).await;
@@ -147,7 +147,7 @@ async fn outbox_is_shown_and_selected_by_its_name() {
     removed.line("gone of shop.sales (table orders_outbox): removed");
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn empty_outbox_counts_as_served_by_a_discovering_relay() {
     let fixture = new_fixture().await;
     let (ids, _sidecar) = (fixture.write(1).await, fixture.start());
@@ -162,7 +162,7 @@ async fn empty_outbox_counts_as_served_by_a_discovering_relay() {
     assert!(!status.stdout.contains("no_relay"), "{status:?}");
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn invalid_name_changes_nothing() {
     let fixture = empty_fixture().await;
     for name in ["orders", "shop.", "shop.*", "a b.c", "a.b'"] {
@@ -174,7 +174,7 @@ async fn invalid_name_changes_nothing() {
     assert!(fixture.store.tables().await.is_empty());
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn declared_component_finds_its_outbox() {
     let mut fixture = empty_fixture().await;
     fixture.run("init sales_outbox --name shop.sales").await;
@@ -199,7 +199,7 @@ async fn declared_component_finds_its_outbox() {
     fixture.wait_listed(delivered, 2).await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn library_finds_its_outbox() {
     let fixture = initialized("--name shop.sales").await;
     let mut library = Library::on(&fixture);
@@ -215,9 +215,10 @@ async fn library_finds_its_outbox() {
     assert_eq!(fixture.rows().await.len(), 1);
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn schemas_have_different_default_names() {
-    let base = empty_fixture().await;
+    // Each schema has its own membership groups, which the fixture does not create.
+    let base = empty_fixture().await.with_short_lease();
     let schemas = "CREATE SCHEMA eu; CREATE SCHEMA us";
     base.sql().execute(schemas).await;
     // The second schema is not configured, but it is the connection's current one.
@@ -232,7 +233,7 @@ async fn schemas_have_different_default_names() {
     }
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn declared_component_follows_a_renamed_outbox() {
     let mut fixture = empty_fixture().await.sibling("shop_orders_outbox");
     declare(&mut fixture, "shop.orders");
@@ -247,7 +248,7 @@ async fn declared_component_follows_a_renamed_outbox() {
     assert!(!fixture.store.tables().await.contains(&fixture.outbox));
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn renamed_outbox_waits_for_its_name() {
     const RENAMED: &str = "sales_outbox";
     let mut fixture = new_fixture().await;
@@ -268,7 +269,7 @@ async fn renamed_outbox_waits_for_its_name() {
     }
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn manifest_of_a_missing_outbox_is_ignored() {
     let mut fixture = empty_fixture().await;
     let component = fixture.component();
@@ -282,7 +283,7 @@ async fn manifest_of_a_missing_outbox_is_ignored() {
     fixture.wait_received("all", &ids).await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql)]
 async fn name_need_not_be_a_valid_table_name() {
     let mut fixture = empty_fixture().await.sibling("outbox");
     fixture.run("init --name My-Shop.orders").await;

@@ -17,7 +17,7 @@ async fn run_tool(fixture: &Fixture, command_line: &str, file: &Path) -> Result<
 }
 
 /// Follows "Only the outbox" in `docs/operations/backup.md`.
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn table_is_moved_without_its_functions() {
     let (source, mut target) = (initialized("--ordered").await, empty_fixture().await);
     let insert = |id| {
@@ -50,11 +50,11 @@ async fn table_is_moved_without_its_functions() {
 }
 
 /// `pg_restore --clean` adds the keys last, so rows can repeat.
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn init_repairs_a_restore_that_raced_with_relays_and_writers() {
     let (fixture, dump) = (Fixture::empty().await, NamedTempFile::new().unwrap());
     let (database, init) = (fixture.sql(), "init --ordered --name=tea.pots");
-    let fixture = fixture.sibling("outbox");
+    let fixture = fixture.sibling("outbox").with_short_lease();
     let run = async |tool| run_tool(&fixture, tool, dump.path()).await;
     let start = |events| fixture.start_with(&fixture.sink("hook", &format!("events = {events}")));
     let emit = async |id: &str, name: &str| {

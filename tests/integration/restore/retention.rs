@@ -64,7 +64,7 @@ async fn assert_kept(fixture: &Fixture, finished: usize) {
     assert_eq!(fixture.rows().await.len(), finished + 1);
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn copy_expires_only_once_adopted() {
     let copy = empty_fixture().await.sibling(COPY);
     if !copy.store.is_mongo() {
@@ -96,7 +96,7 @@ async fn copy_expires_only_once_adopted() {
     assert!(!status.stdout.contains("none of its rows expire"));
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn discovery_does_not_complete_a_copied_table() {
     let fixture = new_fixture().await;
     let (ids, store) = (fixture.write(3).await, &fixture.store);
@@ -111,7 +111,7 @@ async fn discovery_does_not_complete_a_copied_table() {
     assert_eq!((store.tables().await, store.rows(COPY).await), before);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn printed_ddl_stores_name_and_retention() {
     let fixture = empty_fixture().await;
     let first = "--retention 1h --name shop.sales --migration 1";
@@ -129,9 +129,11 @@ async fn printed_ddl_stores_name_and_retention() {
     unknown.await.assert_code(2);
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn running_relay_restores_the_manifest() {
     let fixture = initialized("--retention forever --name shop.sales").await;
+    let fixture = fixture.with_short_lease();
+    fixture.store.create_groups(&["all"]).await;
     let (ids, sidecar) = (fixture.write(5).await, fixture.start());
     fixture.wait_received("all", &ids).await;
     finish_long_ago(&fixture).await;
@@ -154,9 +156,11 @@ async fn running_relay_restores_the_manifest() {
     assert_kept(&fixture, 6).await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn relay_restores_the_retention_that_it_has_just_stored() {
     let fixture = new_fixture().await.with("RETENTION", "forever");
+    let fixture = fixture.with_short_lease();
+    fixture.store.create_groups(&["all"]).await;
     fixture.write(1).await;
     let sidecar = fixture.clone().with("INTERVAL", "5s").start();
     sidecar.wait_for_log("attached outboxes").await;

@@ -28,7 +28,7 @@ async fn wait_label(fixture: &Fixture, sink: &str, label: &str) {
 /// Replaces a row while a sink of each order is sending it, and then answers with `status`.
 async fn replace_in_flight(status: u16) {
     const SINKS: [&str; 3] = ["all", "keyed", "commit"];
-    let mut fixture = initialized("--ordered").await.with_timers(2000, 2000);
+    let mut fixture = initialized("--ordered").await.with("INTERVAL", 2000);
     fixture.add_sink("keyed", "order = 'key'");
     fixture.add_sink("commit", "order = 'commit'");
     let hook = &fixture.hook;
@@ -56,12 +56,12 @@ async fn replace_in_flight(status: u16) {
     fixture.wait_finished().await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn success_does_not_finish_the_next_row_with_its_id() {
     replace_in_flight(204).await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn rejection_does_not_dead_letter_the_next_row_with_its_id() {
     replace_in_flight(422).await;
 }
@@ -131,7 +131,7 @@ async fn result_applies_to_a_row_with_a_fractional_time() {
     }
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn tail_follows_ids_that_went_back() {
     let fixture = Fixture::new().await;
     let mut command = fixture.command("tail --json");
@@ -160,7 +160,7 @@ async fn partitioned_fixture() -> Fixture {
     fixture
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn partitioned_table_numbers_keys() {
     let fixture = partitioned_fixture().await;
     fixture.run(&["init", OUTBOX, "--ordered"]).await;
@@ -182,7 +182,7 @@ async fn partitioned_table_numbers_keys() {
     assert!(error.to_string().contains("only for the table"), "{error}");
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn partitioned_table_delivers_both_rows_of_one_event_id() {
     let fixture = partitioned_fixture().await;
     let insert = "INSERT INTO orders_outbox (event_id, name, payload)

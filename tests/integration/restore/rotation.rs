@@ -66,7 +66,7 @@ async fn assert_released(fixture: &Fixture, ids: &[String], event: &str) {
     assert!(!status.stdout.contains(WAITING), "{status:?}");
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn rotated_outbox_waits_for_its_name() {
     let (fixture, event, sidecar) = relayed(false).await;
     assert!(sidecar.stop().await.success());
@@ -106,7 +106,7 @@ async fn outbox_is_rotated_twice_under_a_running_relay() {
 }
 
 /// A name would not help: nothing discovers the outbox, or its sinks are declared for the other.
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn rows_that_no_relay_can_reach_are_reported() {
     let check = async |is_declared, rotated| {
         let (fixture, event, sidecar) = relayed(is_declared).await;
@@ -124,7 +124,7 @@ async fn rows_that_no_relay_can_reach_are_reported() {
     tokio::join!(check(false, "orders_outbox_2026"), check(true, ROTATED));
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn declaring_relay_warns_while_rows_wait_in_a_renamed_outbox() {
     let (fixture, _, sidecar) = relayed(true).await;
     assert!(sidecar.stop().await.success());
@@ -145,7 +145,7 @@ async fn declaring_relay_warns_while_rows_wait_in_a_renamed_outbox() {
 }
 
 /// The renamed outbox is tied to the former one by its component name, by the rename, or by both.
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn sink_that_starts_now_skips_no_row_that_waited_for_it() {
     let check = async |init: Option<&str>, component: Option<&str>| {
         let mut fixture = new_fixture().await;
@@ -182,7 +182,7 @@ async fn sink_that_starts_now_skips_no_row_that_waited_for_it() {
     check(Some("orders"), None).await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn sink_can_be_resumed_and_removed_after_its_outbox_was_renamed() {
     let (mut fixture, _, sidecar) = relayed(true).await;
     assert!(sidecar.stop().await.success());

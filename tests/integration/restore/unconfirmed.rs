@@ -54,7 +54,7 @@ async fn resolve(fixture: &Fixture, sink: &str, rows: usize, verb: &str) {
     assert_eq!(issue(fixture, sink).await, None);
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn row_finished_before_it_is_read_is_an_issue() {
     let mut fixture = new_fixture().await;
     fixture.add_sink("placed", "events = ['*.placed']");
@@ -98,7 +98,7 @@ async fn row_finished_before_it_is_read_is_an_issue() {
     assert!(listed(&fixture, options).await.is_empty());
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, every_store)]
 async fn row_finished_while_it_is_retried_is_an_issue() {
     let mut fixture = new_fixture().await;
     fixture.add_sink("failing", "");

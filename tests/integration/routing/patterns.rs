@@ -13,14 +13,9 @@ const DECLARATION: &str = "[[component]]\nnamespace = 'shop'\nname = 'orders'\n"
 const KEYS: usize = 2;
 
 async fn fixture() -> Fixture {
-    // The default heartbeat, because an expired lease would repeat what is in flight.
-    let fixture = Fixture::empty().await.with_timers(500, 2000);
+    let fixture = Fixture::empty().await;
     let init = ["init", OUTBOX, "--ordered", "--name", "shop.orders"];
     fixture.run(&init).await;
-    fixture
-        .store
-        .create_groups(&[&["all"], &ORDERS[..]].concat())
-        .await;
     fixture
 }
 

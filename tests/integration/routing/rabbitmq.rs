@@ -15,8 +15,7 @@ use super::{bind_topic, drain};
 /// Configures one label on the topic exchange named after the database, routed by country, with
 /// custom headers and payload.
 async fn orders() -> (Fixture, BrokerAdmin) {
-    let mut fixture = Fixture::new().await.with_broker().await.with_long_lease();
-    fixture.store.create_groups(&["amqp"]).await;
+    let mut fixture = Fixture::new().await.with_broker().await;
     let exchange = &fixture.name;
     fixture.config = fixture.declaration(&format!(
         r#"labels = []
@@ -163,7 +162,6 @@ async fn named_events_are_routed_without_label() {
          cloud_events = true\nrouting_key = 'orders.{{payload.country}}.{{label}}'"
     ));
     fixture.add_sink("hook", &format!("events = ['{placed}']"));
-    fixture.store.create_groups(&["hook"]).await;
     let sidecar = fixture.start();
     for (name, country) in [("placed", "de"), ("placed", "fr"), ("paid", "de")] {
         let mut row = event(name, doc! { "country": country });

@@ -120,7 +120,7 @@ async fn assert_exactly_due_rows_are_skipped(scope: Scope) {
     assert_delivered(&fixture, &scheduled).await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn discovering_sink_skips_exactly_the_due_rows() {
     assert_exactly_due_rows_are_skipped(Scope::Discovered).await;
 }
@@ -131,7 +131,7 @@ async fn declared_sink_skips_exactly_the_due_rows() {
 }
 
 async fn assert_backlog_is_skipped_once(scope: Scope) {
-    let fixture = fixture(scope).await;
+    let fixture = fixture(scope).await.with_short_lease();
     fixture.write(5).await;
     let first = fixture.start().ready().await;
     fixture.wait_published().await;

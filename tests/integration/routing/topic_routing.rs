@@ -38,7 +38,6 @@ async fn place_order(orders: &Service, country: &str) {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn queues_receive_matching_routing_keys() {
     let (library, admin, amqp) = route_by_country().await;
     let queues = bind_topic(&admin, &library.name, &["orders.de", "orders.*", "#"]).await;

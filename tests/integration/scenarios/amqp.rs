@@ -13,7 +13,7 @@ use super::{
     consumer::channel,
     json,
     row::find_row,
-    world::{TestWorld, rabbit},
+    world::{TestWorld, broker_uri},
 };
 
 async fn declare(name: &str, kind: ExchangeKind, passive: bool) -> Result<(), lapin::Error> {
@@ -53,7 +53,7 @@ async fn replace_exchange(w: &mut TestWorld, name: String) {
 }
 
 async fn admin() -> BrokerAdmin {
-    BrokerAdmin::connect(&rabbit().await.uri()).await
+    BrokerAdmin::connect(&broker_uri().await).await
 }
 
 #[then("the message has these properties:")]

@@ -13,7 +13,7 @@ use test_support::{Delivery, TestConsumer, eventually, unique};
 use toa_outbox::{BatchError, Message, Outcome, Sink};
 use tokio::time::Instant;
 
-use super::{json, world::rabbit};
+use super::{json, world::broker_uri};
 
 /// AMQP `type` of the sentinel message that [`Consumer::flush`] publishes.
 const MARKER: &str = "marker";
@@ -79,7 +79,7 @@ impl Consumer {
         let names: Vec<&str> = exchanges.iter().map(String::as_str).collect();
         Self {
             source: Source::Queue {
-                queue: TestConsumer::bind_all(&rabbit().await.uri(), &names)
+                queue: TestConsumer::bind_all(&broker_uri().await, &names)
                     .await
                     .into(),
                 exchange: exchanges[0].clone(),
@@ -184,7 +184,7 @@ pub fn pot_id(delivery: &Delivery) -> Option<String> {
 
 /// Opens a channel on a new connection that bypasses the fault-injection proxy.
 pub async fn channel() -> Channel {
-    let uri = rabbit().await.uri();
+    let uri = broker_uri().await;
     let connection = Connection::connect(&uri, ConnectionProperties::default()).await;
     connection
         .expect("RabbitMQ")

@@ -6,9 +6,7 @@ use bson::Document;
 use cucumber::World;
 use mongodb::Client;
 use serde_json::Value;
-use test_support::{
-    Delivery, Fixture, Proxy, Rabbit, eventually, shared_rabbit, state::FailedDelivery, unique,
-};
+use test_support::{Delivery, Fixture, Proxy, amqp_uri, eventually, state::FailedDelivery, unique};
 use toa_outbox::{
     Amqp, Builder, Component, Outbox, Result, Settings, ShutdownReport, Subscription,
 };
@@ -103,19 +101,19 @@ impl TestWorld {
             if !HAS_RABBITMQ.get() {
                 return None;
             }
-            Some(Proxy::start(rabbit().await.port()).await)
+            Some(Proxy::for_amqp(&broker_uri().await))
         };
         let (fixture, proxy) = tokio::join!(Fixture::empty(), start_proxy);
+        let (proxy, proxy_uri) = proxy.unzip();
         if !fixture.store.is_mongo() {
             let columns = "id varchar(64) PRIMARY KEY, state varchar(1000) NOT NULL";
             let create = format!("CREATE TABLE pots ({columns})");
             fixture.sql().execute(&create).await;
         }
-        let uri = |proxy: &Proxy| format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port());
         Self {
             fixture: fixture.sibling(&format!("{namespace}_pots_outbox")),
             settings: Settings {
-                amqp: proxy.iter().map(uri).collect(),
+                amqp: proxy_uri.into_iter().collect(),
                 interval: Duration::from_millis(100),
                 ..Settings::default()
             },
@@ -303,9 +301,10 @@ pub fn consumer_sink() -> &'static str {
     }
 }
 
-pub async fn rabbit() -> &'static Rabbit {
+/// Returns the URI of RabbitMQ, which bypasses the fault-injection proxy.
+pub async fn broker_uri() -> String {
     assert!(HAS_RABBITMQ.get(), "the scenario lacks the tag @rabbitmq");
-    shared_rabbit().await
+    amqp_uri().await
 }
 
 impl fmt::Debug for TestWorld {

@@ -53,8 +53,7 @@ async fn insert_group(fixture: &Fixture, members: &[&str], routes: &[&str]) {
     fixture.store.insert_groups(vec![group]).await;
 }
 
-#[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
+#[store_test(mongodb, sql, every_store)]
 async fn healthy_setup_passes() {
     let fixture = with_broker().await;
     let output = check(&fixture, 0).await;
@@ -111,7 +110,7 @@ async fn reports_missing_and_mismatched_indexes() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn reports_unreadable_rows_and_unknown_routes() {
     let mut fixture = Fixture::empty().await.with_sink("hook", "");
     let partial = state::outstanding_fields(["hook/*", "hook/boiled"]);
@@ -222,7 +221,6 @@ async fn reports_missing_queue_of_the_default_exchange() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn reports_broker_connection_errors() {
     let fixture = initialized().await.unconfigured();
     let port = shared_rabbit().await.port();
@@ -242,14 +240,13 @@ async fn reports_broker_connection_errors() {
 /// Covers `check` with the config file, before and after a relay starts, and without the file.
 #[store_test(mongodb, sql)]
 async fn broker_is_optional_when_sinks_exist() {
-    let mut fixture = initialized().await.with_long_lease();
+    let mut fixture = initialized().await;
     let sink = "[[sink]]\nname = 'out'\nkind = 'stdout'\nevents = ['*', 'cup.*']\n";
     fixture.config = sink.into();
     let before = check(&fixture, 0).await;
     assert_finding(&before, "ok", "broker: not configured", "");
     assert_finding(&before, "warning", "matches no event", "use the form");
 
-    fixture.store.create_groups(&["out"]).await;
     let _relay = fixture.start();
     let output = eventually(TIMEOUT, "an instance is alive", async || {
         let output = fixture.unconfigured().try_run("check").await;
@@ -321,7 +318,7 @@ async fn warns_about_unresponsive_instance() {
 }
 
 /// SQLite has no clock of its own.
-#[store_test(mongodb, postgres, mysql, mariadb)]
+#[store_test(mongodb, postgres, mysql, mariadb, every_store)]
 async fn warns_about_clock_skew() {
     let fixture = initialized().await;
     let (mut command, clock) = (

@@ -37,7 +37,10 @@ async fn check_case(case: &str) -> Result<(), String> {
     let (args, expected) = case.split_once(" => ").unwrap();
     let (outcome, fragments) = expected.split_once(" | ").unwrap();
     let is_expected = |line: &str| fragments.split(" | ").all(|part| line.contains(part));
-    let fixture = Fixture::empty().await.with("AMQP", "amqp://127.0.0.1:2");
+    let fixture = Fixture::empty()
+        .await
+        .with_short_lease()
+        .with("AMQP", "amqp://127.0.0.1:2");
     let mut command = fixture.command("run");
     command.env("TOA_OUTBOX_DATABASE", &fixture.name);
     for arg in args.split(' ') {
@@ -216,7 +219,6 @@ async fn broker_errors_are_actionable() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn missing_exchange_of_unknown_type_is_logged_with_hint() {
     let mut fixture = Fixture::new().await.with_broker().await;
     fixture.config = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\nrouting_key = 'a'".into();

@@ -13,7 +13,7 @@ async fn count_indexes(fixture: &Fixture, table: &str) -> i64 {
     fixture.count_sql(&format!("{source} = '{table}'")).await
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn index_with_our_name_and_other_columns_does_not_count() {
     let fixture = Fixture::empty().await.with_default_table().init().await;
     let on = match engine() {
@@ -36,7 +36,7 @@ async fn index_with_our_name_and_other_columns_does_not_count() {
     fixture.run("check").await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn renamed_outbox_and_its_successor_both_work() {
     let fixture = Fixture::empty().await.with_default_table().init().await;
 
@@ -67,7 +67,7 @@ async fn renamed_outbox_and_its_successor_both_work() {
     fixture.run("check").await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn renamed_outbox_keeps_numbering_its_keys() {
     let fixture = Fixture::empty().await.with_default_table();
 

@@ -62,7 +62,9 @@ async fn sidecar_polls_if_change_streams_are_refused() {
 async fn commit_order_fails_if_change_streams_are_refused() {
     let mongo = exclusive_mongo().await;
     let fixture = Fixture::on_mongo(&mongo.uri()).await.init().await;
-    let discovering = fixture.with_sink("log", "order = 'commit'");
+    let discovering = fixture
+        .with_sink("log", "order = 'commit'")
+        .with_short_lease();
     let mut declaring = discovering.clone();
     declaring.declare("");
     for (fixture, watched) in [(&discovering, DATABASE), (&declaring, &*declaring.outbox)] {
@@ -110,7 +112,8 @@ async fn server_may_forbid_collection_scans() {
     let fixture = Fixture::on_mongo(&mongo.uri()).await.with_sink("hook", "");
     let fixture = fixture.with_sink("log", "order = 'commit'");
     let id = fixture.write(1).await.remove(0);
-    let sidecar = fixture.start();
+    // The relay must create its own groups.
+    let sidecar = fixture.clone().with_short_lease().start();
     fixture.wait_distinct("hook", 1).await;
     fixture.wait_distinct("log", 1).await;
     fixture.wait_listed("--state delivered", 1).await;

@@ -10,7 +10,7 @@ async fn assert_all_fail(fixture: &Fixture, commands: &[&str], cause: &str) {
     futures::future::join_all(runs).await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn missing_table_suggests_init() {
     let mut fixture = Fixture::empty().await.with_default_table();
     assert_all_fail(&fixture, &["run", "status", "list"], "toa-outbox init").await;
@@ -20,7 +20,7 @@ async fn missing_table_suggests_init() {
     assert!(fixture.sql().rows("events").await.is_err());
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn missing_column_is_named() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     fixture
@@ -30,7 +30,7 @@ async fn missing_column_is_named() {
     assert_all_fail(&fixture, &["run", "check", "init"], "digest").await;
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn missing_schema_is_named() {
     let fixture = Fixture::empty().await.with_default_table().init().await;
     let commands = [
@@ -42,7 +42,7 @@ async fn missing_schema_is_named() {
     assert_all_fail(&fixture, &["init typo.outbox"], "typo").await;
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn forgotten_schema_is_suggested() {
     let fixture = Fixture::empty().await.with_default_table();
     fixture.execute("CREATE SCHEMA events").await;
@@ -50,7 +50,7 @@ async fn forgotten_schema_is_suggested() {
     assert_all_fail(&fixture, &["run", "status", "check"], "--schema events").await;
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn missing_privilege_is_reported() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     fixture.insert_sql("first").await;
@@ -65,13 +65,13 @@ async fn missing_privilege_is_reported() {
     assert_eq!(fixture.distinct("hook"), 0);
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn relay_needs_no_ddl_privilege() {
     let mut fixture = Fixture::empty().await.with_default_table();
     fixture.run("init --ordered").await;
     fixture.switch_user("SELECT, INSERT, UPDATE, DELETE").await;
     fixture.insert_sql("first").await;
-    let _sidecar = fixture.start();
+    let _sidecar = fixture.clone().with_short_lease().start();
     fixture.wait_finished().await;
     for command in ["check", "config", "status"] {
         let output = format!("{:?}", fixture.run(command).await);
@@ -79,7 +79,7 @@ async fn relay_needs_no_ddl_privilege() {
     }
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn wrong_password_is_reported() {
     let cause = match engine() {
         Engine::Postgres => "authentication failed",
@@ -91,7 +91,7 @@ async fn wrong_password_is_reported() {
     assert_all_fail(&fixture, &["run", "check", "status", "init"], cause).await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn unreachable_store_is_reported() {
     let mut fixture = Fixture::empty().await.with_default_table();
     if engine() == Engine::Sqlite {

@@ -26,7 +26,7 @@ async fn assert_numbered(fixture: &Fixture, table: &str, last: i64) {
     }
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn documented_privileges_suffice_after_init_ordered() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     let writer = fixture.create_user(&["INSERT ON outbox"]).await;
@@ -44,13 +44,13 @@ async fn documented_privileges_suffice_after_init_ordered() {
 
     fixture.url = relay.url;
     fixture.add_sink("keyed", "order = 'key'");
-    let _sidecar = fixture.start();
+    let _sidecar = fixture.clone().with_short_lease().start();
     fixture.wait_finished().await;
     assert_eq!(fixture.distinct("keyed"), 2);
     fixture.run("check").await;
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn insert_suffices_with_printed_schema() {
     let fixture = Fixture::empty().await.with_default_table();
     let (schema, is_mysql) = (unique("app"), engine() != Engine::Postgres);
@@ -78,7 +78,7 @@ async fn insert_suffices_with_printed_schema() {
     fixture.run(&["check", "--schema", &schema]).await;
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn rust_writer_needs_only_documented_privileges() {
     async fn test<DB: SqlDatabase>(fixture: &Fixture) {
         let open = async |url: &str, is_ordered| {
@@ -133,7 +133,7 @@ async fn rust_writer_needs_only_documented_privileges() {
     }
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn postgres_function_cannot_be_abused() {
     let fixture = Fixture::empty().await.with_default_table();
     fixture.run(INIT_ORDERED).await;
@@ -158,7 +158,7 @@ async fn postgres_function_cannot_be_abused() {
     assert_numbered(&fixture, "outbox", 1).await;
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn broken_postgres_function_is_reported_and_repaired() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     let usage = "USAGE ON SCHEMA public";
@@ -197,7 +197,7 @@ async fn broken_postgres_function_is_reported_and_repaired() {
     fixture.run("check").await;
 }
 
-#[store_test(mysql, mariadb, gate)]
+#[store_test(mysql, mariadb, every_store)]
 async fn broken_mysql_definer_is_reported_and_repaired() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     let writer = fixture.create_user(&["INSERT ON outbox"]).await;
@@ -239,7 +239,7 @@ async fn broken_mysql_definer_is_reported_and_repaired() {
     assert!(!report.contains("are valid"), "{report}");
 }
 
-#[store_test(mysql, mariadb, gate)]
+#[store_test(mysql, mariadb, every_store)]
 async fn unfit_mysql_account_does_not_become_the_definer() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     let writer = fixture.create_user(&["INSERT ON outbox"]).await;
@@ -262,7 +262,7 @@ async fn unfit_mysql_account_does_not_become_the_definer() {
     writer.execute(&insert_keyed("outbox")).await.unwrap();
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn missing_counters_are_reported() {
     let fixture = Fixture::empty().await.with_default_table();
     fixture.run(INIT_ORDERED).await;
@@ -270,7 +270,7 @@ async fn missing_counters_are_reported() {
     fixture.assert_fails("check", "init --ordered").await;
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn installing_and_replacing_triggers_skips_no_number() {
     let fixture = Fixture::empty().await.with_default_table().init().await;
     let (database, is_done) = (fixture.sql(), AtomicBool::new(false));
@@ -305,7 +305,7 @@ async fn installing_and_replacing_triggers_skips_no_number() {
     assert_numbered(&fixture, &numbered, fixture.count_sql(&numbered).await).await;
 }
 
-#[store_test(mysql, mariadb, gate)]
+#[store_test(mysql, mariadb, every_store)]
 async fn interrupted_mysql_replacement_refuses_inserts() {
     let fixture = Fixture::empty().await.with_default_table();
     fixture.run(INIT_ORDERED).await;
@@ -324,7 +324,7 @@ async fn interrupted_mysql_replacement_refuses_inserts() {
     assert_numbered(&fixture, "outbox", 1).await;
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn check_lists_who_can_write() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     let url = fixture.url.clone();

@@ -10,9 +10,12 @@ async fn assert_run_and_check_fail(fixture: &Fixture, cause: &str) {
     }
 }
 
-#[store_test(mongodb, postgres, mysql, gate)]
+#[store_test(mongodb, postgres, mysql, every_store)]
 async fn relay_waits_for_the_database_at_startup() {
-    let mut fixture = Fixture::new().await.with_sink("hook", "");
+    let mut fixture = Fixture::new()
+        .await
+        .with_sink("hook", "")
+        .with_short_lease();
     let proxy = fixture.proxy_store().await;
     let ids = fixture.write(1).await;
     proxy.disconnect();
@@ -28,7 +31,7 @@ async fn relay_waits_for_the_database_at_startup() {
     fixture.wait_received("hook", &ids).await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn check_fails_on_conflicting_order() {
     let mut fixture = Fixture::new().await.with_sink("hook", "");
     fixture.write(1).await;
@@ -40,7 +43,7 @@ async fn check_fails_on_conflicting_order() {
 }
 
 /// MongoDB creates a collection on the first insert.
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn check_fails_on_missing_declared_table() {
     let mut fixture = Fixture::new().await.with_sink("hook", "").sibling("events");
     fixture.declare("");
@@ -48,7 +51,7 @@ async fn check_fails_on_missing_declared_table() {
     assert_run_and_check_fail(&fixture, "belongs to it").await;
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql)]
 async fn check_fails_on_too_many_routes() {
     let mut fixture = Fixture::new().await;
     fixture.declare("");
@@ -59,7 +62,7 @@ async fn check_fails_on_too_many_routes() {
     assert_run_and_check_fail(&fixture, "at most 128").await;
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn check_fails_on_read_only_database() {
     let fixture = Fixture::new().await.with_sink("hook", "");
     let name = &fixture.name;
@@ -79,7 +82,7 @@ async fn check_fails_on_taken_port_unless_a_relay_has_it() {
     fixture.run("check").await;
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn unusable_replica_identity_fails_check() {
     let fixture = Fixture::empty().await.with_default_table();
     fixture.run("init --ordered").await;

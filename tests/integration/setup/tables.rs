@@ -4,9 +4,12 @@ use serde_json::{Value, json};
 use sqlx::{AssertSqlSafe, Row};
 use test_support::{CliOutput, Fixture, engine, insert_into, sql::Engine, store_test, unique};
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn printed_schema_works_without_auto_migrate() {
-    let mut fixture = Fixture::empty().await.with_default_table();
+    let mut fixture = Fixture::empty()
+        .await
+        .with_default_table()
+        .with_short_lease();
     fixture.url = match engine() {
         Engine::Sqlite => "sqlite:/missing/outbox.db".into(),
         _ => fixture.sql().url_via(1),
@@ -31,7 +34,7 @@ async fn printed_schema_works_without_auto_migrate() {
     fixture.run("check").await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn printed_statements_run_one_at_a_time() {
     let fixture = Fixture::empty().await.with_default_table();
     let print = ["init", "--print", "--ordered", "--json"];
@@ -141,7 +144,7 @@ async fn printed_inbox_can_be_renamed_or_omitted() {
     }
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn table_names_are_validated() {
     let mut fixture = Fixture::empty().await.with_default_table();
     let too_long = "x".repeat(41);
@@ -172,9 +175,12 @@ async fn table_names_are_validated() {
     }
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn outbox_in_another_schema_is_delivered() {
-    let fixture = Fixture::empty().await.with_default_table();
+    let fixture = Fixture::empty()
+        .await
+        .with_default_table()
+        .with_short_lease();
     let schema = unique("app");
     let table = format!("{schema}.outbox");
     fixture.execute(&format!("CREATE SCHEMA {schema}")).await;
@@ -196,7 +202,7 @@ async fn outbox_in_another_schema_is_delivered() {
 }
 
 /// With separate registries, each relay would finish rows without the other's sink.
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn qualified_and_unqualified_names_share_a_registry() {
     let mut fixture = Fixture::empty().await.with_default_table();
     let qualified = match engine() {
@@ -221,9 +227,12 @@ async fn qualified_and_unqualified_names_share_a_registry() {
     assert_eq!(fixture.list_ids("--sink hook").await, ["second"]);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn foreign_table_is_never_modified() {
-    let mut fixture = Fixture::empty().await.with_default_table();
+    let mut fixture = Fixture::empty()
+        .await
+        .with_default_table()
+        .with_short_lease();
 
     fixture
         .execute("CREATE TABLE outbox (id bigint, name text, payload text, state int)")

@@ -39,8 +39,7 @@ async fn on_broker(uri: &str) -> Library {
 
 /// Returns a fixture whose default sink has the keys `options`, and its broker's administrator.
 async fn with_sink(options: &str) -> (Fixture, BrokerAdmin) {
-    let mut fixture = Fixture::new().await.with_long_lease().with_broker().await;
-    fixture.store.create_groups(&["amqp"]).await;
+    let mut fixture = Fixture::new().await.with_broker().await;
     fixture.config = format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\n{options}");
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
     (fixture, admin)

@@ -38,7 +38,6 @@ async fn batched_webhook_conforms() {
 
 #[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs RabbitMQ"]
 async fn rabbitmq_conforms() {
     let rabbit = shared_rabbit().await;
     let broker = Broker {

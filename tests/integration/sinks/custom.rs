@@ -259,7 +259,6 @@ async fn with_hanging(sink: &str) -> Library {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn hanging_sink_does_not_extend_shutdown() {
     let fixture = with_hanging("hung")
         .await
@@ -310,7 +309,7 @@ async fn partial_delivery_is_recorded_while_sink_hangs() {
 }
 
 /// The two messages are labels of one row on MongoDB, and named events elsewhere.
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn hanging_handler_does_not_block_same_name_handler() {
     let mut fixture = with_hanging("both").await;
     fixture.component = fixture.bare_component();

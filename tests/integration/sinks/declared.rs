@@ -7,7 +7,7 @@ use test_support::{EVENT, Fixture, Reply, TIMEOUT, row, store_test};
 
 use super::{
     file::{assert_file_has, file_sink},
-    steady,
+    with_slow_polls,
 };
 
 fn delayed(delay: Duration) -> Reply {
@@ -21,9 +21,8 @@ fn assert_received(fixture: &Fixture, sink: &str, ids: &[String]) {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn hung_webhook_does_not_delay_other_sinks() {
-    let fixture = steady(&["amqp", "hook", "log"]).await.with_broker().await;
+    let fixture = with_slow_polls().await.with_broker().await;
     fixture.create_table().await;
     let consumer = fixture.consumer(EVENT).await;
     let path = fixture.dir().join("orders.jsonl");
@@ -44,7 +43,7 @@ async fn hung_webhook_does_not_delay_other_sinks() {
 #[store_test(mongodb)]
 async fn slow_webhook_does_not_delay_other_collections() {
     // No poll happens during the test, so only the change stream can feed the fast webhook.
-    let fixture = steady(&["slow", "quick"]).await.with("INTERVAL", 600_000);
+    let fixture = Fixture::empty().await.with("INTERVAL", 600_000);
     let other = fixture.sibling("invoices_outbox");
     fixture.hook.respond_with(|request| {
         if request.request_line.contains("/slow") {
@@ -69,7 +68,7 @@ async fn slow_webhook_does_not_delay_other_collections() {
 /// A burst exceeds the in-flight limit, so the webhook falls behind the broker.
 #[store_test(mongodb)]
 async fn lagging_webhook_catches_up() {
-    let fixture = steady(&["amqp", "hook"]).await.with_broker().await;
+    let fixture = with_slow_polls().await.with_broker().await;
     let fixture = fixture.with("MAX_IN_FLIGHT", 32);
     let created = fixture.consumer("created").await;
     fixture
@@ -92,7 +91,7 @@ async fn lagging_webhook_catches_up() {
 #[store_test(mongodb)]
 async fn failed_label_is_retried_when_sibling_succeeds() {
     // The default interval. A longer one batches more results into each update.
-    let mut fixture = steady(&["hook"]).await.with("INTERVAL", 5000);
+    let mut fixture = Fixture::empty().await.with("INTERVAL", 5000);
     let failed: Mutex<BTreeSet<String>> = Mutex::default();
     fixture.hook.respond_with(move |request| {
         let is_created = request.header("toa-label") == "created";
@@ -141,9 +140,8 @@ async fn start_now_delivers_first_events_of_database() {
 
 /// The sink has `start = "now"` and starts before the second outbox exists.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn webhook_receives_first_events_of_new_collection() {
-    let fixture = steady(&["amqp", "hook"]).await.with_broker().await;
+    let fixture = with_slow_polls().await.with_broker().await;
     fixture.create_table().await;
     fixture.write(1).await;
     let sidecar = fixture.start_with(&fixture.sink("hook", "start = 'now'"));

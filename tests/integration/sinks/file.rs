@@ -13,7 +13,7 @@ use toa_outbox::JsonLines;
 
 use super::{
     harness::{Behavior, SinkHarness, assert_conforms},
-    number, steady,
+    number, with_slow_polls,
 };
 use crate::common::AnyBuilder;
 
@@ -46,7 +46,7 @@ pub async fn assert_file_has(path: &Path, ids: &[String]) {
 
 #[store_test(mongodb, sql)]
 async fn file_sink_works_without_broker() {
-    let fixture = steady(&["log"]).await;
+    let fixture = with_slow_polls().await;
     fixture.create_table().await;
     let path = fixture.dir().join("orders.jsonl");
     let mut ids = fixture.write(20).await;
@@ -62,7 +62,7 @@ async fn file_sink_works_without_broker() {
 
 /// Returns a fixture whose sink has one attempt per message, and the path that it writes to.
 async fn logging_fixture(name: &str) -> (Fixture, PathBuf) {
-    let mut fixture = steady(&["log", "amqp"]).await.with("INTERVAL", 500);
+    let mut fixture = Fixture::empty().await;
     fixture.create_table().await;
     let path = fixture.dir().join(name);
     fixture.config = file_sink(&path, "*") + "max_attempts = 1\n";
@@ -110,7 +110,6 @@ async fn full_disk_causes_no_dead_letters() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn unopenable_file_affects_only_its_sink() {
     let (fixture, log) = logging_fixture("later/orders.jsonl").await;
     let fixture = fixture.with_broker().await;

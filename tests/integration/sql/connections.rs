@@ -60,7 +60,7 @@ async fn lock_table(fixture: &Fixture, table: &str) -> AnyConnection {
     connection
 }
 
-#[store_test(postgres, mysql, gate)]
+#[store_test(postgres, mysql, every_store)]
 async fn locked_registry_does_not_exhaust_the_server() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     let (relays, user) = start_two_relays(&mut fixture).await;
@@ -90,7 +90,7 @@ async fn absent_synchronous_standby_does_not_exhaust_the_server() {
     fixture.wait_finished().await;
 }
 
-#[store_test(postgres, mariadb, gate)]
+#[store_test(postgres, mariadb, every_store)]
 async fn locked_outbox_does_not_stop_another() {
     let fixture = Fixture::empty().await.with_default_table().init().await;
     let cups = fixture.sibling("cups_outbox").init().await;
@@ -104,7 +104,7 @@ async fn locked_outbox_does_not_stop_another() {
     fixture.wait_received("hook", &["second"]).await;
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn one_allowed_connection_is_enough() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     fixture.add_sink("second", "order = 'commit'");
@@ -128,7 +128,7 @@ async fn one_allowed_connection_is_enough() {
     fixture.assert_fails("status", "raise the limit").await;
 }
 
-#[store_test(postgres, mysql, gate)]
+#[store_test(postgres, mysql, every_store)]
 async fn new_credentials_in_store_file_take_effect() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     let first = fixture.switch_user(PRIVILEGES).await;
@@ -164,7 +164,7 @@ async fn new_credentials_in_store_file_take_effect() {
     assert_eq!(sidecar.logs("rotated"), [""; 0]);
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn idle_polls_are_combined() {
     let args: &[&str] = match engine() {
         Engine::Postgres => &["--log_statement=all"],

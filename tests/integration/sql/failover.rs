@@ -2,7 +2,7 @@
 
 use test_support::{Fixture, Proxy, engine, insert_into, sql::SqlServer, store_test};
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn relays_follow_a_switchover() {
     let primary = SqlServer::start(engine()).await;
     let mut by_name = Fixture::on_sql_server(&primary).await.with_default_table();
@@ -16,7 +16,7 @@ async fn relays_follow_a_switchover() {
     let mut sidecars = Vec::new();
     for fixture in [&by_name, &by_list] {
         fixture.run("init").await;
-        sidecars.push(fixture.start());
+        sidecars.push(fixture.clone().with_short_lease().start());
         fixture.insert_sql("before").await;
     }
     by_name.wait_finished().await;
@@ -34,12 +34,12 @@ async fn relays_follow_a_switchover() {
 }
 
 /// The relay connects as an administrator, whom `read_only` does not stop.
-#[store_test(mysql, mariadb, gate)]
+#[store_test(mysql, mariadb, every_store)]
 async fn demoted_server_is_not_written_to() {
     let server = SqlServer::start(engine()).await;
     let fixture = Fixture::on_sql_server(&server).await.with_default_table();
     fixture.run("init").await;
-    let sidecar = fixture.start();
+    let sidecar = fixture.clone().with_short_lease().start();
     sidecar.wait_page("/readyz", 200, "").await;
     fixture.execute("SET GLOBAL read_only = 1").await;
     sidecar.wait_page("/readyz", 503, "read-only").await;
@@ -69,7 +69,7 @@ async fn hide_one_outbox(fixture: &mut Fixture) -> String {
     grant("cups_outbox")
 }
 
-#[store_test(postgres, mysql, gate)]
+#[store_test(postgres, mysql, every_store)]
 async fn unreadable_discovered_outbox_does_not_stop_the_others() {
     let mut fixture = Fixture::empty().await.with_default_table();
     let grant = hide_one_outbox(&mut fixture).await;
@@ -87,7 +87,7 @@ async fn unreadable_discovered_outbox_does_not_stop_the_others() {
     fixture.wait_received("hook", &["cup"]).await;
 }
 
-#[store_test(postgres, mysql, gate)]
+#[store_test(postgres, mysql, every_store)]
 async fn unreadable_declared_outbox_does_not_stop_the_others() {
     let mut fixture = Fixture::empty().await.with_default_table();
     let grant = hide_one_outbox(&mut fixture).await;

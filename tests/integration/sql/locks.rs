@@ -8,7 +8,7 @@ use test_support::{Fixture, Reply, TIMEOUT, eventually, insert_into, store_test}
 const FREEZES: usize = 10;
 
 /// MySQL's shortest lock timeout is a second, so the test freezes the relay to prolong its locks.
-#[store_test(mysql, mariadb, gate)]
+#[store_test(mysql, mariadb, every_store)]
 async fn frozen_relay_does_not_block_inserts() {
     let mut fixture = Fixture::empty().await.with_default_table();
     fixture.run("init --ordered --retention 1s").await;

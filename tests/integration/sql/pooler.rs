@@ -39,7 +39,7 @@ async fn session(client: &mut Client) -> Vec<String> {
     description
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn commands_leave_the_session_unchanged() {
     let (mut fixture, _pooler, mut client) = setup().await;
     fixture.url += "&pgbouncer=true";
@@ -55,7 +55,7 @@ async fn commands_leave_the_session_unchanged() {
     assert_eq!(fixture.count_sql("app.outbox").await, 0);
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn relay_delivers_in_every_order() {
     const ROWS: usize = 130;
     let (mut fixture, _pooler, mut client) = setup().await;
@@ -85,7 +85,7 @@ async fn relay_delivers_in_every_order() {
     assert_eq!(session(&mut client).await, before);
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn library_leaves_the_session_unchanged() {
     let (fixture, _pooler, mut client) = setup().await;
     let before = session(&mut client).await;

@@ -101,7 +101,7 @@ async fn assert_cheap(fixture: &Fixture) {
     assert!(costly.is_empty(), "{costly:#?}");
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn idle_polls_and_status_skip_dead_entries() {
     let (_server, fixture, _snapshot) = start().await;
     // One row before the history stays outstanding.
@@ -136,7 +136,7 @@ async fn idle_polls_of_emptied_table_skip_dead_entries() {
     fixture.wait_finished().await;
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn rows_behind_the_mark_are_delivered_in_order() {
     let (_server, fixture, _snapshot) = start().await;
     let mut late = fixture.sql().pool.begin().await.unwrap();

@@ -9,7 +9,12 @@ use test_support::{CliOutput, Fixture, TIMEOUT, child_test, eventually, now_mill
 
 #[store_test(sqlite)]
 async fn second_relay_is_refused_until_the_first_dies() {
-    let mut fixture = Fixture::empty().await.with_default_table().init().await;
+    let mut fixture = Fixture::empty()
+        .await
+        .with_default_table()
+        .init()
+        .await
+        .with_short_lease();
     fixture.insert_sql("first").await;
     let sidecar = fixture.start();
     fixture.wait_finished().await;
@@ -29,7 +34,12 @@ async fn second_relay_is_refused_until_the_first_dies() {
 
 #[store_test(sqlite)]
 async fn second_relay_waits_for_the_first_to_stop() {
-    let fixture = Fixture::empty().await.with_default_table().init().await;
+    let fixture = Fixture::empty()
+        .await
+        .with_default_table()
+        .init()
+        .await
+        .with_short_lease();
     fixture.insert_sql("first").await;
     let first = fixture.start();
     fixture.wait_finished().await;
@@ -157,7 +167,12 @@ async fn idle_relay_writes_nothing_and_is_healthy() {
 #[store_test(sqlite)]
 async fn replaced_file_is_reported_and_left_intact() {
     for keeps_inode in [false, true] {
-        let fixture = Fixture::empty().await.with_default_table().init().await;
+        let fixture = Fixture::empty()
+            .await
+            .with_default_table()
+            .init()
+            .await
+            .with_short_lease();
         let path = fixture.url.replace("sqlite:", "");
         let backup = format!("{path}.backup");
         let vacuum = format!("VACUUM INTO '{backup}'");

@@ -129,7 +129,7 @@ fn spellings() -> [&'static str; 4] {
     }
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn server_without_tls_is_refused() {
     let (fixture, authority) = (Fixture::empty().await, CertAuthority::new());
     let (url, [ca, require, _, full]) = (&fixture.url, spellings());
@@ -143,7 +143,7 @@ async fn server_without_tls_is_refused() {
     assert_outcomes("init", &cases).await;
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn server_with_tls_is_verified() {
     let (authority, stranger) = (CertAuthority::new(), CertAuthority::new());
     let identity = authority.issue("server", &["localhost"]);
@@ -197,7 +197,7 @@ async fn server_with_tls_is_verified() {
     assert_outcomes("init", &cases).await;
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn schema_parameter_selects_the_schema() {
     let mut fixture = Fixture::empty().await;
     fixture.execute("CREATE SCHEMA app").await;
@@ -208,7 +208,7 @@ async fn schema_parameter_selects_the_schema() {
     assert_eq!(fixture.count_sql("app.outbox").await, 0);
 }
 
-#[store_test(postgres, mysql, gate)]
+#[store_test(postgres, mysql, every_store)]
 async fn schemes_of_other_clients_connect() {
     let url = Fixture::empty().await.url;
     let (_, rest) = url.split_once(':').unwrap();

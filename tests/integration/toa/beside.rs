@@ -33,7 +33,8 @@ async fn create(fixture: &Fixture, entities: &[&str]) -> Vec<String> {
 async fn kafka_gets_every_row_across_a_kill() {
     use std::{collections::BTreeSet, sync::Mutex};
 
-    let (kafka, mut fixture) = (test_support::kafka::shared().await, toa_fixture().await);
+    let kafka = test_support::kafka::shared().await;
+    let mut fixture = toa_fixture().await.with_short_lease();
     let (topic, brokers) = (fixture.name.clone(), kafka.brokers());
     kafka.create_topic(&topic, 1).await;
     fixture.config += &format!(
@@ -97,7 +98,7 @@ async fn kafka_gets_every_row_across_a_kill() {
 
 #[store_test(mongodb)]
 async fn sink_that_starts_now_skips_retained_rows() {
-    let fixture = toa_fixture().await.with_long_lease();
+    let fixture = toa_fixture().await;
     let fixture = fixture.with_sink("hook", "order = 'commit'\nstart = 'now'");
     create(&fixture, &["published"]).await;
     settle(&fixture).await;
@@ -113,10 +114,7 @@ async fn sink_that_starts_now_skips_retained_rows() {
 #[store_test(mongodb)]
 async fn rejected_row_is_retried_after_toa_has_published_it() {
     let options = "order = 'commit'\nmax_attempts = 1";
-    let fixture = toa_fixture()
-        .await
-        .with_long_lease()
-        .with_sink("hook", options);
+    let fixture = toa_fixture().await.with_sink("hook", options);
     let is_refusing = refuse_bad(&fixture, 422);
     let ids = create(&fixture, &["bad", "good"]).await;
     let _sidecar = fixture.start();

@@ -11,7 +11,6 @@ const SINK: &str = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\nenvelope = 'toa'\n";
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn comq_receives_header_body_and_id() {
     let mut fixture = with_vhost(Fixture::new().await).await;
     fixture.config += SINK;

@@ -171,7 +171,7 @@ async fn rows_for_other_destinations_stay_with_toa() {
 
 #[store_test(mongodb)]
 async fn ordered_sink_gets_both_history_and_backlog() {
-    let fixture = guide_fixture().await.with_long_lease();
+    let fixture = guide_fixture().await.with("HEARTBEAT", 3000);
     let fixture = fixture.with_sink("hook", "order = 'commit'\nevents = ['*.sync']");
     let mut ids = fixture.insert_all(lifetime("old")).await;
     settle(&fixture).await;
@@ -184,7 +184,7 @@ async fn ordered_sink_gets_both_history_and_backlog() {
 
 #[store_test(mongodb)]
 async fn sink_that_ran_beside_toa_repeats_the_backlog_in_order() {
-    let fixture = guide_fixture().await.with_long_lease();
+    let fixture = guide_fixture().await;
     let sink = fixture.sink("hook", "order = 'commit'\nevents = ['*.updated']");
     let update = |version| toa_row(Some(pot("pot", version - 1, 20)), pot("pot", version, 20));
     let mut expected = fixture.insert_all(vec![update(1)]).await;

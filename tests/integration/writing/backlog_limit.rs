@@ -60,7 +60,7 @@ async fn fill(outbox: &Service, size: usize) {
     panic!("the backlog limit was never reached");
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb)]
+#[store_test(mongodb, postgres, mysql, mariadb, core)]
 async fn concurrent_writers_overshoot_within_bound() {
     const LIMIT: u64 = 64;
     const INSTANCES: u64 = 4;
@@ -99,7 +99,7 @@ async fn concurrent_writers_overshoot_within_bound() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn writes_resume_when_backlog_shrinks() {
     let fixture = stalled_fixture(BacklogLimit::Rows(20)).await;
     let outbox = fixture.open().await;
@@ -120,7 +120,7 @@ async fn writes_resume_when_backlog_shrinks() {
     assert!(ids().await.is_superset(&before), "rows were evicted");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core, every_store)]
 async fn dead_letters_count_toward_limit() {
     let fixture = stalled_fixture(BacklogLimit::Rows(4)).await;
     fixture.run(&["init", &fixture.outbox]).await;
@@ -145,7 +145,7 @@ async fn dead_letters_count_toward_limit() {
     .await;
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn byte_limit_uses_average_row_size() {
     const LIMIT: u64 = 3 << 20;
     let fixture = stalled_fixture(BacklogLimit::Bytes(LIMIT)).await;
@@ -176,7 +176,7 @@ async fn append(fixture: &Fixture, outbox: &Service, event: Event) -> Result<()>
     result.map(|staged| assert!(staged.is_some()))
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core, every_store)]
 async fn full_outbox_accepts_only_duplicate_appends() {
     let fixture = stalled_fixture(BacklogLimit::Rows(1)).await;
     let outbox = fixture.open().await;
@@ -222,7 +222,7 @@ async fn limit_fails_open_on_count_error() {
 }
 
 /// The handler emits one row for each row of a full backlog. Refusing these would deadlock.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn handler_emits_bypass_limit() {
     let mut fixture = Library::new().await;
     fixture.store.create_groups(&["billing"]).await;

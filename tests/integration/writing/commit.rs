@@ -29,7 +29,7 @@ async fn insert_and_emit(outbox: &Outbox, id: i32) -> toa_outbox::Result<()> {
         .await
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn committed_row_is_delivered_and_marked() {
     let fixture = Library::new().await.with_broker().await;
     let created = fixture.consumer("created").await;
@@ -162,7 +162,7 @@ async fn retried_transaction_keeps_row_id() {
 }
 
 /// Covers a transaction body that aborts, panics or is cancelled.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn uncommitted_transaction_publishes_nothing() {
     let fixture = Library::new().await.with_broker().await;
     let created = fixture.consumer("created").await;
@@ -215,7 +215,7 @@ async fn uncommitted_transaction_publishes_nothing() {
     assert_eq!(created.count(), 1);
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn writes_fail_outside_a_transaction() {
     let fixture = Library::new().await;
     let outbox = open(&fixture).await.mongo().clone();
@@ -272,7 +272,7 @@ async fn failed_transaction_is_not_left_open() {
     eventually(limit, "no transaction is open", is_idle).await;
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn first_transactions_survive_racing_collection_creation() {
     let fixture = Arc::new(Library::new().await.with_broker().await);
     let created = fixture.consumer("created").await;

@@ -25,10 +25,9 @@ async fn insert_named(fixture: &Fixture, id: &str, name: &str) -> Option<String>
     result.err().map(|error| error.to_string())
 }
 
-#[store_test(mongodb, sql, gate)]
+#[store_test(mongodb, sql, core, every_store)]
 async fn only_deliverable_names_are_accepted() {
     let fixture = Fixture::new().await.with_sink("all", "");
-    fixture.store.create_groups(&["all"]).await;
     let spaces = ('\0'..='\u{ffff}').filter(|c| c.is_whitespace());
     let mut invalid = Vec::from_iter(spaces.map(|space| format!("placed{space}")));
     invalid.extend(["Order Placed", "", "a*", "a/b", &"é".repeat(129)].map(String::from));
@@ -59,7 +58,7 @@ async fn only_deliverable_names_are_accepted() {
     assert!(!fixture.received("all").contains(&"invalid".into()));
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn inconsistent_rows_are_refused() {
     let fixture = Fixture::new().await;
     for (columns, values) in [
@@ -91,7 +90,7 @@ async fn inconsistent_rows_are_refused() {
     }
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn inconsistent_documents_are_refused() {
     let fixture = Fixture::new().await;
     let bytes = |subtype, length| Binary {
@@ -120,7 +119,7 @@ async fn inconsistent_documents_are_refused() {
     }
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn missing_trigger_is_reported_and_restored() {
     let fixture = Fixture::new().await.with_sink("all", "");
     let drop = format!("DROP TRIGGER toa_outbox_check ON {OUTBOX}");

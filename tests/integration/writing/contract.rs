@@ -56,7 +56,7 @@ fn parse_event(input: &Value) -> Option<Event> {
     Some(headers.into_iter().fold(event, add_header))
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn emitted_rows_match_contract() {
     let fixture = Library::new().await;
     let outbox = open(&fixture).await.mongo().clone();
@@ -120,7 +120,7 @@ impl InboxMessage for CaseMessage<'_> {
     }
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn inbox_records_match_contract() {
     let fixture = Fixture::empty().await;
     let inbox = Inbox::open(fixture.mongo()).await.unwrap();

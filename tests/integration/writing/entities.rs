@@ -7,13 +7,13 @@ use mongodb::{
     event::{EventHandler, command::CommandEvent},
     options::{ClientOptions, IndexOptions},
 };
-use test_support::{Fixture, Store, TIMEOUT, shared_mongo, store_test};
+use test_support::{Fixture, Store, TIMEOUT, mongodb_uri, store_test};
 use toa_outbox::{EntityFields, Error};
 
 use super::{count, open};
 use crate::common::Library;
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn concurrent_first_creates_do_not_conflict() {
     let mut fixture = Library::new().await;
     let (sender, conflicts) = std::sync::mpsc::channel();
@@ -37,10 +37,10 @@ async fn concurrent_first_creates_do_not_conflict() {
 }
 
 /// The replica set has no secondary, so a read that honours the read preference would fail.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn entity_reads_ignore_secondary_read_preference() {
     let secondary = "readPreference=secondary&serverSelectionTimeoutMS=5000";
-    let uri = format!("{}&{secondary}", shared_mongo().await.uri());
+    let uri = format!("{}&{secondary}", mongodb_uri().await);
     let fixture = Library::on(&Fixture::on_mongo(&uri).await);
     let outbox = open(&fixture).await.mongo().clone();
     outbox.create(doc! { "_id": 1 }, 1).await.unwrap();
@@ -55,7 +55,7 @@ async fn entity_reads_ignore_secondary_read_preference() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn assign_supports_positional_operator() {
     let outbox = open(&Library::new().await).await.mongo().clone();
     let entity = doc! { "_id": 1, "cups": [{ "size": 1 }, { "size": 2 }] };
@@ -69,7 +69,7 @@ async fn assign_supports_positional_operator() {
 }
 
 /// Otherwise a web service would tell its client to retry a request that can never succeed.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn invalid_assign_is_not_retryable() {
     let outbox = open(&Library::new().await).await.mongo().clone();
     let unique = IndexOptions::builder().unique(true).build();
@@ -92,7 +92,7 @@ async fn invalid_assign_is_not_retryable() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn entity_helpers_use_the_configured_fields() {
     let mut fixture = Library::new().await.with_broker().await;
     let fields = EntityFields::new("id", "VERSION", "DELETED");
@@ -116,7 +116,7 @@ async fn entity_helpers_use_the_configured_fields() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn ids_and_versions_are_compared_literally() {
     let outbox = open(&Library::new().await).await.mongo().clone();
     let stored = outbox.create(doc! { "_id": "a" }, 1).await.unwrap();

@@ -55,7 +55,7 @@ async fn numbered_rows(fixture: &Library, key: &str) -> Vec<Document> {
     rows
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb)]
+#[store_test(mongodb, postgres, mysql, mariadb, core, every_store)]
 async fn concurrent_writers_number_a_key_in_commit_order() {
     let fixture = ordered_fixture().await;
     let outboxes = [open(&fixture).await, open(&fixture).await];
@@ -79,7 +79,7 @@ async fn concurrent_writers_number_a_key_in_commit_order() {
     join_all(outboxes.iter().map(Service::shutdown)).await;
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn unwritten_events_leave_no_gap() {
     let fixture = ordered_fixture().await;
     let service = open(&fixture).await;
@@ -119,7 +119,7 @@ async fn unwritten_events_leave_no_gap() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core, every_store)]
 async fn keys_are_stored_as_text() {
     let fixture = ordered_fixture().await;
     let outbox = open(&fixture).await;
@@ -172,7 +172,7 @@ async fn keys_are_stored_as_text() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn redacted_key_is_not_stored() {
     let mut fixture = ordered_fixture().await;
     fixture.component = fixture.component.redact([Redact::hash("key")]);
@@ -184,7 +184,7 @@ async fn redacted_key_is_not_stored() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn cancel_succeeds_only_beyond_the_transaction_lifetime() {
     let fixture = ordered_fixture().await;
     let service = open(&fixture).await;
@@ -220,7 +220,7 @@ async fn cancel_succeeds_only_beyond_the_transaction_lifetime() {
 }
 
 /// Without a sink, the event is held in memory until the commit.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn cancel_finds_an_event_of_the_same_transaction() {
     let fixture = ordered_fixture().await;
     let without_sink = fixture.without_sinks().open_mongo().await;
@@ -236,7 +236,7 @@ async fn cancel_finds_an_event_of_the_same_transaction() {
     without_sink.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn key_ordered_handler_waits_for_a_failed_event() {
     let fixture = ordered_fixture().await;
     fixture.store.create_groups(&["billing"]).await;
@@ -271,7 +271,7 @@ async fn key_ordered_handler_waits_for_a_failed_event() {
     assert_eq!(*calls.lock().unwrap(), [1, 1, 2, 3]);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, core)]
 async fn invalid_handler_options_are_rejected() {
     let fixture = ordered_fixture().await;
     for (name, options, problem) in [

@@ -135,7 +135,7 @@ async fn transactional_handlers_share_half_of_the_pool() {
     outbox.shutdown().await;
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn relays_of_one_pool_share_its_budget() {
     let fixture = Fixture::empty().await;
     let pool = sqlx::PgPool::connect_lazy(&fixture.url).unwrap();

@@ -84,7 +84,7 @@ async fn decrement_contended(
     decrement(tx).await
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn transaction_is_atomic_without_sinks() {
     let fixture = Library::new().await.without_sinks();
     let outbox = fixture.open_mongo().await;
@@ -111,7 +111,7 @@ async fn transaction_is_atomic_without_sinks() {
 }
 
 /// A hundred concurrent transactions decrement the same document.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn conflict_in_custom_error_is_retried() {
     let mut fixture = Library::new().await;
     // The conflicts serialize the transactions, which is slow on a busy machine.
@@ -141,7 +141,7 @@ async fn conflict_in_custom_error_is_retried() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn conflict_in_refused_error_is_retried() {
     let (outbox, stock) = open_stocked(&Library::new().await, 2).await;
     let mut runs = 0;
@@ -157,7 +157,7 @@ async fn conflict_in_refused_error_is_retried() {
 }
 
 /// Eight conflicts exceed the retry limit for opaque errors, so the driver error must be found.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn conflict_in_error_report_is_retried() {
     let (outbox, stock) = open_stocked(&Library::new().await, 9).await;
     let mut runs = 0;
@@ -172,7 +172,7 @@ async fn conflict_in_error_report_is_retried() {
 }
 
 /// The server aborts both transactions, and the opaque error hides whether the cause is transient.
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn opaque_error_has_bounded_retries() {
     let (outbox, stock) = open_stocked(&Library::new().await, 2).await;
     let mut runs = 0;
@@ -196,7 +196,7 @@ async fn opaque_error_has_bounded_retries() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb)]
+#[store_test(mongodb, core)]
 async fn permanent_error_is_not_retried() {
     let (outbox, stock) = open_stocked(&Library::new().await, 1).await;
     let mut runs = 0;

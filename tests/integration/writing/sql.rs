@@ -18,7 +18,7 @@ fn id(text: &str) -> RowId {
     RowId::Text(text.into())
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn writer_emits_in_the_callers_transaction() {
     async fn test<DB: SqlDatabase>(fixture: &Library, pool: Pool<DB>) {
         let component = fixture.bare_component().ordered(true).integrity(true);
@@ -69,7 +69,7 @@ async fn writer_emits_in_the_callers_transaction() {
     with_pool!(test);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn cancel_deletes_only_rows_that_are_not_due() {
     async fn test<DB: SqlDatabase>(fixture: &Library, pool: Pool<DB>) {
         let outbox = writer(fixture, &pool).await;
@@ -104,7 +104,7 @@ async fn cancel_deletes_only_rows_that_are_not_due() {
     with_pool!(test);
 }
 
-#[store_test(mysql, mariadb, gate)]
+#[store_test(mysql, mariadb, every_store)]
 async fn emit_sees_a_cancellation_after_its_snapshot() {
     let fixture = &Library::new().await;
     let pool = sqlx::MySqlPool::connect_lazy(&fixture.url).unwrap();
@@ -127,7 +127,7 @@ async fn emit_sees_a_cancellation_after_its_snapshot() {
 }
 
 /// An explicit `ROLLBACK` leaves sqlx as unaware as a deadlock or a full disk does.
-#[store_test(sqlite, mysql, mariadb, gate)]
+#[store_test(sqlite, mysql, mariadb, every_store)]
 async fn writes_fail_after_the_database_rolled_back() {
     async fn test<DB: SqlDatabase>(fixture: &Library, pool: Pool<DB>)
     where
@@ -154,7 +154,7 @@ async fn writes_fail_after_the_database_rolled_back() {
 }
 
 /// Reading a missing id would abort one transaction on PostgreSQL, and block it on MySQL.
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn serializable_writers_with_their_own_ids_do_not_conflict() {
     async fn test<DB: SqlDatabase>(fixture: &Library, pool: Pool<DB>) {
         let outbox = writer(fixture, &pool).await;

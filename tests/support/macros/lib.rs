@@ -1,15 +1,25 @@
 //! The `store_test` attribute, which `test_support` re-exports.
 
 use proc_macro::TokenStream;
+use proc_macro2::TokenStream as Tokens;
 use quote::{format_ident, quote};
 use syn::{Error, Ident, ItemFn, Token, parse_macro_input, punctuated::Punctuated};
 
 const SQL_STORES: [&str; 4] = ["sqlite", "postgres", "mysql", "mariadb"];
 
-/// The arguments that `.config/nextest.toml` looks for in a test's name.
-const TAGS: [&str; 3] = ["gate", "nightly", "serial"];
+/// The arguments that are not stores. `tests/support/scripts/tiers.py` finds them in a test's name.
+const TAGS: [&str; 8] = [
+    "quick",
+    "core",
+    "every_store",
+    "main_stores",
+    "rotating",
+    "nightly",
+    "third_party",
+    "serial",
+];
 
-/// Turns an async function into a module with one test per store.
+/// Turns an async function into a module with one test *case* per store.
 ///
 /// The arguments are `mongodb`, `sqlite`, `postgres`, `mysql` and `mariadb`, or `sql` for the last
 /// four. The test gets its store from `Fixture::new` or `Engine::current`.
@@ -17,19 +27,25 @@ const TAGS: [&str; 3] = ["gate", "nightly", "serial"];
 /// The argument `pgbouncer`, which `sql` does not include, selects PostgreSQL and makes
 /// `Pooler::is_selected` return `true`. The test must then start a pooler and connect through it.
 ///
-/// The merge gate runs a test on MongoDB and SQLite. These arguments become part of its name:
+/// By default, the merge gate runs one case of a test, and `make test-all` one that it chooses by
+/// seed. Further arguments are tags, which become part of the name:
 ///
-/// - `gate`: the merge gate also runs it on the SQL servers.
-/// - `nightly`: the merge gate leaves it out.
-/// - `serial`: it runs alone.
+/// | Tag | Meaning |
+/// | --- | --- |
+/// | `quick` | `cargo test` runs the SQLite case. It takes seconds, and needs no other program |
+/// | `core` | `make test` runs the MongoDB case. It needs only `mongodb_uri` and `amqp_uri` |
+/// | `every_store` | The outcome depends on the store, so `make test-all` runs every case |
+/// | `main_stores` | `make test-all` runs the MongoDB and PostgreSQL cases. The others rotate |
+/// | `rotating` | A long chaos run. `make test-all` chooses a few such cases by seed |
+/// | `nightly` | The merge gate leaves it out, as it does `rotating` and `third_party` |
+/// | `third_party` | Only `make release-check` runs it, after installing the tools or packages |
+/// | `serial` | It runs alone |
 ///
-/// Plain `cargo test` runs it on SQLite, unless it is `nightly` or `serial`. Add
-/// `#[ignore = "needs ..."]` if it needs a broker or another program there. Add
-/// `#[tokio::test(...)]` to choose the runtime.
+/// Add `#[tokio::test(...)]` to choose the runtime.
 ///
 /// ```ignore
-/// #[store_test(mongodb, sqlite)]
-/// async fn row_is_delivered() {} // row_is_delivered::mongodb, row_is_delivered::sqlite
+/// #[store_test(mongodb, sqlite, core)]
+/// async fn row_is_delivered() {} // row_is_delivered::core::mongodb, row_is_delivered::sqlite
 ///
 /// #[store_test(postgres, nightly)]
 /// async fn plan_uses_index() {} // plan_uses_index::nightly::postgres
@@ -38,62 +54,97 @@ const TAGS: [&str; 3] = ["gate", "nightly", "serial"];
 pub fn store_test(arguments: TokenStream, test: TokenStream) -> TokenStream {
     let arguments =
         parse_macro_input!(arguments with Punctuated::<Ident, Token![,]>::parse_separated_nonempty);
-    let (tags, stores): (Vec<_>, Vec<_>) = arguments
-        .into_iter()
-        .partition(|argument| TAGS.iter().any(|tag| argument == tag));
-    let mut body = parse_macro_input!(test as ItemFn);
-    let (attributes, name) = (std::mem::take(&mut body.attrs), &body.sig.ident);
-    if stores.is_empty() {
-        let error = Error::new(name.span(), "expected at least one store");
-        return error.into_compile_error().into();
-    }
-    let has = |name| {
-        let mut paths = attributes
-            .iter()
-            .map(|attribute| &attribute.path().segments);
-        paths.any(|path| path.last().is_some_and(|last| last.ident == name))
-    };
-    let runtime = (!has("test")).then(|| quote!(#[tokio::test]));
-    let is_slow = tags.iter().any(|tag| tag != "gate");
-    let parents = vec![quote!(super::); 1 + tags.len()];
+    let test = parse_macro_input!(test as ItemFn);
 
-    let stores = stores.into_iter().flat_map(|argument| {
+    expand(arguments, test)
+        .unwrap_or_else(Error::into_compile_error)
+        .into()
+}
+
+fn expand(arguments: impl IntoIterator<Item = Ident>, mut test: ItemFn) -> syn::Result<Tokens> {
+    let mut stores = Vec::new();
+    let mut tags = Vec::new();
+    for argument in arguments {
         if argument == "sql" {
-            Vec::from(SQL_STORES.map(|store| format_ident!("{store}")))
+            stores.extend(SQL_STORES.map(|store| format_ident!("{store}")));
+        } else if TAGS.iter().any(|tag| argument == tag) {
+            tags.push(argument);
         } else {
-            vec![argument]
+            stores.push(argument);
         }
-    });
-    let tests = stores.map(|store| {
-        let (engine, reason) = match store.to_string().as_str() {
-            "mongodb" => (quote!(None), Some("needs MongoDB")),
-            "sqlite" => (quote!(Some(Engine::Sqlite)), is_slow.then_some("slow")),
-            "postgres" => (quote!(Some(Engine::Postgres)), Some("needs PostgreSQL")),
-            "pgbouncer" => (quote!(Some(Engine::Postgres)), Some("needs PgBouncer")),
-            "mysql" => (quote!(Some(Engine::MySql)), Some("needs MySQL")),
-            "mariadb" => (quote!(Some(Engine::MariaDb)), Some("needs MariaDB")),
-            _ => return Error::new(store.span(), "unknown store").into_compile_error(),
-        };
-        let is_pooled = store == "pgbouncer";
-        let reason = reason.filter(|_| !has("ignore"));
-        let ignore = reason.map(|reason| quote!(#[ignore = #reason]));
-        quote! {
-            #runtime
-            #(#attributes)*
-            #ignore
-            async fn #store() {
-                Engine::set_current(#engine);
-                Pooler::set_selected(#is_pooled);
-                #(#parents)* #name().await;
-            }
-        }
-    });
-    let mut module = quote! {
-        use test_support::sql::{Engine, Pooler};
-        #(#tests)*
-    };
-    for tag in tags.iter().rev() {
-        module = quote!(mod #tag { #module });
     }
-    quote!(#body mod #name { #module }).into()
+    if stores.is_empty() {
+        let span = test.sig.ident.span();
+        return Err(Error::new(span, "expected at least one store"));
+    }
+
+    // Tags for one store go first, so that no two modules at one level have the same name.
+    tags.sort_by_key(|tag| TAGS.iter().position(|name| tag == name));
+
+    // The cases with the same tags share their modules.
+    let mut groups: Vec<(Vec<&Ident>, Tokens)> = Vec::new();
+    for store in &stores {
+        let tags: Vec<_> = tags.iter().filter(|tag| applies(tag, store)).collect();
+        let case = case(&test, store, &tags)?;
+        match groups.iter_mut().find(|(other, _)| *other == tags) {
+            Some((_, cases)) => cases.extend(case),
+            None => groups.push((tags, case)),
+        }
+    }
+
+    let modules = groups.into_iter().map(|(tags, cases)| nest(&tags, cases));
+    test.attrs.clear();
+    let name = &test.sig.ident;
+    Ok(quote!(#test mod #name { #(#modules)* }))
+}
+
+fn applies(tag: &Ident, store: &Ident) -> bool {
+    match tag.to_string().as_str() {
+        "quick" => store == "sqlite",
+        "core" => store == "mongodb",
+        _ => true,
+    }
+}
+
+/// Returns the function that runs `test` on `store`, for a module below one module per tag.
+fn case(test: &ItemFn, store: &Ident, tags: &[&Ident]) -> syn::Result<Tokens> {
+    let engine = match store.to_string().as_str() {
+        "mongodb" => quote!(None),
+        "sqlite" => quote!(Some(test_support::sql::Engine::Sqlite)),
+        "postgres" | "pgbouncer" => quote!(Some(test_support::sql::Engine::Postgres)),
+        "mysql" => quote!(Some(test_support::sql::Engine::MySql)),
+        "mariadb" => quote!(Some(test_support::sql::Engine::MariaDb)),
+        _ => return Err(Error::new(store.span(), "unknown store or tag")),
+    };
+    let is_pooled = store == "pgbouncer";
+
+    let attributes = &test.attrs;
+    let has_runtime = attributes.iter().any(|attribute| {
+        let last = attribute.path().segments.last();
+        last.is_some_and(|segment| segment.ident == "test")
+    });
+    let runtime = (!has_runtime).then(|| quote!(#[tokio::test]));
+
+    let is_quick = tags.iter().any(|tag| *tag == "quick");
+    let ignore = (!is_quick).then(|| quote!(#[ignore = "not a quick test"]));
+
+    let name = &test.sig.ident;
+    let parents = vec![quote!(super::); 1 + tags.len()];
+    Ok(quote! {
+        #runtime
+        #(#attributes)*
+        #ignore
+        async fn #store() {
+            test_support::sql::Engine::set_current(#engine);
+            test_support::sql::Pooler::set_selected(#is_pooled);
+            #(#parents)* #name().await;
+        }
+    })
+}
+
+/// Wraps `items` in one module per tag, with the first tag outermost.
+fn nest(tags: &[&Ident], items: Tokens) -> Tokens {
+    tags.iter()
+        .rev()
+        .fold(items, |items, tag| quote!(mod #tag { #items }))
 }

@@ -1,83 +1,181 @@
 #!/usr/bin/env python3
-"""Fails unless every test function in the sources is compiled, and is in exactly one tier.
+"""Chooses the test cases of a tier, and runs them with cargo-nextest.
 
-Usage: tiers.py NEXTEST_LIST_COMMAND...
+Usage: tiers.py [--list] TIER [ARGUMENT...]
 
-The tiers are profiles in .config/nextest.toml.
+TIER is gate, all, release or soak. Both `nextest list` and `nextest run` get the ARGUMENTs, which
+select features and may narrow the tests. SEED repeats the choices of the tier `all`.
+
+`cargo test` and `make test` need no script: they select by `#[ignore]` and by the tag `core`. The
+tags are documented in tests/support/macros/lib.rs.
 """
 
 import json
+import os
 import pathlib
+import random
 import re
 import subprocess
 import sys
+from collections import defaultdict
+from dataclasses import dataclass
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
-TIERS = ["core", "gate", "nightly"]
+NEXTEST = [str(ROOT / ".servers/nextest/bin/cargo-nextest"), "nextest"]
+TARGETS = ["--lib", "--test", "*", "--run-ignored", "all"]
+
+# In the gate's order of preference.
+STORES = ["mongodb", "postgres", "sqlite", "mysql", "mariadb", "pgbouncer"]
+MAIN_STORES = {"mongodb", "postgres"}
+TAGS = {"quick", "core", "every_store", "main_stores", "rotating", "nightly", "third_party", "serial"}
+
+# The number of rotating cases in one run of `make test-all`.
+ROTATING_CASES = 3
 
 # The name of a function that is no test, but the entry point of a process that a test starts.
 ENTRY_POINT = "child_process"
-ENTRY_POINT_ATTRIBUTE = '#[ignore = "the entry point of a child process"]'
 
-# The profiles select by these, so a test with such a name would change its tier.
-RESERVED = {ENTRY_POINT, "gate", "nightly", "serial", "postgres", "pgbouncer", "mysql", "mariadb"}
+# Captures the name.
+TEST_FUNCTION = re.compile(r"^ *#\[(?:tokio::|(?:test_support::)?store_)?test\b.*?\bfn (\w+)", re.MULTILINE | re.DOTALL)
 
-# Captures the attributes and the name.
-TEST_FUNCTION = re.compile(r"^ *(#\[(?:tokio::|store_)?test\b.*?)\bfn (\w+)", re.M | re.S)
-
-# The folder of each binary's root module. The model checker has the library's files as `library`.
+# The folder of each binary's root module.
 FOLDERS = {
-    "toa-outbox ": "src/",
-    "membership-model library::": "src/",
-    "toa-outbox::integration ": "tests/integration/",
-    "toa-outbox::chaos ": "tests/chaos/",
+    "toa-outbox": "src",
+    "membership-model": "src",
+    "toa-outbox::integration": "tests/integration",
+    "toa-outbox::chaos": "tests/chaos",
 }
 
 
-def list_tests(*arguments):
-    """Returns the tests that nextest selects, as `BINARY NAME`."""
-    command = [*sys.argv[1:], "--message-format", "json", *arguments]
-    listing = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
-    return {
-        f"{binary} {name}"
-        for binary, suite in listing["rust-suites"].items()
-        for name, test in suite["testcases"].items()
+@dataclass(frozen=True)
+class Case:
+    """A test function on one store. Its name is `FUNCTION[::TAG...][::STORE]`."""
+
+    binary: str
+    name: str
+    function: str
+    tags: frozenset
+    store: str
+    is_ignored: bool
+
+    @classmethod
+    def parse(cls, binary, name, is_ignored):
+        parts = name.split("::")
+        store = parts.pop() if parts[-1] in STORES else ""
+        tags = set()
+        while store and parts[-1] in TAGS:
+            tags.add(parts.pop())
+        return cls(binary, name, "::".join(parts), frozenset(tags), store, is_ignored)
+
+    @property
+    def is_in_readme_commands(self):
+        return not self.is_ignored or "core" in self.tags
+
+
+def list_cases(arguments):
+    command = [*NEXTEST, "list", *TARGETS, "--message-format", "json", *arguments]
+    result = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+    if result.returncode != 0:
+        sys.exit(result.returncode)
+
+    suites = json.loads(result.stdout)["rust-suites"]
+    return [
+        Case.parse(binary, name, test["ignored"])
+        for binary, suite in sorted(suites.items())
+        for name, test in sorted(suite["testcases"].items())
         if test["filter-match"]["status"] == "matches"
-    }
+    ]
 
 
-def misplaced_tests(tests):
-    tiers = {tier: list_tests("--profile", tier) for tier in TIERS}
-    print(", ".join(f"{tier}: {len(members)} tests" for tier, members in tiers.items()))
-    for test in sorted(tests):
-        found = [tier for tier in TIERS if test in tiers[tier]]
-        if len(found) != (0 if test.endswith(f"::{ENTRY_POINT}") else 1):
-            yield f"{test}: is in {' and '.join(found) or 'no tier'}; see .config/nextest.toml"
+def group_by_function(cases):
+    functions = defaultdict(list)
+    for case in cases:
+        functions[case.binary, case.function].append(case)
+    return functions.values()
 
 
-def test_functions():
-    """Yields the file, the attributes and the name of each test function."""
+def select_gate(cases):
+    """Each test that the README's commands have not run, once. Store conformance on every store."""
+    cases = [case for case in cases if not case.tags & {"nightly", "rotating", "third_party"}]
+    for siblings in group_by_function(cases):
+        if siblings[0].function.startswith("store::conformance::"):
+            yield from (case for case in siblings if not case.is_in_readme_commands)
+        elif not any(case.is_in_readme_commands for case in siblings):
+            yield min(siblings, key=gate_rank)
+
+
+def gate_rank(case):
+    return STORES.index(case.store) if case.store else 0
+
+
+def select_all(cases):
+    """Each test on every store that matters to it, or else on one. A few of the long chaos runs."""
+    seed = os.environ.get("SEED") or str(random.randrange(1_000_000))
+    print(f"To choose the same stores and chaos runs again, set SEED={seed}", file=sys.stderr)
+
+    rotating = []
+    for siblings in group_by_function(case for case in cases if "third_party" not in case.tags):
+        tags = siblings[0].tags
+        if "rotating" in tags:
+            rotating += siblings
+        elif "main_stores" in tags:
+            yield from (case for case in siblings if case.store in MAIN_STORES)
+            rotating += (case for case in siblings if case.store not in MAIN_STORES)
+        elif "every_store" in tags:
+            yield from siblings
+        else:
+            # A generator per test, so that adding a test changes no other's store.
+            yield random.Random(f"{seed} {siblings[0].function}").choice(siblings)
+
+    yield from random.Random(seed).sample(rotating, min(ROTATING_CASES, len(rotating)))
+
+
+def select_release(cases):
+    return (case for case in cases if "third_party" in case.tags)
+
+
+def select_soak(cases):
+    return (case for case in cases if "third_party" not in case.tags)
+
+
+TIERS = {"gate": select_gate, "all": select_all, "release": select_release, "soak": select_soak}
+
+
+def find_missing_functions(cases):
+    """Yields an error for each test function in the sources that has no case."""
+    # The model checker has the library's files in its module `library`.
+    paths = [f"{FOLDERS[case.binary]}/{case.function.removeprefix('library::').replace('::', '/')}" for case in cases]
     for folder in ["benches", "examples", "src", "tests"]:
         for file in sorted((ROOT / folder).rglob("*.rs")):
-            for attributes, name in TEST_FUNCTION.findall(file.read_text()):
-                yield str(file.relative_to(ROOT)), attributes, name
+            module = str(file.relative_to(ROOT).with_suffix(""))
+            compiled = {path.rsplit("/", 1)[1] for path in paths if path.startswith(module + "/")}
+            for name in TEST_FUNCTION.findall(file.read_text()):
+                if name in TAGS or name in STORES:
+                    yield f"{module}.rs: rename the test {name}, because that is also a tag or a store"
+                elif name not in compiled and name != ENTRY_POINT:
+                    yield f"{module}.rs: no test binary has {name}; check the `mod` and `cfg` above it"
 
 
-def unlisted_functions(tests):
-    paths = [
-        folder + test.removeprefix(prefix).replace("::", "/") + "/"
-        for test in tests
-        for prefix, folder in FOLDERS.items()
-        if test.startswith(prefix)
-    ]
-    for file, attributes, name in test_functions():
-        module = file.removesuffix(".rs") + "/"
-        if not any(path.startswith(module) and f"/{name}/" in path for path in paths):
-            yield f"{file}: no test binary has {name}; check the `mod` and `cfg` above it"
-        elif name in RESERVED and ENTRY_POINT_ATTRIBUTE not in attributes:
-            yield f"{file}: rename {name}, because .config/nextest.toml selects by that name"
+def main(arguments):
+    is_listing = arguments[:1] == ["--list"]
+    tier, *arguments = arguments[is_listing:] or [""]
+    if tier not in TIERS:
+        sys.exit(__doc__)
+
+    cases = list_cases(arguments)
+    names = [case.name for case in TIERS[tier](cases)]
+    if is_listing:
+        print(*names, sep="\n")
+        return
+    if not names:
+        sys.exit(f"no test of the tier {tier} matches")
+
+    status = subprocess.call([*NEXTEST, "run", *TARGETS, *arguments, "--", "--exact", *names])
+
+    # Only this tier always has every feature and no filter.
+    errors = list(find_missing_functions(cases)) if tier == "all" else []
+    sys.exit("\n".join(errors) or status)
 
 
-listed = list_tests("--ignore-default-filter")
-problems = [*unlisted_functions(listed), *misplaced_tests(listed)]
-sys.exit("\n".join(problems) or None)
+if __name__ == "__main__":
+    main(sys.argv[1:])

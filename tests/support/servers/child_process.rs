@@ -12,7 +12,10 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::{eventually, servers::run};
+use crate::{
+    eventually,
+    servers::{existing, run},
+};
 
 /// A server, its data directory and the supervising shell that cleans up both.
 #[derive(Serialize, Deserialize)]
@@ -39,6 +42,11 @@ pub fn create_dir() -> PathBuf {
 impl ChildProcess {
     /// Starts `command` with `dir` as its data directory.
     pub async fn spawn(dir: PathBuf, command: Command) -> Self {
+        assert!(
+            !existing::is_selected(),
+            "this test starts a server, so it cannot have the tag `core`"
+        );
+
         let output = File::create(dir.join("output")).expect("a file for the server's output");
         let (stdin, pipe) = io::pipe().expect("a pipe");
         let shell = Command::new(script_path("child_process.sh"))

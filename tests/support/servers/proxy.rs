@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use lapin::uri::AMQPUri;
 use tokio::{runtime::Builder, sync::watch};
 
 use forward::{forward_connection, reset};
@@ -57,6 +58,22 @@ pub struct Proxy {
 impl Proxy {
     /// Starts a proxy to `target` on 127.0.0.1. The server need not be listening yet.
     pub async fn start(target: u16) -> Self {
+        Self::start_for_host("127.0.0.1".into(), target)
+    }
+
+    /// Starts a proxy to the broker at `uri`. Also returns a URI that connects through it.
+    pub fn for_amqp(uri: &str) -> (Self, String) {
+        let parsed: AMQPUri = uri.parse().expect("an AMQP URI");
+        let proxy = Self::start_for_host(parsed.authority.host.into(), parsed.authority.port);
+
+        let (scheme, rest) = uri.split_once("://").expect("a scheme");
+        let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        let login = authority.rfind('@').map_or("", |at| &authority[..=at]);
+        let uri = format!("{scheme}://{login}127.0.0.1:{}{path}", proxy.port);
+        (proxy, uri)
+    }
+
+    fn start_for_host(host: Arc<str>, target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         listener
             .set_nonblocking(true)
@@ -74,7 +91,7 @@ impl Proxy {
                 .enable_all()
                 .build()
                 .expect("a runtime");
-            runtime.block_on(accept(listener, state_rx, counter));
+            runtime.block_on(accept(listener, host, state_rx, counter));
         });
 
         Self {
@@ -164,6 +181,7 @@ impl Drop for Proxy {
 /// Accepts connections until the proxy is dropped.
 async fn accept(
     listener: TcpListener,
+    host: Arc<str>,
     mut state: watch::Receiver<State>,
     active: Arc<AtomicUsize>,
 ) {
@@ -181,8 +199,8 @@ async fn accept(
             continue;
         }
         active.fetch_add(1, Ordering::SeqCst);
-        let connection =
-            forward_connection(client, initial.target, initial.generation, state.clone());
+        let target = (host.clone(), initial.target);
+        let connection = forward_connection(client, target, initial.generation, state.clone());
         let active = active.clone();
         tokio::spawn(async move {
             connection.await;

@@ -9,7 +9,7 @@ use std::{
     fs::{self, File},
     io::PipeWriter,
     ops::Deref,
-    os::unix::process::parent_id,
+    os::unix::process::{CommandExt, parent_id},
     path::{Path, PathBuf},
     process::{self, Command, Stdio},
     sync::LazyLock,
@@ -34,10 +34,12 @@ pub struct Run {
 
 impl Run {
     fn join() -> Self {
-        // The start time tells the owner from an earlier process with its pid.
-        let stat = fs::read_to_string(format!("/proc/{}/stat", owner())).expect("a running owner");
-        let fields = stat.rsplit_once(") ").expect("a process name").1;
-        let started = fields.split(' ').nth(19).expect("a start time");
+        // Where there is a `/proc`, the start time tells the owner from an earlier process with its
+        // pid.
+        let stat = fs::read_to_string(format!("/proc/{}/stat", owner())).unwrap_or_default();
+        let fields = stat.rsplit(") ").next().unwrap_or_default();
+        let started = fields.split(' ').nth(19).unwrap_or_default();
+
         let dir = env::temp_dir().join(format!("test-run-{}-{started}", owner()));
         if fs::create_dir(&dir).is_ok() {
             after_owner(&["rm", "-rf", &dir.to_string_lossy()], Stdio::null());
@@ -59,15 +61,16 @@ impl Run {
 
 /// Starts a detached process that runs `command` and exits when the owner has exited.
 fn after_owner(command: &[&str], stdout: Stdio) {
-    let script = r#"tail --pid "$0" --sleep-interval 0.2 --follow /dev/null; "$@""#;
-    let status = Command::new("setsid")
-        .args(["--fork", "sh", "-c", script, &owner().to_string()])
+    let script = r#"(while kill -0 "$0"; do sleep 1; done; "$@") &"#;
+    let status = Command::new("sh")
+        .args(["-c", script, &owner().to_string()])
         .args(command)
+        .process_group(0)
         .stdin(Stdio::null())
         .stdout(stdout)
         .stderr(Stdio::null())
         .status();
-    assert!(status.expect("setsid").success());
+    assert!(status.expect("a shell").success());
 }
 
 /// Returns the pid of the run's owner.
@@ -77,6 +80,11 @@ pub fn owner() -> u32 {
         Err(_) if env::var_os("NEXTEST").is_some() => parent_id(),
         Err(_) => process::id(),
     }
+}
+
+/// Returns a directory that is removed when the run ends.
+pub fn dir() -> &'static Path {
+    &RUN.dir
 }
 
 /// Returns the run if this task is starting shared servers.

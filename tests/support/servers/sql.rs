@@ -16,7 +16,10 @@ use sqlx::{
 
 use crate::{
     eventually, ports,
-    servers::child_process::{self, ChildProcess},
+    servers::{
+        child_process::{self, ChildProcess},
+        run,
+    },
     unique,
 };
 
@@ -91,11 +94,12 @@ impl Engine {
     }
 }
 
-/// A server whose superuser needs no password. For SQLite, a directory of database files.
+/// A server whose superuser needs no password. For SQLite, only a source of database files.
 #[derive(Serialize, Deserialize)]
 pub struct SqlServer {
     engine: Engine,
-    process: ChildProcess,
+    /// `None` for SQLite, like the port.
+    process: Option<ChildProcess>,
     port: Option<u16>,
     args: Vec<String>,
 }
@@ -107,38 +111,40 @@ impl SqlServer {
 
     /// Starts a server with extra arguments, such as `--wal_level=logical`.
     pub async fn start_with(engine: Engine, args: &[&str]) -> Self {
+        sqlx::any::install_default_drivers();
         let args = args.iter().map(ToString::to_string).collect();
+        if engine == Engine::Sqlite {
+            return Self {
+                engine,
+                process: None,
+                port: None,
+                args,
+            };
+        }
         Self::spawn(engine, child_process::create_dir(), args).await
     }
 
     async fn spawn(engine: Engine, dir: PathBuf, args: Vec<String>) -> Self {
-        sqlx::any::install_default_drivers();
-        let port = (engine != Engine::Sqlite).then(|| ports::allocate(1));
-        let mut command;
-        if let Some(port) = port {
-            let script = format!("{}.sh", engine.name());
-            command = Command::new(child_process::script_path(&script));
-            command
-                .arg(dir.join("data"))
-                .arg(port.to_string())
-                .args(&args);
-        } else {
-            // SQLite needs the supervisor only to remove the directory.
-            command = Command::new("sleep");
-            command.arg("infinity");
-        }
+        let port = ports::allocate(1);
+        let script = format!("{}.sh", engine.name());
+        let mut command = Command::new(child_process::script_path(&script));
+        command
+            .arg(dir.join("data"))
+            .arg(port.to_string())
+            .args(&args);
 
-        let process = ChildProcess::spawn(dir, command).await;
         let server = Self {
             engine,
-            process,
-            port,
+            process: Some(ChildProcess::spawn(dir, command).await),
+            port: Some(port),
             args,
         };
-        if port.is_some() {
-            server.wait_ready().await;
-        }
+        server.wait_ready().await;
         server
+    }
+
+    fn process(&self) -> &ChildProcess {
+        self.process.as_ref().expect("a server, and not SQLite")
     }
 
     /// Returns the server shared by all tests of a run, starting it on first use.
@@ -156,9 +162,10 @@ impl SqlServer {
         self.port
     }
 
-    /// Returns the server's log.
+    /// Returns the server's log, which is empty for SQLite.
     pub fn output(&self) -> String {
-        self.process.output()
+        let process = self.process.as_ref();
+        process.map(ChildProcess::output).unwrap_or_default()
     }
 
     /// Sends SIGKILL to every server process and waits for the exit. Does nothing on SQLite.
@@ -167,19 +174,19 @@ impl SqlServer {
             return;
         }
         // A busy PostgreSQL backend would outlive its parent and could still commit.
-        self.process.signal(Signal::STOP);
+        self.process().signal(Signal::STOP);
         eventually(TIMEOUT, "the backends exit", async || {
             self.kill_backends() == 0
         })
         .await;
-        self.process.signal(Signal::KILL);
-        self.process.wait_exit().await;
+        self.process().signal(Signal::KILL);
+        self.process().wait_exit().await;
     }
 
     /// Restarts on the same data and port after [`kill`](Self::kill). Does nothing on SQLite.
     pub async fn restart(&self) {
         if self.engine != Engine::Sqlite {
-            self.process.restart().await;
+            self.process().restart().await;
             self.wait_ready().await;
         }
     }
@@ -195,7 +202,7 @@ impl SqlServer {
             self.run_admin(create).await.expect("a new database");
             self.engine.server_url(port, name)
         } else {
-            let path = self.process.dir().join(format!("{name}.db"));
+            let path = run::dir().join(format!("{name}.db"));
             fs::File::create_new(&path).expect("a new database file");
             options = options.after_connect(|connection, _| {
                 Box::pin(async move {
@@ -235,7 +242,7 @@ impl SqlServer {
     async fn wait_ready(&self) {
         eventually(TIMEOUT, "the server is ready", async || {
             assert!(
-                self.process.is_running(),
+                self.process().is_running(),
                 "{} exited (has `install.sh sql` been run?): {}",
                 self.engine.name(),
                 self.output()
@@ -248,7 +255,7 @@ impl SqlServer {
 
     /// Sends SIGKILL to the server's live child processes, and returns their number.
     fn kill_backends(&self) -> usize {
-        let Some(server) = self.process.pid() else {
+        let Some(server) = self.process().pid() else {
             return 0;
         };
         let processes = fs::read_dir("/proc").expect("the process list").flatten();
@@ -269,8 +276,8 @@ impl SqlServer {
 impl Drop for SqlServer {
     fn drop(&mut self) {
         // PostgreSQL's backends leave the process group that the supervisor kills.
-        if self.process.is_private() {
-            self.process.signal(Signal::STOP);
+        if self.process.as_ref().is_some_and(ChildProcess::is_private) {
+            self.process().signal(Signal::STOP);
             self.kill_backends();
         }
     }
@@ -287,6 +294,15 @@ pub struct TestDatabase {
 }
 
 impl TestDatabase {
+    /// Returns a copy with a pool of its own, for use on another runtime.
+    pub fn reconnect(&self) -> Self {
+        let options = AnyPoolOptions::new().max_connections(1);
+        Self {
+            pool: options.connect_lazy(&self.url).expect("a valid URL"),
+            ..self.clone()
+        }
+    }
+
     /// Returns a URL that connects through a proxy. Panics on SQLite.
     pub fn url_via(&self, proxy_port: u16) -> String {
         self.engine.server_url(proxy_port, &self.name)

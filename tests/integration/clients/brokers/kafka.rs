@@ -11,7 +11,7 @@ use test_support::{TIMEOUT, kafka, store_test, unique};
 
 use super::{EVENTS, Relayed};
 
-#[store_test(mongodb, nightly)]
+#[store_test(mongodb, third_party)]
 async fn inboxes_accept_messages_of_every_client() {
     let kafka = kafka::shared().await;
     let (address, topic) = (&kafka.brokers()[0], &unique("inbox"));

@@ -11,7 +11,7 @@ use super::Relayed;
 
 const STREAM: &str = "shop";
 
-#[store_test(mongodb, nightly)]
+#[store_test(mongodb, third_party)]
 async fn inboxes_accept_messages_of_every_client() {
     let nats = Nats::start().await;
     let url = &nats.url();

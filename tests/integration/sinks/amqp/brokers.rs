@@ -7,13 +7,13 @@ use test_support::{
 };
 use toa_outbox::{Amqp, Settings, SinkOptions};
 
-use crate::sinks::{emit, library, steady};
+use crate::sinks::{emit, library, with_slow_polls};
 
 const DEFAULT_TABLE: &str = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\n";
 
 #[store_test(mongodb)]
 async fn one_broker_is_paused_while_another_delivers_in_commit_order() {
-    let mut fixture = steady(&["amqp", "replica"]).await.with_broker().await;
+    let mut fixture = with_slow_polls().await.with_broker().await;
     let (uri, exchange) = (
         shared_rabbit().await.create_vhost().await,
         fixture.exchange("created"),
@@ -69,9 +69,8 @@ async fn one_broker_is_paused_while_another_delivers_in_commit_order() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn backlog_survives_switch_between_shorthand_and_table() {
-    let fixture = steady(&["amqp"]).await.with_broker().await;
+    let fixture = with_slow_polls().await.with_broker().await;
     fixture.create_table().await;
     let consumer = fixture.consumer(EVENT).await;
     let with_events = format!("{DEFAULT_TABLE}events = ['*']\nstart = 'now'\n");
@@ -117,7 +116,6 @@ async fn running_sink_without_outbox_is_shown_and_not_removed() {
 }
 
 #[store_test(mongodb, sqlite)]
-#[ignore = "needs RabbitMQ"]
 async fn library_publishes_to_two_brokers() {
     let fixture = library(&["replica"]).await.with_broker().await;
     let uri = shared_rabbit().await.create_vhost().await;

@@ -12,7 +12,6 @@ use crate::sinks::wait_status;
 const SINK: &str = "exchange = ''\nrouting_key = '{namespace}.{name}.{label}'\n";
 
 #[store_test(mongodb, sqlite)]
-#[ignore = "needs RabbitMQ"]
 async fn missing_queue_is_unroutable_under_its_own_name() {
     let (fixture, admin) = with_sink(SINK).await;
     let [good, deleted, never] = ["good", "deleted", "never"].map(|it| fixture.exchange(it));

@@ -8,11 +8,11 @@ use test_support::{
 };
 use tokio::time::sleep;
 
-use crate::sinks::{steady, wait_output, wait_status};
+use crate::sinks::{wait_output, wait_status};
 
 /// Returns a fixture with the default sink, and an administrator of its broker.
 async fn with_broker(interval_ms: u64) -> (Fixture, BrokerAdmin) {
-    let fixture = steady(&["amqp"]).await.with_broker().await;
+    let fixture = Fixture::empty().await.with_broker().await;
     let fixture = fixture.with("INTERVAL", interval_ms);
     fixture.create_table().await;
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
@@ -76,7 +76,6 @@ async fn nacked_message_retries_while_sibling_hangs() {
 }
 
 #[store_test(mongodb, sqlite)]
-#[ignore = "needs RabbitMQ"]
 async fn full_queue_does_not_flood_other_queues() {
     let (fixture, admin) = with_broker(2000).await;
     let fixture = fixture.with("MAX_IN_FLIGHT", 10);
@@ -102,7 +101,6 @@ async fn full_queue_does_not_flood_other_queues() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn full_queue_is_reported_as_destination_failure() {
     let (fixture, admin) = with_broker(500).await;
     let healthy = fixture.consumer(EVENT).await;
@@ -125,7 +123,6 @@ async fn full_queue_is_reported_as_destination_failure() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn unbound_exchange_is_logged_once() {
     let (fixture, _) = with_broker(500).await;
     fixture.write(100).await;
@@ -149,7 +146,6 @@ async fn unbound_exchange_is_logged_once() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn check_and_show_report_unbound_exchange() {
     let (fixture, _) = with_broker(500).await;
     let ids = fixture.write(1).await;
@@ -166,7 +162,6 @@ async fn check_and_show_report_unbound_exchange() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn failing_exchange_is_reported_and_isolated() {
     let (fixture, admin) = with_broker(500).await;
     let exchange = fixture.exchange("paid");
@@ -194,7 +189,6 @@ async fn failing_exchange_is_reported_and_isolated() {
 }
 
 #[store_test(mongodb, sqlite)]
-#[ignore = "needs RabbitMQ"]
 async fn declaration_that_overlaps_a_deletion_is_repeated() {
     // RabbitMQ sets this parameter during a deletion, and ignores declarations while it is set.
     const DELETING: &str = "exchange-delete-in-progress";

@@ -98,7 +98,6 @@ async fn deleted_exchange_does_not_block_others() {
 /// Declaring the exchange again would bring it back without bindings, and drop its messages.
 #[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs RabbitMQ"]
 async fn deleted_exchange_keeps_messages_across_reconnects() {
     let mut fixture = on_shared_broker().await;
     let admin = BrokerAdmin::connect(fixture.amqp()).await;

@@ -19,7 +19,6 @@ use crate::{
 /// Messages held back because their exchange was deleted are returned once it exists again without
 /// a queue. They must stay outstanding.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn returned_message_stays_outstanding_after_redeclaration() {
     let mut fixture = on_shared_broker().await;
     fixture.settings.mandatory = Some(true);
@@ -115,7 +114,6 @@ async fn only_returned_messages_stay_outstanding() {
 
 /// One of the two queues bound to a fanout exchange is full, so the broker nacks.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn nacked_message_is_retried_after_a_delay() {
     let fixture = on_shared_broker().await;
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
@@ -188,7 +186,6 @@ async fn errors_leak_no_channels_or_memory() {
 
 /// RabbitMQ reserves the `CC` and `BCC` headers for routing, but an event may use these names.
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn reserved_header_names_are_accepted() {
     let fixture = on_shared_broker().await;
     let consumer = fixture.consumer(EVENT).await;

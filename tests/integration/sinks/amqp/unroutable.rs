@@ -13,8 +13,7 @@ const UNROUTABLE: &str = "--state skipped --reason unroutable";
 
 /// Returns a fixture whose configuration ends with the default sink, and that sink's exchange.
 async fn with_broker() -> (Fixture, BrokerAdmin, String) {
-    let mut fixture = Fixture::new().await.with_long_lease().with_broker().await;
-    fixture.store.create_groups(&["amqp"]).await;
+    let mut fixture = Fixture::new().await.with_broker().await;
     let exchange = fixture.exchange(EVENT);
     fixture.declare("");
     fixture.config += &format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\nexchange = '{exchange}'\n");
@@ -32,7 +31,6 @@ async fn metric(sidecar: &Sidecar, name: &str) -> f64 {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn messages_of_a_lost_exchange_are_kept_across_a_restart() {
     let (fixture, admin, exchange) = with_broker().await;
     admin.queue(&exchange).await;
@@ -56,7 +54,6 @@ async fn messages_of_a_lost_exchange_are_kept_across_a_restart() {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn forgotten_consumer_releases_the_messages_of_a_lost_exchange() {
     let (fixture, admin, exchange) = with_broker().await;
     admin.queue(&exchange).await;
@@ -95,7 +92,6 @@ async fn assert_no_issue(fixture: &Fixture) {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn unroutable_messages_are_an_issue_until_replayed_or_discarded() {
     let (fixture, admin, exchange) = with_broker().await;
     let sidecar = fixture.start();
@@ -133,7 +129,6 @@ async fn console_page(sidecar: &Sidecar, path: &str) -> String {
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn unroutable_issue_has_a_replay_button_and_is_silenced_by_mandatory_false() {
     let (fixture, admin, exchange) = with_broker().await;
     let tokens = fixture.dir().join("tokens");
@@ -161,7 +156,6 @@ async fn unroutable_issue_has_a_replay_button_and_is_silenced_by_mandatory_false
 }
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs RabbitMQ"]
 async fn mandatory_is_set_by_the_sink_or_a_variable() {
     let keeps = async |variable: &str, sink: &str| {
         let (mut fixture, admin, exchange) = with_broker().await;

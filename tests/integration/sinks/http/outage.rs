@@ -141,7 +141,6 @@ async fn paused_sink_sends_nothing_until_resumed() {
 async fn replay_ends_retry_after() {
     for (options, selects_row) in [("", true), ("", false), ("order = 'commit'", true)] {
         let fixture = Fixture::new().await.with_sink("all", options);
-        fixture.store.create_groups(&["all"]).await;
         let hook = &fixture.hook;
         hook.respond_with(|_| Reply::with_header(503, "retry-after", "3600"));
         let ids = fixture.write(1).await;

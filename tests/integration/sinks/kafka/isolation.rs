@@ -123,7 +123,6 @@ async fn null_key_on_a_compacted_topic_delays_nothing_else() {
 }
 
 #[store_test(mongodb, sqlite)]
-#[ignore = "needs Kafka"]
 async fn illegal_topic_is_rejected() {
     let kafka = shared().await;
     let mut fixture = with_sink(&kafka.brokers(), "retry = 'backoff'").await;

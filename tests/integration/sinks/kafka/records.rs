@@ -7,7 +7,6 @@ use super::{events, numbers, shop, start, topic_of, with_sink};
 use crate::{common::seeded::keyed, sinks::numbered};
 
 #[store_test(mongodb, sql)]
-#[ignore = "needs Kafka"]
 async fn every_ordering_mode_delivers() {
     const ORDERS: [&str; 4] = ["none", "key", "commit", "audit"];
     let (kafka, mut fixture) = (shared().await, shop().await);
@@ -169,7 +168,7 @@ async fn only_a_null_payload_is_a_tombstone() {
     }
 }
 
-#[store_test(sql, nightly)]
+#[store_test(sql, every_store, nightly)]
 async fn copied_record_keeps_its_binary_key_and_content_type() {
     let kafka = shared().await;
     let fixture = with_sink(&kafka.brokers(), "tombstones = true").await;

@@ -22,7 +22,6 @@ const SUBJECT: &str = "*.pots.*";
 
 #[store_test(mongodb, sqlite)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NATS"]
 async fn nats_conforms() {
     run(Nats::start().await, |sink| sink).await;
 }

@@ -21,7 +21,6 @@ fn in_sequence(row: Document, seq: usize) -> Document {
 /// The subjects alternate, so an order must hold across partitions.
 #[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NATS"]
 async fn every_order_delivers() {
     const EVENTS: usize = 30;
     let run = async |order: &str| {
@@ -185,7 +184,6 @@ async fn labels_and_sinks_that_share_a_subject_are_not_deduplicated() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs NATS"]
 async fn copied_row_keeps_its_content_type() {
     let nats = server().await;
     let fixture = with_sink(&nats, "order = 'none'").await;

@@ -24,7 +24,6 @@ fn events(name: &str, count: usize) -> Vec<Document> {
 }
 
 #[store_test(mongodb, sqlite)]
-#[ignore = "needs NATS"]
 async fn failing_subjects_and_messages_delay_nothing_else_and_are_named() {
     let nats = Nats::start_with(Options {
         config: permissions("shop.orders.denied"),
@@ -76,7 +75,6 @@ async fn failing_subjects_and_messages_delay_nothing_else_and_are_named() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs NATS"]
 async fn outage_leaves_rows_unchanged_and_is_explained() {
     const ROWS: usize = 2000;
     let nats = server().await;
@@ -114,7 +112,6 @@ async fn outage_leaves_rows_unchanged_and_is_explained() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs NATS"]
 async fn next_server_is_used_if_one_is_down() {
     let (first, second) = (server().await, server().await);
     let urls = format!("url = '{},{}'", first.url(), second.url());

@@ -56,7 +56,6 @@ async fn assert_fails(fixture: &mut Fixture, sink: String, remedy: &str) {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs NATS"]
 async fn password() {
     let (nats, mut fixture) = start(users("{ user: me, password: 'hunter2@/' }")).await;
     let (url, file) = (nats.url(), tempfile::NamedTempFile::new().unwrap());
@@ -71,7 +70,6 @@ async fn password() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs NATS"]
 async fn token() {
     let (nats, mut fixture) = start(Options {
         config: format!("authorization {{ timeout: 30, token: {SECRET} }}"),
@@ -92,7 +90,6 @@ async fn token() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs NATS"]
 async fn credentials_file_is_read_again_on_reload() {
     let operator = Operator::new();
     let (nats, mut fixture) = start(operator.options()).await;
@@ -116,7 +113,6 @@ async fn credentials_file_is_read_again_on_reload() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs NATS"]
 async fn password_file_is_read_again_on_reconnect() {
     let (nats, mut fixture) = start(users("{ user: me, password: hunter2 }")).await;
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -140,7 +136,6 @@ async fn password_file_is_read_again_on_reconnect() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs NATS"]
 async fn restricted_user_needs_only_its_subjects_and_inbox() {
     let permissions = "{ publish: 'shop.orders.>', subscribe: '_INBOX_relay.>' }";
     let user = format!("{{ user: me, password: hunter2, permissions: {permissions} }}");
@@ -154,7 +149,6 @@ async fn restricted_user_needs_only_its_subjects_and_inbox() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs NATS"]
 async fn tls_verifies_the_server() {
     let (nats, mut fixture) = start(Options {
         tls: Tls::On,
@@ -179,7 +173,6 @@ async fn tls_verifies_the_server() {
 }
 
 #[store_test(sqlite)]
-#[ignore = "needs NATS"]
 async fn client_certificate() {
     let (nats, mut fixture) = start(Options {
         tls: Tls::Mutual,

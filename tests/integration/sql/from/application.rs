@@ -5,7 +5,7 @@ use test_support::{SqlUser, engine, sql::Engine, store_test};
 
 use super::{COLUMNS, INIT, copied_ids, insert, serial_id, setup};
 
-#[store_test(sql, pgbouncer, gate)]
+#[store_test(sql, pgbouncer, every_store)]
 async fn deleted_rows_are_delivered_and_rolled_back_ones_are_not() {
     let (fixture, _pooler) = setup(COLUMNS).await;
     fixture.run(INIT).await;
@@ -22,7 +22,7 @@ async fn deleted_rows_are_delivered_and_rolled_back_ones_are_not() {
     assert_eq!(fixture.distinct("hook"), 1);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn generated_ids_and_row_counts_are_unchanged() {
     let (fixture, _) = setup(&COLUMNS.replacen("id text", serial_id(), 1)).await;
     fixture.run(INIT).await;
@@ -54,7 +54,7 @@ async fn generated_ids_and_row_counts_are_unchanged() {
     assert_eq!(fixture.count_sql("outbox").await, 7);
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn keys_in_opposite_order_do_not_deadlock() {
     let (fixture, _) = setup(COLUMNS).await;
     fixture.run(INIT).await;
@@ -80,7 +80,7 @@ async fn keys_in_opposite_order_do_not_deadlock() {
     assert!(output.stdout.contains("deadlock"), "{output:?}");
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn neither_writer_nor_relay_needs_a_new_privilege() {
     let (mut fixture, _) = setup(COLUMNS).await;
     fixture.run(INIT).await;
@@ -95,7 +95,7 @@ async fn neither_writer_nor_relay_needs_a_new_privilege() {
     fixture.assert_fails("check", "missing or disabled").await;
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn writer_cannot_hijack_the_function() {
     let (fixture, _) = setup(COLUMNS).await;
     let writer = fixture
@@ -120,7 +120,7 @@ async fn writer_cannot_hijack_the_function() {
     assert!(error.contains("permission denied for function"), "{error}");
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn cast_of_the_source_owner_does_not_run() {
     let (fixture, _) =
         setup("id boolean, aggregatetype text, aggregateid char(5), type text, payload text").await;
@@ -140,7 +140,7 @@ async fn cast_of_the_source_owner_does_not_run() {
     assert_eq!(values, ["true", "k", "placed"]);
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn owner_can_add_partitions() {
     let (fixture, _) = setup(COLUMNS).await;
     let owner = fixture.create_user(&["CREATE ON SCHEMA public"]).await;
@@ -161,7 +161,7 @@ async fn owner_can_add_partitions() {
     assert_eq!(copied_ids(&fixture).await, ["1", "2"]);
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn open_sessions_survive_a_migration_of_the_table() {
     let (fixture, _) = setup(COLUMNS).await;
     fixture.run(INIT).await;
@@ -178,7 +178,7 @@ async fn open_sessions_survive_a_migration_of_the_table() {
     assert_eq!(copied_ids(&fixture).await, ["1", "2", "3"]);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn renamed_column_loses_nothing() {
     let (fixture, _) = setup(COLUMNS).await;
     fixture.run(INIT).await;

@@ -16,7 +16,7 @@ fn poller_columns() -> String {
     COLUMNS.replacen("id text", serial_id(), 1) + ", sent integer"
 }
 
-#[store_test(sql, pgbouncer, gate)]
+#[store_test(sql, pgbouncer, every_store)]
 async fn unsent_rows_are_copied_once_under_load() {
     let (fixture, _pooler) = setup(&poller_columns()).await;
     let (database, is_done) = (fixture.sql(), Cell::new(false));
@@ -57,7 +57,7 @@ async fn unsent_rows_are_copied_once_under_load() {
     assert_eq!(ids, Vec::from_iter(2..=fixture.count_sql("legacy").await));
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn unsent_rows_can_be_copied_later_and_in_order() {
     let (fixture, _) = setup(&poller_columns()).await;
     let rows = "INSERT INTO legacy (type, sent) VALUES ('b', NULL), ('c', 1), ('a', NULL)";
@@ -75,7 +75,7 @@ async fn unsent_rows_can_be_copied_later_and_in_order() {
     assert_eq!(copied_ids(&fixture).await, ["3", "1", "2"]);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn printed_statements_install_and_remove() {
     let (fixture, _) = setup(&poller_columns()).await;
     fixture.execute(&insert("1", "k")).await;
@@ -92,7 +92,7 @@ async fn printed_statements_install_and_remove() {
     fixture.run("check").await;
 }
 
-#[store_test(sql, pgbouncer, gate)]
+#[store_test(sql, pgbouncer, every_store)]
 async fn lost_trigger_is_reported_but_not_a_removed_one() {
     let (fixture, _pooler) = setup(&poller_columns()).await;
     let report = fixture
@@ -125,7 +125,7 @@ async fn lost_trigger_is_reported_but_not_a_removed_one() {
     fixture.run("check").await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn mistakes_are_refused_before_anything_is_created() {
     let (fixture, _) = setup(COLUMNS).await;
     let view = "CREATE VIEW recent AS SELECT * FROM legacy";
@@ -166,7 +166,7 @@ async fn mistakes_are_refused_before_anything_is_created() {
     fixture.execute(&insert("1", "k")).await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn source_may_be_called_outbox() {
     let (fixture, _) = setup(COLUMNS).await;
     let rename = "ALTER TABLE legacy RENAME TO outbox";
@@ -182,7 +182,7 @@ async fn source_may_be_called_outbox() {
     fixture.run("check").await;
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn source_may_be_in_another_schema() {
     let (fixture, _) = setup(COLUMNS).await;
     let other = unique("app");
@@ -208,7 +208,7 @@ async fn source_may_be_in_another_schema() {
     fixture.run("check").await;
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn quoted_names_work_everywhere() {
     let quote =
         |mark: &str, name: &str| format!("{mark}{}{mark}", name.replace(mark, &mark.repeat(2)));
@@ -269,7 +269,7 @@ async fn quoted_names_work_everywhere() {
     }
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn open_transaction_makes_init_give_up_without_stalling_inserts() {
     let (fixture, _) = setup(COLUMNS).await;
     let (database, is_done) = (fixture.sql(), Cell::new(false));

@@ -20,7 +20,7 @@ fn with_extra(kind: &str) -> String {
     format!("{COLUMNS}, extra {kind}")
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn content_type_comes_from_a_column() {
     let (fixture, _) = setup(&with_extra("text")).await;
     fixture
@@ -44,7 +44,7 @@ async fn content_type_comes_from_a_column() {
     }
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn content_type_becomes_the_amqp_property() {
     let mut fixture = setup(&with_extra("text")).await.0.with_broker().await;
     let exchange = &fixture.name;
@@ -61,7 +61,7 @@ async fn content_type_becomes_the_amqp_property() {
     assert_eq!(*message.properties.content_type(), Some("a/b".into()));
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql)]
 async fn headers_that_a_sink_would_drop_are_refused_or_reported() {
     let (fixture, _) = setup(COLUMNS).await;
     for name in ["toa-row", "TOA-Key", "toa.io/amqp", "unmapped-headers"] {
@@ -85,7 +85,7 @@ async fn headers_that_a_sink_would_drop_are_refused_or_reported() {
     assert!(!output.stdout.contains("warning"), "{output:?}");
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn types_that_debezium_sends_differently_are_reported() {
     let kinds: &[_] = match engine() {
         Engine::Postgres => &["text[]", "numeric", "interval", "timetz", "point", "bit(4)"],
@@ -110,7 +110,7 @@ async fn types_that_debezium_sends_differently_are_reported() {
     fixture.run(&args).await.line("omit quote()");
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn empty_payload_can_be_null_in_every_format() {
     let (mut fixture, _) = setup(&with_extra("text")).await;
     let long = " ".repeat(60_000);
@@ -137,7 +137,7 @@ async fn empty_payload_can_be_null_in_every_format() {
     assert_eq!(binary(&messages[payloads.len()]), ("a/b", " a".into()));
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn column_of_headers_is_merged_and_nothing_is_lost() {
     let (mut fixture, _) = setup(&with_extra("text")).await;
     let options = [
@@ -181,7 +181,7 @@ async fn column_of_headers_is_merged_and_nothing_is_lost() {
 }
 
 /// One row is written before the trigger exists, because the copy has its own statement.
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn column_of_headers_may_have_any_type() {
     let kinds: &[_] = match engine() {
         Engine::Postgres => &["json", "jsonb", "bytea"],
@@ -202,7 +202,7 @@ async fn column_of_headers_may_have_any_type() {
 }
 
 /// Each row is written before and after the trigger exists.
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn due_time_is_read_from_any_type_in_any_zone() {
     const PAST: &str = "'2020-01-02 03:04:05'";
     const UTC: &str = "'2036-01-02 03:04:05'";
@@ -247,7 +247,7 @@ async fn due_time_is_read_from_any_type_in_any_zone() {
     }
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn scheduled_row_waits_and_due_ones_keep_their_order() {
     let (fixture, _) = setup(&with_extra("bigint")).await;
     let args = init_with(&["--not-before=extra", "--ordered"]);
@@ -268,7 +268,7 @@ async fn scheduled_row_waits_and_due_ones_keep_their_order() {
     assert_eq!(fixture.count_sql(numbered).await, 2);
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn printed_statements_ignore_the_time_zone_of_every_session() {
     let (kind, types): (_, &[_]) = match engine() {
         Engine::Postgres => ("timestamptz(3)", &[]),
@@ -296,7 +296,7 @@ async fn printed_statements_ignore_the_time_zone_of_every_session() {
     assert_eq!(values, ["2026-01-02T03:04:05.670Z"; 2]);
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn column_that_cannot_be_a_due_time_is_refused() {
     let (fixture, _) = setup(&with_extra("time")).await;
     let args = init_with(&["--not-before=extra"]);
@@ -304,7 +304,7 @@ async fn column_that_cannot_be_a_due_time_is_refused() {
     assert!(fixture.sql().meta("registry").await.is_err());
 }
 
-#[store_test(postgres, mysql, gate)]
+#[store_test(postgres, mysql, every_store)]
 async fn command_of_the_guide_fits_the_table_of_symfony() {
     let guide = include_str!("../../../../docs/guides/debezium.md");
     let mut commands = guide
@@ -331,7 +331,7 @@ async fn command_of_the_guide_fits_the_table_of_symfony() {
     assert_eq!(deliver(&mut fixture).await[0]["headers"], expected);
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn row_that_is_due_at_its_insert_is_not_scheduled() {
     let kinds = match engine() {
         Engine::Postgres => ["timestamptz DEFAULT now()", "timestamptz(0) DEFAULT now()"],
@@ -350,7 +350,7 @@ async fn row_that_is_due_at_its_insert_is_not_scheduled() {
     }
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn unix_time_may_be_in_microseconds() {
     let (fixture, _) = setup(&with_extra("bigint")).await;
     fixture.run(&init_with(&["--not-before=extra"])).await;
@@ -360,7 +360,7 @@ async fn unix_time_may_be_in_microseconds() {
     assert_eq!(fixture.count_sql(&due).await, 1);
 }
 
-#[store_test(postgres, gate)]
+#[store_test(postgres, every_store)]
 async fn condition_that_depends_on_the_time_zone_is_refused() {
     let (fixture, _) = setup(&with_extra("timestamptz")).await;
     let insert = "INSERT INTO legacy (extra) VALUES ('2026-01-02 08:30Z')";
@@ -372,7 +372,7 @@ async fn condition_that_depends_on_the_time_zone_is_refused() {
     assert_eq!(fixture.count_sql("outbox").await, 1);
 }
 
-#[store_test(postgres, mysql, mariadb, gate)]
+#[store_test(postgres, mysql, mariadb, every_store)]
 async fn default_that_debezium_would_send_for_null_is_a_warning() {
     let (fixture, _) = setup(&with_extra("varchar(9) DEFAULT 'none'")).await;
     let is_warned = async |args: &[&str]| {

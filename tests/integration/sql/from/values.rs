@@ -21,7 +21,7 @@ async fn insert_payload(fixture: &Fixture, payload: Option<&str>) {
 }
 
 /// The first half is written before the trigger exists, because the copy has its own statement.
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn ids_keys_and_names_are_normalized_and_kept_in_headers() {
     let (mut fixture, _) = setup(COLUMNS).await;
     let (long_key, long_name) = ("ü".repeat(128), "é".repeat(129));
@@ -69,7 +69,7 @@ async fn ids_keys_and_names_are_normalized_and_kept_in_headers() {
     }
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn text_is_json_if_it_can_be() {
     let (mut fixture, _) = setup(COLUMNS).await;
     fixture.run(INIT).await;
@@ -100,7 +100,7 @@ async fn text_is_json_if_it_can_be() {
     }
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn options_choose_the_form_of_the_payload() {
     let (mut fixture, _) = setup(COLUMNS).await;
     let (payload, schema) = (r#"{"a": "é\n"}"#, json!({ "type": "string" }));
@@ -121,7 +121,7 @@ async fn options_choose_the_form_of_the_payload() {
     assert_eq!(json!(bodies), expected);
 }
 
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn columns_of_any_name_and_type_are_mapped() {
     const UUID: &str = "ff0102030405060708090a0b0c0d0efe";
     let (blob, json, literal): (_, _, fn(&str) -> String) = match engine() {
@@ -167,7 +167,7 @@ async fn columns_of_any_name_and_type_are_mapped() {
 }
 
 /// One row is written before the trigger exists, because the copy has its own statement.
-#[store_test(sql, gate)]
+#[store_test(sql, every_store)]
 async fn generated_columns_are_copied() {
     for kind in ["VIRTUAL", "STORED"] {
         let fields = ["id", "aggregatetype", "aggregateid", "type", "payload"];
@@ -192,7 +192,7 @@ async fn generated_columns_are_copied() {
     }
 }
 
-#[store_test(mysql, mariadb, gate)]
+#[store_test(mysql, mariadb, every_store)]
 async fn other_character_sets_are_converted() {
     let columns = COLUMNS.replace("text", "text CHARACTER SET latin1");
     let (mut fixture, _) = setup(&columns).await;

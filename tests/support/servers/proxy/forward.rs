@@ -1,6 +1,6 @@
 //! Byte forwarding for one proxied connection.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -21,7 +21,7 @@ const MAX_CHUNKS: usize = 256;
 /// Forwards one connection until either end closes it or the proxy disconnects.
 pub(super) async fn forward_connection(
     mut client: TcpStream,
-    target: u16,
+    (host, port): (Arc<str>, u16),
     generation: usize,
     state: watch::Receiver<State>,
 ) {
@@ -30,7 +30,7 @@ pub(super) async fn forward_connection(
     let server = tokio::select! {
         biased;
         _ = state_rx.wait_for(|state| state.generation != generation) => None,
-        server = connect(target, state.clone()) => server.ok(),
+        server = connect((&host, port), state.clone()) => server.ok(),
     };
     let Some(mut server) = server else {
         return reset(&client);
@@ -46,10 +46,10 @@ pub(super) async fn forward_connection(
     }
 }
 
-async fn connect(target: u16, mut state: watch::Receiver<State>) -> io::Result<TcpStream> {
+async fn connect(target: (&str, u16), mut state: watch::Receiver<State>) -> io::Result<TcpStream> {
     // While blackholed, the client has an open connection that never reaches the server.
     wait_unblocked(&mut state).await?;
-    TcpStream::connect(("127.0.0.1", target)).await
+    TcpStream::connect(target).await
 }
 
 /// Copies in both directions until both end or one fails.

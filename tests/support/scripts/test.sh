@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# `make test`: runs the tests with the tag `core`, on the servers in TOA_OUTBOX_MONGODB and
+# TOA_OUTBOX_AMQP, or else on temporary ones. If it can get neither, it runs the quick tests.
+set -euo pipefail
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+cd "$here/../../.."
+
+"$here/prerequisites.sh" rust
+
+if [[ -n ${TOA_OUTBOX_MONGODB-} && -n ${TOA_OUTBOX_AMQP-} ]]; then
+    # Under their usual names, the URLs would also configure the code under test.
+    export TEST_MONGODB=$TOA_OUTBOX_MONGODB TEST_AMQP=$TOA_OUTBOX_AMQP
+    unset TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP
+
+    # The tests share one process, and hold many connections at once.
+    ulimit -Sn 8192 2>/dev/null || ulimit -Sn hard
+    exec cargo test --tests --no-fail-fast -- --ignored ::core::
+fi
+
+if [[ -n ${TOA_OUTBOX_MONGODB-}${TOA_OUTBOX_AMQP-} ]]; then
+    echo 'To use existing servers, set both TOA_OUTBOX_MONGODB and TOA_OUTBOX_AMQP. Only one is set.' >&2
+    exit 2
+fi
+
+if reason=$("$here/prerequisites.sh" servers 2>&1); then
+    "$here/install.sh"
+    cargo test --tests --no-run
+    exec "$here/servers.sh" with "$here/test.sh"
+fi
+
+cargo test
+cat >&2 <<END
+
+The quick tests passed. SKIPPED: the tests against MongoDB and RabbitMQ, which cannot be installed.
+
+$reason
+
+Or set TOA_OUTBOX_MONGODB and TOA_OUTBOX_AMQP to existing servers. With Docker, this does it:
+
+    eval "\$(make up)"
+END
