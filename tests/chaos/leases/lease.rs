@@ -16,7 +16,7 @@ use crate::leases::{
 const MAX_IN_FLIGHT: usize = 50;
 
 /// Pauses an instance mid-batch until the others have taken over.
-#[store_test(mongodb, nightly, serial)]
+#[store_test(mongodb, rotating, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_instance_loses_its_lanes() {
     let service = Service::new().await.slow_heartbeat();

@@ -112,7 +112,7 @@ async fn unknown_protocol_version_is_not_modified() {
     service.wait_balanced(&cluster).await;
 }
 
-#[store_test(mongodb, nightly, serial)]
+#[store_test(mongodb, rotating, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn primary_failover_evicts_no_member() {
     let set = ReplicaSet::start(3).await;

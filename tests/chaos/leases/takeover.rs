@@ -213,7 +213,7 @@ fn total_heartbeats(group: &Document) -> i64 {
         .sum()
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb, nightly, serial)]
+#[store_test(mongodb, postgres, mysql, mariadb, rotating, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restart_has_no_duplicates() {
     let mut service = Service::new().await.slow_heartbeat();
