@@ -93,7 +93,7 @@ async fn with_own_servers() {
     run_scenarios(Selection::OwnServers).await;
 }
 
-#[store_test(sql, nightly)]
+#[store_test(sql, main_stores, nightly)]
 #[tokio::test(flavor = "multi_thread")]
 async fn sql_with_rabbitmq() {
     HAS_RABBITMQ.set(true);

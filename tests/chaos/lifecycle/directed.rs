@@ -134,7 +134,7 @@ async fn ordered_sink_gets_every_label() {
 
 /// Fails if a name or a retention is derived again after the database has changed under the
 /// relays, or if a relay applies what it remembers about an erased row to a new one.
-#[store_test(mongodb, sql, nightly)]
+#[store_test(mongodb, sql, main_stores, nightly)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operator_steps_lose_nothing() {
     let engine = Engine::current();

@@ -221,7 +221,7 @@ async fn invalid_byte_in_sql_ascii_database_blocks_only_its_row() {
 }
 
 /// MySQL checks updates too.
-#[store_test(mongodb, postgres, sqlite)]
+#[store_test(mongodb, postgres, sqlite, every_store)]
 async fn huge_name_is_not_logged_whole() {
     let fixture = webhook_fixture(&["hook"]).await;
     let name = "x".repeat(60_000);

@@ -64,7 +64,7 @@ async fn list_shows_why_rows_are_unreadable() {
     }
 }
 
-#[store_test(mongodb, sql, core)]
+#[store_test(mongodb, sql, core, every_store)]
 async fn altered_rows_are_listed_but_not_replayed() {
     let fixture = unprepared().await;
     // Only MongoDB accepts an invalid lane, which makes the row unreadable for a second reason.

@@ -77,7 +77,7 @@ async fn audit_sink_gets_rows_as_they_are_stored() {
     assert_eq!(fixture.messages(SINK)[1]["data"]["payload"], "redacted");
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn rows_deleted_behind_a_failing_row_are_not_sent() {
     let fixture = declared(&format!("{COMMIT}\nretry = 'forever'")).await;
     let hook = &fixture.hook;

@@ -142,7 +142,7 @@ async fn invalid_utf8_in_a_column() {
     assert_reported_and_discard(&fixture, &fixture.start(), 3, "not UTF-8").await;
 }
 
-#[store_test(sql)]
+#[store_test(sql, every_store)]
 async fn corrupt_delivery_state() {
     let fixture = with_webhooks().await;
     let insert = format!(

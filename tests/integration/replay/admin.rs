@@ -323,7 +323,7 @@ async fn delivered_rows_are_replayed_by_time_range_to_one_sink() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql, core)]
+#[store_test(mongodb, sql, core, every_store)]
 async fn dead_letters_of_one_batch_are_paged_and_replayed_once() {
     let (library, handler) = (library().await, Arc::new(Handler::default()));
     let service = handler.open(&library).await;

@@ -151,7 +151,7 @@ async fn reports_published_rows_that_never_expire() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn reports_altered_rows() {
     let fixture = initialized().await;
     let digest = if fixture.store.is_mongo() {

@@ -25,7 +25,7 @@ async fn init_without_outbox_suggests_a_name() {
     assert_refused(&fixture, "--outbox tea.cups", 2, &fixture.component()).await;
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, every_store)]
 async fn init_rejects_non_outbox_collection() {
     let fixture = Fixture::empty().await;
     let insert_entity = async |id: i32| {

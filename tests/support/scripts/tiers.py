@@ -38,6 +38,9 @@ ENTRY_POINT = "child_process"
 # Captures the name.
 TEST_FUNCTION = re.compile(r"^ *#\[(?:tokio::|(?:test_support::)?store_)?test\b.*?\bfn (\w+)", re.MULTILINE | re.DOTALL)
 
+# The head of a function that exists only without some feature.
+WITHOUT_FEATURE = re.compile(r"#\[cfg\(not\(feature\b.*?\bfn \w+", re.DOTALL)
+
 # The folder of each binary's root module.
 FOLDERS = {
     "toa-outbox": "src",
@@ -69,7 +72,8 @@ class Case:
 
     @property
     def is_in_readme_commands(self):
-        return not self.is_ignored or "core" in self.tags
+        # Cargo builds the chaos tests only if `--test` names them.
+        return self.binary != "toa-outbox::chaos" and (not self.is_ignored or "core" in self.tags)
 
 
 def list_cases(arguments):
@@ -149,7 +153,8 @@ def find_missing_functions(cases):
         for file in sorted((ROOT / folder).rglob("*.rs")):
             module = str(file.relative_to(ROOT).with_suffix(""))
             compiled = {path.rsplit("/", 1)[1] for path in paths if path.startswith(module + "/")}
-            for name in TEST_FUNCTION.findall(file.read_text()):
+            source = WITHOUT_FEATURE.sub("", file.read_text())
+            for name in TEST_FUNCTION.findall(source):
                 if name in TAGS or name in STORES:
                     yield f"{module}.rs: rename the test {name}, because that is also a tag or a store"
                 elif name not in compiled and name != ENTRY_POINT:
@@ -170,11 +175,11 @@ def main(arguments):
     if not names:
         sys.exit(f"no test of the tier {tier} matches")
 
-    status = subprocess.call([*NEXTEST, "run", *TARGETS, *arguments, "--", "--exact", *names])
-
     # Only this tier always has every feature and no filter.
-    errors = list(find_missing_functions(cases)) if tier == "all" else []
-    sys.exit("\n".join(errors) or status)
+    if tier == "all" and (errors := list(find_missing_functions(cases))):
+        sys.exit("\n".join(errors))
+
+    os.execv(NEXTEST[0], [*NEXTEST, "run", *TARGETS, *arguments, "--", "--exact", *names])
 
 
 if __name__ == "__main__":
