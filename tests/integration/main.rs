@@ -1,7 +1,7 @@
 //! The promises of the library and the binary, tested from outside. Each module is a feature.
 //!
 //! A test of behavior that the stores share runs on all of them; see `test_support::store_test`.
-//! Plain `cargo test` runs those that need only SQLite. `.config/nextest.toml` declares the tiers.
+//! Its tags select the tier. Plain `cargo test` runs only the tests that need no server.
 
 mod cli;
 mod clients;

@@ -178,6 +178,7 @@ async fn torn_write_is_repaired_before_next_append() {
     assert_eq!(rows(&path(&dir)), ["0", "1"]);
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn full_disk_fails_the_batch() {
     let dir = TempDir::new().unwrap();

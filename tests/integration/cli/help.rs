@@ -4,7 +4,8 @@ use test_support::CliOutput;
 
 async fn cli(args: &[&str]) -> CliOutput {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
-    command.args(args).output().await.unwrap().into()
+    command.env_clear().args(args);
+    command.output().await.unwrap().into()
 }
 
 #[tokio::test]

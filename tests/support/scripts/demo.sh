@@ -16,11 +16,11 @@ if docker info >/dev/null 2>&1 && urls=$("$here/servers.sh" up); then
     exec "${demo[@]}"
 fi
 
-if "$here/prerequisites.sh" servers; then
-    "$here/install.sh"
+if "$here/install.sh"; then
     cargo build "${example[@]}"
     exec "$here/servers.sh" with "${demo[@]}"
 fi
 
-echo 'MongoDB and RabbitMQ are not available. Running the SQLite demo instead, which needs neither.'
+echo 'SKIPPED: the demo on MongoDB and RabbitMQ. It stops the broker, so it needs servers of its own,'
+echo 'from Docker or conda. Running the SQLite demo instead, which needs none.'
 exec cargo demo --events 200

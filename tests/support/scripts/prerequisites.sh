@@ -26,12 +26,6 @@ package() {
     missing+=("$1: use your package manager (Debian: apt install $2)")
 }
 
-needs_conda() {
-    has micromamba || has mamba || has conda || missing+=(
-        'micromamba, mamba or conda, to download the test servers (needs no root):
-    https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html')
-}
-
 if [[ " $* " =~ \ (rust|servers)\  ]]; then
     has cc || package 'a C compiler' build-essential
 fi
@@ -43,15 +37,16 @@ for group in "$@"; do
         has_version cargo "$minimum" || missing+=("Rust $minimum or later: https://rustup.rs")
         ;;
     conda)
-        needs_conda
+        has micromamba || has mamba || has conda || missing+=(
+            'micromamba, mamba or conda, to download the test servers (needs no root):
+    https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html')
         ;;
     servers)
         if [[ $(uname -s) != Linux ]]; then
-            missing+=('Linux: the test servers run nowhere else, except in Docker')
-            continue
+            echo 'The test servers run only on Linux, or in Docker.' >&2
+            exit 1
         fi
         { has setsid && has setpriv; } || package 'setsid and setpriv' util-linux
-        [[ -f .servers/current/.installed ]] || needs_conda
         [[ $PWD != *[[:space:]]* ]] ||
             missing+=('a path without spaces, which the Erlang start scripts need: move this checkout')
         ;;

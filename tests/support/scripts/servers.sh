@@ -20,20 +20,31 @@ uses_docker() {
     [[ -z ${SERVERS_DIR-} ]] && docker info >/dev/null 2>&1
 }
 
-compose() {
-    if docker compose version >/dev/null 2>&1; then
-        docker compose "$@" >&2
-    else
-        docker-compose "$@" >&2
-    fi
+has_compose_plugin() {
+    docker compose version >/dev/null 2>&1
 }
 
-# The standalone docker-compose has no `up --wait`.
-containers_are_healthy() {
-    local states
-    states=$(compose ps -q mongodb rabbitmq 2>&1 | grep -xE '[0-9a-f]+' |
-        xargs docker inspect -f '{{.State.Health.Status}}' | sort -u)
-    [[ $states == healthy ]]
+compose() {
+    if has_compose_plugin; then docker compose "$@" >&2; else docker-compose "$@" >&2; fi
+}
+
+start_containers() {
+    if has_compose_plugin; then
+        compose up -d --wait
+        return
+    fi
+
+    # The standalone docker-compose has no --wait.
+    compose up -d
+    local end=$((SECONDS + 300))
+    until [[ $(docker-compose ps -q mongodb rabbitmq | xargs docker inspect -f '{{.State.Health.Status}}' |
+        grep -cx healthy) == 2 ]]; do
+        if ((SECONDS > end)); then
+            echo 'servers.sh: the containers are not healthy; see docker-compose logs' >&2
+            exit 1
+        fi
+        sleep 1
+    done
 }
 
 is_listening() {
@@ -156,8 +167,7 @@ find_ports() {
 case ${1-} in
 up)
     if uses_docker; then
-        compose up -d
-        until containers_are_healthy; do sleep 1; done
+        start_containers
         mongod_port=27017
         rabbit_port=5672
     else

@@ -8,6 +8,8 @@ cd "$here/../../.."
 "$here/prerequisites.sh" rust
 
 if [[ -n ${TOA_OUTBOX_MONGODB-} && -n ${TOA_OUTBOX_AMQP-} ]]; then
+    [[ -n ${SERVERS_DIR-} ]] || echo 'Using the servers in TOA_OUTBOX_MONGODB and TOA_OUTBOX_AMQP.'
+
     # Under their usual names, the URLs would also configure the code under test.
     export TEST_MONGODB=$TOA_OUTBOX_MONGODB TEST_AMQP=$TOA_OUTBOX_AMQP
     unset TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP
@@ -22,20 +24,20 @@ if [[ -n ${TOA_OUTBOX_MONGODB-}${TOA_OUTBOX_AMQP-} ]]; then
     exit 2
 fi
 
-if reason=$("$here/prerequisites.sh" servers 2>&1); then
-    "$here/install.sh"
+if "$here/install.sh"; then
     cargo test --tests --no-run
     exec "$here/servers.sh" with "$here/test.sh"
 fi
 
+echo 'MongoDB and RabbitMQ could not be installed. Running the quick tests instead.' >&2
 cargo test
-cat >&2 <<END
+cat >&2 <<'END'
 
-The quick tests passed. SKIPPED: the tests against MongoDB and RabbitMQ, which cannot be installed.
+The quick tests passed. SKIPPED: the tests on MongoDB and RabbitMQ.
 
-$reason
+To run them, set TOA_OUTBOX_MONGODB and TOA_OUTBOX_AMQP to existing servers. With Docker:
 
-Or set TOA_OUTBOX_MONGODB and TOA_OUTBOX_AMQP to existing servers. With Docker, this does it:
+    eval "$(make up)"
 
-    eval "\$(make up)"
+On Linux, micromamba, mamba or conda can download the servers instead.
 END

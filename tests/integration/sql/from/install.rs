@@ -299,6 +299,7 @@ async fn open_transaction_makes_init_give_up_without_stalling_inserts() {
 async fn mongodb_is_refused_without_connecting() {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
     command
+        .env_clear()
         .args(INIT)
         .args(["--store", "mongodb://127.0.0.1:1/shop"]);
     let output = CliOutput::of(command).await.assert_code(2);
