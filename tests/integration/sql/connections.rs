@@ -39,7 +39,9 @@ async fn start_two_relays(fixture: &mut Fixture) -> ([Sidecar; 2], String) {
 /// connections must stay within twice the budget.
 async fn watch_stall(fixture: &Fixture, relays: &[Sidecar], user: &str, text: &str) {
     for relay in relays {
-        eventually(TIMEOUT, &format!("the log contains {text:?}"), async || {
+        // A relay may first wait for two responses in turn, for 30 s each.
+        let description = format!("the log contains {text:?}");
+        eventually(2 * TIMEOUT, &description, async || {
             let sessions = count_sessions(fixture, user).await;
             assert!(sessions <= 2 * BUDGET * relays.len() as i64, "{sessions}");
             !relay.logs(text).is_empty()

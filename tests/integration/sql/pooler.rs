@@ -69,15 +69,15 @@ async fn relay_delivers_in_every_order() {
             "rejected" => Reply::status(422),
             _ => Reply::status(204),
         });
-    // All statements queue for one connection, which a short lease would not survive.
-    let _sidecar = fixture.clone().with_default_timers().start();
+    // All statements queue for one connection, so poll no more often than by default.
+    let _sidecar = fixture.clone().with("INTERVAL", "5s").start();
     let insert = format!(
         r"INSERT INTO outbox (event_id, name, payload, msg_key)
           SELECT 'it''s \' || n, 'placed', '1', '$1$\' || n % 7 FROM generate_series(1, {ROWS}) n;
           INSERT INTO outbox (event_id, name, payload) VALUES ('\''; --$0$', 'rejected', '1')"
     );
     client.execute(&insert).await.unwrap();
-    fixture.wait_listed_ids("--state outstanding", &[]).await;
+    fixture.wait_listed("--state outstanding", 0).await;
     for sink in ["hook", "keyed", "commit"] {
         assert_eq!(fixture.distinct(sink), ROWS, "{sink}");
     }
