@@ -48,7 +48,7 @@ pub(crate) use handler::{Consumer, Handler};
 /// | Result | Effect |
 /// | --- | --- |
 /// | [`Delivered`](Outcome::Delivered) | The message is complete. |
-/// | [`Unroutable`](Outcome::Unroutable) | The message is skipped, unless it is mandatory. |
+/// | [`Unroutable`](Outcome::Unroutable) | The message is skipped, or retried if it is mandatory. |
 /// | [`Retry`](Outcome::Retry) | Counts an attempt. See [`RetryPolicy`](crate::RetryPolicy). |
 /// | [`Reject`](Outcome::Reject) | The message is dead-lettered. |
 /// | [`Throttled`](Outcome::Throttled) | Delays the message without counting an attempt. |
@@ -226,7 +226,8 @@ pub enum Outcome {
     /// The destination acknowledged the message, or already had it.
     Delivered,
     /// The destination accepted the message but has no recipient for it. The delivery is recorded
-    /// as skipped. With [`mandatory`](crate::SinkOptions::mandatory), it is retried instead.
+    /// as skipped. With [`mandatory`](crate::SinkOptions::mandatory), it is retried instead,
+    /// which counts an attempt but never opens the circuit breaker.
     Unroutable,
     /// The message failed for the given reason and should be retried.
     Retry(String),

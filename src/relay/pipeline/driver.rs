@@ -65,7 +65,7 @@ pub(crate) use partition::{Load, requested_delay};
 /// The partition of a sink that has no others. While its breaker is open, no rows are read.
 const WHOLE_SINK: &str = "";
 
-const NO_CONSUMER: &str = "the destination has no consumer for the message";
+const NO_CONSUMER: &str = "no queue is bound for the message (returned by the broker)";
 
 const PAUSED_AFTER_OUTAGE: &str = "the backlog needs operator approval after an outage";
 const PAUSED_AFTER_CANARY: &str =
@@ -492,12 +492,23 @@ impl Driver {
         };
         match result {
             Err(BatchError::Failed(reason)) if size == 1 => Ok(vec![Outcome::Retry(reason)]),
-            Ok(mut outcomes) if self.mandatory == Some(true) => {
-                let unroutable = outcomes.iter_mut().filter(|it| **it == Outcome::Unroutable);
-                unroutable.for_each(|outcome| *outcome = Outcome::Retry(NO_CONSUMER.into()));
-                Ok(outcomes)
-            }
             result => result,
+        }
+    }
+
+    /// Makes unroutable messages fail if they are mandatory.
+    ///
+    /// The breaker must see the outcomes first. Such a failure concerns one message, and says
+    /// nothing against the others in its partition.
+    fn keep_unroutable(&self, outcomes: &mut [Outcome]) {
+        if self.mandatory != Some(true) {
+            return;
+        }
+
+        for outcome in outcomes {
+            if *outcome == Outcome::Unroutable {
+                *outcome = Outcome::Retry(NO_CONSUMER.into());
+            }
         }
     }
 
@@ -740,7 +751,7 @@ impl Slot<'_> {
         if partition.has_metrics && partition.concurrency.limit() != limit {
             metrics::set_concurrency_limit(&driver.name, name, partition.concurrency.limit());
         }
-        let result = driver.attribute(result, cause, batch.len());
+        let mut result = driver.attribute(result, cause, batch.len());
         let outcomes = result.as_deref().unwrap_or_default();
         let signal = if is_mixed {
             Signal::None
@@ -753,6 +764,10 @@ impl Slot<'_> {
             }
             Signal::None
         };
+
+        driver.keep_unroutable(result.as_deref_mut().unwrap_or_default());
+        let outcomes = result.as_deref().unwrap_or_default();
+
         if let Err(BatchError::Failed(reason) | BatchError::Overloaded(reason)) = &result
             && batch.len() > 1
         {
@@ -794,7 +809,7 @@ impl Slot<'_> {
         match signal {
             Signal::None => driver.log_refusal(state, &result, batch.len()),
             Signal::Recovered => driver.on_recovered(state, name),
-            Signal::Outage(reason, retry_after) => driver.open(state, name, reason, retry_after),
+            Signal::Outage(reason, retry_after) => driver.open(state, name, &reason, retry_after),
         }
         result
     }

@@ -110,7 +110,7 @@ impl Shared {
                     if outcomes.contains(&Outcome::Delivered) {
                         lock(&self.exchanges).record_delivery(exchange);
                     }
-                    if run[0].mandatory != Some(false) {
+                    if run[0].mandatory.is_none() {
                         self.unrouted
                             .observe(exchange, addressing.is_selective(), outcomes);
                     }
@@ -410,6 +410,8 @@ impl Shared {
                 _ if is_returned && !addressing.is_selective() => {
                     retry_later("the exchange has no queue (returned by the broker); bind one")
                 }
+                // The relay keeps it, without delaying messages with other keys or headers.
+                _ if is_returned && message.mandatory == Some(true) => Outcome::Unroutable,
                 // Counting an attempt keeps its retries apart from messages with other keys.
                 _ if is_returned => Outcome::Retry(NO_BINDING.into()),
                 Some(Ok(Confirmation::Ack(other))) if is_complete || other.is_none() => {

@@ -90,12 +90,12 @@ impl Add for Load {
 
 /// The change in the destination's health that a batch result indicates.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Signal<'a> {
+pub(super) enum Signal {
     None,
     /// A probe was delivered, and the breaker has closed.
     Recovered,
     /// The breaker should open, for the given time if the destination requested one.
-    Outage(&'a str, Option<Duration>),
+    Outage(String, Option<Duration>),
 }
 
 impl Partition {
@@ -264,30 +264,30 @@ impl Partition {
     }
 
     /// Feeds the result of a batch to the breaker.
-    pub(super) fn observe<'a>(
+    pub(super) fn observe(
         &mut self,
         request: &Request,
         batch: &[Message],
-        result: &'a Result<Vec<Outcome>, BatchError>,
+        result: &Result<Vec<Outcome>, BatchError>,
         cause: Option<Cause>,
         now: Instant,
-    ) -> Signal<'a> {
+    ) -> Signal {
         let was_open = self.breaker.opened_at().is_some();
         let outcomes = match result {
             Ok(outcomes) => outcomes,
-            Err(BatchError::Unavailable(reason)) => return Signal::Outage(reason, None),
+            Err(BatchError::Unavailable(reason)) => return Signal::Outage(reason.clone(), None),
             // While other requests are in flight, the lower concurrency limit may be enough.
             Err(BatchError::Overloaded(reason))
                 if was_open
                     || cause == Some(Cause::Destination) && self.concurrency.in_flight() == 0 =>
             {
-                return Signal::Outage(reason, None);
+                return Signal::Outage(reason.clone(), None);
             }
             // Bisection will show which messages fail.
             Err(BatchError::Failed(_) | BatchError::Overloaded(_)) => return Signal::None,
         };
         if let Some((reason, delay)) = requested_delay(outcomes) {
-            return Signal::Outage(reason, Some(delay));
+            return Signal::Outage(reason.into(), Some(delay));
         }
         let (mut signal, mut is_blocked, mut failed_run) = (Signal::None, false, None);
         for (message, outcome) in batch.iter().zip(outcomes) {
@@ -297,6 +297,8 @@ impl Partition {
             }
             failed_run = message.run_key().filter(|_| outcome.error().is_some());
             match outcome {
+                // The message blocks its stream, which has not recovered.
+                Outcome::Unroutable if message.is_ordered && message.mandatory == Some(true) => {}
                 Outcome::Delivered | Outcome::Unroutable => {
                     let message = hash(message);
                     self.breaker.on_success(message);
@@ -316,7 +318,7 @@ impl Partition {
                 Outcome::Throttled { .. } if is_blocked => {}
                 Outcome::Retry(reason) | Outcome::Throttled { reason, .. } => {
                     if self.breaker.on_failure(hash(message), message.attempt == 1) {
-                        signal = Signal::Outage(reason, None);
+                        signal = Signal::Outage(reason.clone(), None);
                     }
                     if matches!(outcome, Outcome::Throttled { .. }) {
                         self.set_issue(reason, now);

@@ -379,6 +379,31 @@ async fn rejections_are_dead_lettered_without_opening_the_breaker() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn kept_unroutable_messages_do_not_delay_others() {
+    let unbound = 300;
+    let route = move |row| {
+        if row < unbound {
+            Outcome::Unroutable
+        } else {
+            Outcome::Delivered
+        }
+    };
+    let options = retry(RetryPolicy::forever()).mandatory(true);
+    let outbox = batched()
+        .options(options)
+        .partition(|_| "exchange")
+        .start(move |call| respond(call, route));
+
+    outbox.seed(unbound);
+    sleep(secs(120)).await;
+    outbox.commit(20, secs(10)).await;
+
+    let latency = max_latency(&outbox, |row| row >= unbound);
+    assert!(latency < secs(2), "{latency:?}");
+    assert_eq!(outbox.delivered(), 20);
+}
+
+#[tokio::test(start_paused = true)]
 async fn few_poison_messages_do_not_hold_the_breaker_open() {
     for setup in [single(), batched()] {
         let setup = setup.options(retry(RetryPolicy::forever()));
