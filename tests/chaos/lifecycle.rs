@@ -44,15 +44,13 @@ const SHORT_ACTIONS: usize = 10;
 /// The minimum number of expected messages, below which a run proves too little to pass.
 const MIN_EXPECTED: usize = 100;
 
-#[store_test(mongodb, rotating, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, rotating, serial, workers = 2)]
 async fn short_schedule() {
     run(SHORT_SEED, SHORT_ACTIONS).await;
 }
 
 /// Two schedules at once would saturate two cores, and leases would expire without a fault.
-#[store_test(mongodb, sql, main_stores, nightly, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, main_stores, nightly, serial, workers = 2)]
 async fn random_schedules() {
     let count = match Engine::current() {
         None if is_soak() => 20,

@@ -48,8 +48,7 @@ const WITHOUT_HOOK: InstanceConfig = InstanceConfig {
     ..FULL
 };
 
-#[store_test(mongodb, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, serial, workers = 2)]
 async fn identical_instances_lose_nothing() {
     let servers = Servers::single().await;
     Run::new(servers, &[FULL; INSTANCES], seed())
@@ -58,8 +57,7 @@ async fn identical_instances_lose_nothing() {
 }
 
 /// Each kill or stop leaves only one instance running, which lacks the webhook or a label.
-#[store_test(mongodb, rotating, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, rotating, serial, workers = 2)]
 async fn temporarily_orphaned_routes_lose_nothing() {
     let without_sync = InstanceConfig {
         labels: &["created"],
@@ -71,8 +69,7 @@ async fn temporarily_orphaned_routes_lose_nothing() {
 }
 
 /// Replica set members and broker nodes are killed in turn.
-#[store_test(mongodb, rotating, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, rotating, serial, workers = 2)]
 async fn clustered_servers_lose_nothing() {
     let servers = Servers::clustered().await;
     Run::new(servers, &[FULL; INSTANCES], seed())
@@ -80,14 +77,12 @@ async fn clustered_servers_lose_nothing() {
         .await;
 }
 
-#[store_test(sql, main_stores, nightly, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(sql, main_stores, nightly, serial, workers = 2)]
 async fn sql_instances_lose_nothing() {
     run_sql(async |server| Topology::Direct(server)).await;
 }
 
-#[store_test(pgbouncer, rotating, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(pgbouncer, rotating, serial, workers = 2)]
 async fn pooled_instances_lose_nothing() {
     run_sql(Topology::pooled).await;
 }
@@ -109,8 +104,7 @@ async fn run_sql(topology: impl AsyncFn(SqlServer) -> Topology) {
 }
 
 /// One of the faults promotes a streaming standby, while the former primary stays up.
-#[store_test(postgres, rotating, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(postgres, rotating, serial, workers = 2)]
 async fn switchover_loses_nothing() {
     run_limited(async |server, broker, seed| {
         let discovery = if seed.is_multiple_of(2) {

@@ -73,28 +73,24 @@ impl Selection {
     }
 }
 
-#[store_test(sqlite)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(sqlite, workers = 2)]
 async fn without_broker() {
     run_scenarios(Selection::All).await;
 }
 
-#[store_test(mongodb, core)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, core, workers = 2)]
 async fn with_rabbitmq() {
     HAS_RABBITMQ.set(true);
     run_scenarios(Selection::StockServers).await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn with_own_servers() {
     HAS_RABBITMQ.set(true);
     run_scenarios(Selection::OwnServers).await;
 }
 
-#[store_test(sql, main_stores, nightly)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(sql, main_stores, nightly, workers = 2)]
 async fn sql_with_rabbitmq() {
     HAS_RABBITMQ.set(true);
     run_scenarios(Selection::All).await;

@@ -1,6 +1,7 @@
 //! The [`Fixture`], and the helpers that write, observe and wait.
 
 mod base;
+mod case;
 mod cli;
 mod clock;
 mod commits;
@@ -23,6 +24,7 @@ mod store;
 mod usage;
 
 pub use base::{Fixture, OUTBOX};
+pub use case::run_case;
 pub use cli::Args;
 pub use clock::ClockOffset;
 pub use commits::{CommitLog, rewinds};

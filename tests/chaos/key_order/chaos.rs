@@ -40,8 +40,7 @@ enum Faults {
     All,
 }
 
-#[store_test(mongodb, nightly, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, serial, workers = 2)]
 async fn kills_keep_order_without_late_repeats() {
     let (mongo, rabbit) = tokio::join!(ReplicaSet::start(1), Rabbit::start());
     for seed in seeds() {
@@ -49,8 +48,7 @@ async fn kills_keep_order_without_late_repeats() {
     }
 }
 
-#[store_test(mongodb, rotating)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, rotating, workers = 2)]
 async fn kills_broker_restart_and_election_keep_order() {
     let (mongo, rabbit) = tokio::join!(ReplicaSet::start(3), Rabbit::start());
     for seed in seeds() {

@@ -11,8 +11,7 @@ use crate::leases::{
     service::{Service, assert_one_owner},
 };
 
-#[store_test(mongodb, postgres, mysql, mariadb, rotating, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, rotating, serial, workers = 2)]
 async fn random_churn_keeps_one_owner_per_lane() {
     let (members, changes, secs) = scale((6, 8, 20), (16, 20, 120));
     let mut service = Service::new().await.slow_heartbeat();

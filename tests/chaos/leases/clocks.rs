@@ -15,8 +15,7 @@ fn wall_clock(offset_secs: i64) -> ClockOffset {
     clock
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, nightly, workers = 2)]
 async fn clock_skew_does_not_move_lanes() {
     let service = Service::new().await.slow_heartbeat();
     let consumer = service.consume().await;
@@ -58,8 +57,7 @@ async fn clock_skew_does_not_move_lanes() {
     assert_one_owner(&cluster);
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, nightly, workers = 2)]
 async fn forward_clock_jump_invalidates_lease() {
     let service = Service::new().await;
     let consumer = service.consume().await;

@@ -9,8 +9,7 @@ use test_support::{Fixture, ReplicaSet, TIMEOUT, store_test};
 use crate::leases::service::{Service, assert_one_owner};
 
 /// Takes most of a minute, because the failure has to outlast a MongoDB election.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn persistent_completion_failure_releases_lanes() {
     let set = ReplicaSet::start(1).await;
     let service = Service::on_replica_set(&set).await.slow_heartbeat();
@@ -54,8 +53,7 @@ async fn persistent_completion_failure_releases_lanes() {
 }
 
 /// Without the `changeStream` privilege, members detect changes by polling the group document.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn minimal_privileges_suffice() {
     let key = tempfile::NamedTempFile::new().unwrap();
     fs::write(&key, "testkeyfilesecret").unwrap();

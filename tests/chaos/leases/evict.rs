@@ -17,8 +17,7 @@ use crate::leases::{
 const MAX_ATTEMPTS: usize = 5;
 
 /// A fail point delays the eviction until the heartbeat has been written.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn late_heartbeat_prevents_eviction() {
     let set = ReplicaSet::start(1).await;
     let mut service = Service::on_replica_set(&set).await.slow_heartbeat();

@@ -21,8 +21,7 @@ fn log_times(instance: &Instance, message: &str) -> impl Iterator<Item = u64> {
 
 /// Confirms never arrive. The owner aborts the connection after 10 s, and only then releases the
 /// lanes.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn in_flight_rows_block_takeover_until_aborted() {
     // An expired lease would end the drain early.
     let service = Service::new().await.slow_heartbeat();
@@ -75,8 +74,7 @@ async fn in_flight_rows_block_takeover_until_aborted() {
 }
 
 /// Members join while confirms are slow.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn handover_drains_without_duplicates() {
     let mut service = Service::new().await.slow_heartbeat();
     service.interval = Duration::from_secs(2);
@@ -100,8 +98,7 @@ async fn handover_drains_without_duplicates() {
 }
 
 /// The disconnected instance stays a member and keeps writing, but loses its lanes.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn broker_outage_moves_lanes_to_healthy_instance() {
     let service = Service::new().await;
     let consumer = service.consume().await;

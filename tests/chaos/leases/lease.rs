@@ -16,8 +16,7 @@ use crate::leases::{
 const MAX_IN_FLIGHT: usize = 50;
 
 /// Pauses an instance mid-batch until the others have taken over.
-#[store_test(mongodb, rotating, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, rotating, serial, workers = 2)]
 async fn paused_instance_loses_its_lanes() {
     let service = Service::new().await.slow_heartbeat();
     service.store.create_groups(&[GROUP]).await;
@@ -64,8 +63,7 @@ async fn paused_instance_loses_its_lanes() {
     assert_one_owner(&cluster);
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, nightly, workers = 2)]
 async fn lease_length_pauses_keep_one_owner() {
     let service = Service::new().await;
     let consumer = service.consume().await;
@@ -98,8 +96,7 @@ async fn lease_length_pauses_keep_one_owner() {
     assert_one_owner(&cluster);
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, nightly, workers = 2)]
 async fn partitioned_instance_stops_before_takeover() {
     let service = Service::new().await;
     let consumer = service.consume().await;
@@ -125,8 +122,7 @@ async fn partitioned_instance_stops_before_takeover() {
 }
 
 /// A fail point rejects the heartbeats of one instance, selected by `appName`.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn failed_heartbeats_release_lanes_but_allow_writes() {
     let set = ReplicaSet::start(1).await;
     let service = Service::on_replica_set(&set).await;
@@ -175,8 +171,7 @@ async fn failed_heartbeats_release_lanes_but_allow_writes() {
     assert_one_owner(&cluster);
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn mongodb_outage_expires_all_leases() {
     let set = ReplicaSet::start(1).await;
     let service = Service::on_replica_set(&set).await;

@@ -10,8 +10,7 @@ use crate::leases::{
     service::{GROUP, Service, assert_one_owner},
 };
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn dropped_document_keeps_one_owner() {
     let service = Service::new().await;
     let consumer = service.consume().await;
@@ -41,8 +40,7 @@ async fn dropped_document_keeps_one_owner() {
     assert_one_owner(&cluster);
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn restored_document_keeps_one_owner() {
     let service = Service::new().await;
     let consumer = service.consume().await;
@@ -86,8 +84,7 @@ async fn restored_document_keeps_one_owner() {
     assert_one_owner(&cluster);
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn unknown_protocol_version_is_not_modified() {
     let service = Service::new().await;
     let foreign = doc! { "_id": GROUP, "protocol": 2, "epoch": 5, "whatever": true };
@@ -112,8 +109,7 @@ async fn unknown_protocol_version_is_not_modified() {
     service.wait_balanced(&cluster).await;
 }
 
-#[store_test(mongodb, rotating, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, rotating, serial, workers = 2)]
 async fn primary_failover_evicts_no_member() {
     let set = ReplicaSet::start(3).await;
     let service = Service::on_replica_set(&set).await.slow_heartbeat();
@@ -179,8 +175,7 @@ async fn member_ids(service: &Service) -> Vec<String> {
 }
 
 /// Keep in sync with the documented format of `outbox_members`.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn document_has_documented_shape() {
     let service = Service::new().await.slow_heartbeat();
     let cluster = service.spawn(2);

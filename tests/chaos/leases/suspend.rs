@@ -133,8 +133,7 @@ impl Scenario {
 }
 
 /// The instance also loses MongoDB, so the other one takes over.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn suspended_instance_starts_no_sends() {
     let mut test = Scenario::new().await;
     for _ in 0..scale(1, 10) {
@@ -169,8 +168,7 @@ async fn suspended_instance_starts_no_sends() {
 }
 
 /// The other instance sees no missed heartbeat, because the suspension is only simulated.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn resumed_instance_reacquires_lanes() {
     let mut test = Scenario::new().await;
     for _ in 0..scale(1, 10) {

@@ -15,8 +15,7 @@ use crate::leases::{
 
 const IN_FLIGHT: usize = 1000;
 
-#[store_test(mongodb, postgres, mysql, mariadb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, nightly, workers = 2)]
 async fn instances_share_rows_without_duplicates() {
     let service = Service::new().await.slow_heartbeat();
     let consumer = service.consume().await;
@@ -35,8 +34,7 @@ async fn instances_share_rows_without_duplicates() {
     );
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, nightly, workers = 2)]
 async fn kill_duplicates_only_in_flight_rows() {
     let service = Service::new().await.slow_heartbeat();
     let consumer = service.consume().await;
@@ -56,8 +54,7 @@ async fn kill_duplicates_only_in_flight_rows() {
 
 /// Uses the default heartbeat and poll interval. The simulation in `membership` bounds the takeover
 /// time, and the `takeover` benchmark measures it.
-#[store_test(mongodb, postgres, mysql, mariadb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, nightly, workers = 2)]
 async fn takeovers_cause_no_duplicates() {
     let mut service = Service::new().await.slow_heartbeat();
     service.interval = Duration::from_secs(5);
@@ -98,8 +95,7 @@ async fn wait_takeover(
     service.wait_balanced(cluster).await;
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, nightly, workers = 2)]
 async fn identical_instances_own_different_lanes() {
     let service = Service::new().await;
     let mut cluster = service.spawn(2);
@@ -112,8 +108,7 @@ async fn identical_instances_own_different_lanes() {
     assert_one_owner(&cluster);
 }
 
-#[store_test(mongodb, rotating, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, rotating, serial, workers = 2)]
 async fn group_scales_past_lane_count() {
     let mut service = Service::new().await.slow_heartbeat();
     // Use the default poll interval, to limit the load from 130 instances on one machine.
@@ -213,8 +208,7 @@ fn total_heartbeats(group: &Document) -> i64 {
         .sum()
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb, rotating, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, rotating, serial, workers = 2)]
 async fn rolling_restart_has_no_duplicates() {
     let mut service = Service::new().await.slow_heartbeat();
     // A handover does not drain local writes, so a confirm later than the gap causes a duplicate.
@@ -248,8 +242,7 @@ async fn rolling_restart_has_no_duplicates() {
 
 /// During a rolling deploy, only the new version has the `sync` label. It must deliver that label
 /// for all lanes, including rows that the old version wrote.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn new_label_is_delivered_by_upgraded_instance() {
     let service = Service::new().await.slow_heartbeat();
     let (consumer, sync_consumer) = (service.consume().await, service.consumer("sync").await);
@@ -280,8 +273,7 @@ async fn new_label_is_delivered_by_upgraded_instance() {
 }
 
 /// Simulates a rolling deploy that changes the heartbeat interval.
-#[store_test(mongodb, postgres, mysql, mariadb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, nightly, workers = 2)]
 async fn mixed_heartbeat_intervals_keep_lanes() {
     let service = Service::new().await.slow_heartbeat();
     let heartbeat = service.heartbeat / 5;

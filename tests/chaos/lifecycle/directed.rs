@@ -26,8 +26,7 @@ fn discover(name: Name) -> Step {
 }
 
 /// Fails if the completer ignores a stopped sidecar's registration for all outboxes.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn stopped_sink_gets_new_outbox() {
     run(vec![
         discover("running"),
@@ -41,8 +40,7 @@ async fn stopped_sink_gets_new_outbox() {
 }
 
 /// Fails if `start = "now"` goes by the timestamp in a row's id or `pending`.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn start_now_ignores_writer_clocks() {
     run(vec![
         SkewClock(-3600),
@@ -64,8 +62,7 @@ async fn start_now_ignores_writer_clocks() {
 
 /// Fails if a row starts to expire while it has a dead letter: when that is its last result, when
 /// another sink delivers it later, or when another sink's dead letter is discarded or replayed.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn dead_letters_survive_retention() {
     run(vec![
         CreateOutbox("pots"),
@@ -90,8 +87,7 @@ async fn dead_letters_survive_retention() {
 }
 
 /// Fails if a running instance does not restore the registration of a stopped sink.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn deleted_registration_is_restored() {
     let declared = Config::declaring("pots").sink("declared", &["*"]);
     run(vec![
@@ -116,8 +112,7 @@ async fn deleted_registration_is_restored() {
 }
 
 /// Fails if only the owner of an ordered sink's cursor delivers, although it lacks a label.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn ordered_sink_gets_every_label() {
     let with_label = |label| Config {
         labels: ["created", label].into(),
@@ -134,8 +129,7 @@ async fn ordered_sink_gets_every_label() {
 
 /// Fails if a name or a retention is derived again after the database has changed under the
 /// relays, or if a relay applies what it remembers about an erased row to a new one.
-#[store_test(mongodb, sql, main_stores, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, main_stores, nightly, workers = 2)]
 async fn operator_steps_lose_nothing() {
     let engine = Engine::current();
     let config = Config::discovering()
@@ -162,8 +156,7 @@ async fn operator_steps_lose_nothing() {
 
 /// Fails if a backlog stays behind with its old patterns or its old outbox, or if the events that
 /// an expired sink has missed cannot be replayed.
-#[store_test(mongodb, postgres, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, nightly, workers = 2)]
 async fn backlog_survives_reconfiguration() {
     let relay = |patterns| {
         let sinks = NARROWED.into_iter();

@@ -53,8 +53,7 @@ const FAULTS: [Fault; 8] = [
 /// Keeps requests in flight when a fault hits.
 const WEBHOOK_DELAY: Duration = Duration::from_millis(10);
 
-#[store_test(mongodb, rotating)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, rotating, workers = 2)]
 async fn kills_migrations_and_resharding_lose_nothing() {
     let cluster = private_cluster().await;
     for seed in seeds(if is_soak() { 25 } else { 1 }) {

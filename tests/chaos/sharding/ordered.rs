@@ -25,8 +25,7 @@ const PAUSE: Duration = Duration::from_millis(300);
 
 /// `mongos` holds an event back until every node is past its cluster time. If all nodes stop at
 /// that time, the stream reports it as its position although the event is still to come.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn coinciding_cluster_times_cause_no_duplicates_or_reordering() {
     let cluster = shared_cluster().await;
     let app = App::new(cluster, &HOOKS).await;

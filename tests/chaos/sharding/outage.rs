@@ -13,8 +13,7 @@ const ROWS: usize = 20;
 
 const STALL: &str = "change stream";
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn shard_outage_is_reported_and_delivery_recovers() {
     let cluster = private_cluster().await;
     let sharded = App::new(&cluster, &[UNORDERED]).await;
@@ -75,8 +74,7 @@ async fn shard_outage_is_reported_and_delivery_recovers() {
     sharded.wait_sent(UNORDERED.name, &rows).await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn relay_starts_while_a_shard_is_down() {
     let cluster = private_cluster().await;
     let other = Hook::new("other", "cups", "none");

@@ -24,14 +24,12 @@ mod kafka {
 
     use super::*;
 
-    #[store_test(mongodb, postgres, rotating, serial)]
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[store_test(mongodb, postgres, rotating, serial, workers = 2)]
     async fn single_node_loses_nothing() {
         run(async || LogBroker::Kafka(Kafka::start().await)).await;
     }
 
-    #[store_test(mongodb, rotating, serial)]
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[store_test(mongodb, rotating, serial, workers = 2)]
     async fn cluster_loses_nothing() {
         run(async || LogBroker::Kafka(Kafka::start_with(3, &[]).await)).await;
     }
@@ -43,14 +41,12 @@ mod nats {
 
     use super::*;
 
-    #[store_test(mongodb, postgres, rotating, serial)]
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[store_test(mongodb, postgres, rotating, serial, workers = 2)]
     async fn single_node_loses_nothing() {
         run(async || LogBroker::Nats(Nats::start().await)).await;
     }
 
-    #[store_test(mongodb, rotating, serial)]
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[store_test(mongodb, rotating, serial, workers = 2)]
     async fn cluster_loses_nothing() {
         run(async || LogBroker::Nats(Nats::cluster().await)).await;
     }

@@ -56,8 +56,7 @@ async fn published_rows_are_always_in_the_queue() {
 }
 
 /// 32 tasks write concurrently and roll back one transaction in ten while the broker restarts.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn only_committed_rows_arrive_across_broker_restarts() {
     let rabbit = exclusive_rabbit().await;
     let fixture = library(&[]).await.with_broker_at(&rabbit.uri()).await;

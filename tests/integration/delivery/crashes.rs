@@ -164,14 +164,12 @@ async fn kill_under_load(members: usize, kills: usize) {
     );
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn server_crash_under_load_loses_nothing() {
     kill_under_load(1, 3).await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn failover_under_load_loses_nothing() {
     kill_under_load(3, 2).await;
 }

@@ -65,8 +65,7 @@ fn assert_peak_below(sidecar: &Sidecar, limit_mib: u64) {
     assert!(peak_mib < limit_mib, "{peak_mib} MiB");
 }
 
-#[store_test(mongodb, sqlite)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sqlite, workers = 2)]
 async fn slow_receiver_with_20_kb_rows() {
     let fixture = fixture(slow_reply()).await;
     write(&fixture, 1200, &doc! { "state": small_fields(20_000) }).await;
@@ -75,8 +74,7 @@ async fn slow_receiver_with_20_kb_rows() {
     assert_peak_below(&sidecar, 128);
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn stalled_receiver_with_4_mb_rows() {
     let fixture = fixture(Reply::Hang).await;
     let event = doc! { "state": small_fields(4_000_000) };
@@ -89,8 +87,7 @@ async fn stalled_receiver_with_4_mb_rows() {
     assert_peak_below(&sidecar, 224);
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn outboxes_take_turns_to_read_large_batches() {
     let fixture = fixture(slow_reply()).await;
     let outboxes = ["a_outbox", "b_outbox", "c_outbox"].map(|name| fixture.sibling(name));

@@ -25,8 +25,7 @@ async fn wait_for(metrics: &PrometheusHandle, series: &str, is_expected: impl Fn
     .await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn row_outcomes_are_counted() {
     if !run_isolated() {
         return;
@@ -78,8 +77,7 @@ async fn row_outcomes_are_counted() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn paused_sink_reports_backlog() {
     if !run_isolated() {
         return;

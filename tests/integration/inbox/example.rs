@@ -11,8 +11,7 @@ use toa_outbox::Event;
 
 use crate::common::Library;
 
-#[store_test(mongodb, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, core, workers = 2)]
 async fn example_consumer_skips_duplicates_and_dead_letters_failures() {
     let fixture = Library::new().await.with_broker().await;
     let queue = format!("{}-billing", fixture.name);

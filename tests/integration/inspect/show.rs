@@ -48,8 +48,7 @@ async fn published_row_is_shown_as_delivered() {
     assert!(output.line(" created ").contains("delivered"), "{output:?}");
 }
 
-#[store_test(mongodb, sql, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, core, workers = 2)]
 async fn show_reports_state_per_sink() {
     let library = Library::new().await.with_cli_timers().with_broker().await;
     let [good, bad, stuck] =

@@ -21,8 +21,7 @@ fn assert_whole_event(fixture: &Fixture, event: &Value) {
     }
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn audit_gets_full_events_and_never_dead_letters() {
     let (library, sink) = (library().await, RecordingSink::default());
     sink.is_down.store(true, Relaxed);

@@ -9,8 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::*;
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn backfill_misses_nothing_with_short_retention() {
     // The TTL monitor is off until the snapshot starts, so that no row expires during a slow setup.
     let set = ReplicaSet::start_with(1, &["--setParameter", "ttlMonitorEnabled=false"]).await;
@@ -75,8 +74,7 @@ async fn backfill_misses_nothing_with_short_retention() {
 }
 
 /// The snapshot updates rows in batches, so one malformed row must not fail its whole batch.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn backfill_tolerates_malformed_rows() {
     let (library, sink) = (library().await, RecordingSink::default());
     let malformed = [

@@ -8,8 +8,7 @@ use tokio::sync::oneshot;
 use super::*;
 
 /// SQL stores have no positions, and let overlapping transactions interleave.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn rows_arrive_in_commit_order_not_id_order() {
     let (library, sink) = (library().await, RecordingSink::default());
     let service = open(&library, &sink, SinkOptions::commit_order()).await;
@@ -50,8 +49,7 @@ async fn rows_arrive_in_commit_order_not_id_order() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn ordered_sink_and_broker_each_receive_once() {
     let library = library().await.with_long_lease().with_broker().await;
     let (consumer, sink) = (library.consumer(EVENT).await, RecordingSink::default());

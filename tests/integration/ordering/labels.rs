@@ -8,8 +8,7 @@ use super::*;
 
 /// An instance that lacks a label moves the cursor past rows that still need that label. The next
 /// owner makes those rows due, and its pump polls while these updates are still running.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn label_missed_by_the_previous_owner_is_delivered_once() {
     // Concurrent outboxes advance the majority commit point, which exposes half-finished updates.
     join_all((0..8).map(|_| deliver_missed_label())).await;
@@ -41,8 +40,7 @@ async fn deliver_missed_label() {
 
 /// Neither instance has all labels. The one without the cursor sends the label that only it has,
 /// but not before the cursor has passed the row.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn label_that_the_owner_lacks_follows_the_cursor() {
     const ROWS: usize = 5;
     let mut library = library().await.with_broker().await;

@@ -87,8 +87,7 @@ async fn new_collection_gets_its_own_cursor() {
 }
 
 /// Each collection has its own change stream, and each waiting stream holds a connection.
-#[store_test(mongodb, nightly, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, serial, workers = 2)]
 async fn ordered_sink_streams_hundred_collections() {
     // On the shared server, each of the 101 change streams would scan every other test's writes.
     let mongo = ReplicaSet::start(1).await;

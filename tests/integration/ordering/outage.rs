@@ -24,8 +24,7 @@ impl Sink for UnavailableSink {
     }
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn unavailable_sink_is_probed_without_using_attempts() {
     let (library, sink) = (library().await, UnavailableSink::default());
     let ids = library.write(64).await;
@@ -58,8 +57,7 @@ impl Sink for PausingSink {
     }
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn pause_and_resume_cause_no_duplicates() {
     let (library, sink) = (library().await, PausingSink::default());
     library.write(64).await;

@@ -94,8 +94,7 @@ fn assert_in_order(received: &[String], order: &[String], crashes: usize) {
     assert!(rewinds.iter().all(|&rows| rows <= 128), "{rewinds:?}");
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, postgres, mysql, mariadb, workers = 2)]
 async fn commit_order_survives_owner_changes() {
     let (mut library, sink) = (library().await, RecordingSink::default());
     let count = if is_soak() { 20_000 } else { 2_000 };
@@ -142,8 +141,7 @@ async fn commit_order_survives_owner_changes() {
     }
 }
 
-#[store_test(mongodb, postgres, mysql, mariadb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, workers = 2)]
 async fn commit_order_survives_owner_crash() {
     // An expired lease would abort a request and cause a second rewind.
     let fixture = create_groups(with_sink(COMMIT).await.with("HEARTBEAT", 2000)).await;
@@ -173,8 +171,7 @@ async fn commit_order_survives_owner_crash() {
 }
 
 /// On a SQL store, the cursor has no position that a stale owner could move.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn stale_owner_cannot_save_cursor() {
     let (library, sink) = (library().await, RecordingSink::default());
     let service = open(&library, &sink, SinkOptions::commit_order()).await;

@@ -47,8 +47,7 @@ async fn run_with_poison(
     (library, service)
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn rejection_dead_letters_but_outage_does_not() {
     let sink = RecordingSink::default();
     sink.rejected.lock().unwrap().insert(POISON.into());
@@ -58,8 +57,7 @@ async fn rejection_dead_letters_but_outage_does_not() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn poison_row_is_dead_lettered_and_replayable() {
     let sink = failing_sink();
     // Five attempts, and one each before and after the next row.
@@ -88,8 +86,7 @@ async fn wait_for_failures(fixture: &Fixture, count: i64) {
     wait_for_cursor(fixture, "the head row fails", |it| failures(it) >= count).await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn failure_count_survives_owner_change() {
     let (library, sink) = (library().await, RecordingSink::default());
     let poison = library.write(40).await.remove(20);
@@ -126,8 +123,7 @@ async fn assert_dead_lettered(library: &Library, sink: &RecordingSink, service: 
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn poison_detection_skips_unrouted_rows() {
     let (mut library, sink) = (library().await, failing_sink());
     library.component = library.bare_component().labels([Label::created()]);
@@ -145,8 +141,7 @@ async fn poison_detection_skips_unrouted_rows() {
     assert_dead_lettered(&library, &sink, service).await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn last_backlog_row_dead_letters_after_next_commit() {
     let (library, sink) = (library().await, failing_sink());
     library.insert(named_row(POISON)).await;
@@ -156,8 +151,7 @@ async fn last_backlog_row_dead_letters_after_next_commit() {
 }
 
 /// The next row succeeds because the outage ended, which does not make the first row poison.
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn row_failing_during_outage_is_not_dead_lettered() {
     let (library, sink) = (library().await, RecordingSink::default());
     let service = open(&library, &sink, single_attempt()).await;
@@ -172,8 +166,7 @@ async fn row_failing_during_outage_is_not_dead_lettered() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn stream_restarts_behind_failing_row() {
     let (library, sink) = (library().await, failing_sink());
     let service = open(&library, &sink, single_attempt()).await;
@@ -213,8 +206,7 @@ impl Sink for FlakySink {
     }
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn failure_count_resets_between_rows() {
     let library = library().await;
     let policy = RetryPolicy::schedule([Duration::from_secs(1)]);
@@ -253,8 +245,7 @@ impl Sink for UnbatchedSink {
     }
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn split_row_dead_letters_only_failed_label() {
     let mut library = library().await;
     let labels = Label::defaults().into_iter().chain([Label::sync()]);

@@ -36,21 +36,18 @@ async fn assert_recovers(rewrite: impl Fn(&str) -> String) {
     service.shutdown().await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn expired_resume_token_falls_back_to_backlog() {
     // The token starts with the cluster time in seconds. Set it to 1.
     assert_recovers(|token| format!("8200000001{}", &token[10..])).await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn invalid_resume_token_falls_back_to_backlog() {
     assert_recovers(|_| "nonsense".into()).await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn stream_follows_recreated_collection() {
     let (library, sink) = (library().await, RecordingSink::default());
     let service = open(&library, &sink, SinkOptions::commit_order()).await;
@@ -61,8 +58,7 @@ async fn stream_follows_recreated_collection() {
 }
 
 /// Simulates an election: the server loses the stream's cursor, and reopening the stream fails.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn stream_resumes_after_repeated_open_failures() {
     let (set, sink) = (exclusive_mongo().await, RecordingSink::default());
     let library = library_on(Fixture::on_mongo(&set.uri()).await).await;
@@ -82,8 +78,7 @@ async fn stream_resumes_after_repeated_open_failures() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn idle_stream_saves_cursor_every_minute() {
     let (library, sink) = (library().await, RecordingSink::default());
     let service = open(&library, &sink, SinkOptions::commit_order()).await;

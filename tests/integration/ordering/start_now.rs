@@ -9,8 +9,7 @@ fn start_now() -> SinkOptions {
     SinkOptions::commit_order().start_now()
 }
 
-#[store_test(mongodb, sql, every_store)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, every_store, workers = 2)]
 async fn start_now_delivers_only_later_commits() {
     let (library, sink) = (library().await, RecordingSink::default());
     library.write(50).await;
@@ -40,8 +39,7 @@ async fn ordered_sink_starts_at_beginning_or_now() {
     assert!(sidecar.stop().await.success());
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn start_now_skips_nothing_when_the_component_moves_to_another_outbox() {
     let (mut library, sink) = (library().await, RecordingSink::default());
     library.component = library.component.outbox("former_outbox");
@@ -53,8 +51,7 @@ async fn start_now_skips_nothing_when_the_component_moves_to_another_outbox() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn start_now_delivers_malformed_rows_after_repair() {
     let (library, sink) = (library().await, RecordingSink::default());
     let service = open(&library, &sink, start_now()).await;

@@ -64,27 +64,23 @@ async fn arrivals_after_outage(failures: usize) -> Vec<usize> {
     receiver.accepted.rows().iter().map(position).collect()
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn recovery_during_fifth_attempt_keeps_order() {
     assert_eq!(arrivals_after_outage(5).await, [0, 1, 2]);
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn recovery_just_before_neighbour_test_swaps_two_rows() {
     assert_eq!(arrivals_after_outage(6).await, [1, 0, 2]);
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn recovery_after_failed_neighbour_test_keeps_order() {
     assert_eq!(arrivals_after_outage(7).await, [0, 1, 2]);
 }
 
 /// The rows exceed the stream's byte budget, and a linger between requests would take minutes.
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn audit_sends_single_messages_without_lingering() {
     let (library, receiver, service) = start(SinkOptions::audit()).await;
     let rows = (0..60).map(|_| event(EVENT, "x".repeat(200_000)));
@@ -95,8 +91,7 @@ async fn audit_sends_single_messages_without_lingering() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, sql, workers = 2)]
 async fn shrinking_or_deleting_oversized_row_unblocks_audit() {
     let (library, receiver, service) = start(SinkOptions::audit()).await;
     let oversized = |id| with(event(EVENT, "x".repeat(1_100_000)), doc! { "_id": id });

@@ -27,8 +27,7 @@ async fn open_webhook(library: &Library, options: SinkOptions) -> Service {
     builder.open().await.unwrap()
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn shutdown_interrupts_rate_limit_wait() {
     let (mut library, ids) = with_backlog(&[100; 600]).await;
     library.settings.shutdown_timeout = Duration::from_secs(3600);
@@ -47,8 +46,7 @@ async fn shutdown_interrupts_rate_limit_wait() {
     assert!(library.dead().await.is_empty());
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn oversized_row_is_dead_lettered_or_blocks_audit() {
     let start = async |options: SinkOptions| {
         let (library, ids) = with_backlog(&[100, 100, 30_000, 100]).await;
@@ -78,8 +76,7 @@ async fn oversized_row_is_dead_lettered_or_blocks_audit() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn failing_neighbour_is_treated_as_outage() {
     let (library, ids) = with_backlog(&[100; 20]).await;
     library.hook.respond_with(|_| Reply::status(500));
@@ -98,8 +95,7 @@ async fn failing_neighbour_is_treated_as_outage() {
     assert!(library.dead().await.is_empty());
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn row_that_always_gets_503_is_dead_lettered() {
     let (mut library, mut ids) = with_backlog(&[100; 5]).await;
     library.settings.sink_timeout = Duration::from_millis(500);

@@ -43,8 +43,7 @@ async fn assert_stays_paused(library: &Library, circuit: &str, args: &str, code:
     output.stderr
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn resume_requires_matching_circuit() {
     let library = Library::new().await.with_cli_timers().with_broker().await;
     let mock = MockSink::default();
@@ -101,8 +100,7 @@ async fn with_failed_rows(mock: &MockSink) -> (Library, Service) {
     (library, service)
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn canary_without_relay_pauses_sink_again() {
     let (library, service) = with_failed_rows(&MockSink::new(Behavior::Fail)).await;
     service.shutdown().await;
@@ -113,8 +111,7 @@ async fn canary_without_relay_pauses_sink_again() {
     assert!(error.contains(expected), "{error}");
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn rejected_canary_pauses_sink_again() {
     let (library, mock) = (Library::new().await.with_cli_timers(), MockSink::default());
     let sinks = [("till", &mock), ("log", &MockSink::default())];
@@ -132,8 +129,7 @@ async fn rejected_canary_pauses_sink_again() {
 }
 
 /// Without the replay, the next attempt would be a day away.
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn replay_retries_failed_deliveries_immediately() {
     let mock = MockSink::new(Behavior::Fail);
     let (library, service) = with_failed_rows(&mock).await;

@@ -125,8 +125,7 @@ async fn wait_orphaned(library: &Library, sink: &str) {
     .await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn removing_orphaned_sink_releases_its_rows() {
     let (library, mock) = (Library::new().await.with_cli_timers(), MockSink::default());
     library.service(&[("till", &mock)]).await.shutdown().await;
@@ -166,8 +165,7 @@ fn select_labels(library: &mut Library, labels: Vec<String>) {
     library.settings.events.insert(variable, labels);
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn orphaned_label_can_be_removed_alone() {
     let mut library = Library::new().await.with_cli_timers().with_broker().await;
     library.open().await.shutdown().await;
@@ -231,8 +229,7 @@ async fn suggested_removal_affects_only_that_collection() {
     assert_eq!(cups.unpublished().await, 1);
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn pause_longer_than_retention_loses_nothing() {
     let (mut library, mock) = (Library::new().await.with_cli_timers(), MockSink::default());
     library.settings.retention = Some(Retention::For(Duration::from_secs(1)));
@@ -267,8 +264,7 @@ async fn pause_longer_than_retention_loses_nothing() {
 
 /// Two other services have the sink in their registry snapshots: one on another outbox, and a
 /// write-only one on the same outbox.
-#[store_test(mongodb, postgres, mysql, mariadb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, postgres, mysql, mariadb, workers = 2)]
 async fn other_services_do_not_restore_removed_sink() {
     let (mut library, mock) = (Library::new().await.with_cli_timers(), MockSink::default());
     let service = library.service(&[("till", &mock)]).await;

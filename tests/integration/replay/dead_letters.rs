@@ -6,8 +6,7 @@ use toa_outbox::{Event, SinkOptions};
 
 use crate::common::{Behavior, Library, MockSink, seeded::due};
 
-#[store_test(mongodb, sql, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, core, workers = 2)]
 async fn concurrent_replays_send_each_dead_letter_once() {
     let library = Library::new().await.with_cli_timers();
     let mock = MockSink::new(Behavior::Reject);
@@ -48,8 +47,7 @@ async fn concurrent_replays_send_each_dead_letter_once() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, core, workers = 2)]
 async fn replay_after_retention_targets_only_its_sink() {
     let library = Library::new().await.with_cli_timers();
     let (bad, good) = (MockSink::new(Behavior::Reject), MockSink::default());
@@ -86,8 +84,7 @@ async fn replay_after_retention_targets_only_its_sink() {
 }
 
 /// `start_now` skips existing rows, but a replayed dead letter names the sink and must reach it.
-#[store_test(mongodb, sql, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, core, workers = 2)]
 async fn replay_reaches_reregistered_start_now_sink() {
     let library = Library::new().await.with_cli_timers();
     let mock = MockSink::new(Behavior::Reject);

@@ -73,8 +73,7 @@ async fn commands_inspect_and_replay_rows_in_every_state() {
     );
 }
 
-#[store_test(mongodb, sql, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, core, workers = 2)]
 async fn replay_resends_a_row_that_is_outstanding_for_another_sink() {
     let library = Library::new().await.with_cli_timers();
     let (good, till) = (MockSink::default(), MockSink::new(Behavior::Fail));

@@ -71,8 +71,7 @@ async fn assert_replayed(fixture: &Fixture, sink: &str) {
     assert_eq!(list(fixture, "delivered", sink).await.len(), 1);
 }
 
-#[store_test(mongodb, sql, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, core, workers = 2)]
 async fn discarded_dead_letter_is_skipped_and_replayable() {
     let library = Library::new().await.with_cli_timers();
     let (good, till) = (MockSink::default(), MockSink::new(Behavior::Reject));
@@ -91,8 +90,7 @@ async fn discarded_dead_letter_is_skipped_and_replayable() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, core, workers = 2)]
 async fn unroutable_message_is_skipped_and_replayable() {
     let library = Library::new().await.with_cli_timers().with_broker().await;
     let service = library.open().await;
@@ -115,8 +113,7 @@ async fn unroutable_message_is_skipped_and_replayable() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, core, workers = 2)]
 async fn row_that_predates_a_sink_is_skipped_and_replayable() {
     let library = Library::new().await.with_cli_timers();
     let (early, late) = (MockSink::default(), MockSink::default());
@@ -138,8 +135,7 @@ async fn row_that_predates_a_sink_is_skipped_and_replayable() {
     service.shutdown().await;
 }
 
-#[store_test(mongodb, sql, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, core, workers = 2)]
 async fn delivery_to_a_removed_sink_is_cancelled_and_replayable() {
     let library = Library::new().await.with_cli_timers();
     let (good, till) = (MockSink::default(), MockSink::new(Behavior::Fail));
@@ -197,8 +193,7 @@ async fn sink_can_be_paused_resumed_and_removed() {
     assert_eq!(cancelled.await, ["orphaned"]);
 }
 
-#[store_test(mongodb, sql, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, core, workers = 2)]
 async fn every_replay_increments_the_count() {
     let (library, mock) = (Library::new().await.with_cli_timers(), MockSink::default());
     let service = library.service_for("*.created", &[("till", &mock)]).await;
@@ -220,8 +215,7 @@ async fn every_replay_increments_the_count() {
 }
 
 /// The client library attaches returns to the confirms of other messages on the same channel.
-#[store_test(mongodb, core)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, core, workers = 2)]
 async fn only_returned_messages_are_skipped() {
     let mut library = Library::new().await.with_broker().await;
     library.component = library.bare_component().labels([Label::created()]);

@@ -12,32 +12,27 @@ use super::{
 };
 use crate::common::AnyBuilder;
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn custom_sink_conforms() {
     assert_conforms(&MockSink::default()).await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn handler_conforms() {
     assert_conforms(&MockHandler::default()).await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn webhook_conforms() {
     assert_conforms(&Webhook::start(1).await).await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn batched_webhook_conforms() {
     assert_conforms(&Webhook::start(100).await).await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn rabbitmq_conforms() {
     let rabbit = shared_rabbit().await;
     let broker = Broker {

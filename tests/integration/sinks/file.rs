@@ -131,8 +131,7 @@ async fn unopenable_file_affects_only_its_sink() {
     assert!(sidecar.stop().await.success());
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn files_conform() {
     let dir = tempfile::tempdir().unwrap();
     let (active, moved) = (dir.path().join("home"), dir.path().join("elsewhere"));

@@ -28,8 +28,7 @@ fn child_command(output: &Path) -> Command {
     command
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn stdout_conforms() {
     if let Some(path) = env::var_os(OUTPUT_VAR) {
         return assert_conforms(&Output(path.into())).await;
@@ -70,8 +69,7 @@ impl SinkHarness for Output {
     }
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn closed_stdout_keeps_rows_outstanding() {
     if env::var_os(OUTPUT_VAR).is_some() {
         return write_without_reader().await;

@@ -26,8 +26,7 @@ use crate::common::Collector;
 const OUTBOXES: usize = 10;
 
 /// Each outbox has three change streams: for key order, commit order and a subscription.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread")]
+#[store_test(mongodb, workers = 2)]
 async fn idle_change_streams_hold_no_connections() {
     let in_use = Arc::new(Mutex::new(HashSet::new()));
     let cursors = Arc::new(Mutex::new(HashSet::new()));

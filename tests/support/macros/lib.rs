@@ -3,7 +3,7 @@
 use proc_macro::TokenStream;
 use proc_macro2::TokenStream as Tokens;
 use quote::{format_ident, quote};
-use syn::{Error, Ident, ItemFn, Token, parse_macro_input, punctuated::Punctuated};
+use syn::{Error, Ident, ItemFn, Meta, Token, parse_macro_input, punctuated::Punctuated};
 
 const SQL_STORES: [&str; 4] = ["sqlite", "postgres", "mysql", "mariadb"];
 
@@ -41,7 +41,7 @@ const TAGS: [&str; 8] = [
 /// | `third_party` | Only `make release-check` runs it, after installing the tools or packages |
 /// | `serial` | It runs alone |
 ///
-/// Add `#[tokio::test(...)]` to choose the runtime.
+/// The test runs on a current-thread runtime. `workers = N` selects a multi-thread runtime instead.
 ///
 /// ```ignore
 /// #[store_test(mongodb, sqlite, core)]
@@ -53,7 +53,7 @@ const TAGS: [&str; 8] = [
 #[proc_macro_attribute]
 pub fn store_test(arguments: TokenStream, test: TokenStream) -> TokenStream {
     let arguments =
-        parse_macro_input!(arguments with Punctuated::<Ident, Token![,]>::parse_separated_nonempty);
+        parse_macro_input!(arguments with Punctuated::<Meta, Token![,]>::parse_separated_nonempty);
     let test = parse_macro_input!(test as ItemFn);
 
     expand(arguments, test)
@@ -61,10 +61,18 @@ pub fn store_test(arguments: TokenStream, test: TokenStream) -> TokenStream {
         .into()
 }
 
-fn expand(arguments: impl IntoIterator<Item = Ident>, mut test: ItemFn) -> syn::Result<Tokens> {
+fn expand(arguments: impl IntoIterator<Item = Meta>, test: ItemFn) -> syn::Result<Tokens> {
     let mut stores = Vec::new();
     let mut tags = Vec::new();
+    let mut workers = quote!(None);
     for argument in arguments {
+        if argument.path().is_ident("workers") {
+            let count = &argument.require_name_value()?.value;
+            workers = quote!(Some(#count));
+            continue;
+        }
+
+        let argument = argument.require_path_only()?.require_ident()?.clone();
         if argument == "sql" {
             stores.extend(SQL_STORES.map(|store| format_ident!("{store}")));
         } else if TAGS.iter().any(|tag| argument == tag) {
@@ -78,6 +86,12 @@ fn expand(arguments: impl IntoIterator<Item = Ident>, mut test: ItemFn) -> syn::
         return Err(Error::new(span, "expected at least one store"));
     }
 
+    let is_unused = |tag: &&Ident| !stores.iter().any(|store| applies(tag, store));
+    if let Some(tag) = tags.iter().find(is_unused) {
+        let message = "`quick` needs the store `sqlite`, and `core` the store `mongodb`";
+        return Err(Error::new(tag.span(), message));
+    }
+
     // Tags for one store go first, so that no two modules at one level have the same name.
     tags.sort_by_key(|tag| TAGS.iter().position(|name| tag == name));
 
@@ -85,7 +99,7 @@ fn expand(arguments: impl IntoIterator<Item = Ident>, mut test: ItemFn) -> syn::
     let mut groups: Vec<(Vec<&Ident>, Tokens)> = Vec::new();
     for store in &stores {
         let tags: Vec<_> = tags.iter().filter(|tag| applies(tag, store)).collect();
-        let case = case(&test, store, &tags)?;
+        let case = case(store, &tags)?;
         match groups.iter_mut().find(|(other, _)| *other == tags) {
             Some((_, cases)) => cases.extend(case),
             None => groups.push((tags, case)),
@@ -93,9 +107,18 @@ fn expand(arguments: impl IntoIterator<Item = Ident>, mut test: ItemFn) -> syn::
     }
 
     let modules = groups.into_iter().map(|(tags, cases)| nest(&tags, cases));
-    test.attrs.clear();
     let name = &test.sig.ident;
-    Ok(quote!(#test mod #name { #(#modules)* }))
+    Ok(quote! {
+        #test
+
+        mod #name {
+            fn run(engine: Option<test_support::sql::Engine>, is_pooled: bool) {
+                test_support::run_case(engine, is_pooled, #workers, || Box::pin(super::#name()));
+            }
+
+            #(#modules)*
+        }
+    })
 }
 
 fn applies(tag: &Ident, store: &Ident) -> bool {
@@ -106,8 +129,8 @@ fn applies(tag: &Ident, store: &Ident) -> bool {
     }
 }
 
-/// Returns the function that runs `test` on `store`, for a module below one module per tag.
-fn case(test: &ItemFn, store: &Ident, tags: &[&Ident]) -> syn::Result<Tokens> {
+/// Returns the function that runs the test on `store`, for a module below one module per tag.
+fn case(store: &Ident, tags: &[&Ident]) -> syn::Result<Tokens> {
     let engine = match store.to_string().as_str() {
         "mongodb" => quote!(None),
         "sqlite" => quote!(Some(test_support::sql::Engine::Sqlite)),
@@ -118,26 +141,15 @@ fn case(test: &ItemFn, store: &Ident, tags: &[&Ident]) -> syn::Result<Tokens> {
     };
     let is_pooled = store == "pgbouncer";
 
-    let attributes = &test.attrs;
-    let has_runtime = attributes.iter().any(|attribute| {
-        let last = attribute.path().segments.last();
-        last.is_some_and(|segment| segment.ident == "test")
-    });
-    let runtime = (!has_runtime).then(|| quote!(#[tokio::test]));
-
     let is_quick = tags.iter().any(|tag| *tag == "quick");
     let ignore = (!is_quick).then(|| quote!(#[ignore = "not a quick test"]));
 
-    let name = &test.sig.ident;
-    let parents = vec![quote!(super::); 1 + tags.len()];
+    let parents = vec![quote!(super::); tags.len()];
     Ok(quote! {
-        #runtime
-        #(#attributes)*
+        #[test]
         #ignore
-        async fn #store() {
-            test_support::sql::Engine::set_current(#engine);
-            test_support::sql::Pooler::set_selected(#is_pooled);
-            #(#parents)* #name().await;
+        fn #store() {
+            #(#parents)* run(#engine, #is_pooled);
         }
     })
 }

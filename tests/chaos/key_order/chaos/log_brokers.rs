@@ -15,14 +15,12 @@ mod kafka {
 
     use super::*;
 
-    #[store_test(mongodb, postgres, rotating)]
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[store_test(mongodb, postgres, rotating, workers = 2)]
     async fn single_node_keeps_order() {
         run(async || LogBroker::Kafka(Kafka::start().await)).await;
     }
 
-    #[store_test(mongodb, rotating)]
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[store_test(mongodb, rotating, workers = 2)]
     async fn cluster_keeps_order() {
         run(async || LogBroker::Kafka(Kafka::start_with(3, &[]).await)).await;
     }
@@ -34,14 +32,12 @@ mod nats {
 
     use super::*;
 
-    #[store_test(mongodb, postgres, rotating)]
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[store_test(mongodb, postgres, rotating, workers = 2)]
     async fn single_node_keeps_order() {
         run(async || LogBroker::Nats(Nats::start().await)).await;
     }
 
-    #[store_test(mongodb, rotating)]
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[store_test(mongodb, rotating, workers = 2)]
     async fn cluster_keeps_order() {
         run(async || LogBroker::Nats(Nats::cluster().await)).await;
     }

@@ -27,8 +27,7 @@ const SETTINGS: &str = "heartbeat = '1s'\ninterval = '1s'";
 /// Longer than a lease of three heartbeats.
 const FREEZE: Duration = Duration::from_secs(5);
 
-#[store_test(sql, main_stores, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(sql, main_stores, nightly, workers = 2)]
 async fn sql_faults_keep_order() {
     run_sql_seeds(&[], async |server, rabbit, seed| {
         run(server, Broker::Rabbit(&rabbit), seed).await;

@@ -32,8 +32,7 @@ fn listen(handler: impl Fn(std::net::TcpStream) + Send + 'static) -> u16 {
     port
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn connect_failure_logs_broker_and_cause() {
     let rabbit_port = shared_rabbit().await.port();
     let silent = {
@@ -93,8 +92,7 @@ async fn assert_connect_error(address: String, scheme: &str, cause: &str) {
     assert!(leaks.is_empty(), "{leaks:#?}");
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn blocked_broker_does_not_block_writes() {
     if !run_isolated() {
         return;
@@ -142,15 +140,13 @@ async fn blocked_broker_does_not_block_writes() {
     assert_eq!(consumer.distinct(), 10 + 100 + 2500 + 1000);
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn aborted_publishes_are_not_sent_later() {
     let rabbit = exclusive_rabbit().await;
     assert_aborted_publish_is_discarded(on_broker(&rabbit.uri()).await, &rabbit).await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn half_open_connection_is_detected() {
     let mut fixture = on_shared_broker().await;
     let proxy = Proxy::start(shared_rabbit().await.port()).await;
@@ -172,8 +168,7 @@ async fn half_open_connection_is_detected() {
 }
 
 /// A channel hangs in the broker while the connection stays up, so confirms never arrive.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn hung_channel_times_out() {
     let rabbit = exclusive_rabbit().await;
     let mut fixture = on_broker(&rabbit.uri()).await.with_long_lease();
@@ -208,8 +203,7 @@ async fn hung_channel_times_out() {
 }
 
 /// At trace level, lapin logs the raw bytes of every frame it sends and receives.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn trace_log_leaks_no_secrets() {
     if !run_isolated() {
         return;
@@ -243,8 +237,7 @@ async fn trace_log_leaks_no_secrets() {
     }
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn rejected_frame_size_is_reported() {
     let mut fixture = on_shared_broker().await;
     fixture.settings.amqp[0] += "?frame_max=1000";
@@ -254,8 +247,7 @@ async fn rejected_frame_size_is_reported() {
     assert!(!sink.is_connected());
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn batches_wait_at_the_channel_limit() {
     let mut fixture = on_shared_broker().await.with_long_lease();
     // Keep the last message outstanding until a queue is bound again.
@@ -280,8 +272,7 @@ async fn batches_wait_at_the_channel_limit() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn uri_file_is_read_on_reload_and_reconnect() {
     let port = shared_rabbit().await.port();
     let (first, second) = (Proxy::start(port).await, Proxy::start(port).await);

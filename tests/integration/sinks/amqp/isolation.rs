@@ -41,8 +41,7 @@ async fn wait_until_named(log: &LogCapture, ids: &HashSet<String>, reason: &str)
     .await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn deleted_exchange_does_not_block_others() {
     let mut fixture = on_shared_broker().await.with_long_lease();
     let rabbit = shared_rabbit().await;
@@ -96,8 +95,7 @@ async fn deleted_exchange_does_not_block_others() {
 }
 
 /// Declaring the exchange again would bring it back without bindings, and drop its messages.
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn deleted_exchange_keeps_messages_across_reconnects() {
     let mut fixture = on_shared_broker().await;
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
@@ -140,8 +138,7 @@ async fn deleted_exchange_keeps_messages_across_reconnects() {
 
 /// With a long send queue, the client acknowledges the channel close before it has written all
 /// frames for that channel. The broker then closes the whole connection.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn oversized_message_does_not_block_others() {
     let rabbit = Rabbit::start_with(&["max_message_size = 300000"]).await;
     let mut fixture = on_broker(&rabbit.uri()).await.with_long_lease();
@@ -185,8 +182,7 @@ async fn oversized_message_does_not_block_others() {
 
 /// RabbitMQ closes the connection when a message is routed to a corrupt stream, which also
 /// interrupts the messages in flight to other exchanges.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn connection_killing_exchange_does_not_block_others() {
     let rabbit = Rabbit::start().await;
     let mut fixture = on_broker(&rabbit.uri()).await.with_long_lease();
@@ -223,8 +219,7 @@ async fn connection_killing_exchange_does_not_block_others() {
 }
 
 /// One routing key leads to a corrupt stream, so only that message closes the connection.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn connection_killing_message_is_isolated_and_named() {
     let rabbit = Rabbit::start().await;
     let mut fixture = on_broker(&rabbit.uri()).await.with_long_lease();
@@ -259,8 +254,7 @@ async fn connection_killing_message_is_isolated_and_named() {
 }
 
 /// The default window of 400 messages would exhaust the credit of a single channel.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn suspended_queue_with_a_full_window_does_not_block_others() {
     let rabbit = shared_rabbit().await;
     let mut fixture = on_shared_broker().await;
@@ -293,8 +287,7 @@ async fn suspended_queue_with_a_full_window_does_not_block_others() {
 }
 
 /// One batch holds routed, returned and unconfirmed messages.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn confirm_timeout_keeps_the_other_outcomes() {
     let rabbit = shared_rabbit().await;
     let mut fixture = on_shared_broker().await;
@@ -329,8 +322,7 @@ async fn confirm_timeout_keeps_the_other_outcomes() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn unbound_routing_key_does_not_block_others() {
     let mut fixture = on_shared_broker().await;
     fixture.settings.mandatory = Some(true);
@@ -352,8 +344,7 @@ async fn unbound_routing_key_does_not_block_others() {
 }
 
 /// The headers of a message must fit in a single frame of the negotiated maximum size.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn oversized_headers_do_not_close_connection() {
     let proxy = Proxy::start(shared_rabbit().await.port()).await;
     let fixture = on_broker(&proxy_uri(&proxy)).await;

@@ -71,8 +71,7 @@ impl Drop for StallMonitor {
     }
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn every_publish_resolves_under_faults() {
     let rabbit = exclusive_rabbit().await;
     let proxy = Proxy::start(rabbit.port()).await;
@@ -144,8 +143,7 @@ async fn every_publish_resolves_under_faults() {
     println!("duplicates: {}", consumer.duplicates().len());
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn backlog_drains_after_outage() {
     if !run_isolated() {
         return;

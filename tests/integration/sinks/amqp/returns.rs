@@ -51,8 +51,7 @@ async fn returned_message_stays_outstanding_after_redeclaration() {
 }
 
 /// Two outboxes publish on one connection from different threads. One gets acks, the other nacks.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[store_test(mongodb, workers = 4)]
 async fn shared_connection_keeps_confirms_separate() {
     let fixture = on_shared_broker().await;
     let mut nacked = on_shared_broker().await;
@@ -88,8 +87,7 @@ async fn shared_connection_keeps_confirms_separate() {
 }
 
 /// Interleaves 5,000 messages on one connection. Half of them go to an exchange without a queue.
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn only_returned_messages_stay_outstanding() {
     let (seeded, committed) = (4_000, 1_000);
     let half = (seeded + committed) / 2;
@@ -142,8 +140,7 @@ async fn nacked_message_is_retried_after_a_delay() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb, nightly, serial)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, serial, workers = 2)]
 async fn errors_leak_no_channels_or_memory() {
     let rabbit = exclusive_rabbit().await;
     let mut fixture = on_broker(&rabbit.uri()).await;

@@ -61,8 +61,7 @@ async fn tls_broker() -> Exclusive<TlsBroker> {
     exclusive("tls-rabbitmq", TlsBroker::start()).await
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn delivers_over_mutual_tls() {
     let broker = tls_broker().await;
     let server = broker.authority.issue("mongod", &["127.0.0.1"]);
@@ -109,8 +108,7 @@ async fn assert_recovers(
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn untrusted_broker_certificate_is_rejected() {
     let broker = tls_broker().await;
     let untrusted_ca = CertAuthority::new();
@@ -126,8 +124,7 @@ async fn untrusted_broker_certificate_is_rejected() {
     assert_recovers(&broker, configure, "UnknownIssuer", repair).await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn missing_client_certificate_is_reported() {
     let broker = tls_broker().await;
     let mut fixture = on_broker(&broker.rabbit.uri()).await;
@@ -144,8 +141,7 @@ async fn missing_client_certificate_is_reported() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn untrusted_client_certificate_is_reported_until_replaced() {
     let broker = tls_broker().await;
     let untrusted_ca = CertAuthority::new();
@@ -162,8 +158,7 @@ async fn untrusted_client_certificate_is_reported_until_replaced() {
     assert_recovers(&broker, configure, "certificate and key", repair).await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn hostname_mismatch_is_rejected() {
     let broker = tls_broker().await;
     let issue_cert = |hosts: &[&str]| drop(broker.authority.issue("broker", hosts));
@@ -176,8 +171,7 @@ async fn hostname_mismatch_is_rejected() {
     assert_recovers(&broker, |settings| settings, "not valid for name", repair).await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn expired_certificate_is_rejected() {
     let broker = tls_broker().await;
     broker.authority.issue_expired("broker", &[HOST]);
@@ -190,8 +184,7 @@ async fn expired_certificate_is_rejected() {
 }
 
 /// Publishes that a shutdown aborted must not be sent when the broker resumes, also over TLS.
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn aborted_publishes_are_not_sent_later() {
     let broker = tls_broker().await;
     let mut fixture = on_broker(&broker.rabbit.uri()).await;

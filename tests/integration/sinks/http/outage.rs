@@ -28,8 +28,7 @@ async fn wait_paused(fixture: &Library) -> PauseState {
     eventually(TIMEOUT, "the sink is paused", pause).await
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn only_rejected_message_is_dead_lettered() {
     for batch_size in [1, 100] {
         let fixture = Library::new().await;
@@ -44,8 +43,7 @@ async fn only_rejected_message_is_dead_lettered() {
     }
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn failing_messages_do_not_block_a_backlog() {
     let log = LogCapture::start();
     let fixture = Library::new().await;
@@ -64,8 +62,7 @@ async fn failing_messages_do_not_block_a_backlog() {
 }
 
 /// Simulates a firewall that blocks one payload, or a receiver that does not know one entity.
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn forbidden_or_missing_message_blocks_no_others() {
     for (status, batch_size) in [(403, 1), (403, 100), (404, 100)] {
         let fixture = Library::new().await;
@@ -83,8 +80,7 @@ async fn forbidden_or_missing_message_blocks_no_others() {
 }
 
 /// Simulates a server that closes every idle connection just as the next request is sent.
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn stale_connection_costs_no_attempt() {
     for reply in [Reply::Close, Reply::Reset] {
         let fixture = Library::new().await;
@@ -105,8 +101,7 @@ async fn stale_connection_costs_no_attempt() {
     }
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn paused_sink_sends_nothing_until_resumed() {
     let paused = r#"{"disposition":"paused","circuit":"db-1"}"#;
     for (reply, circuit) in [

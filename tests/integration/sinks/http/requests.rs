@@ -10,8 +10,7 @@ use tokio::{io::AsyncWriteExt, process::Command};
 use super::{PATH, delivered, hook, numbers, open, wait_requests};
 use crate::{common::Library, sinks::emit};
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn default_sends_up_to_32_single_messages_concurrently() {
     let fixture = Library::new().await;
     let sink = Http::builder(fixture.hook.url(PATH));
@@ -48,8 +47,7 @@ for secret in secrets:
         Webhook(secret).verify(bytes(body), headers)
 ";
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn documented_secrets_verify_with_the_official_library() {
     let words = include_str!("../../../../docs/sinks/webhooks.md").split('"');
     let secrets = Vec::from_iter(words.filter(|word| word.starts_with("whsec_")));
@@ -81,8 +79,7 @@ async fn documented_secrets_verify_with_the_official_library() {
     assert!(python.wait().await.unwrap().success());
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn rotated_token_is_read_after_a_401() {
     let fixture = Library::new().await;
     let token = fixture.dir().join("token");

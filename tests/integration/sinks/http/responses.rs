@@ -45,8 +45,7 @@ async fn assert_retried(reply: Reply, reason: &str) {
     }
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn requested_delay_is_logged_and_keeps_rows() {
     let log = LogCapture::start();
     let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(60));
@@ -62,8 +61,7 @@ async fn requested_delay_is_logged_and_keeps_rows() {
     }
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn failed_responses_are_retried() {
     let padding = "x".repeat(64 * 1024);
     let oversized = json!({ "disposition": "retry", "log": padding }).to_string();
@@ -92,8 +90,7 @@ async fn failed_responses_are_retried() {
     }
 }
 
-#[store_test(mongodb, sqlite)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sqlite, workers = 2)]
 async fn slow_or_verbose_success_is_delivered() {
     for reply in [
         Reply::Delayed(Duration::from_millis(100), Box::new(Reply::status(202))),
@@ -112,8 +109,7 @@ async fn slow_or_verbose_success_is_delivered() {
     }
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn endless_response_uses_bounded_memory() {
     if !run_isolated() {
         return;
@@ -130,8 +126,7 @@ async fn endless_response_uses_bounded_memory() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn redirects_are_not_followed() {
     let (fixture, other) = (Library::new().await, WebhookServer::start().await);
     let locations = [fixture.hook.url("/other"), other.url("/in")];
@@ -150,8 +145,7 @@ async fn redirects_are_not_followed() {
     }
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn dispositions_apply_per_message() {
     let fixture = Library::new().await;
     fixture.hook.respond_with(|request| {

@@ -13,8 +13,7 @@ use crate::{
 
 const KIB: usize = 1024;
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn receiver_decides_which_message_is_too_large() {
     let fixture = Library::new().await;
     fixture.hook.respond_with(|request| {
@@ -34,8 +33,7 @@ async fn receiver_decides_which_message_is_too_large() {
     }
 }
 
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn batch_timeout_is_logged() {
     let log = LogCapture::start();
     let fixture = Library::new().await;

@@ -66,8 +66,7 @@ async fn tls_proxy(
     format!("https://localhost:{port}{PATH}")
 }
 
-#[store_test(mongodb, sqlite)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sqlite, workers = 2)]
 async fn only_configured_ca_is_trusted() {
     let log = LogCapture::start();
     let fixture = Library::new().await;
@@ -86,8 +85,7 @@ async fn only_configured_ca_is_trusted() {
     outbox.shutdown().await;
 }
 
-#[store_test(mongodb, sqlite)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sqlite, workers = 2)]
 async fn expired_client_certificate_costs_no_attempts_until_renewed() {
     let log = LogCapture::start();
     let (fixture, issuer) = (Library::new().await, CertAuthority::new());
@@ -107,8 +105,7 @@ async fn expired_client_certificate_costs_no_attempts_until_renewed() {
     assert_eq!(delivered(&fixture), [0, 1, 2]);
 }
 
-#[store_test(mongodb, sqlite)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sqlite, workers = 2)]
 async fn response_without_length_ends_at_close() {
     let (fixture, issuer) = (Library::new().await, CertAuthority::new());
     fixture.hook.respond_with(|_| Reply::NoLength(200));

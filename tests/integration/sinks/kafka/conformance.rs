@@ -19,8 +19,7 @@ use crate::{
 
 const TOPIC: &str = "pots";
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn kafka_conforms() {
     let cluster = Cluster::start().await;
     let compacted = [("cleanup.policy", "compact")];

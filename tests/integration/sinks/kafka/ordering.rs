@@ -156,15 +156,13 @@ async fn assert_abandoned(timeout: Duration, patience: Duration) -> String {
     reason
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn message_of_a_dropped_send_is_never_sent() {
     let reason = assert_abandoned(TIMEOUT, Duration::from_secs(1)).await;
     assert!(reason.contains("Elapsed"), "{reason}");
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn timed_out_message_is_never_sent() {
     let reason = assert_abandoned(Duration::from_secs(2), TIMEOUT).await;
     assert!(reason.contains("Unavailable"), "{reason}");

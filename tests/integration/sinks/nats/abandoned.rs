@@ -66,8 +66,7 @@ impl Frozen {
     }
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn frozen_server_is_detected_and_the_queue_discarded() {
     let frozen = Frozen::new(Duration::from_secs(5)).await;
     let result = timeout(TIMEOUT, frozen.sink.send(&frozen.batch)).await;
@@ -77,8 +76,7 @@ async fn frozen_server_is_detected_and_the_queue_discarded() {
     frozen.assert_queue_is_discarded().await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn dropped_send_discards_the_queue() {
     let frozen = Frozen::new(TIMEOUT).await;
     let send = frozen.sink.send(&frozen.batch);
@@ -86,8 +84,7 @@ async fn dropped_send_discards_the_queue() {
     frozen.assert_queue_is_discarded().await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn abort_discards_the_queue() {
     let frozen = Frozen::new(TIMEOUT).await;
     // The first poll queues the whole batch.

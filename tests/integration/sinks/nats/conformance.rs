@@ -20,14 +20,12 @@ use crate::{
 
 const SUBJECT: &str = "*.pots.*";
 
-#[store_test(mongodb, sqlite)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sqlite, workers = 2)]
 async fn nats_conforms() {
     run(Nats::start().await, |sink| sink).await;
 }
 
-#[store_test(mongodb)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, workers = 2)]
 async fn nats_conforms_with_tls_and_login() {
     let nats = Nats::start_with(Options {
         config: "authorization { user: relay, password: secret, timeout: 30 }".into(),

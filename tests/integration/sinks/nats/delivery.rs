@@ -19,8 +19,7 @@ fn in_sequence(row: Document, seq: usize) -> Document {
 }
 
 /// The subjects alternate, so an order must hold across partitions.
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, sql, workers = 2)]
 async fn every_order_delivers() {
     const EVENTS: usize = 30;
     let run = async |order: &str| {
@@ -159,8 +158,7 @@ async fn replays_and_reused_ids_are_not_deduplicated() {
     nats.wait_for(STREAM, 5).await;
 }
 
-#[store_test(mongodb, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(mongodb, nightly, workers = 2)]
 async fn labels_and_sinks_that_share_a_subject_are_not_deduplicated() {
     let nats = server().await;
     let mut fixture = library(&["a", "b"]).await;

@@ -63,8 +63,7 @@ async fn commit_order_continues_after_a_dead_letter() {
     assert_eq!(sidecar.logs("backing off"), [""; 0]);
 }
 
-#[store_test(sqlite, nightly)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[store_test(sqlite, nightly, workers = 2)]
 async fn reply_of_a_plain_subscriber_is_no_acknowledgement() {
     let nats = Nats::start().await;
     let client = async_nats::connect(nats.url()).await.unwrap();
