@@ -35,8 +35,8 @@ ROTATING_CASES = 3
 # The name of a function that is no test, but the entry point of a process that a test starts.
 ENTRY_POINT = "child_process"
 
-# Captures the name.
-TEST_FUNCTION = re.compile(r"^ *#\[(?:tokio::|(?:test_support::)?store_)?test\b.*?\bfn (\w+)", re.MULTILINE | re.DOTALL)
+# Captures the name, which is empty in a macro's template.
+TEST_FUNCTION = re.compile(r"^ *#\[(?:tokio::|(?:test_support::)?store_)?test\b.*?\bfn (\w*)", re.MULTILINE | re.DOTALL)
 
 # The head of a function that exists only without some feature.
 WITHOUT_FEATURE = re.compile(r"#\[cfg\(not\(feature\b.*?\bfn \w+", re.DOTALL)
@@ -154,7 +154,7 @@ def find_missing_functions(cases):
             module = str(file.relative_to(ROOT).with_suffix(""))
             compiled = {path.rsplit("/", 1)[1] for path in paths if path.startswith(module + "/")}
             source = WITHOUT_FEATURE.sub("", file.read_text())
-            for name in TEST_FUNCTION.findall(source):
+            for name in filter(None, TEST_FUNCTION.findall(source)):
                 if name in TAGS or name in STORES:
                     yield f"{module}.rs: rename the test {name}, because that is also a tag or a store"
                 elif name not in compiled and name != ENTRY_POINT:
