@@ -340,6 +340,13 @@ async fn recurring_work_does_not_scan_the_rows_that_toa_retains() {
         profile.count_documents(newest.clone()).await.unwrap() > 2
     })
     .await;
-    let scans = with(of_outbox, doc! { "docsExamined": { "$gt": 10 } });
+
+    // A change stream examines the oplog, which has the writes of other tests too.
+    let scans = doc! {
+        "docsExamined": { "$gt": 10 },
+        "command.pipeline.0.$changeStream": { "$exists": false },
+        "originatingCommand.pipeline.0.$changeStream": { "$exists": false },
+    };
+    let scans = with(of_outbox, scans);
     assert_eq!(profile.find_one(scans).await.unwrap(), None);
 }
