@@ -23,8 +23,10 @@ cd -P "$(dirname "${BASH_SOURCE[0]}")/../../.."
 mongodb=${MONGODB_VERSION:-8.0.23}
 rabbitmq=${RABBITMQ_VERSION:-4.2.5}
 kafka=${KAFKA_VERSION:-4.3.2}
-# An old release by default, because the sink must cope with its false acknowledgements.
-nats=${NATS_VERSION:-2.10.27}
+# An old release by default, because the sink must cope with its false acknowledgements. Later
+# 2.10 releases have a race at startup: Raft's send queue can read the system account before it is
+# set, and the node then never joins its cluster.
+nats=${NATS_VERSION:-2.10.22}
 prefix=$PWD/.servers/mongodb-$mongodb-rabbitmq-$rabbitmq
 
 conda=$(command -v micromamba || command -v mamba || command -v conda || true)
