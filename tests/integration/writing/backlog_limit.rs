@@ -25,9 +25,9 @@ async fn stalled_fixture(limit: BacklogLimit) -> Library {
     stalled(&Fixture::empty().await, limit).await
 }
 
-/// Writes about `size` bytes, on MongoDB with an entity. Returns `false` if the backlog is full.
-async fn try_write(outbox: &Service, size: usize) -> bool {
-    let state = doc! { "clay": "x".repeat(size) };
+/// Writes a small event, on MongoDB with an entity. Returns `false` if the backlog is full.
+async fn try_write(outbox: &Service) -> bool {
+    let state = doc! { "clay": "x" };
     let result = match outbox {
         Service::Mongo(outbox) => outbox.create(state, 1).await.map(drop),
         _ => outbox.commit(vec![Event::named(EVENT, state)]).await,
@@ -51,9 +51,9 @@ async fn edit_row(fixture: &Fixture, row_id: &str, edit: impl Fn(&mut Document) 
 }
 
 /// Writes until the backlog limit refuses a write.
-async fn fill(outbox: &Service, size: usize) {
+async fn fill(outbox: &Service) {
     for _ in 0..5000 {
-        if !try_write(outbox, size).await {
+        if !try_write(outbox).await {
             return;
         }
     }
@@ -71,15 +71,15 @@ async fn concurrent_writers_overshoot_within_bound() {
     // A count that times out admits everything, so on SQL make the first before the writers all
     // connect.
     for outbox in instances.iter().filter(|_| !fixture.store.is_mongo()) {
-        assert!(try_write(outbox, 1).await);
+        assert!(try_write(outbox).await);
     }
     let writers = instances
         .iter()
         .flat_map(|outbox| vec![outbox; TASKS as usize]);
-    join_all(writers.map(|outbox| fill(outbox, 1))).await;
+    join_all(writers.map(|outbox| fill(outbox))).await;
     eventually(TIMEOUT, "every instance refuses writes", async || {
         for outbox in &instances {
-            if try_write(outbox, 1).await {
+            if try_write(outbox).await {
                 return false;
             }
         }
@@ -103,7 +103,7 @@ async fn concurrent_writers_overshoot_within_bound() {
 async fn writes_resume_when_backlog_shrinks() {
     let fixture = stalled_fixture(BacklogLimit::Rows(20)).await;
     let outbox = fixture.open().await;
-    fill(&outbox, 1).await;
+    fill(&outbox).await;
     assert_eq!(fixture.unpublished().await, 20);
     let ids = async || HashSet::<String>::from_iter(fixture.rows().await.iter().map(id));
     let before = ids().await;
@@ -113,10 +113,10 @@ async fn writes_resume_when_backlog_shrinks() {
     })
     .await;
     eventually(TIMEOUT, "a write is accepted again", async || {
-        try_write(&outbox, 1).await
+        try_write(&outbox).await
     })
     .await;
-    assert!(!try_write(&outbox, 1).await);
+    assert!(!try_write(&outbox).await);
     assert!(ids().await.is_superset(&before), "rows were evicted");
 }
 
@@ -132,36 +132,63 @@ async fn dead_letters_count_toward_limit() {
     let retrying = state::retrying_fields("till/*", tomorrow);
     fixture.insert_with(vec![event(EVENT, 3)], retrying).await;
     let outbox = fixture.open().await;
-    assert!(try_write(&outbox, 1).await);
-    assert!(!try_write(&outbox, 1).await);
+    assert!(try_write(&outbox).await);
+    assert!(!try_write(&outbox).await);
     let discard = |row: &mut Document| {
         row.remove("dead");
         row.insert("publishedAt", DateTime::now());
     };
     edit_row(&fixture, &dead[0], discard).await;
     eventually(TIMEOUT, "a write is accepted again", async || {
-        try_write(&outbox, 1).await
+        try_write(&outbox).await
     })
     .await;
 }
 
 #[store_test(mongodb, core)]
 async fn byte_limit_uses_average_row_size() {
-    const LIMIT: u64 = 3 << 20;
-    let fixture = stalled_fixture(BacklogLimit::Bytes(LIMIT)).await;
-    let padding = |index: i64| "x".repeat(if index % 3 == 0 { 3000 } else { 300 });
-    let rows = (0..2000).map(|index| row(doc! { "clay": padding(index) }));
-    fixture.insert_all(rows.collect()).await;
-    let outbox = fixture.open().await;
-    fill(&outbox, 1000).await;
-    let sum = doc! { "$group": { "_id": null, "bytes": { "$sum": { "$bsonSize": "$$ROOT" } } } };
-    let mut sums = fixture.collection().aggregate([sum]).await.unwrap();
-    assert!(sums.advance().await.unwrap());
-    let bytes = sums.deserialize_current().unwrap();
-    let bytes = u64::try_from(bytes.get_i32("bytes").unwrap()).unwrap();
-    // The average is sampled. Allow 1/16 of the standard deviation of the row size (1273 bytes) for
-    // each of about 2600 rows.
-    assert!(bytes.abs_diff(LIMIT) < 2600 * 1273 / 16, "{bytes}");
+    // The sample consists of the lowest lanes, so each lane gets the same mix of sizes.
+    let rows = (0..2100).map(|index: i32| {
+        let size = if index % 3 == 0 { 3000 } else { 300 };
+        let mut row = row(doc! { "clay": "x".repeat(size) });
+        row.insert("lane", index / 3 % 128);
+        row
+    });
+    let rows = Vec::from_iter(rows);
+    let sizes = rows.iter().map(|row| row.to_vec().unwrap().len() as u64);
+    let bytes: u64 = sizes.sum();
+
+    let base = Fixture::empty().await;
+    let above = stalled(&base, BacklogLimit::Bytes(bytes + bytes / 50)).await;
+    let below = stalled(&base, BacklogLimit::Bytes(bytes - bytes / 50)).await;
+    above.insert_all(rows).await;
+
+    assert!(admits(&above, &above.open().await).await);
+
+    // A count that times out admits everything, until the next one.
+    let outbox = below.open().await;
+    eventually(TIMEOUT, "a write is refused", async || {
+        !admits(&below, &outbox).await
+    })
+    .await;
+}
+
+/// Returns `true` if a MongoDB outbox accepts a small event. Leaves the backlog unchanged.
+async fn admits(fixture: &Fixture, outbox: &Service) -> bool {
+    let Service::Mongo(outbox) = outbox else {
+        panic!("expected a MongoDB outbox");
+    };
+
+    let mut session = fixture.mongo().client().start_session().await.unwrap();
+    session.start_transaction().await.unwrap();
+    let result = outbox.append(&mut session, Event::named(EVENT, 1)).await;
+    session.abort_transaction().await.unwrap();
+
+    match result {
+        Ok(_) => true,
+        Err(Error::BacklogFull { .. }) => false,
+        Err(error) => panic!("{error}"),
+    }
 }
 
 /// Emits `event`. On MongoDB it commits even after a refusal, which must not abort the transaction.
@@ -209,13 +236,13 @@ async fn limit_fails_open_on_count_error() {
     .await;
     let outbox = fixture.open().await;
     for _ in 0..3 {
-        assert!(try_write(&outbox, 1).await);
+        assert!(try_write(&outbox).await);
     }
     set.clear_fail_point().await;
     let is_reported = || format!("{:?}", outbox.health()).contains("limit is not enforced");
     assert!(is_reported());
     eventually(TIMEOUT, "the limit is enforced again", async || {
-        !try_write(&outbox, 1).await
+        !try_write(&outbox).await
     })
     .await;
     assert!(!is_reported());
@@ -242,7 +269,7 @@ async fn handler_emits_bypass_limit() {
         }
     });
     let outbox = Service::Mongo(builder.open().await.unwrap());
-    fill(&outbox, 1).await;
+    fill(&outbox).await;
     let written = count(&fixture, doc! {}).await;
     gate.add_permits(1);
     fixture.wait_published().await;
