@@ -76,7 +76,7 @@ async fn concurrent_writers_overshoot_within_bound() {
     let writers = instances
         .iter()
         .flat_map(|outbox| vec![outbox; TASKS as usize]);
-    join_all(writers.map(|outbox| fill(outbox))).await;
+    join_all(writers.map(fill)).await;
     eventually(TIMEOUT, "every instance refuses writes", async || {
         for outbox in &instances {
             if try_write(outbox).await {
