@@ -293,6 +293,7 @@ impl Relay {
             metrics: routes.metrics(&worker.name, self.database.capabilities().has_entities),
             completions: completions.clone(),
             sequencer: None,
+            rereads: Default::default(),
         };
         let sinks = self.dispatchers.workers.iter().map(new_handle);
         let sinks = sinks

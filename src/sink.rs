@@ -48,12 +48,13 @@ pub(crate) use handler::{Consumer, Handler};
 /// | Result | Effect |
 /// | --- | --- |
 /// | [`Delivered`](Outcome::Delivered) | The message is complete. |
-/// | [`Unroutable`](Outcome::Unroutable) | The message is skipped, or retried if it is mandatory. |
+/// | [`Unroutable`](Outcome::Unroutable) | The message is [kept or skipped](SinkOptions::mandatory). |
 /// | [`Retry`](Outcome::Retry) | Counts an attempt. See [`RetryPolicy`](crate::RetryPolicy). |
 /// | [`Reject`](Outcome::Reject) | The message is dead-lettered. |
 /// | [`Throttled`](Outcome::Throttled) | Delays the message without counting an attempt. |
 /// | [`Pause`](Outcome::Pause) | All instances stop sending until the sink is resumed. |
 /// | [`BatchError::Unavailable`] | Opens the circuit breaker without counting an attempt. |
+/// | [`BatchError::Throttled`] | The same, for as long as the destination asks. |
 /// | [`BatchError::Overloaded`] | Lowers the concurrency. Is `Failed` if only this message fails. |
 /// | [`BatchError::Failed`] or a panic | Bisects the batch. A single message counts as `Retry`. |
 /// | A timeout | `Overloaded` if the call may have queued behind others, else `Failed`. |
@@ -69,16 +70,18 @@ pub(crate) use handler::{Consumer, Handler};
 ///
 /// # Circuit breaker
 ///
-/// Each [partition](Self::partition) has a circuit breaker. It opens if the sink is `Unavailable`,
-/// if it is `Overloaded` with no other call in flight, if a whole batch is `Throttled` with a
-/// delay, or if at least 90% of the last 5 to 20 messages failed their first attempt with `Retry`
-/// or `Throttled`. While it is open, messages wait in the outbox and use no attempts, except for a
-/// probe that fails with `Retry`.
+/// Each [partition](Self::partition) has a circuit breaker, which opens if a batch fails with
+/// `Unavailable` or `Throttled`. So has each event name within a partition. That one opens if the
+/// sink is `Overloaded` with no other call in flight, or if at least 90% of the event's last 5 to
+/// 20 messages failed their first attempt with `Retry`, or were `Throttled` without a delay. While
+/// a breaker is open, its messages wait in the outbox and use no attempts, except for a probe that
+/// fails with `Retry`.
 ///
 /// The relay then sends one message as a probe, after the requested delay or after a backoff that
 /// doubles from 100 ms up to the poll [interval](crate::Settings::interval). The probe varies, so a
 /// poison message cannot keep the breaker open. A delivered probe closes it, and the number of
-/// messages in flight doubles with each round trip until it reaches the limits.
+/// messages in flight doubles with each round trip until it reaches the limits. While nothing is
+/// delivered, the failing events take turns to send a probe.
 ///
 /// # Panics
 ///
@@ -140,8 +143,9 @@ pub trait Sink: Send + Sync + 'static {
     /// Returns the part of the destination that `message` goes to, such as an exchange or a topic.
     ///
     /// Partitions fail independently: each has its own batches, concurrency and circuit breaker.
-    /// Defaults to [`Message::destination`]. The empty string denotes the whole sink. Called once
-    /// for each rendered message.
+    /// Defaults to [`Message::destination`]. The empty string denotes the whole sink. If a sink
+    /// uses it beside other partitions, all share one concurrency limit, of which the others get at
+    /// most half. Called once for each rendered message.
     fn partition<'a>(&self, message: &'a Message) -> Cow<'a, str> {
         message.destination().into()
     }
@@ -201,6 +205,10 @@ pub struct Limits {
     /// Whether the sink ever returns [`Outcome::Unroutable`]. Defaults to `true`, which makes the
     /// relay store the name of each partition that has had a consumer.
     pub reports_unroutable: bool,
+    /// Whether a partition may have a consumer for only some messages of an event, depending on
+    /// their content. Defaults to `false`. Such a sink must set [`SinkOptions::mandatory`], and
+    /// each message that this keeps is retried on its own, which counts an attempt.
+    pub routes_by_content: bool,
 }
 
 impl Default for Limits {
@@ -213,9 +221,15 @@ impl Default for Limits {
             mixes_partitions: false,
             keeps_order: false,
             reports_unroutable: true,
+            routes_by_content: false,
         }
     }
 }
+
+/// The error for a sink that [routes by content](Limits::routes_by_content) without `mandatory`.
+pub(crate) const MANDATORY_REQUIRED: &str = "the sink routes by content, so it cannot tell which \
+    messages should have a consumer; set `mandatory` to true to keep unroutable messages, or to \
+    false to skip them";
 
 /// The result of sending one message. See [`Sink`] for how the relay handles each variant.
 ///
@@ -225,9 +239,8 @@ impl Default for Limits {
 pub enum Outcome {
     /// The destination acknowledged the message, or already had it.
     Delivered,
-    /// The destination accepted the message but has no recipient for it. The delivery is recorded
-    /// as skipped. With [`mandatory`](crate::SinkOptions::mandatory), it is retried instead,
-    /// which counts an attempt but never opens the circuit breaker.
+    /// The destination accepted the message but has no recipient for it.
+    /// [`SinkOptions::mandatory`] decides whether it is kept or skipped.
     Unroutable,
     /// The message failed for the given reason and should be retried.
     Retry(String),
@@ -238,8 +251,9 @@ pub enum Outcome {
     Throttled {
         /// A one-line explanation.
         reason: String,
-        /// Minimum delay before a retry, clamped to between 100 ms and 24 hours. If `None`, the
-        /// message waits up to one poll interval.
+        /// Minimum delay before a retry, clamped to between 100 ms and 24 hours. It applies only to
+        /// this message; [`BatchError::Throttled`] delays the others too. If `None`, the message
+        /// waits up to one poll interval.
         retry_after: Option<Duration>,
     },
     /// Pauses the sink until an operator resumes it.
@@ -298,6 +312,15 @@ pub enum BatchError {
     /// A [handler](crate::Builder::consume) can return this too, if a dependency is down.
     #[error("{0}")]
     Unavailable(String),
+    /// The destination asks to slow down, whatever the messages are. No attempt is counted.
+    #[error("{reason}")]
+    Throttled {
+        /// A one-line explanation.
+        reason: String,
+        /// How long the partition waits, clamped to between 100 ms and 24 hours. If `None`, it
+        /// backs off as for [`Unavailable`](Self::Unavailable).
+        retry_after: Option<Duration>,
+    },
     /// The destination is overloaded or down, or claims to be because of a message, as with HTTP
     /// 503. The relay sends fewer and smaller batches.
     ///

@@ -86,9 +86,10 @@ pub(crate) async fn forget(
     let snapshot = registry.load().await?;
     require_sink(name, &snapshot, database)?;
     let history = snapshot.consumers(name);
-    let is_known = |it: &&String| history.consumed.contains(*it) || history.forgotten.contains(*it);
+    let expected: Vec<_> = history.expected().cloned().collect();
+    let is_known = |it: &&String| expected.contains(it) || history.forgotten.contains(*it);
     if let Some(unknown) = partitions.iter().find(|it| !is_known(it)) {
-        let expected = match Vec::from_iter(history.consumed.iter().cloned()).join(", ") {
+        let expected = match expected.join(", ") {
             known if known.is_empty() => format!("no exchange of {name} has had a consumer"),
             known => format!("it has never had a consumer; expected one of {known}"),
         };

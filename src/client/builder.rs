@@ -25,8 +25,8 @@ use crate::{
     },
     settings::Settings,
     sink::{
-        Consumer, DEFAULT_SINK, DynSink, Handler, Sink, default_selector, name_error,
-        options::SinkOptions,
+        Consumer, DEFAULT_SINK, DynSink, Handler, MANDATORY_REQUIRED, Sink, default_selector,
+        name_error, options::SinkOptions,
     },
     store::{DatabaseRef, RelayRole, StoreRef},
 };
@@ -375,6 +375,13 @@ impl<D> Builder<D> {
         }
         for spec in self.sinks.drain(..) {
             workers.add(&spec.name, spec.sink, spec.options, &self.settings);
+        }
+
+        for worker in &workers.workers {
+            if worker.driver.limits.routes_by_content && worker.options.mandatory.is_none() {
+                let setting = format!("sink.{}.mandatory", worker.name);
+                return Err(Error::setting(setting, "builder", "", MANDATORY_REQUIRED));
+            }
         }
         Ok(workers)
     }

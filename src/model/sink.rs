@@ -43,17 +43,6 @@ impl Order {
     }
 }
 
-/// What is known about the consumers of a sink's partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ConsumerState {
-    /// No message is known to have reached one.
-    Unknown,
-    /// A message has reached one.
-    Known,
-    /// An operator has declared that they are gone for good.
-    Forgotten,
-}
-
 /// A problem that `status`, the console and `/readyz` show for a sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthIssue {
@@ -96,7 +85,7 @@ pub(crate) enum IssueScope {
     Unattached(Option<String>),
     /// The sharding of one outbox, which is not supported.
     Sharding(String),
-    /// One partition, such as an exchange, whose messages stay outstanding.
+    /// One partition, such as an exchange, or one event, whose messages stay outstanding.
     Partition(String),
     /// One partition, whose messages the destination drops because it has no recipient.
     Dropping(String),

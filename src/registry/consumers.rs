@@ -1,10 +1,13 @@
 //! The partitions of a sink, such as exchanges, that have had a consumer.
 //!
 //! ```js
-//! { _id: { consumers: sink }, consumed: [partition], forgotten: [partition] }
+//! {
+//!   _id: { consumers: sink },
+//!   consumed: [partition], events: [name], awaited: [partition], forgotten: [partition],
+//! }
 //! ```
 //!
-//! Running instances restore a partition that disappears from `consumed`, unless it is `forgotten`.
+//! Running instances restore a name that disappears from a list, unless it is `forgotten`.
 
 use std::collections::BTreeSet;
 
@@ -17,13 +20,24 @@ use super::{
 };
 use crate::error::Result;
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct ConsumerHistory {
     /// The partitions that have delivered a message.
     pub(crate) consumed: BTreeSet<String>,
+    /// The full names of the events that a named partition has delivered.
+    pub(crate) events: BTreeSet<String>,
+    /// The partitions that have skipped one of those events, as after a move to another exchange.
+    pub(crate) awaited: BTreeSet<String>,
     /// The partitions that an operator has declared to have no consumers since then.
     pub(crate) forgotten: BTreeSet<String>,
+}
+
+impl ConsumerHistory {
+    /// Returns the partitions whose skipped messages someone may be missing.
+    pub(crate) fn expected(&self) -> impl Iterator<Item = &String> {
+        self.consumed.union(&self.awaited)
+    }
 }
 
 pub(super) fn id(sink: &str) -> Document {
@@ -34,6 +48,8 @@ impl RegistrySnapshot {
     pub(crate) fn consumers(&self, sink: &str) -> &ConsumerHistory {
         static EMPTY: ConsumerHistory = ConsumerHistory {
             consumed: BTreeSet::new(),
+            events: BTreeSet::new(),
+            awaited: BTreeSet::new(),
             forgotten: BTreeSet::new(),
         };
         self.consumers.get(sink).unwrap_or(&EMPTY)
@@ -41,33 +57,40 @@ impl RegistrySnapshot {
 }
 
 impl Registry {
-    /// Records that `partitions` of `sink` have delivered a message.
-    pub(crate) async fn add_consumers(&self, sink: &str, partitions: &[String]) -> Result<()> {
+    /// Adds what an instance has `seen` to the history of `sink`.
+    pub(crate) async fn add_consumers(&self, sink: &str, seen: &ConsumerHistory) -> Result<()> {
         self.upsert("recording a sink's consumers", &id(sink), |stored, _| {
-            move_names(stored, partitions, "forgotten", "consumed")
+            remove_names(stored, "forgotten", &seen.consumed)?;
+            add_names(stored, "consumed", &seen.consumed)?;
+            add_names(stored, "events", &seen.events)?;
+            add_names(stored, "awaited", &seen.awaited)
         })
         .await
     }
 
     /// Makes `partitions` of `sink` count as never having had a consumer.
     pub(crate) async fn forget_consumers(&self, sink: &str, partitions: &[String]) -> Result<()> {
+        let partitions = partitions.iter().cloned().collect();
         self.upsert("forgetting a sink's consumers", &id(sink), |stored, _| {
-            move_names(stored, partitions, "consumed", "forgotten")
+            remove_names(stored, "consumed", &partitions)?;
+            remove_names(stored, "awaited", &partitions)?;
+            add_names(stored, "forgotten", &partitions)
         })
         .await
     }
 }
 
-fn move_names(
+fn add_names(stored: &mut Document, field: &'static str, names: &BTreeSet<String>) -> EditResult {
+    remove_names(stored, field, names)?;
+    array(stored, field)?.extend(names.iter().map(Bson::from));
+    Ok(())
+}
+
+fn remove_names(
     stored: &mut Document,
-    names: &[String],
-    from: &'static str,
-    to: &'static str,
+    field: &'static str,
+    names: &BTreeSet<String>,
 ) -> EditResult {
-    let names = Vec::from_iter(names.iter().map(Bson::from));
-    for field in [from, to] {
-        array(stored, field)?.retain(|name| !names.contains(name));
-    }
-    array(stored, to)?.extend(names);
+    array(stored, field)?.retain(|name| name.as_str().is_none_or(|name| !names.contains(name)));
     Ok(())
 }

@@ -122,6 +122,7 @@ async fn send_once(
         metrics: routes.metrics(&worker.name, true),
         completions,
         sequencer: None,
+        rereads: Default::default(),
     };
     let row = Sendable {
         row: row.clone(),

@@ -17,7 +17,6 @@ use crate::{
         extended_json,
         payload::{Payload, is_sendable},
         row::{Change, Date, Row},
-        sink::ConsumerState,
     },
     util::clock::LeaseDeadline,
 };
@@ -52,8 +51,10 @@ pub struct Message {
     pub(crate) is_ordered: bool,
     /// Whether the message is one of several of its key that are sent in order.
     pub(crate) is_in_run: bool,
-    /// The consumers of the message's partition. Set by the driver.
-    pub(crate) consumers: ConsumerState,
+    /// Whether the delivery has failed or was postponed before.
+    pub(crate) is_waiting: bool,
+    /// Whether a message of its partition is known to have been delivered. Set by the driver.
+    pub(crate) has_had_consumer: bool,
     pub(crate) position: Option<Arc<str>>,
     /// The lease deadline. Check it immediately before sending, after any wait.
     pub(crate) deadline: LeaseDeadline,
@@ -89,6 +90,11 @@ impl Message {
     /// Returns the component as `<namespace>.<name>`.
     pub fn component(&self) -> &str {
         &self.message_type.component
+    }
+
+    /// Returns `<namespace>.<name>.<label>`.
+    pub(crate) fn full_name(&self) -> String {
+        [self.component(), self.label()].join(".")
     }
 
     /// Returns the [identity](EntityFields) of the changed entity, by default its `_id`, or the key

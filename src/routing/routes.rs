@@ -14,7 +14,7 @@ use crate::{
         raw_event::{RawEvent, to_raw},
         route::{NAMED_PREFIX, RouteId},
         row::{EventKind, Row},
-        sink::{ConsumerState, Order},
+        sink::Order,
         transition::Attempt,
     },
     routing::{
@@ -176,7 +176,8 @@ impl Route {
             mandatory: None,
             is_ordered: false,
             is_in_run: false,
-            consumers: ConsumerState::Unknown,
+            is_waiting: false,
+            has_had_consumer: false,
             position: None,
             deadline: deadline.clone(),
         };

@@ -150,6 +150,16 @@ impl Template {
         }
     }
 
+    /// Returns `true` if the template is known to have one value for all events with one name.
+    pub(crate) fn depends_only_on_name(&self) -> bool {
+        self.segments.iter().all(|segment| match segment {
+            Segment::Literal(_) | Segment::Namespace | Segment::Name | Segment::Label => true,
+            #[cfg(feature = "cel")]
+            Segment::Expression(expression) => expression.depends_only_on_name(),
+            Segment::Function(_) => false,
+        })
+    }
+
     /// Returns the template as text, with `{}` for a function.
     pub(super) fn outline(&self) -> String {
         let outline = |segment: &Segment| match segment {

@@ -1,12 +1,12 @@
 //! The AMQP 0-9-1 sink, which publishes to exchanges with publisher confirms.
 //!
-//! Each exchange is a partition, and so is each queue of the default exchange. A batch has a
-//! channel to itself, so every confirm, return and channel error on it belongs to that batch. See
+//! Each exchange is a partition, and so is each queue of the default exchange and each routing key
+//! that depends only on the event's name. A batch has a channel to itself, so every confirm, return
+//! and channel error on it belongs to that batch. See
 //! [`isolation`] for connection errors.
 //!
 //! An exchange that exists is used as it is. A missing one is created, unless it has had a
-//! consumer: it would come back without bindings and drop every message. Its messages wait until
-//! someone else declares it and binds a queue.
+//! consumer, whose own declaration could then conflict with it.
 //!
 //! lapin's automatic recovery is not used. When a connection ends, its unconfirmed messages count
 //! as undelivered and a new [`Session`](session::Session) starts.
@@ -27,6 +27,8 @@ mod tls;
 mod unrouted;
 
 use std::{
+    borrow::Cow,
+    collections::HashMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -52,7 +54,7 @@ use crate::{
 };
 use addressing::Addressing;
 use connector::Connector;
-use exchange::Exchanges;
+use exchange::Presence;
 use isolation::Isolation;
 use session::Session;
 use unrouted::Unrouted;
@@ -94,9 +96,7 @@ pub struct Amqp {
 
 struct Shared {
     confirm_timeout: Duration,
-    /// How long a message waits after a nack or a timeout.
-    retry_delay: Duration,
-    exchanges: Mutex<Exchanges>,
+    exchanges: Mutex<HashMap<String, Presence>>,
     isolation: Isolation,
     unrouted: Unrouted,
     /// Holds the session that all exchanges share.
@@ -121,7 +121,6 @@ impl Amqp {
         let adjust_gauges = move |open, blocked| gauges.adjust(open, blocked);
         let shared = Arc::new(Shared {
             confirm_timeout: settings.confirm_timeout,
-            retry_delay: settings.interval / 2,
             exchanges: Mutex::default(),
             isolation: Isolation::default(),
             unrouted: Unrouted::default(),
@@ -160,6 +159,9 @@ impl Amqp {
     }
 
     /// Sets the routing key, of at most 255 bytes. Fanout exchanges ignore it. Defaults to empty.
+    ///
+    /// If it depends only on the event's name, each key fails independently. Otherwise, as with a
+    /// [function](Template::from_fn), the sink must set [`SinkOptions::mandatory`].
     #[must_use]
     pub fn routing_key(mut self, template: Template) -> Self {
         self.addressing.set_routing_key(template);
@@ -257,6 +259,7 @@ impl Sink for Amqp {
             // The confirm timeout applies instead, which does not run while the broker blocks.
             timeout: Some(Duration::MAX),
             mixes_partitions: true,
+            routes_by_content: self.addressing.routes_by_content(),
             ..Limits::default()
         });
         limits.batch_size = limits.batch_size.min(MAX_BATCH_SIZE);
@@ -269,6 +272,10 @@ impl Sink for Amqp {
 
     fn default_options(&self) -> SinkOptions {
         SinkOptions::new().retry(RetryPolicy::forever())
+    }
+
+    fn partition<'a>(&self, message: &'a Message) -> Cow<'a, str> {
+        self.addressing.partition(message)
     }
 
     fn readiness(&self) -> Option<watch::Receiver<bool>> {

@@ -8,7 +8,6 @@ use crate::{
     model::{
         raw_event::RawEvent,
         row::{Change, Row, RowId, Sequence},
-        sink::ConsumerState,
     },
     routing::{
         encoding::Encoding,
@@ -73,7 +72,8 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         mandatory: None,
         is_ordered: false,
         is_in_run: false,
-        consumers: ConsumerState::Unknown,
+        is_waiting: false,
+        has_had_consumer: false,
         position: None,
         deadline: LeaseDeadline::Never,
     }

@@ -22,7 +22,7 @@ pub(crate) struct Consumer {
 
 impl Consumer {
     async fn handle(&self, message: &Message) -> Result<Outcome, BatchError> {
-        let name = format!("{}.{}", message.component(), message.label());
+        let name = message.full_name();
         let is_match = |(pattern, _): &&(String, Handler)| pattern::matches(pattern, &name);
         let Some((_, handler)) = self.handlers.iter().find(is_match) else {
             return Ok(Outcome::Retry(format!("no handler for {name}")));
@@ -59,6 +59,7 @@ impl Sink for Consumer {
         Limits {
             batch_size: 1,
             concurrency: CONCURRENCY,
+            reports_unroutable: false,
             ..Limits::default()
         }
     }

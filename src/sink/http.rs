@@ -216,6 +216,42 @@ impl Http {
         Ok(request)
     }
 
+    async fn post(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        let credentials = self.credentials.current();
+        let request = || {
+            self.request(batch, &credentials)
+                .map_err(|error| BatchError::Failed(Fault::Configuration.error(error)))
+        };
+        let mut result = credentials.pooled.execute(request()?).await;
+        // The server may have closed an idle connection just as the request was sent. The other
+        // idle connections are probably stale too, so bypass the pool.
+        if let Err(error) = &result
+            && let BatchError::Failed(_) = self.transport_error(error)
+        {
+            result = credentials.unpooled.execute(request()?).await;
+        }
+        let response = match result {
+            Ok(response) => Response::read(response).await,
+            Err(error) => {
+                self.credentials.reload_async().await;
+                return Err(self.transport_error(&error));
+            }
+        };
+        if let StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN = response.status {
+            self.credentials.reload_async().await;
+        }
+        let excerpt = if self.captures_response {
+            response.excerpt(&credentials.redactions)
+        } else {
+            String::new()
+        };
+        if self.destinations.is_some() {
+            response.classify_for_url(batch, &excerpt)
+        } else {
+            response.classify(batch, &excerpt)
+        }
+    }
+
     /// Describes a request that got no response.
     fn transport_error(&self, error: &reqwest::Error) -> BatchError {
         let address = self.address();
@@ -255,39 +291,11 @@ impl Sink for Http {
     }
 
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
-        let credentials = self.credentials.current();
-        let request = || {
-            self.request(batch, &credentials)
-                .map_err(|error| BatchError::Failed(Fault::Configuration.error(error)))
-        };
-        let mut result = credentials.pooled.execute(request()?).await;
-        // The server may have closed an idle connection just as the request was sent. The other
-        // idle connections are probably stale too, so bypass the pool.
-        if let Err(error) = &result
-            && let BatchError::Failed(_) = self.transport_error(error)
-        {
-            result = credentials.unpooled.execute(request()?).await;
-        }
-        let response = match result {
-            Ok(response) => Response::read(response).await,
-            Err(error) => {
-                self.credentials.reload_async().await;
-                return Err(self.transport_error(&error));
-            }
-        };
-        if let StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN = response.status {
-            self.credentials.reload_async().await;
-        }
-        let excerpt = if self.captures_response {
-            response.excerpt(&credentials.redactions)
-        } else {
-            String::new()
-        };
         match (&self.destinations, batch) {
             (Some(destinations), [message]) => {
-                destinations.confine(message, response.classify_for_url(batch, &excerpt))
+                destinations.confine(message, self.post(batch)).await
             }
-            _ => response.classify(batch, &excerpt),
+            _ => self.post(batch).await,
         }
     }
 

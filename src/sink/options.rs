@@ -217,8 +217,9 @@ impl SinkOptions {
     ///
     /// - `true` retries it until it has a consumer.
     /// - `false` records it as skipped.
-    /// - By default it is recorded as skipped, and is a health issue if its partition has ever had
-    ///   a consumer.
+    /// - By default it is retried if its [partition](crate::Sink::partition) has ever had a
+    ///   consumer, and otherwise skipped. A sink that
+    ///   [routes by content](crate::Limits::routes_by_content) has no default.
     pub fn mandatory(mut self, mandatory: bool) -> Self {
         self.mandatory = Some(mandatory);
         self

@@ -7,6 +7,7 @@ mod declared;
 mod file;
 mod harness;
 mod http;
+mod isolation;
 #[cfg(feature = "kafka")]
 mod kafka;
 #[cfg(feature = "nats")]

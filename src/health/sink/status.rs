@@ -281,10 +281,11 @@ async fn count_unroutable(
     if sink.mandatory == Some(false) {
         return Ok(BTreeMap::new());
     }
-    // Rows store the name in this form. A sink without partitions has no history, so it counts.
-    let consumed = registry.consumers(&sink.sink).consumed.iter();
-    let consumed = Vec::from_iter(consumed.map(|name| sanitize_error(name)));
-    let partitions = Vec::from_iter(consumed.iter().map(|name| &**name).chain([""]));
+
+    // Rows store the name in this form. A sink without partitions is expected to have a consumer.
+    let expected = registry.consumers(&sink.sink).expected();
+    let expected: Vec<_> = expected.map(|name| sanitize_error(name)).collect();
+    let partitions: Vec<_> = expected.iter().map(|name| &**name).chain([""]).collect();
     let counts = store.count_unroutable(&sink.sink, &partitions, MAX_COUNT);
     Ok(BTreeMap::from_iter(counts.await?))
 }

@@ -150,13 +150,16 @@ impl Completer {
     fn enqueue(&self, batch: &mut Batch, completions: impl IntoIterator<Item = Completion>) {
         let mut claims = self.in_flight.lock();
         for mut completion in completions {
+            if let Some(delay) = completion.reread_in {
+                self.timer.wake_after(delay);
+            }
             if !completion.holds_claim() {
                 batch.push_ready(completion);
                 continue;
             }
             let (routes, unattempted) = (completion.attempts.routes, completion.unattempted());
             let is_last = claims.mark_sent(&completion.row, routes, unattempted);
-            if !unattempted.is_empty() {
+            if !unattempted.is_empty() && completion.reread_in.is_none() {
                 self.timer.wake();
             }
             if !batch.partial.is_empty()

@@ -3,6 +3,7 @@
 use std::{
     mem,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use tokio::sync::oneshot;
@@ -45,6 +46,8 @@ pub(crate) struct Completion {
     /// Set by a sender that waits for the update to keep an order. The update is then written
     /// without lingering.
     pub(crate) ack: Option<Ack>,
+    /// When the pump should look for the unattempted routes, if not at once.
+    pub(super) reread_in: Option<Duration>,
 }
 
 /// Tells a sender when some completions are written. Equal to its clones only.
@@ -145,6 +148,7 @@ impl Completion {
             outcome: RowOutcome::default(),
             unreported: RouteSet::default(),
             ack: None,
+            reread_in: None,
         }
     }
 
@@ -249,8 +253,6 @@ impl RowOutcome {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::time::Duration;
-
     use super::{DeliveryUpdate::Delivered, *};
     use crate::{RowId, store::Attempt};
 

@@ -256,7 +256,7 @@ impl Dispatcher {
             if let Some(route) = self.routes.index_of(&delivery.route)
                 && filter(self.routes.list[route].order, delivery.next_attempt_at)
             {
-                attempts.add(route, delivery.attempt);
+                attempts.add_stored(route, delivery);
             }
         }
         attempts

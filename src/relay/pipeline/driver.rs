@@ -15,6 +15,7 @@ mod breaker;
 mod call;
 mod concurrency;
 mod consumers;
+mod events;
 mod partition;
 mod partitions;
 #[cfg(all(feature = "cli", feature = "opentelemetry"))]
@@ -48,24 +49,30 @@ use crate::{
         BatchError, DynSink, Limits, Outcome,
         options::{AfterOutage, SinkOptions},
     },
-    telemetry::{log::LogThrottle, metrics},
+    telemetry::{
+        log::{LogThrottle, shell_word},
+        metrics,
+    },
     util::{
         clock::{format_duration, sleep_until_opt},
         lock::lock,
     },
 };
-use breaker::CircuitState;
 use consumers::Consumers;
-use partition::{Signal, Ticket};
+use partition::{Ended, Partition, Signal, Ticket};
 use partitions::Partitions;
 use suspects::Cause;
 
-pub(crate) use partition::{Load, requested_delay};
+pub(crate) use breaker::MIN_BACKOFF;
+pub(crate) use partition::{Group, Load};
 
-/// The partition of a sink that has no others. While its breaker is open, no rows are read.
+/// The partition of a sink that has no others, or of all that is not isolated in one. While its
+/// breaker is open, no rows are read. Its concurrency limit covers the other partitions too.
 const WHOLE_SINK: &str = "";
 
-const NO_CONSUMER: &str = "no queue is bound for the message (returned by the broker)";
+/// The start of the error of an unroutable message that is kept.
+const NO_CONSUMER: &str =
+    "no queue is bound (returned by the broker); bind one or, if its consumers are gone for good,";
 
 const PAUSED_AFTER_OUTAGE: &str = "the backlog needs operator approval after an outage";
 const PAUSED_AFTER_CANARY: &str =
@@ -74,7 +81,7 @@ const PAUSED_AFTER_CANARY: &str =
 pub(crate) struct Driver {
     name: Arc<str>,
     sink: Arc<dyn DynSink>,
-    pub(super) limits: Limits,
+    pub(crate) limits: Limits,
     timeout: Duration,
     /// The most that is in flight to a named partition, which leaves permits for the others. The
     /// last run may exceed it, and so may the only message.
@@ -94,13 +101,16 @@ pub(crate) struct Driver {
     retry_request: watch::Sender<Option<Date>>,
     /// Signalled by each abort.
     aborts: watch::Sender<()>,
-    /// Signalled by the first delivery to a partition.
+    /// Signalled when there are [`unstored_consumers`](Self::unstored_consumers).
     pub(crate) consumer_found: Notify,
     stats: StatsCollector,
 }
 
 struct State {
     partitions: Partitions,
+    calls: Calls,
+    /// How often a breaker has opened.
+    openings: u64,
     consumers: Consumers,
     rate_limit: Option<SlidingWindow>,
     log_throttle: LogThrottle,
@@ -108,12 +118,22 @@ struct State {
     streak: Streak,
 }
 
+/// The calls in flight to all partitions.
+struct Calls {
+    total: usize,
+    /// Those to a named partition, and the probes of failing events. If they share the concurrency
+    /// limit of the whole sink, they get half of it, because they are likely to hang.
+    isolated: usize,
+    /// When the latest of those began.
+    isolated_at: Instant,
+}
+
 /// Why no batch can be sent now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Blocked {
     /// The sink is paused or not ready.
     Suspended,
-    /// The partition's breaker is open until the given time.
+    /// The breaker of the partition or of the event is open until the given time.
     Open(Instant),
     /// The partition is at its concurrency limit, and has finished no batch since the given time.
     Busy(Instant),
@@ -128,6 +148,7 @@ pub(crate) struct Slot<'a> {
     /// How many of the offered messages the batch consists of.
     pub(crate) size: usize,
     ticket: Ticket,
+    is_isolated: bool,
     has_ended: bool,
     aborts: watch::Receiver<()>,
 }
@@ -179,6 +200,12 @@ impl Driver {
             sink,
             state: Mutex::new(State {
                 partitions: Partitions::new(name, limits, timeout, settings.interval),
+                calls: Calls {
+                    total: 0,
+                    isolated: 0,
+                    isolated_at: Instant::now(),
+                },
+                openings: 0,
                 consumers: Consumers::default(),
                 rate_limit: options.rate_limit.map(SlidingWindow::new),
                 log_throttle: LogThrottle::default(),
@@ -228,10 +255,7 @@ impl Driver {
         // Hold the lock, so that concurrent calls publish in the order in which they looked.
         let state = lock(&self.state);
         let whole_sink = state.partitions.get(WHOLE_SINK);
-        let probe_at = match whole_sink.map(|it| it.breaker.state(Instant::now())) {
-            Some(CircuitState::Open(until)) => Some(until),
-            _ => None,
-        };
+        let probe_at = whole_sink.and_then(|it| it.breaker.open_until(Instant::now()));
         let is_available = !self.is_suspended() && probe_at.is_none();
         self.availability
             .send_if_modified(|current| std::mem::replace(current, is_available) != is_available);
@@ -262,20 +286,27 @@ impl Driver {
         self.changes.subscribe()
     }
 
-    /// Returns `true` if the next message to `partition` will be sent as a probe.
-    pub(super) fn needs_probe(&self, partition: &str) -> bool {
-        let state = lock(&self.state);
-        state.partitions.get(partition).is_some_and(|partition| {
-            partition.breaker.state(Instant::now()) == CircuitState::HalfOpen
-                && partition.admits_probe()
-        })
+    fn read_partition<T>(&self, message: &Message, read: impl Fn(&Partition) -> T) -> T {
+        read(lock(&self.state).partitions.entry(message.partition()))
+    }
+
+    /// Returns `true` if `message` will be sent as a probe, unless a better one goes first.
+    pub(super) fn needs_probe(&self, message: &Message) -> bool {
+        self.read_partition(message, |it| it.needs_probe(message, Instant::now()))
     }
 
     /// Returns `true` if `message` has recently failed alone, without using an attempt.
     pub(super) fn is_suspect(&self, message: &Message) -> bool {
-        let state = lock(&self.state);
-        let partition = state.partitions.get(message.partition());
-        partition.is_some_and(|it| it.is_suspect(message))
+        self.read_partition(message, |it| it.is_suspect(message))
+    }
+
+    pub(super) fn group(&self, message: &Message) -> Group {
+        self.read_partition(message, |it| it.group(message))
+    }
+
+    /// Returns how often a breaker has opened, which changes the [`group`](Self::group) of messages.
+    pub(super) fn openings(&self) -> u64 {
+        lock(&self.state).openings
     }
 
     /// Returns `true` if the partition `name` has a batch in flight, and `messages` would not fill
@@ -302,21 +333,33 @@ impl Driver {
         }
         let State {
             partitions,
+            calls,
             rate_limit,
             ..
         } = &mut *state;
+        let shares_limit = partitions.get(WHOLE_SINK).is_some();
         let partition = partitions.entry(name);
-        if let CircuitState::Open(until) = partition.breaker.state(now) {
-            return Err(Blocked::Open(until));
-        }
         let mut messages = messages.peekable();
         let Some(&(head, _)) = messages.peek() else {
-            return Err(Blocked::Busy(partition.progress_at));
+            return Err(Blocked::Busy(now));
         };
-        let capacity = partition.capacity(head);
-        if capacity == 0 || partition.concurrency.in_flight() >= self.limits.concurrency {
-            return Err(Blocked::Busy(partition.progress_at));
+        if let Some(until) = partition.open_until(head, now) {
+            return Err(Blocked::Open(until));
         }
+
+        let ceiling = self.limits.concurrency;
+        let capacity = partition.capacity(head);
+        let is_isolated = name != WHOLE_SINK || partition.failing_event(head).is_some();
+        if capacity == 0 || partition.concurrency.in_flight() >= ceiling {
+            return Err(Blocked::Busy(partition.stalled_since(head)));
+        }
+        if shares_limit && is_isolated && calls.isolated >= ceiling.div_ceil(2) {
+            return Err(Blocked::Busy(calls.isolated_at));
+        }
+        if shares_limit && calls.total >= ceiling {
+            return Err(Blocked::Busy(now));
+        }
+
         let (mut size, mut bytes, mut load) = (0, 0, Load::default());
         for (message, added) in messages.take(capacity) {
             let used = partition.load + load;
@@ -327,7 +370,9 @@ impl Driver {
                 break;
             }
             let is_too_large = bytes + message.body().len() > self.limits.batch_bytes;
-            if size > 0 && (is_too_large || partition.is_suspect(message)) {
+            let is_doubtful =
+                partition.is_suspect(message) || partition.failing_event(message).is_some();
+            if size > 0 && (is_too_large || is_doubtful) {
                 break;
             }
             (size, bytes, load) = (size + 1, bytes + message.body().len(), load + added);
@@ -339,11 +384,18 @@ impl Driver {
             let reserved = window.reserve(now, bytes as u64);
             reserved.map_err(Blocked::RateLimited)?;
         }
+
+        calls.total += 1;
+        if is_isolated {
+            calls.isolated += 1;
+            calls.isolated_at = now;
+        }
         Ok(Slot {
             driver: self,
             partition: name.to_owned(),
             size,
             ticket: partition.begin(head, size, load, now),
+            is_isolated,
             has_ended: false,
             aborts: self.aborts.subscribe(),
         })
@@ -376,7 +428,7 @@ impl Driver {
         let state = lock(&self.state);
         let is_proven = |name: &str| {
             let partition = state.partitions.get(name);
-            partition.is_some_and(|it| it.is_proven && it.breaker.opened_at().is_none())
+            partition.is_some_and(|it| it.is_proven && !it.is_failing())
         };
         // With `mandatory`, any partition may return a message, which the others would overtake.
         let may_mix = self.limits.mixes_partitions
@@ -390,90 +442,165 @@ impl Driver {
             .count()
     }
 
-    /// Records which partitions of `batch` have succeeded, and which of them have a consumer.
-    /// `outcomes` is empty if the batch failed as a whole.
-    fn record_partitions(&self, state: &mut State, batch: &[Message], outcomes: &[Outcome]) {
-        let is_success = !outcomes.is_empty() && outcomes.iter().all(|it| it.error().is_none());
-        let mut outcomes = outcomes.iter();
-        for run in batch.chunk_by(|a, b| a.partition() == b.partition()) {
-            let name = run[0].partition();
-            if let Some(partition) = state.partitions.by_name.get_mut(name) {
-                partition.is_proven = is_success;
+    /// Records which partitions of `batch` have had a consumer, and applies the rule for unroutable
+    /// messages: one is kept if the sink is mandatory or, by default, if its partition has ever had
+    /// a consumer. Returns the positions of those that are kept.
+    fn keep_unroutable(
+        &self,
+        state: &mut State,
+        batch: &[Message],
+        outcomes: &mut [Outcome],
+    ) -> Vec<usize> {
+        if !self.limits.reports_unroutable {
+            return Vec::new();
+        }
+
+        let consumers = &mut state.consumers;
+        let mut has_news = false;
+        let mut previous: Option<&Message> = None;
+        for (message, outcome) in batch.iter().zip(&*outcomes) {
+            let is_repeat = previous.is_some_and(|it| {
+                it.label() == message.label()
+                    && it.component() == message.component()
+                    && it.partition() == message.partition()
+            });
+            if *outcome == Outcome::Delivered && !is_repeat {
+                has_news |= consumers.on_delivered(message);
+                previous = Some(message);
             }
-            let outcomes = outcomes.by_ref().take(run.len());
-            let delivered = outcomes.filter(|it| **it == Outcome::Delivered).count();
-            let is_tracked = name != WHOLE_SINK && self.limits.reports_unroutable;
-            if is_tracked && delivered > 0 && state.consumers.insert(name) {
-                self.consumer_found.notify_one();
+        }
+
+        let mut kept = Vec::new();
+        for (index, (message, outcome)) in batch.iter().zip(outcomes).enumerate() {
+            if *outcome != Outcome::Unroutable {
+                continue;
             }
+            let has_had_consumer = consumers.has_had_consumer(message.partition());
+            if self.mandatory.unwrap_or(has_had_consumer) {
+                *outcome = self.kept_outcome(message);
+                kept.push(index);
+            } else if self.mandatory.is_none() {
+                has_news |= consumers.on_skipped(message);
+            }
+        }
+
+        if has_news {
+            self.consumer_found.notify_one();
+        }
+        kept
+    }
+
+    /// Returns the outcome of an unroutable message that is kept, with every way out.
+    fn kept_outcome(&self, message: &Message) -> Outcome {
+        let mut reason = NO_CONSUMER.to_owned();
+        if self.mandatory.is_none() {
+            let partition = shell_word(message.partition());
+            reason += &format!(" run `toa-outbox sinks forget {} {partition}`,", self.name);
+        }
+        reason += " `discard` the rows or set `mandatory = false`";
+
+        if self.limits.routes_by_content {
+            // Counting an attempt keeps its retries apart from messages with other content.
+            Outcome::Retry(reason)
+        } else {
+            Outcome::throttled(reason, None)
         }
     }
 
-    /// Returns the delay for a message that was deferred, or throttled without `retry_after`.
+    /// Returns the delay for a message that was not sent, or throttled without `retry_after`.
     ///
     /// `None` means that the whole sink is unavailable. The row then needs no update, because the
     /// pumps read nothing until the sink recovers.
-    pub(crate) fn deferral(&self, name: &str) -> Option<Duration> {
+    pub(crate) fn deferral(&self, message: &Message) -> Option<Duration> {
         let (mut state, now) = (lock(&self.state), Instant::now());
-        let partition = state.partitions.entry(name);
-        let is_down = name == WHOLE_SINK && partition.breaker.opened_at().is_some();
-        (!is_down && !self.is_suspended()).then(|| partition.deferral(self.interval / 2, now))
+        let partition = state.partitions.entry(message.partition());
+        let is_open = partition.breaker.open_until(now).is_some();
+        if self.is_suspended() || is_open && message.partition() == WHOLE_SINK {
+            return None;
+        }
+
+        let delay = match partition.open_until(message, now) {
+            None => return Some(self.interval / 2),
+            Some(until) if is_open => until - now,
+            // The backoff of an event ends early if another event recovers.
+            Some(until) => self.interval.min(until - now),
+        };
+        // Rows with the same delay share an update. Round down, so that they can be the probe.
+        let steps = delay.div_duration_f64(MIN_BACKOFF) as u32;
+        Some(MIN_BACKOFF * steps.max(1))
     }
 
-    /// Returns why messages to the partition `name` are waiting, if it is failing.
-    pub(crate) fn last_error(&self, name: &str) -> Option<String> {
-        let state = lock(&self.state);
-        Some(state.partitions.get(name)?.issue(Instant::now())?.into())
+    /// Returns why `message` has to wait, if the cause is a failure.
+    pub(crate) fn last_error(&self, message: &Message) -> Option<String> {
+        self.read_partition(message, |partition| {
+            let error = partition.last_error(message, Instant::now());
+            error.map(str::to_owned)
+        })
     }
 
-    /// Opens the breaker of the partition of `message`, for an outage that the caller has detected.
+    /// Opens the breaker of the event of `message`, for an outage that the caller has detected.
     pub(crate) fn report_outage(&self, message: &Message, reason: &str) {
         let (mut state, name) = (lock(&self.state), message.partition());
-        let breaker = &state.partitions.entry(name).breaker;
-        if breaker.opened_at().is_none() {
-            self.open(&mut state, name, reason, None);
+        let partition = state.partitions.entry(name);
+        if partition.failing_event(message).is_none() {
+            let signal = partition.open_event(message, reason, Instant::now());
+            self.report(&mut state, name, signal);
         }
         drop(state);
         self.notify();
     }
 
-    /// Ends the backoff of the partition of `message`, so that a second probe can follow at once.
+    /// Ends the backoffs in the partition of `message`, so that a second probe can follow at once.
     pub(crate) fn skip_backoff(&self, message: &Message) {
         let (mut state, name) = (lock(&self.state), message.partition());
-        let partition = state.partitions.entry(name);
-        partition.breaker.skip_backoff(Instant::now());
+        state.partitions.entry(name).skip_backoffs(Instant::now());
     }
 
-    fn open(&self, state: &mut State, name: &str, reason: &str, retry_after: Option<Duration>) {
-        let (partition, now) = (state.partitions.entry(name), Instant::now());
-        // A single request to slow down is not an outage that an operator has to review.
-        let is_outage = retry_after.is_none() || partition.breaker.opened_at().is_some();
-        let retry_in = partition.open(now, retry_after);
-        partition.set_issue(reason, now + retry_in);
-        partition.is_outage |= is_outage;
-        // Thousands of failing partitions must not each have their own messages.
-        let key = if partition.has_metrics {
-            format!("{name} {reason}")
-        } else {
-            String::new()
-        };
-        state.partitions.set_circuit_metric(name, true);
+    /// Logs a change of the breakers of the partition `name`, and applies `after_outage`.
+    fn report(&self, state: &mut State, name: &str, signal: Signal) {
+        state.partitions.update_circuit_metric(name);
+        let Partition {
+            is_outage,
+            has_metrics,
+            ..
+        } = state.partitions.entry(name);
         let (sink, partition) = (self.name(), (name != WHOLE_SINK).then_some(name));
-        state.log_throttle.log_similar(&key, |count| {
-            tracing::warn!(
-                sink,
-                partition,
+
+        match signal {
+            Signal::Recovered => {
+                let key = format!("{name} recovered");
+                state.log_throttle.log(&key, |count| {
+                    tracing::info!(sink, partition, count, "delivery recovered");
+                });
+                if std::mem::take(is_outage) && self.after_outage == AfterOutage::Canary {
+                    self.pause(Pause::new(None, PAUSED_AFTER_CANARY.into(), None));
+                }
+            }
+            Signal::Opened {
                 reason,
-                retry_in = format_duration(Duration::new(
-                    retry_in.as_secs(),
-                    retry_in.subsec_millis() * 1_000_000
-                )),
-                count,
-                "delivery failed, backing off"
-            );
-        });
-        if is_outage && self.after_outage == AfterOutage::Hold {
-            self.pause(Pause::new(None, PAUSED_AFTER_OUTAGE.into(), None));
+                event,
+                retry_in,
+            } => {
+                state.openings += 1;
+                // Thousands of failing partitions must not each have their own messages.
+                let key = has_metrics.then(|| format!("{name} {reason}"));
+                let retry_in = Duration::from_millis(retry_in.as_millis() as u64);
+                let key = key.unwrap_or_default();
+                state.log_throttle.log_similar(&key, |count| {
+                    tracing::warn!(
+                        sink,
+                        partition,
+                        event,
+                        reason,
+                        retry_in = format_duration(retry_in),
+                        count,
+                        "delivery failed, backing off"
+                    );
+                });
+                if *is_outage && self.after_outage == AfterOutage::Hold {
+                    self.pause(Pause::new(None, PAUSED_AFTER_OUTAGE.into(), None));
+                }
+            }
         }
     }
 
@@ -496,22 +623,6 @@ impl Driver {
         }
     }
 
-    /// Makes unroutable messages fail if they are mandatory.
-    ///
-    /// The breaker must see the outcomes first. Such a failure concerns one message, and says
-    /// nothing against the others in its partition.
-    fn keep_unroutable(&self, outcomes: &mut [Outcome]) {
-        if self.mandatory != Some(true) {
-            return;
-        }
-
-        for outcome in outcomes {
-            if *outcome == Outcome::Unroutable {
-                *outcome = Outcome::Retry(NO_CONSUMER.into());
-            }
-        }
-    }
-
     /// Logs why a message in a batch of `size` was refused, if one was.
     fn log_refusal(
         &self,
@@ -530,20 +641,6 @@ impl Driver {
                 let sink = self.name();
                 tracing::warn!(sink, reason, count, "message refused, retrying later");
             });
-        }
-    }
-
-    fn on_recovered(&self, state: &mut State, name: &str) {
-        state.partitions.set_circuit_metric(name, false);
-        let (sink, partition) = (self.name(), (name != WHOLE_SINK).then_some(name));
-        state
-            .log_throttle
-            .log(&format!("{name} recovered"), |count| {
-                tracing::info!(sink, partition, count, "delivery recovered");
-            });
-        let was_outage = std::mem::take(&mut state.partitions.entry(name).is_outage);
-        if was_outage && self.after_outage == AfterOutage::Canary {
-            self.pause(Pause::new(None, PAUSED_AFTER_CANARY.into(), None));
         }
     }
 
@@ -589,13 +686,13 @@ impl Driver {
         lock(&self.state).consumers.sync(history);
     }
 
-    /// Returns the partitions that have had a consumer, but are not yet stored in the registry.
-    pub(crate) fn unstored_consumers(&self) -> Vec<String> {
+    /// Returns what this instance knows about consumers, but the registry does not yet.
+    pub(crate) fn unstored_consumers(&self) -> ConsumerHistory {
         lock(&self.state).consumers.unstored()
     }
 
-    pub(crate) fn mark_consumers_stored(&self, partitions: Vec<String>) {
-        lock(&self.state).consumers.mark_stored(partitions);
+    pub(crate) fn mark_consumers_stored(&self, history: &ConsumerHistory) {
+        lock(&self.state).consumers.mark_stored(history);
     }
 
     /// Returns a pause that was requested locally but is not yet stored in the registry.
@@ -622,8 +719,7 @@ impl Driver {
             self.pause_state.send_replace(PauseState::Paused);
         } else if *self.pause_state.borrow() == PauseState::Paused {
             for (name, partition) in &mut state.partitions.by_name {
-                partition.breaker.reset();
-                partition.is_outage = false;
+                partition.reset();
                 if partition.has_metrics {
                     metrics::set_circuit_open(&self.name, name, false);
                 }
@@ -641,7 +737,7 @@ impl Driver {
             return;
         }
         for partition in state.partitions.by_name.values_mut() {
-            partition.breaker.skip_backoff(Instant::now());
+            partition.skip_backoffs(Instant::now());
         }
         self.retry_request.send_replace(Some(requested_at));
         drop(state);
@@ -681,7 +777,7 @@ impl Slot<'_> {
         {
             let consumers = &lock(&driver.state).consumers;
             for message in &mut *batch {
-                message.consumers = consumers.state(message.partition());
+                message.has_had_consumer = consumers.has_had_consumer(message.partition());
                 message.mandatory = driver.mandatory;
                 message.is_ordered = driver.is_ordered;
             }
@@ -703,6 +799,16 @@ impl Slot<'_> {
             Err(BatchError::Unavailable(reason)) => {
                 BatchResult::Outcomes(vec![Outcome::throttled(reason, None); batch.len()])
             }
+            Err(BatchError::Throttled {
+                reason,
+                retry_after,
+            }) => {
+                // A refused message may have reached some of its consumers, so it is not the next
+                // probe. While the whole sink waits, its rows need no update.
+                let delay = (driver.interval / 2).max(retry_after.unwrap_or_default());
+                let delay = (self.partition != WHOLE_SINK).then_some(delay);
+                BatchResult::Outcomes(vec![Outcome::throttled(reason, delay); batch.len()])
+            }
             Err(BatchError::Overloaded(reason)) if batch.len() == 1 => {
                 BatchResult::Overloaded(reason)
             }
@@ -717,56 +823,41 @@ impl Slot<'_> {
         batch: &[Message],
         result: Option<Result<Vec<Outcome>, BatchError>>,
     ) -> Result<Vec<Outcome>, BatchError> {
-        let (driver, name, now) = (self.driver, &self.partition, Instant::now());
+        let (driver, now) = (self.driver, Instant::now());
         let state = &mut *lock(&driver.state);
-        let partition = state.partitions.entry(name);
-        self.has_ended = true;
-        let is_current = partition.end(&self.ticket, self.size, now);
-        let (request, limit) = (&self.ticket.request, partition.concurrency.limit());
-        let (is_timeout, timeout) = (result.is_none(), driver.timeout);
-        let timed_out = || {
-            Err(BatchError::Overloaded(format!(
-                "timed out after {}",
-                format_duration(timeout)
-            )))
-        };
-        let result = result.unwrap_or_else(timed_out);
+        let mut ended = self.end(state, now);
+        let name = &self.partition;
+
+        let is_timeout = result.is_none();
+        let mut result = result.unwrap_or_else(|| {
+            let reason = format!("timed out after {}", format_duration(driver.timeout));
+            Err(BatchError::Overloaded(reason))
+        });
+        let outcomes = result.as_deref_mut().unwrap_or_default();
+        ended.kept = driver.keep_unroutable(state, batch, outcomes);
+        state.partitions.record_proof(batch, &result);
+
         let is_mixed = batch.iter().any(|it| it.partition() != name);
-        let cause = match &result {
-            Err(
-                BatchError::Unavailable(reason)
-                | BatchError::Overloaded(reason)
-                | BatchError::Failed(reason),
-            ) if is_mixed => {
-                tracing::debug!(
-                    sink = driver.name(),
-                    reason,
-                    "mixed batch failed, splitting it"
-                );
-                driver.record_partitions(state, batch, &[]);
-                return Err(BatchError::Failed(reason.clone()));
-            }
-            _ => partition.adapt(request, batch, &result, is_timeout, now),
-        };
+        if is_mixed && let Err(error) = &result {
+            let (sink, reason) = (driver.name(), error.to_string());
+            tracing::debug!(sink, reason, "mixed batch failed, splitting it");
+            return Err(BatchError::Failed(reason));
+        }
+
+        let partition = state.partitions.entry(name);
+        let limit = partition.concurrency.limit();
+        let cause = partition.adapt(&ended, batch, &result, is_timeout, now);
         if partition.has_metrics && partition.concurrency.limit() != limit {
             metrics::set_concurrency_limit(&driver.name, name, partition.concurrency.limit());
         }
-        let mut result = driver.attribute(result, cause, batch.len());
+
+        let result = driver.attribute(result, cause, batch.len());
         let outcomes = result.as_deref().unwrap_or_default();
         let signal = if is_mixed {
-            Signal::None
-        } else if is_current {
-            partition.observe(request, batch, &result, cause, now)
+            None
         } else {
-            // The breaker already knows of the outage, but must still honor a longer delay.
-            if let Some((_, delay)) = requested_delay(outcomes) {
-                partition.breaker.extend(now + delay);
-            }
-            Signal::None
+            partition.observe(&ended, batch, &result, cause, now)
         };
-
-        driver.keep_unroutable(result.as_deref_mut().unwrap_or_default());
-        let outcomes = result.as_deref().unwrap_or_default();
 
         if let Err(BatchError::Failed(reason) | BatchError::Overloaded(reason)) = &result
             && batch.len() > 1
@@ -784,12 +875,10 @@ impl Slot<'_> {
                 );
             });
         } else if outcomes.iter().any(|outcome| outcome.error().is_none()) {
-            partition.grow(
-                batch.len(),
-                (now - request.sent_at).div_duration_f64(timeout),
-            );
+            let latency = now - ended.request.sent_at;
+            partition.grow(batch.len(), latency.div_duration_f64(driver.timeout));
         }
-        driver.record_partitions(state, batch, outcomes);
+
         for (message, outcome) in batch.iter().zip(outcomes) {
             match outcome {
                 Outcome::Delivered | Outcome::Unroutable => state.streak = Streak::DELIVERED,
@@ -806,21 +895,28 @@ impl Slot<'_> {
                 } => driver.pause(Pause::new(circuit.clone(), reason.clone(), *retry_after)),
             }
         }
+
         match signal {
-            Signal::None => driver.log_refusal(state, &result, batch.len()),
-            Signal::Recovered => driver.on_recovered(state, name),
-            Signal::Outage(reason, retry_after) => driver.open(state, name, &reason, retry_after),
+            Some(signal) => driver.report(state, name, signal),
+            None => driver.log_refusal(state, &result, batch.len()),
         }
         result
+    }
+
+    fn end(&mut self, state: &mut State, now: Instant) -> Ended {
+        self.has_ended = true;
+        state.calls.total -= 1;
+        state.calls.isolated -= usize::from(self.is_isolated);
+
+        let partition = state.partitions.entry(&self.partition);
+        partition.end(&self.ticket, self.size, now)
     }
 }
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
-            let mut state = lock(&self.driver.state);
-            let partition = state.partitions.entry(&self.partition);
-            partition.end(&self.ticket, self.size, Instant::now());
+            self.end(&mut lock(&self.driver.state), Instant::now());
         }
         self.driver.notify();
     }

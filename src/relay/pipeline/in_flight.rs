@@ -22,7 +22,10 @@ use std::{
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    model::row::{Row, RowRef},
+    model::{
+        row::{Row, RowRef},
+        transition::PendingDelivery,
+    },
     routing::routes::RouteSet,
     store::Attempt,
     util::lock::lock,
@@ -33,13 +36,15 @@ pub(crate) struct Attempts {
     pub(crate) routes: RouteSet,
     /// Only the routes that are past their first attempt.
     retries: Vec<(usize, Attempt)>,
+    /// The routes whose delivery has failed or was postponed before.
+    pub(crate) waiting: RouteSet,
 }
 
 impl Attempts {
     pub(crate) fn first(routes: RouteSet) -> Self {
         Self {
             routes,
-            retries: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -48,6 +53,14 @@ impl Attempts {
         self.retries.retain(|(index, _)| *index != route);
         if attempt != Attempt::default() {
             self.retries.push((route, attempt));
+        }
+    }
+
+    /// Adds the route of a stored delivery.
+    pub(crate) fn add_stored(&mut self, route: usize, delivery: &PendingDelivery) {
+        self.add(route, delivery.attempt);
+        if delivery.error.is_some() {
+            self.waiting.insert(route);
         }
     }
 

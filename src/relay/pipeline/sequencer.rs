@@ -70,7 +70,7 @@ pub(crate) fn load(
                 error = delivery.error.as_deref().or(error);
                 // Without an error, the time comes from the writer's clock and does not matter.
                 if delivery.error.is_none() || delivery.next_attempt_at.is_none_or(|at| at <= now) {
-                    attempts.add(route, delivery.attempt);
+                    attempts.add_stored(route, delivery);
                 }
             }
         }

@@ -72,7 +72,10 @@ struct Sent {
     len: usize,
     /// The first row and its number.
     head: (RowRef, i64),
-    written: Written,
+    /// Whether the first row has failed or was postponed before.
+    is_waiting: bool,
+    /// `None` if a row got no outcome.
+    written: Option<Written>,
 }
 
 /// A lease that compares equal to those for the same routes, which can share a lookup.
@@ -170,6 +173,7 @@ impl KeyOrderDelivery {
                 break;
             }
             let head = (next.row.row.to_ref(), next.number);
+            let is_waiting = next.has_failed;
             let Some((key, len)) = keys.pop_run(|next| {
                 job.push(next.row);
                 job.admission.has_room()
@@ -181,12 +185,13 @@ impl KeyOrderDelivery {
             // Makes a rebalance wait for the run. The worker checks the lease again.
             let guard = self.dispatcher.in_flight.track_ordered(sink.routes, len);
             sending.push(Box::pin(async move {
-                let written = written.await.unwrap_or(Written::Outstanding);
+                let written = written.await.ok();
                 drop(guard);
                 Sent {
                     key,
                     len,
                     head,
+                    is_waiting,
                     written,
                 }
             }));
@@ -309,14 +314,19 @@ impl Sent {
     fn record(self, keys: &mut Keys<Sendable>) {
         let (row, number) = self.head;
         match self.written {
-            Written::Finished => keys.finished(self.key),
-            Written::Refused if self.len == 1 => {
+            Some(Written::Finished) => keys.finished(self.key),
+            Some(Written::Refused) if self.len == 1 => {
                 let reason = format!("row {row}: the database rejects its update; discard the row");
                 // Blocks on the previous number, or every poll of the row would send it again.
                 keys.block(self.key, number - 1, reason);
             }
+            // The row is still due, so a lookup would send it again at once. The pump paces that.
+            None if self.is_waiting => {
+                let reason = format!("row {row}: its destination is backing off");
+                keys.keep_blocked(self.key, number, reason);
+            }
             // The lookup tells which row is outstanding, and whether it is due again.
-            Written::Outstanding | Written::Refused => keys.failed(self.key),
+            Some(Written::Outstanding | Written::Refused) | None => keys.failed(self.key),
         }
     }
 }

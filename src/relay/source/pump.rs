@@ -5,14 +5,22 @@
 //!
 //! Without a change stream, the pump for new rows also runs *fast polls*, which need only find the
 //! rows inserted since the previous one. All other polls are *full*.
+//!
+//! A row that waits for a failing partition or event stays due, because updating it again would
+//! cost more than reading it. A sink's pump pauses in proportion to the time that such reads take.
 
-use std::{mem, panic::resume_unwind, sync::Arc, time::Duration};
+use std::{
+    mem,
+    panic::resume_unwind,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use futures::{FutureExt, future::select_all};
 use tokio::{
     sync::{Mutex, MutexGuard, watch},
     task::{JoinError, JoinSet},
-    time::{Instant, sleep_until, timeout, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 use crate::{
@@ -36,6 +44,9 @@ const ROUTING_WAIT: Duration = Duration::from_secs(1);
 
 /// The minimum time between full polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How many times as long a pump pauses as it took to read rows that still have to wait.
+const REREAD_PAUSE_FACTOR: u32 = 9;
 
 /// The server limits a batch only to 16 MiB, and a pump holds it while it waits for capacity. Pumps
 /// therefore take turns to hold batches above this size, one at a time per sink.
@@ -281,6 +292,7 @@ impl Pump {
         // unchanged in the next, so each batch is attributed to the previous batch's read.
         let mut previous_read = in_flight.begin_read();
         let mut current_read = in_flight.begin_read();
+        let mut reading_since = Instant::now();
         let mut batches = match kind {
             PollKind::Full => self.query_due(lanes).await?,
             PollKind::Fast => {
@@ -305,6 +317,7 @@ impl Pump {
                     turn = Some(lock_large_read(&sinks).await);
                 }
                 (previous_read, current_read) = (in_flight.begin_read(), in_flight.begin_read());
+                reading_since = Instant::now();
                 batches = self.query_due(lanes).await?;
                 continue;
             }
@@ -312,9 +325,13 @@ impl Pump {
             while stopped_at.is_none()
                 && let Some(candidates) = self.decode(&mut fetched, owned, &mut scheduled).await
             {
+                let read_time = reading_since.elapsed();
                 let count = self.send(&candidates, &previous_read).await;
                 stopped_at = candidates.get(count).map(|it| it.row.lane);
                 rows += count as u64;
+
+                self.pause_for_rereads(candidates.len(), read_time).await;
+                reading_since = Instant::now();
             }
             drop(fetched);
             drop(batch);
@@ -327,8 +344,22 @@ impl Pump {
                 turn = Some(lock_large_read(&sinks).await);
             }
             previous_read = mem::replace(&mut current_read, in_flight.begin_read());
+            reading_since = Instant::now();
         }
         Ok((rows, None))
+    }
+
+    /// Pauses a sink's pump, which has just read `rows` in `read_time`, as far as its recent reads
+    /// were in vain.
+    async fn pause_for_rereads(&self, rows: usize, read_time: Duration) {
+        let Some(sink) = self.sinks().next().filter(|_| self.sink.is_some()) else {
+            return;
+        };
+
+        let rereads = sink.rereads.swap(0, Relaxed).min(rows);
+        if rereads > 0 {
+            sleep(read_time.mul_f64(rereads as f64 / rows as f64) * REREAD_PAUSE_FACTOR).await;
+        }
     }
 
     /// Decodes some of `rows`, or returns `None` at their end. Sets scheduled rows aside.

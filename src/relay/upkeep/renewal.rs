@@ -19,7 +19,8 @@ use crate::{
     model::{pause::Pause, row::Date, sink::IssueScope, transition::SkipCause},
     operations::{Operation, Operations},
     registry::{
-        PROPAGATION_DELAY, Registration, RegistrationRequest, RegistrySnapshot, SinkRecord,
+        ConsumerHistory, PROPAGATION_DELAY, Registration, RegistrationRequest, RegistrySnapshot,
+        SinkRecord,
         cache::{RegistryCache, refresh_interval},
     },
     relay::pipeline::{
@@ -220,13 +221,11 @@ impl RegistryMaintainer {
 
     async fn try_store_consumers(&self) -> Result<()> {
         for worker in self.dispatchers.workers.iter() {
-            let partitions = worker.driver.unstored_consumers();
-            if !partitions.is_empty() {
-                self.cache
-                    .registry
-                    .add_consumers(&worker.name, &partitions)
-                    .await?;
-                worker.driver.mark_consumers_stored(partitions);
+            let unstored = worker.driver.unstored_consumers();
+            if unstored != ConsumerHistory::default() {
+                let registry = &self.cache.registry;
+                registry.add_consumers(&worker.name, &unstored).await?;
+                worker.driver.mark_consumers_stored(&unstored);
             }
         }
         Ok(())

@@ -55,6 +55,10 @@ impl Expression {
         parse(source, &[]).is_ok_and(|parsed| scope::has_variables(&parsed))
     }
 
+    pub(crate) fn depends_only_on_name(&self) -> bool {
+        scope::depends_only_on_name(&self.parsed)
+    }
+
     pub(crate) fn eval(&self, message: &Message) -> Result<Bson, String> {
         let event = message.row.event.decoded();
         let variables = Variables {

@@ -38,6 +38,13 @@ pub(super) fn has_variables(expression: &IdedExpr) -> bool {
     variables.iter().any(is_known)
 }
 
+/// Returns `true` if `expression` has the same value for all events with one name.
+pub(super) fn depends_only_on_name(expression: &IdedExpr) -> bool {
+    let variables = References::new(expression).variables;
+    let is_content = |name: &&str| EVENT_FIELDS.contains(name) || *name == "id";
+    !variables.iter().any(is_content)
+}
+
 pub(super) fn depth(expression: &IdedExpr) -> usize {
     let depths = children(expression).into_iter().map(depth);
     1 + depths.max().unwrap_or(0)

@@ -1,6 +1,9 @@
 //! How messages are addressed in RabbitMQ.
 
-use std::fmt::{self, Display};
+use std::{
+    borrow::Cow,
+    fmt::{self, Display},
+};
 
 use bson::{Bson, Document};
 
@@ -67,6 +70,8 @@ pub(super) struct Addressing {
     pub(super) exchange_type: Option<ExchangeType>,
     /// The destination if the exchange is the default one.
     pub(super) queue: Template,
+    /// Whether the routing key may differ between events with one name.
+    is_key_from_content: bool,
     pub(super) priority: Option<Template>,
     /// Evaluates to milliseconds.
     pub(super) expiration: Option<Template>,
@@ -84,6 +89,7 @@ impl Default for Addressing {
             },
             exchange_type: None,
             queue: Template::from_fn(|_| Err::<Bson, _>(NO_QUEUE_NAME.into())),
+            is_key_from_content: false,
             priority: None,
             expiration: None,
             cloud_events: false,
@@ -99,6 +105,7 @@ impl Addressing {
     /// Makes a null key an error. As an empty key it would match no binding, and be dropped.
     pub(super) fn set_routing_key(&mut self, template: Template) {
         let template = template.named("routing_key");
+        self.is_key_from_content = !template.depends_only_on_name();
         self.queue = template.prefixed(QUEUE_PREFIX);
         self.format.routing_key = Some(Template::from_fn(move |message| template.render(message)));
     }
@@ -135,9 +142,30 @@ impl Addressing {
             .or((!has_key).then_some(ExchangeType::Fanout))
     }
 
-    /// Returns `true` if a destination may route some messages and return others.
-    pub(super) fn is_selective(&self) -> bool {
-        !self.is_default_exchange() && self.assumed_type() != Some(ExchangeType::Fanout)
+    /// Returns `true` if an exchange may have a queue for some routing keys and none for others.
+    fn routes_by_key(&self) -> bool {
+        let may_match_keys = matches!(
+            self.assumed_type(),
+            None | Some(ExchangeType::Topic | ExchangeType::Direct)
+        );
+        may_match_keys && !self.is_default_exchange()
+    }
+
+    /// Returns `true` if a partition may route some messages of an event and return others.
+    pub(super) fn routes_by_content(&self) -> bool {
+        self.exchange_type == Some(ExchangeType::Headers)
+            || self.routes_by_key() && self.is_key_from_content
+    }
+
+    /// Returns the exchange of `message`, followed by a slash and its routing key if that selects
+    /// the queues and depends only on the event's name.
+    pub(super) fn partition<'a>(&self, message: &'a Message) -> Cow<'a, str> {
+        match message.routing_key() {
+            Some(key) if self.routes_by_key() && !self.is_key_from_content => {
+                [message.destination(), key].join("/").into()
+            }
+            _ => message.destination().into(),
+        }
     }
 
     pub(super) fn priority(&self, message: &Message) -> Result<Option<u8>, String> {

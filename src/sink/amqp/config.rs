@@ -25,7 +25,7 @@ use crate::{
     },
     settings::{Settings, de, env::key_for_var, layer::read_secret, mask_uris, section::Section},
     sink::{
-        DEFAULT_SINK, DynSink,
+        DEFAULT_SINK, DynSink, MANDATORY_REQUIRED,
         common::{content::Headers, limits::Batching, tls::Tls},
         config::{Check, Context, Table, Target, template},
         findings::{Finding, NodeStatus},
@@ -73,11 +73,16 @@ impl Table for AmqpTable {
     const SECRET_LOG_TARGETS: &'static [&'static str] = &["lapin", "amq_protocol"];
 
     fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>> {
-        Ok(Box::new(Broker {
+        let broker = Broker {
             settings: self.settings(context)?,
             addressing: self.addressing(context.section)?,
             table: self,
-        }))
+        };
+
+        if broker.addressing.routes_by_content() && broker.mandatory().is_none() {
+            return Err(context.section.error("mandatory", MANDATORY_REQUIRED));
+        }
+        Ok(Box::new(broker))
     }
 }
 
@@ -150,11 +155,9 @@ impl Target for Broker {
 impl AmqpTable {
     /// Compiles the templates and validates constant values.
     fn addressing(&self, section: &Section<'_>) -> Result<Addressing> {
-        let mut addressing = Addressing {
-            exchange_type: self.exchange_type,
-            cloud_events: self.cloud_events,
-            ..Addressing::default()
-        };
+        let mut addressing = Addressing::default();
+        addressing.exchange_type = self.exchange_type;
+        addressing.cloud_events = self.cloud_events;
         addressing.format.headers = self.headers.compile(section)?;
         addressing.format.encoding = self.encoding.unwrap_or_default();
         addressing.format.envelope = self.envelope.unwrap_or(addressing.format.envelope);

@@ -1,6 +1,4 @@
-//! Declares exchanges, tracks their states and explains the broker's errors about them.
-
-use std::collections::{HashMap, HashSet};
+//! Declares exchanges and explains the broker's errors about them.
 
 use lapin::{
     Channel, ExchangeKind,
@@ -9,89 +7,13 @@ use lapin::{
 };
 
 use super::{ExchangeType, addressing::Addressing};
-use crate::model::sink::ConsumerState;
 
-/// What the sink has seen of each exchange, on any connection.
-#[derive(Default)]
-pub(super) struct Exchanges {
-    states: HashMap<String, State>,
-    /// Those that were found missing when no channel was left to create them. Looking again would
-    /// use up the next connection's channels too.
-    postponed: HashSet<String>,
-}
-
+/// What the last lookup of an exchange found. This only saves lookups.
 #[derive(Clone, Copy, PartialEq)]
-enum State {
-    Declared,
-    /// It was being deleted, so the broker ignored its first declaration.
-    Ignored,
-    /// It is missing, although it was declared or has had a consumer.
-    Lost,
-    /// It was ignored or lost and now exists, but has delivered no message since.
-    Restored,
-}
-
-impl Exchanges {
-    pub(super) fn is_declared(&self, name: &str) -> bool {
-        matches!(
-            self.states.get(name),
-            Some(State::Declared | State::Restored)
-        )
-    }
-
-    /// Returns `true` if the sink must not create the exchange, because it would lack its bindings.
-    pub(super) fn must_exist(&self, name: &str, consumers: ConsumerState) -> bool {
-        match consumers {
-            ConsumerState::Known => true,
-            // It may have had queues that no message has reached yet.
-            ConsumerState::Unknown => self
-                .states
-                .get(name)
-                .is_some_and(|it| *it != State::Ignored),
-            ConsumerState::Forgotten => false,
-        }
-    }
-
-    /// Returns `true` if the exchange was missing, and its consumers may not have bound it again.
-    pub(super) fn awaits_bindings(&self, name: &str, consumers: ConsumerState) -> bool {
-        consumers == ConsumerState::Known && self.states.get(name) != Some(&State::Declared)
-    }
-
-    pub(super) fn record_declared(&mut self, name: &str) {
-        let state = self
-            .states
-            .entry(name.to_owned())
-            .or_insert(State::Declared);
-        if *state != State::Declared {
-            *state = State::Restored;
-        }
-    }
-
-    pub(super) fn record_ignored(&mut self, name: &str) {
-        let state = self.states.entry(name.to_owned()).or_insert(State::Ignored);
-        if *state != State::Ignored {
-            *state = State::Lost;
-        }
-    }
-
-    pub(super) fn postpone_creation(&mut self, name: &str) {
-        self.postponed.insert(name.to_owned());
-    }
-
-    pub(super) fn take_postponed(&mut self, name: &str) -> bool {
-        self.postponed.remove(name)
-    }
-
-    pub(super) fn record_lost(&mut self, name: &str) {
-        self.states.insert(name.to_owned(), State::Lost);
-    }
-
-    /// A lost exchange stays lost, because the confirm may be from before its deletion.
-    pub(super) fn record_delivery(&mut self, name: &str) {
-        if let Some(state @ State::Restored) = self.states.get_mut(name) {
-            *state = State::Declared;
-        }
-    }
+pub(super) enum Presence {
+    Exists,
+    /// No channel was left to create it. Looking again would use up the next connection's too.
+    Missing,
 }
 
 /// Returns the type with which to create the missing exchange `name`, or what an operator should do
@@ -160,27 +82,7 @@ pub(super) fn is_exchange_error(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{ConsumerState::*, *};
-
-    #[test]
-    fn lost_exchange_awaits_bindings_until_it_is_restored_and_delivers() {
-        for record_missing in [Exchanges::record_lost, Exchanges::record_ignored] {
-            let mut exchanges = Exchanges::default();
-            exchanges.record_declared("shop");
-            assert!(!exchanges.awaits_bindings("shop", Known));
-
-            record_missing(&mut exchanges, "shop");
-            exchanges.record_delivery("shop");
-            assert!(!exchanges.is_declared("shop"));
-            assert!(exchanges.must_exist("shop", Unknown));
-            assert!(!exchanges.must_exist("shop", Forgotten));
-
-            exchanges.record_declared("shop");
-            assert!(exchanges.is_declared("shop") && exchanges.awaits_bindings("shop", Known));
-            exchanges.record_delivery("shop");
-            assert!(!exchanges.awaits_bindings("shop", Known));
-        }
-    }
+    use super::*;
 
     #[test]
     fn topic_permission_error_is_not_an_exchange_error() {

@@ -90,6 +90,10 @@ pub(super) async fn check_destinations(
             Err(failure) => Err(failure.to_string()),
         };
         let subject = format!("{noun} {name}");
+        let is_of_exchange = |partition: &String| {
+            let key = partition.strip_prefix(name);
+            key.is_some_and(|key| key.is_empty() || key.starts_with('/'))
+        };
         let (severity, cause, remedy) = match presence {
             Ok(Presence::Exists) => {
                 found += 1;
@@ -100,7 +104,7 @@ pub(super) async fn check_destinations(
                 "it does not exist, so its messages are unroutable".into(),
                 "declare it",
             ),
-            Ok(Presence::Missing) if check.consumed.contains(name) => (
+            Ok(Presence::Missing) if check.consumed.iter().any(is_of_exchange) => (
                 Severity::Error,
                 "it has had a consumer, but no longer exists".into(),
                 "declare it and bind its queues, or run `toa-outbox sinks forget` if its \

@@ -25,12 +25,11 @@ use tokio::time::timeout;
 use super::{
     Shared,
     addressing::Addressing,
-    exchange::{create, creation_hint, creation_type, find, is_exchange_error},
+    exchange::{Presence, create, creation_hint, creation_type, find, is_exchange_error},
     properties::PublishArgs,
     session::Session,
 };
 use crate::{
-    model::sink::ConsumerState,
     routing::message::Message,
     sink::{BatchError, Outcome},
     util::lock::lock,
@@ -38,8 +37,8 @@ use crate::{
 
 const CONFIRM_TIMED_OUT: &str = "publisher confirm timed out";
 const ISOLATED: &str = "an exchange of the batch needs its own connection";
-const NO_BINDING: &str =
-    "no queue is bound for its routing key or headers (returned by the broker)";
+/// The exchange's other queues have the message, so each retry is a duplicate for them.
+const NACKED: &str = "a queue refused it (nack)";
 
 /// How long a batch waits for the connector to record the error that ended the session.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(250);
@@ -102,20 +101,12 @@ impl Shared {
         };
         let reason = match result {
             Ok(outcomes) => {
-                let mut remaining = &outcomes[..];
-                for run in runs() {
-                    let (exchange, (outcomes, rest)) =
-                        (run[0].destination(), remaining.split_at(run.len()));
-                    remaining = rest;
-                    if outcomes.contains(&Outcome::Delivered) {
-                        lock(&self.exchanges).record_delivery(exchange);
-                    }
-                    if run[0].mandatory.is_none() {
-                        self.unrouted
-                            .observe(exchange, addressing.is_selective(), outcomes);
-                    }
-                }
-                return Ok(outcomes);
+                let unset = batch
+                    .iter()
+                    .zip(&outcomes)
+                    .filter(|(it, _)| it.mandatory.is_none());
+                unset.for_each(|(message, outcome)| self.unrouted.observe(message, outcome));
+                return back_off_if_refused(batch, outcomes);
             }
             // Separate batches will show which exchange is at fault.
             Err(PublishError::Missing(reason) | PublishError::ChannelClosed(reason))
@@ -124,11 +115,10 @@ impl Shared {
                 return Err(BatchError::Failed(reason));
             }
             Err(PublishError::Missing(mut reason)) => {
-                lock(&self.exchanges).record_lost(exchange);
-                reason += "; declare it and bind its queues";
-                if batch[0].consumers == ConsumerState::Known {
-                    reason +=
-                        ", or run `toa-outbox sinks forget` if its consumers are gone for good";
+                lock(&self.exchanges).remove(exchange);
+                if batch[0].has_had_consumer {
+                    reason += "; declare it and bind its queues, or run `toa-outbox sinks forget` \
+                               if its consumers are gone for good";
                 }
                 return Err(BatchError::Unavailable(reason));
             }
@@ -196,16 +186,22 @@ impl Shared {
         for (index, (message, exchange)) in batch.iter().zip(&exchanges).enumerate() {
             let name = message.destination();
             let is_repeat = index > 0 && name == batch[index - 1].destination();
-            if is_repeat || lock(&self.exchanges).is_declared(name) {
+            if is_repeat || lock(&self.exchanges).get(name) == Some(&Presence::Exists) {
                 continue;
             }
             // The default exchange always exists, and the broker refuses to be asked about it.
             if !addressing.is_default_exchange() {
                 channel = self
-                    .declare(session, channel, addressing, exchange, message.consumers)
+                    .declare(
+                        session,
+                        channel,
+                        addressing,
+                        exchange,
+                        message.has_had_consumer,
+                    )
                     .await?;
             }
-            lock(&self.exchanges).record_declared(name);
+            lock(&self.exchanges).insert(name.to_owned(), Presence::Exists);
         }
 
         let sent_at = Instant::now();
@@ -246,7 +242,7 @@ impl Shared {
         } else {
             return Err(classify(session, None).await);
         }
-        Ok(self.outcomes(addressing, batch, &responses))
+        Ok(outcomes(batch, &responses))
     }
 
     /// Returns `None` if the confirm timeout elapses or the session is aborted first.
@@ -277,18 +273,18 @@ impl Shared {
         )))
     }
 
-    /// Creates the exchange if it is missing and may be created. Returns an open channel.
+    /// Creates the exchange if it is missing, unless it `must_exist`. Returns an open channel.
     async fn declare(
         &self,
         session: &Session,
         mut channel: Channel,
         addressing: &Addressing,
         exchange: &ShortString,
-        consumers: ConsumerState,
+        must_exist: bool,
     ) -> Result<Channel, PublishError> {
         let name = exchange.as_str();
-        let must_exist = lock(&self.exchanges).must_exist(name, consumers);
-        let is_postponed = lock(&self.exchanges).take_postponed(name) && !must_exist;
+        let presence = lock(&self.exchanges).remove(name);
+        let is_postponed = presence == Some(Presence::Missing) && !must_exist;
         if !is_postponed {
             match self
                 .request(session, find(&channel, exchange.clone()))
@@ -307,7 +303,9 @@ impl Shared {
         })?;
         if !is_postponed {
             let opened = self.open_channel(session).await;
-            channel = opened.inspect_err(|_| lock(&self.exchanges).postpone_creation(name))?;
+            channel = opened.inspect_err(|_| {
+                lock(&self.exchanges).insert(name.to_owned(), Presence::Missing);
+            })?;
         }
         let created = self.request(session, create(&channel, exchange.clone(), kind));
         let Err(failure) = created.await else {
@@ -316,7 +314,6 @@ impl Shared {
         Err(match failure {
             // The broker ignored the declaration. A later attempt may still create the exchange.
             PublishError::Missing(_) => {
-                lock(&self.exchanges).record_ignored(name);
                 PublishError::Unavailable("the exchange is being deleted".into())
             }
             // Before RabbitMQ 3.13, declaring an unknown type closes the connection.
@@ -374,57 +371,56 @@ impl Shared {
         let responses = responses.map(|(index, mut it)| (index, it.as_mut().take_output()));
         responses.collect()
     }
+}
 
-    /// Returns one outcome per message. Those missing from `responses` were not published.
-    ///
-    /// The broker sends a return before its confirm, and lapin attaches the oldest pending return
-    /// to whichever confirm completes next. All returns are therefore known once every message is
-    /// confirmed. Until then, a confirm that carries a return may have left its own one pending.
-    fn outcomes(
-        &self,
-        addressing: &Addressing,
-        batch: &[Message],
-        responses: &[Response],
-    ) -> Vec<Outcome> {
-        let is_complete = responses.iter().all(|(_, response)| response.is_some());
-        let returns = responses.iter().filter_map(|(_, response)| match response {
-            Some(Ok(Confirmation::Ack(returned) | Confirmation::Nack(returned))) => {
-                returned.as_ref()
+/// Returns one outcome per message. Those missing from `responses` were not published.
+///
+/// The broker sends a return before its confirm, and lapin attaches the oldest pending return to
+/// whichever confirm completes next. All returns are therefore known once every message is
+/// confirmed. Until then, a confirm that carries a return may have left its own one pending.
+fn outcomes(batch: &[Message], responses: &[Response]) -> Vec<Outcome> {
+    let is_complete = responses.iter().all(|(_, response)| response.is_some());
+    let returns = responses.iter().filter_map(|(_, response)| match response {
+        Some(Ok(Confirmation::Ack(returned) | Confirmation::Nack(returned))) => returned.as_ref(),
+        _ => None,
+    });
+    let returns: Vec<_> = returns.collect();
+
+    let mut outcomes = vec![None; batch.len()];
+    for (index, response) in responses {
+        let is_returned = returns.iter().any(|it| is_return_of(it, &batch[*index]));
+        outcomes[*index] = Some(match response {
+            _ if is_returned => Outcome::Unroutable,
+            Some(Ok(Confirmation::Ack(other))) if is_complete || other.is_none() => {
+                Outcome::Delivered
             }
-            _ => None,
+            Some(Ok(Confirmation::Nack(_))) => Outcome::throttled(NACKED, None),
+            _ => Outcome::throttled(CONFIRM_TIMED_OUT, None),
         });
-        let returns: Vec<_> = returns.collect();
-        let retry_later = |reason: &str| Outcome::throttled(reason, Some(self.retry_delay));
-        let is_kept = |message: &Message| {
-            message.mandatory.unwrap_or_else(|| {
-                lock(&self.exchanges).awaits_bindings(message.destination(), message.consumers)
-            })
-        };
-        let mut outcomes = vec![None; batch.len()];
-        for (index, response) in responses {
-            let message = &batch[*index];
-            let is_returned = returns.iter().any(|it| is_return_of(it, message));
-            outcomes[*index] = Some(match response {
-                _ if is_returned && !is_kept(message) => Outcome::Unroutable,
-                // The destination's other messages would be returned too.
-                _ if is_returned && !addressing.is_selective() => {
-                    retry_later("the exchange has no queue (returned by the broker); bind one")
-                }
-                // The relay keeps it, without delaying messages with other keys or headers.
-                _ if is_returned && message.mandatory == Some(true) => Outcome::Unroutable,
-                // Counting an attempt keeps its retries apart from messages with other keys.
-                _ if is_returned => Outcome::Retry(NO_BINDING.into()),
-                Some(Ok(Confirmation::Ack(other))) if is_complete || other.is_none() => {
-                    Outcome::Delivered
-                }
-                // The exchange's other queues have the message, so each retry is a duplicate.
-                Some(Ok(Confirmation::Nack(_))) => retry_later("a queue refused it (nack)"),
-                _ => retry_later(CONFIRM_TIMED_OUT),
-            });
-        }
-        let unpublished = || Outcome::throttled("the lease on its lane expired", None);
-        let outcomes = outcomes.into_iter();
-        outcomes.map(|it| it.unwrap_or_else(unpublished)).collect()
+    }
+
+    let unpublished = || Outcome::throttled("the lease on its lane expired", None);
+    let outcomes = outcomes.into_iter();
+    outcomes.map(|it| it.unwrap_or_else(unpublished)).collect()
+}
+
+/// Backs off the partition of `batch` if the broker has refused or not confirmed all its messages.
+fn back_off_if_refused(
+    batch: &[Message],
+    outcomes: Vec<Outcome>,
+) -> Result<Vec<Outcome>, BatchError> {
+    let is_refused = |(message, outcome): (&Message, &Outcome)| {
+        matches!(outcome, Outcome::Throttled { .. })
+            && message.deadline.is_valid()
+            && message.partition() == batch[0].partition()
+    };
+
+    match outcomes[0].error() {
+        Some(reason) if batch.iter().zip(&outcomes).all(is_refused) => Err(BatchError::Throttled {
+            reason: reason.to_owned(),
+            retry_after: None,
+        }),
+        _ => Ok(outcomes),
     }
 }
 

@@ -14,6 +14,7 @@ pub(in crate::sink) fn limits() -> Limits {
     Limits {
         batch_size: 500,
         keeps_order: true,
+        reports_unroutable: false,
         ..Limits::default()
     }
 }

@@ -69,48 +69,63 @@ impl Destinations {
         Some(format!("url-{}", short_digest(url.as_str())))
     }
 
-    /// Notes whether the URL of `message` has failed, and confines `result` to that URL.
-    pub(super) fn confine(
+    /// Awaits the `request` for `message`, and confines a failure to its URL.
+    pub(super) async fn confine(
         &self,
         message: &Message,
-        result: Result<Vec<Outcome>, BatchError>,
+        request: impl Future<Output = Result<Vec<Outcome>, BatchError>>,
     ) -> Result<Vec<Outcome>, BatchError> {
-        let own = Some(partition(message)).filter(|name| !name.is_empty());
-        let outcome = match result.as_deref() {
+        let mut unanswered = Unanswered(self, Some(message));
+        let result = request.await;
+        unanswered.1 = None;
+
+        let (reason, delay) = match result.as_deref() {
             Ok([Outcome::Delivered]) => {
                 let mut isolated = lock(&self.isolated);
                 isolated.in_a_row = 0;
                 isolated.names.remove(message.destination());
                 return result;
             }
-            Ok([Outcome::Reject(_)]) => return result,
-            Ok([outcome]) => Some(outcome),
-            _ => None,
-        };
-        let has_moved = own.is_none() && self.name(message).is_some_and(|it| self.isolate(it));
-        let (reason, delay) = match outcome {
-            Some(Outcome::Pause {
+            Ok([Outcome::Reject(_)]) | Err(BatchError::Unavailable(_)) => return result,
+            Ok(
+                [
+                    Outcome::Pause {
+                        reason,
+                        retry_after,
+                        ..
+                    },
+                ],
+            ) => (reason.clone(), retry_after.unwrap_or(PAUSE)),
+            Err(BatchError::Throttled {
                 reason,
                 retry_after,
-                ..
-            }) => (reason.clone(), retry_after.or(Some(PAUSE))),
-            Some(Outcome::Throttled {
-                reason,
-                retry_after,
-            }) => (reason.clone(), *retry_after),
-            _ => return result,
+            }) => (reason.clone(), retry_after.unwrap_or(PAUSE)),
+            _ => {
+                self.isolate(message);
+                return result;
+            }
         };
-        let delay = match own {
-            Some(_) => delay,
+
+        let delay = if !partition(message).is_empty() {
+            delay
+        } else if self.isolate(message) {
             // A delay would open the breaker of all URLs. The next response repeats it.
-            None if has_moved => None,
-            None => delay.map(|delay| delay.min(PAUSE)),
+            return Ok(vec![Outcome::throttled(reason, None)]);
+        } else {
+            delay.min(PAUSE)
         };
-        Ok(vec![Outcome::throttled(reason, delay)])
+        Err(BatchError::Throttled {
+            reason,
+            retry_after: Some(delay),
+        })
     }
 
     /// Returns `false` if the URL stays in the shared partition, because the host seems to fail.
-    fn isolate(&self, name: String) -> bool {
+    fn isolate(&self, message: &Message) -> bool {
+        let Some(name) = self.name(message) else {
+            return false;
+        };
+
         let mut isolated = lock(&self.isolated);
         if !isolated.names.contains(&name) {
             if isolated.in_a_row >= MAX_IN_A_ROW {
@@ -126,6 +141,17 @@ impl Destinations {
     }
 }
 
+/// Isolates the URL of a message when dropped, as a request is on timeout.
+struct Unanswered<'a>(&'a Destinations, Option<&'a Message>);
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        if let Some(message) = self.1 {
+            self.0.isolate(message);
+        }
+    }
+}
+
 /// Returns the partition of a message, which is the whole sink unless its URL is isolated.
 pub(super) fn partition(message: &Message) -> &str {
     match message.destination() {
@@ -138,32 +164,64 @@ pub(super) fn partition(message: &Message) -> &str {
 #[cfg(test)]
 mod tests {
     use bson::doc;
+    use futures::{FutureExt, future};
 
     use super::*;
     use crate::{model::row::Change, sink::fixtures::event_message};
 
     const HOUR: Duration = Duration::from_secs(3600);
 
+    fn destinations() -> Destinations {
+        let templates = Templates::new("https://a/{key}", &[], false).unwrap();
+        Destinations::new(Arc::new(templates))
+    }
+
+    fn message(destinations: &Destinations, key: usize) -> Message {
+        let mut message = event_message(Change::created(doc! { "_id": key.to_string() }));
+        message.address.destination = destinations.template().render(&message).unwrap();
+        message
+    }
+
     #[test]
     fn delay_applies_to_the_host_once_many_urls_ask_for_it() {
-        let templates = Templates::new("https://a/{key}", &[], false).unwrap();
-        let destinations = Destinations::new(Arc::new(templates));
-        // Returns whether the message was isolated, and its outcome.
-        let send = |key: usize, outcome| {
-            let mut message = event_message(Change::created(doc! { "_id": key.to_string() }));
-            message.address.destination = destinations.template().render(&message).unwrap();
-            let outcomes = destinations.confine(&message, Ok(vec![outcome]));
-            (!partition(&message).is_empty(), outcomes.unwrap().remove(0))
+        let destinations = destinations();
+        // Returns whether the message was isolated, and its result.
+        let send = |key: usize, result| {
+            let message = message(&destinations, key);
+            let request = destinations.confine(&message, future::ready(result));
+            (
+                !partition(&message).is_empty(),
+                request.now_or_never().unwrap(),
+            )
         };
-        let busy = |delay| Outcome::throttled("busy", delay);
+        let busy = |delay| {
+            Err(BatchError::Throttled {
+                reason: "busy".into(),
+                retry_after: Some(delay),
+            })
+        };
+        let moved = (false, Ok(vec![Outcome::throttled("busy", None)]));
+
         for key in 0..MAX_IN_A_ROW {
-            assert_eq!(send(key, busy(Some(HOUR))), (false, busy(None)));
-            assert_eq!(send(key, busy(Some(HOUR))), (true, busy(Some(HOUR))));
+            assert_eq!(send(key, busy(HOUR)), moved);
+            assert_eq!(send(key, busy(HOUR)), (true, busy(HOUR)));
         }
         for _ in 0..2 {
-            assert_eq!(send(99, busy(Some(HOUR))), (false, busy(Some(PAUSE))));
+            assert_eq!(send(99, busy(HOUR)), (false, busy(PAUSE)));
         }
-        assert!(send(0, Outcome::Delivered).0);
-        assert_eq!(send(0, busy(Some(HOUR))), (false, busy(None)));
+        assert!(send(0, Ok(vec![Outcome::Delivered])).0);
+        assert_eq!(send(0, busy(HOUR)), moved);
+    }
+
+    #[test]
+    fn url_that_times_out_is_isolated() {
+        let destinations = destinations();
+        let hanging = message(&destinations, 0);
+        destinations
+            .confine(&hanging, future::pending())
+            .now_or_never();
+
+        assert_ne!(partition(&message(&destinations, 0)), "");
+        assert_eq!(partition(&message(&destinations, 1)), "");
     }
 }

@@ -123,13 +123,21 @@ impl Response {
             overall => overall,
         };
         if listed.is_empty() {
-            return Ok(vec![overall?; batch.len()]);
+            return match overall? {
+                // The delay names no message, so it applies to the destination.
+                Outcome::Throttled {
+                    reason,
+                    retry_after: retry_after @ Some(_),
+                } => Err(BatchError::Throttled {
+                    reason,
+                    retry_after,
+                }),
+                outcome => Ok(vec![outcome; batch.len()]),
+            };
         }
         let unlisted = overall.unwrap_or_else(|error| match error {
-            BatchError::Unavailable(reason) | BatchError::Overloaded(reason) => {
-                Outcome::throttled(reason, None)
-            }
             BatchError::Failed(reason) => Outcome::Retry(reason),
+            error => Outcome::throttled(error.to_string(), None),
         });
         let outcome = |message| match listed.remove(&message_id(message)) {
             Some(disposition) => disposition.into_outcome(""),

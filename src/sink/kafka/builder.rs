@@ -31,6 +31,7 @@ const DEFAULT_LIMITS: Limits = Limits {
     mixes_partitions: true,
     keeps_order: true,
     reports_unroutable: false,
+    routes_by_content: false,
 };
 
 /// A compression codec for Kafka record batches.

@@ -292,6 +292,8 @@ headers = "hunter2" => headers | a map
 exchange = "{namespace}.{lable}" => `sink[0].exchange` (toa-outbox.toml line 4) | unknown variable lable | label
 exchange = "" => `sink[0].exchange` (toa-outbox.toml line 4) | set `routing_key`
 exchange_type = "topics" => exchange_type | `topic` | `x-consistent-hash`
+routing_key = "{payload.colour}" => mandatory | routes by content
+exchange_type = "headers" => mandatory | routes by content
 exchange_type = "fanout"\nrouting_key = "pots" => routing_key | fanout
 expiration = 60000 => expiration | a duration
 headers = { token = "{hunter2}" } => headers.token | CEL

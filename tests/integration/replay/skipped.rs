@@ -219,6 +219,7 @@ async fn every_replay_increments_the_count() {
 async fn only_returned_messages_are_skipped() {
     let mut library = Library::new().await.with_broker().await;
     library.component = library.bare_component().labels([Label::created()]);
+    library.settings.mandatory = Some(false);
     let exchange = library.exchange("all");
     let admin = BrokerAdmin::connect(library.amqp()).await;
     let queue = admin.bind_queue(&exchange, ExchangeKind::Topic, "bound");

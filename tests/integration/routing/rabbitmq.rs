@@ -30,6 +30,7 @@ kind = "amqp"
 exchange = "{exchange}"
 exchange_type = "topic"
 routing_key = "orders.{{state.country}}"
+mandatory = true
 headers = {{ tenant = "t1", trace = "{{headers.traceparent}}", total = "{{state.total}}" }}
 priority = "{{state.total > 100 ? 9 : 1}}"
 expiration = "10m"
@@ -143,7 +144,7 @@ async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
         _ => "de",
     };
     place_hundred_orders(&fixture, country).await;
-    let sidecar = fixture.start_with(&format!("mandatory = true\n{}", fixture.config));
+    let sidecar = fixture.start();
     sidecar.wait_for_log("(nack)").await;
     assert_only_others_remain(&fixture, 10).await;
     assert_eq!(admin.depth(&healthy[0]).await, 90);
@@ -159,7 +160,7 @@ async fn named_events_are_routed_without_label() {
     fixture.config = fixture.declaration(&format!(
         "labels = ['created']\n\
          [[sink]]\nname = 'amqp'\nkind = 'amqp'\nexchange = '{exchange}'\nexchange_type = 'topic'\n\
-         cloud_events = true\nrouting_key = 'orders.{{payload.country}}.{{label}}'"
+         cloud_events = true\nmandatory = true\nrouting_key = 'orders.{{payload.country}}.{{label}}'"
     ));
     fixture.add_sink("hook", &format!("events = ['{placed}']"));
     let sidecar = fixture.start();

@@ -19,6 +19,7 @@ struct Order {
 async fn route_by_country() -> (Library, BrokerAdmin, Amqp) {
     let mut library = Library::new().await.with_broker().await.with_long_lease();
     library.component = library.bare_component();
+    library.settings.mandatory = Some(true);
     let amqp = Amqp::start(&library.settings)
         .unwrap()
         .exchange(Template::literal(&library.name))
@@ -35,6 +36,14 @@ async fn place_order(orders: &Service, country: &str) {
     let country = country.into();
     let event = Event::named("placed", Order { country }).header("traceparent", TRACEPARENT);
     orders.commit(vec![event]).await.unwrap();
+}
+
+#[store_test(mongodb, sql)]
+async fn routing_by_content_requires_mandatory() {
+    let (mut library, _, amqp) = route_by_country().await;
+    library.settings.mandatory = None;
+    let error = library.builder().amqp(&amqp).open().await.err().unwrap();
+    assert!(error.to_string().contains("set `mandatory`"), "{error}");
 }
 
 #[store_test(mongodb, sql)]

@@ -135,13 +135,10 @@ impl Sink for MockSink {
                 Err(BatchError::failed("invalid batch"))
             }
             "rejects" => Ok(vec![Outcome::Reject("invalid message".into()); batch.len()]),
-            "throttles" => {
-                let throttled = Outcome::Throttled {
-                    reason: "too many requests".into(),
-                    retry_after: Some(Duration::from_millis(300)),
-                };
-                Ok(vec![throttled; batch.len()])
-            }
+            "throttles" => Err(BatchError::Throttled {
+                reason: "too many requests".into(),
+                retry_after: Some(Duration::from_millis(300)),
+            }),
             other => panic!("unknown fault: {other}"),
         }
     }

@@ -5,6 +5,7 @@ mod connection;
 mod default_exchange;
 mod exchanges;
 mod existing;
+mod full_queues;
 mod isolation;
 mod outage;
 mod returns;

@@ -32,13 +32,12 @@ const POLLS: usize = 5;
 struct ThrottledSink(Arc<Notify>);
 
 impl Sink for ThrottledSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         self.0.notify_one();
-        let throttled = Outcome::Throttled {
+        Err(BatchError::Throttled {
             reason: "closed".into(),
             retry_after: Some(DAY),
-        };
-        Ok(vec![throttled; batch.len()])
+        })
     }
 }
 
@@ -63,11 +62,10 @@ impl Sink for RecoveringSink {
         if self.delivered.load(Relaxed) == 0 {
             self.delivered.store(1, Relaxed);
             self.hung.notified().await;
-            let throttled = Outcome::Throttled {
+            return Err(BatchError::Throttled {
                 reason: "starting".into(),
                 retry_after: Some(Duration::from_secs(1)),
-            };
-            return Ok(vec![throttled; batch.len()]);
+            });
         }
         self.delivered.fetch_add(batch.len(), Relaxed);
         Ok(vec![Outcome::Delivered; batch.len()])

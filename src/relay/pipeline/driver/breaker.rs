@@ -1,4 +1,4 @@
-//! The circuit breaker of one partition. Performs no I/O, and the caller passes in the time.
+//! A circuit breaker. Performs no I/O, and the caller passes in the time.
 //!
 //! ```text
 //!            outage              backoff elapsed             probe delivered
@@ -9,35 +9,18 @@
 //!
 //! A closing breaker starts slowly, as in TCP: it admits two messages, and one more for each that
 //! is delivered. A destination that has barely recovered is therefore not flooded.
-//!
-//! A run of poison messages looks like an outage that ends with every good probe. Each time the
-//! failure rate opens the breaker, it therefore takes twice as many failures to open it again,
-//! until 20 messages in a row have been delivered.
 
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(100);
-
-/// How many distinct recent messages the failure rate covers, at least and at most.
-const MIN_SAMPLES: usize = 5;
-const MAX_SAMPLES: usize = 20;
-
-/// The share of failures among the samples that indicates an outage.
-const OUTAGE_PERCENT: usize = 90;
+pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The number of messages that may be in flight right after the breaker has closed.
 const INITIAL_WINDOW: usize = 2;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CircuitState {
-    Closed,
-    /// Admits nothing until the given time.
-    Open(Instant),
-    /// Admits one message, as a probe.
-    HalfOpen,
-}
+/// The most backoffs that a breaker waits for its turn among others.
+const MAX_TURNS: u32 = 6;
 
 pub(super) struct Breaker {
     max_backoff: Duration,
@@ -48,18 +31,15 @@ pub(super) struct Breaker {
     in_flight: usize,
     /// Incremented whenever the breaker opens, to ignore batches that were sent before.
     generation: u64,
-    /// The hashes of recent messages, each with `true` if it failed. Oldest first.
-    samples: VecDeque<(u64, bool)>,
-    /// The failures since the breaker last opened, and how many it takes to open it.
-    failures: usize,
-    min_failures: usize,
 }
 
 #[derive(Clone, Copy)]
-struct Outage {
-    since: Instant,
-    probe_at: Instant,
+pub(super) struct Outage {
+    /// When the next probe may be sent, or when the one in flight was.
+    pub(super) probe_at: Instant,
     backoff: Duration,
+    /// Whether the probe in flight is a message that had failed before.
+    is_probe_doubtful: bool,
 }
 
 impl Breaker {
@@ -70,23 +50,21 @@ impl Breaker {
             window: usize::MAX,
             in_flight: 0,
             generation: 0,
-            samples: VecDeque::new(),
-            failures: 0,
-            min_failures: 0,
         }
     }
 
-    pub(super) fn state(&self, now: Instant) -> CircuitState {
-        match self.outage {
-            None => CircuitState::Closed,
-            Some(outage) if now < outage.probe_at => CircuitState::Open(outage.probe_at),
-            Some(_) => CircuitState::HalfOpen,
-        }
+    /// Returns `None` if the breaker is closed.
+    pub(super) fn outage(&self) -> Option<Outage> {
+        self.outage
     }
 
-    /// Returns when the current outage began, or `None` if the breaker is closed.
-    pub(super) fn opened_at(&self) -> Option<Instant> {
-        self.outage.map(|outage| outage.since)
+    pub(super) fn is_closed(&self) -> bool {
+        self.outage.is_none()
+    }
+
+    /// Returns the end of the backoff, unless the breaker is closed or half-open.
+    pub(super) fn open_until(&self, now: Instant) -> Option<Instant> {
+        Some(self.outage?.probe_at).filter(|&probe_at| now < probe_at)
     }
 
     /// Returns how many more messages may be sent, provided that the breaker is not open.
@@ -94,8 +72,20 @@ impl Breaker {
         self.window.saturating_sub(self.in_flight)
     }
 
+    /// Returns `true` if a half-open breaker admits a message that has or has not failed before.
+    pub(super) fn admits_probe(&self, has_failed: bool) -> bool {
+        // A slow poison message that serves as the probe must not hold up a new message.
+        let may_overtake = !has_failed && self.outage.is_some_and(|it| it.is_probe_doubtful);
+        may_overtake || self.capacity() > 0
+    }
+
     /// Counts messages as in flight. Returns the generation to pass to [`release`](Self::release).
-    pub(super) fn admit(&mut self, messages: usize) -> u64 {
+    pub(super) fn admit(&mut self, messages: usize, has_failed: bool, now: Instant) -> u64 {
+        if let Some(outage) = &mut self.outage {
+            outage.probe_at = now;
+            outage.is_probe_doubtful = has_failed;
+        }
+
         self.in_flight += messages;
         self.generation
     }
@@ -104,67 +94,52 @@ impl Breaker {
     pub(super) fn release(&mut self, generation: u64, messages: usize) -> bool {
         let is_current = generation == self.generation;
         if is_current {
-            self.in_flight -= messages;
+            self.in_flight = self.in_flight.saturating_sub(messages);
         }
         is_current
     }
 
     /// Records a delivered message, which closes the breaker.
-    pub(super) fn on_success(&mut self, message: u64) {
-        self.window = match self.outage.take() {
-            Some(_) => INITIAL_WINDOW,
-            None => self.window.saturating_add(1),
-        };
-        self.sample(message, false);
-        if self.samples.len() == MAX_SAMPLES && self.failed_samples() == 0 {
-            (self.failures, self.min_failures) = (0, 0);
-        }
-    }
-
-    /// Records a failed message. Returns `true` if the breaker should open.
-    ///
-    /// Only first attempts count: a failed retry may be due to a poison message.
-    pub(super) fn on_failure(&mut self, message: u64, is_first_attempt: bool) -> bool {
-        if self.outage.is_some() {
-            return true;
-        }
-        if !is_first_attempt {
-            return false;
-        }
-        self.sample(message, true);
-        self.failures += 1;
-        let failed = self.failed_samples();
-        let is_outage = failed >= MIN_SAMPLES
-            && failed * 100 >= self.samples.len() * OUTAGE_PERCENT
-            && self.failures >= self.min_failures;
-        if is_outage {
-            self.min_failures = self.min_failures.max(failed) * 2;
-        }
-        is_outage
-    }
-
-    fn failed_samples(&self) -> usize {
-        self.samples.iter().filter(|(_, failed)| *failed).count()
+    pub(super) fn on_success(&mut self) {
+        self.window = self.window.saturating_add(1);
+        self.reset();
     }
 
     /// Opens the breaker for `retry_after`, or else for the next backoff. Returns the delay.
     pub(super) fn open(&mut self, now: Instant, retry_after: Option<Duration>) -> Duration {
-        let (since, not_before, backoff) = match self.outage {
-            Some(it) => (it.since, it.probe_at, self.max_backoff.min(it.backoff * 2)),
-            None => (now, now, MIN_BACKOFF),
-        };
+        let backoff = self.next_backoff(self.outage);
         // An earlier batch may have requested a longer delay while the probe was in flight.
-        let delay = retry_after.unwrap_or(backoff).max(not_before - now);
-        self.outage = Some(Outage {
-            since,
-            probe_at: now + delay,
-            backoff,
-        });
-        (self.window, self.in_flight) = (1, 0);
-        self.generation += 1;
-        self.samples.clear();
-        self.failures = 0;
+        let requested = self.outage.map(|outage| outage.probe_at - now);
+        let delay = retry_after.unwrap_or(backoff);
+        let delay = delay.max(requested.unwrap_or_default());
+
+        self.start_outage(now + delay, backoff);
         delay
+    }
+
+    /// Opens the breaker until one backoff after the probe of `previous`, so that the breakers of
+    /// one outage take turns. Returns the delay.
+    pub(super) fn open_after(&mut self, previous: Outage, now: Instant) -> Duration {
+        let backoff = self.next_backoff(Some(previous));
+        let delay = (previous.probe_at - now + backoff).min(self.max_backoff * MAX_TURNS);
+
+        self.start_outage(now + delay, backoff);
+        delay
+    }
+
+    fn next_backoff(&self, previous: Option<Outage>) -> Duration {
+        previous.map_or(MIN_BACKOFF, |it| self.max_backoff.min(it.backoff * 2))
+    }
+
+    fn start_outage(&mut self, probe_at: Instant, backoff: Duration) {
+        self.outage = Some(Outage {
+            probe_at,
+            backoff,
+            is_probe_doubtful: false,
+        });
+        self.window = 1;
+        self.in_flight = 0;
+        self.generation += 1;
     }
 
     /// Postpones the probe of an open breaker until at least `not_before`.
@@ -177,22 +152,18 @@ impl Breaker {
     /// Makes an open breaker admit its probe now.
     pub(super) fn skip_backoff(&mut self, now: Instant) {
         if let Some(outage) = &mut self.outage {
-            outage.probe_at = now;
+            outage.probe_at = outage.probe_at.min(now);
         }
     }
 
     /// Closes the breaker without a probe.
     pub(super) fn reset(&mut self) {
         if self.outage.take().is_some() {
-            self.window = INITIAL_WINDOW;
+            self.start_slowly();
         }
     }
 
-    fn sample(&mut self, message: u64, failed: bool) {
-        self.samples.retain(|(other, _)| *other != message);
-        if self.samples.len() == MAX_SAMPLES {
-            self.samples.pop_front();
-        }
-        self.samples.push_back((message, failed));
+    pub(super) fn start_slowly(&mut self) {
+        self.window = INITIAL_WINDOW;
     }
 }

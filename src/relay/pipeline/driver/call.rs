@@ -19,8 +19,8 @@ use crate::{
 /// Upper bound for a delay that a sink requests.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Sends a batch, and returns `None` if it times out. `Ok` has one outcome per message, with
-/// requested delays within their bounds.
+/// Sends a batch, and returns `None` if it times out. `Ok` has one outcome per message, and
+/// requested delays are within their bounds.
 pub(super) async fn call(
     sink: &dyn DynSink,
     batch: &[Message],
@@ -30,7 +30,20 @@ pub(super) async fn call(
     let send = AssertUnwindSafe(&mut send.0).catch_unwind();
     let result = tokio::time::timeout(timeout, send).await.ok()?;
     let result = result.unwrap_or_else(|_| Err(BatchError::failed("the sink panicked")));
-    Some(result.and_then(|outcomes| validate(batch, outcomes)))
+
+    Some(match result {
+        Ok(outcomes) => validate(batch, outcomes),
+        Err(mut error) => {
+            if let BatchError::Throttled { retry_after, .. } = &mut error {
+                clamp(retry_after);
+            }
+            Err(error)
+        }
+    })
+}
+
+fn clamp(retry_after: &mut Option<Duration>) {
+    *retry_after = retry_after.map(|delay| delay.clamp(MIN_BACKOFF, MAX_RETRY_AFTER));
 }
 
 fn validate(batch: &[Message], mut outcomes: Vec<Outcome>) -> Result<Vec<Outcome>, BatchError> {
@@ -44,7 +57,7 @@ fn validate(batch: &[Message], mut outcomes: Vec<Outcome>) -> Result<Vec<Outcome
     }
     for outcome in &mut outcomes {
         if let Outcome::Throttled { retry_after, .. } = outcome {
-            *retry_after = retry_after.map(|delay| delay.clamp(MIN_BACKOFF, MAX_RETRY_AFTER));
+            clamp(retry_after);
         }
     }
     Ok(outcomes)

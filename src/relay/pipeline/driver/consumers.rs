@@ -1,73 +1,126 @@
-//! Tracks which partitions of a sink have had a consumer. Performs no I/O.
+//! Tracks which partitions and events of a sink have had a consumer. Performs no I/O.
 
 use std::collections::{BTreeSet, HashMap};
 
-use crate::{model::sink::ConsumerState, registry::ConsumerHistory};
+use crate::{registry::ConsumerHistory, routing::message::Message};
 
+/// What the registry has stored, and what this instance has seen since. See [`ConsumerHistory`].
 #[derive(Default)]
 pub(super) struct Consumers {
-    /// The partitions that have had a consumer, each with `true` once the registry has stored that.
-    consumed: HashMap<String, bool>,
+    consumed: Names,
+    events: Names,
+    awaited: Names,
     forgotten: BTreeSet<String>,
 }
 
+/// Each name has `true` once the registry has stored it.
+#[derive(Default)]
+struct Names(HashMap<String, bool>);
+
 impl Consumers {
-    pub(super) fn state(&self, partition: &str) -> ConsumerState {
-        if self.consumed.contains_key(partition) {
-            ConsumerState::Known
-        } else if self.forgotten.contains(partition) {
-            ConsumerState::Forgotten
-        } else {
-            ConsumerState::Unknown
-        }
+    pub(super) fn has_had_consumer(&self, partition: &str) -> bool {
+        self.consumed.0.contains_key(partition)
     }
 
-    /// Records a delivery to `partition`. Returns `true` if it is the first known one.
-    pub(super) fn insert(&mut self, partition: &str) -> bool {
-        let is_first = !self.consumed.contains_key(partition);
-        if is_first {
-            self.consumed.insert(partition.to_owned(), false);
-        }
-        is_first
+    /// Records a delivered message. Returns `true` if there is something new to store.
+    pub(super) fn on_delivered(&mut self, message: &Message) -> bool {
+        let partition = message.partition();
+        let is_new_event = !partition.is_empty() && self.events.insert(&message.full_name());
+        self.consumed.insert(partition) || is_new_event
     }
 
-    /// Adopts the registry's history. A partition that it has lost becomes unstored again.
+    /// Records a skipped message. Returns `true` if there is something new to store.
+    pub(super) fn on_skipped(&mut self, message: &Message) -> bool {
+        self.events.0.contains_key(&message.full_name())
+            && !self.forgotten.contains(message.partition())
+            && self.awaited.insert(message.partition())
+    }
+
+    /// Adopts the registry's history. A name that it has lost becomes unstored again.
     pub(super) fn sync(&mut self, history: &ConsumerHistory) {
         self.forgotten.clone_from(&history.forgotten);
-        self.consumed.retain(|name, is_stored| {
-            !(std::mem::take(is_stored) && history.forgotten.contains(name))
-        });
-        self.mark_stored(history.consumed.iter().cloned());
+        self.consumed.mark_unstored(&history.forgotten);
+        self.awaited.mark_unstored(&history.forgotten);
+        self.events.mark_unstored(&BTreeSet::new());
+        self.mark_stored(history);
     }
 
-    pub(super) fn unstored(&self) -> Vec<String> {
-        let unstored = self.consumed.iter().filter(|(_, is_stored)| !**is_stored);
+    pub(super) fn unstored(&self) -> ConsumerHistory {
+        ConsumerHistory {
+            consumed: self.consumed.unstored(),
+            events: self.events.unstored(),
+            awaited: self.awaited.unstored(),
+            forgotten: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn mark_stored(&mut self, history: &ConsumerHistory) {
+        self.consumed.mark_stored(&history.consumed);
+        self.events.mark_stored(&history.events);
+        self.awaited.mark_stored(&history.awaited);
+    }
+}
+
+impl Names {
+    /// Returns `true` if `name` is new.
+    fn insert(&mut self, name: &str) -> bool {
+        !self.0.contains_key(name) && self.0.insert(name.to_owned(), false).is_none()
+    }
+
+    /// Also removes the names that were `forgotten` after they were stored.
+    fn mark_unstored(&mut self, forgotten: &BTreeSet<String>) {
+        self.0
+            .retain(|name, is_stored| !(std::mem::take(is_stored) && forgotten.contains(name)));
+    }
+
+    fn mark_stored(&mut self, names: &BTreeSet<String>) {
+        self.0.extend(names.iter().map(|name| (name.clone(), true)));
+    }
+
+    fn unstored(&self) -> BTreeSet<String> {
+        let unstored = self.0.iter().filter(|(_, is_stored)| !**is_stored);
         unstored.map(|(name, _)| name.clone()).collect()
-    }
-
-    pub(super) fn mark_stored(&mut self, partitions: impl IntoIterator<Item = String>) {
-        self.consumed
-            .extend(partitions.into_iter().map(|name| (name, true)));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sink::fixtures::message;
+
+    fn message_to(partition: &str) -> Message {
+        let mut message = message("a", "{}");
+        message.partition = Some(partition.into());
+        message
+    }
 
     #[test]
     fn lost_history_is_restored_unless_it_was_forgotten() {
         let mut consumers = Consumers::default();
-        consumers.mark_stored(["lost".into(), "gone".into()]);
-        assert!(consumers.insert("back") && !consumers.insert("lost"));
+        consumers.mark_stored(&ConsumerHistory {
+            consumed: ["lost".into(), "gone".into()].into(),
+            ..ConsumerHistory::default()
+        });
+        assert!(consumers.on_delivered(&message_to("back")));
+        assert!(!consumers.on_delivered(&message_to("lost")));
+
         consumers.sync(&ConsumerHistory {
             consumed: ["remote".into()].into(),
             forgotten: ["gone".into(), "back".into()].into(),
+            ..ConsumerHistory::default()
         });
-        let mut unstored = consumers.unstored();
-        unstored.sort();
-        assert_eq!(unstored, ["back", "lost"]);
-        assert_eq!(consumers.state("remote"), ConsumerState::Known);
-        assert_eq!(consumers.state("gone"), ConsumerState::Forgotten);
+        assert!(consumers.unstored().consumed.iter().eq(["back", "lost"]));
+        assert!(consumers.has_had_consumer("remote") && !consumers.has_had_consumer("gone"));
+    }
+
+    #[test]
+    fn partition_is_awaited_once_its_event_has_had_a_consumer() {
+        let mut consumers = Consumers::default();
+        consumers.forgotten.insert("gone".into());
+        assert!(!consumers.on_skipped(&message_to("new")));
+
+        consumers.on_delivered(&message_to("old"));
+        assert!(consumers.on_skipped(&message_to("new")));
+        assert!(!consumers.on_skipped(&message_to("gone")));
     }
 }

@@ -1,6 +1,15 @@
 //! Sizes the batches of one partition and interprets their results. Performs no I/O.
+//!
+//! A failure delays only what shares its cause:
+//!
+//! | The destination | What waits |
+//! | --- | --- |
+//! | Is unavailable, or asks to slow down | The partition |
+//! | Fails, refuses or times out on most messages of an event | That [event](super::events) |
+//! | Fails, or names a delay, for one message | That message |
 
 use std::{
+    collections::HashMap,
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     ops::Add,
     time::Duration,
@@ -9,8 +18,9 @@ use std::{
 use tokio::time::Instant;
 
 use super::{
-    breaker::{Breaker, CircuitState},
+    breaker::Breaker,
     concurrency::{Concurrency, Request},
+    events::{EventId, Events},
     suspects::{Cause, Suspects},
 };
 use crate::{
@@ -18,22 +28,23 @@ use crate::{
     sink::{BatchError, Limits, Outcome},
 };
 
-/// How long a failure is reported as a health issue, unless a delivery succeeds. Longer than
-/// [`MAX_DEFERRAL`], so it only expires if no message is waiting any more.
+/// How long a failure is reported as a health issue after its retry was due. It only expires if no
+/// message is waiting any more.
 const ISSUE_TTL: Duration = Duration::from_secs(120);
-
-/// The longest time for which an outage postpones a row, unless the destination asks for more.
-const MAX_DEFERRAL: Duration = Duration::from_secs(60);
 
 /// After a successful batch, the batch size grows by one part in this many.
 const GROWTH_DIVISOR: usize = 8;
 
 pub(super) struct Partition {
     pub(super) breaker: Breaker,
+    events: Events,
+    /// Whether nothing has been delivered since an event began to fail. Then all of them may be
+    /// failing.
+    is_down: bool,
     pub(super) concurrency: Concurrency,
+    /// The probes in flight for failing events. They may hang, so the limits do not count them.
+    event_probes: usize,
     suspects: Suspects,
-    /// Whether the latest request was a probe with a message that had failed before.
-    is_probe_doubtful: bool,
     /// The current limit, at most `max_batch_size`.
     pub(super) batch_size: usize,
     max_batch_size: usize,
@@ -41,7 +52,7 @@ pub(super) struct Partition {
     pub(super) load: Load,
     /// When the last batch ended, or the partition stopped being idle.
     pub(super) progress_at: Instant,
-    /// Whether the breaker is open for an outage, as opposed to one request to slow down.
+    /// Whether a breaker has opened for an outage, as opposed to one request to slow down.
     pub(super) is_outage: bool,
     /// Whether its latest batch succeeded completely. Only then may it share a batch with others.
     pub(super) is_proven: bool,
@@ -54,10 +65,35 @@ pub(super) struct Partition {
 /// Identifies a batch in flight.
 #[derive(Clone, Copy)]
 pub(super) struct Ticket {
-    /// The breaker's generation.
+    /// The generation of the partition's breaker.
     generation: u64,
+    /// Set for the probe of a failing event, with the generation of its breaker.
+    event: Option<(EventId, u64)>,
     pub(super) request: Request,
     load: Load,
+}
+
+/// A batch that has ended.
+pub(super) struct Ended {
+    pub(super) request: Request,
+    /// `false` if a breaker that admitted it has opened since.
+    is_current: bool,
+    is_probe: bool,
+    /// The positions of the messages that failed because they are unroutable.
+    pub(super) kept: Vec<usize>,
+}
+
+/// The messages of a partition that wait in one queue, so that they delay no others.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Group {
+    New,
+    Postponed,
+    /// These stay apart, so that a poison message does not fail new messages again.
+    Retried,
+    /// The candidates for the probe of the partition's breaker.
+    Held,
+    /// The candidates for the probe of an event's breaker.
+    HeldEvent(EventId),
 }
 
 /// A number of messages, and the memory that they use.
@@ -89,13 +125,15 @@ impl Add for Load {
 }
 
 /// The change in the destination's health that a batch result indicates.
-#[derive(Debug, PartialEq, Eq)]
 pub(super) enum Signal {
-    None,
-    /// A probe was delivered, and the breaker has closed.
+    /// A probe was delivered, and its breakers have closed.
     Recovered,
-    /// The breaker should open, for the given time if the destination requested one.
-    Outage(String, Option<Duration>),
+    Opened {
+        reason: String,
+        /// Set if only this event waits.
+        event: Option<String>,
+        retry_in: Duration,
+    },
 }
 
 impl Partition {
@@ -107,9 +145,11 @@ impl Partition {
     ) -> Self {
         Self {
             breaker: Breaker::new(max_backoff),
+            events: Events::new(max_backoff),
+            is_down: false,
             concurrency: Concurrency::new(limits, timeout),
+            event_probes: 0,
             suspects: Suspects::default(),
-            is_probe_doubtful: false,
             batch_size: limits.batch_size,
             max_batch_size: limits.batch_size,
             load: Load::default(),
@@ -130,24 +170,72 @@ impl Partition {
         message.attempt > 1 || self.is_suspect(message)
     }
 
-    /// Returns `true` if a half-open breaker admits a probe, at least one that has never failed.
-    pub(super) fn admits_probe(&self) -> bool {
-        self.breaker.capacity() > 0 || self.is_probe_doubtful
+    /// Returns `true` if any breaker is open or half-open.
+    pub(super) fn is_failing(&self) -> bool {
+        !self.breaker.is_closed() || self.events.failing().next().is_some()
     }
 
-    /// Returns the most messages that a batch starting with `head` may have now, provided that the
-    /// breaker is not open.
+    /// Returns the event of `message` if its breaker holds the message back.
+    pub(super) fn failing_event(&self, message: &Message) -> Option<EventId> {
+        self.events.holding(message).map(|_| EventId::of(message))
+    }
+
+    pub(super) fn group(&self, message: &Message) -> Group {
+        if let Some(event) = self.failing_event(message) {
+            Group::HeldEvent(event)
+        } else if !self.breaker.is_closed() {
+            Group::Held
+        } else if message.attempt > 1 {
+            Group::Retried
+        } else if message.is_waiting {
+            Group::Postponed
+        } else {
+            Group::New
+        }
+    }
+
+    /// Returns the open and half-open breakers that apply to `message`.
+    fn tripped(&self, message: &Message) -> impl Iterator<Item = &Breaker> {
+        let of_event = self.events.holding(message).map(|event| &event.breaker);
+        let own = Some(&self.breaker).filter(|breaker| !breaker.is_closed());
+        own.into_iter().chain(of_event)
+    }
+
+    /// Returns when the backoff of `message` ends, unless it has.
+    pub(super) fn open_until(&self, message: &Message, now: Instant) -> Option<Instant> {
+        let breakers = self.tripped(message);
+        breakers.filter_map(|it| it.open_until(now)).max()
+    }
+
+    /// Returns `true` if `message`, or one like it that has never failed, may be a probe now.
+    pub(super) fn needs_probe(&self, message: &Message, now: Instant) -> bool {
+        self.tripped(message).next().is_some()
+            && self.open_until(message, now).is_none()
+            && self.tripped(message).all(|it| it.admits_probe(false))
+    }
+
+    /// Returns since when the batches that `message` has to wait for have made no progress.
+    pub(super) fn stalled_since(&self, message: &Message) -> Instant {
+        let outages = self.tripped(message).filter_map(Breaker::outage);
+        let probed_at = outages.map(|outage| outage.probe_at).max();
+        probed_at.unwrap_or(self.progress_at)
+    }
+
+    /// Returns the most messages that a batch starting with `head` may have now, provided that its
+    /// backoff has ended.
     pub(super) fn capacity(&self, head: &Message) -> usize {
-        if self.breaker.opened_at().is_some() {
-            // A slow poison message that serves as the probe must not hold up a new message.
-            let may_overtake = self.is_probe_doubtful && !self.has_failed(head);
-            usize::from(may_overtake || self.breaker.capacity() > 0)
-        } else if self.concurrency.in_flight() >= self.concurrency.limit() {
+        if self.tripped(head).next().is_some() {
+            let has_failed = self.has_failed(head);
+            return usize::from(self.tripped(head).all(|it| it.admits_probe(has_failed)));
+        }
+
+        let window = self.breaker.capacity().saturating_add(self.event_probes);
+        if self.concurrency.in_flight() - self.event_probes >= self.concurrency.limit() {
             0
         } else if self.is_suspect(head) {
-            self.breaker.capacity().min(1)
+            window.min(1)
         } else {
-            self.breaker.capacity().min(self.batch_size)
+            window.min(self.batch_size)
         }
     }
 
@@ -162,35 +250,118 @@ impl Partition {
         if self.concurrency.in_flight() == 0 {
             self.progress_at = now;
         }
-        self.is_probe_doubtful = self.breaker.opened_at().is_some() && self.has_failed(head);
         self.load = self.load + load;
+
+        let has_failed = self.has_failed(head);
+        let event = self.failing_event(head).map(|id| {
+            self.event_probes += 1;
+            let breaker = &mut self.events.entry(head).breaker;
+            (id, breaker.admit(messages, has_failed, now))
+        });
         Ticket {
-            generation: self.breaker.admit(messages),
+            generation: self.breaker.admit(messages, has_failed, now),
+            event,
             request: self.concurrency.begin(now),
             load,
         }
     }
 
-    /// Ends a batch. Returns `false` if the breaker has opened since it began.
-    pub(super) fn end(&mut self, ticket: &Ticket, messages: usize, now: Instant) -> bool {
+    /// Frees the capacity of a batch.
+    pub(super) fn end(&mut self, ticket: &Ticket, messages: usize, now: Instant) -> Ended {
         self.progress_at = now;
         self.concurrency.end();
         self.load.messages -= ticket.load.messages;
         self.load.bytes -= ticket.load.bytes;
-        self.breaker.release(ticket.generation, messages)
+
+        let mut ended = Ended {
+            request: ticket.request,
+            is_current: self.breaker.release(ticket.generation, messages),
+            is_probe: !self.breaker.is_closed(),
+            kept: Vec::new(),
+        };
+        if let Some((id, generation)) = ticket.event {
+            self.event_probes -= 1;
+            if let Some(event) = self.events.by_id.get_mut(&id) {
+                ended.is_current &= event.breaker.release(generation, messages);
+                ended.is_probe |= !event.breaker.is_closed();
+            }
+        }
+        ended
     }
 
-    /// Opens the breaker for `retry_after`, or else for the next backoff. Returns the delay.
-    pub(super) fn open(&mut self, now: Instant, retry_after: Option<Duration>) -> Duration {
+    /// Opens the partition's breaker for `retry_after`, or else for the next backoff.
+    pub(super) fn open(
+        &mut self,
+        reason: &str,
+        retry_after: Option<Duration>,
+        now: Instant,
+    ) -> Signal {
+        let retry_in = self.breaker.open(now, retry_after);
         self.suspects.on_outage(self.concurrency.sent());
-        self.breaker.open(now, retry_after)
+        self.set_issue(reason, now + retry_in);
+
+        Signal::Opened {
+            reason: reason.to_owned(),
+            event: None,
+            retry_in,
+        }
+    }
+
+    /// Opens the breaker of the event of `message`.
+    pub(super) fn open_event(&mut self, message: &Message, reason: &str, now: Instant) -> Signal {
+        let was_closed = self.events.entry(message).breaker.is_closed();
+        let retry_in = self.events.open(message, self.is_down, now);
+        self.is_down |= was_closed;
+        self.is_outage = true;
+        self.suspects.on_outage(self.concurrency.sent());
+        if self.is_down {
+            self.set_issue(reason, now + retry_in);
+        }
+
+        let event = self.events.entry(message);
+        event.admits_new = false;
+        reason.clone_into(&mut event.reason);
+        Signal::Opened {
+            reason: reason.to_owned(),
+            event: Some(event.name.clone()),
+            retry_in,
+        }
+    }
+
+    /// Closes the breakers that a delivered probe has passed.
+    fn close(&mut self, probe: &Message, now: Instant) {
+        if self.is_down {
+            self.events.skip_backoffs(now);
+        }
+        if self.events.holding(probe).is_some() {
+            self.events.entry(probe).breaker.reset();
+        }
+        self.breaker.reset();
+        self.breaker.start_slowly();
+    }
+
+    /// Makes every open breaker admit its probe now.
+    pub(super) fn skip_backoffs(&mut self, now: Instant) {
+        self.breaker.skip_backoff(now);
+        self.events.skip_backoffs(now);
+    }
+
+    /// Closes every breaker without a probe.
+    pub(super) fn reset(&mut self) {
+        if self.is_failing() {
+            self.breaker.reset();
+            self.breaker.start_slowly();
+        }
+        self.events.clear();
+        self.is_down = false;
+        self.is_outage = false;
     }
 
     /// Feeds the result of a batch that has ended to the concurrency limit and the suspects.
     /// Returns the cause if the result is `Overloaded`, which includes a timeout.
     pub(super) fn adapt(
         &mut self,
-        request: &Request,
+        ended: &Ended,
         batch: &[Message],
         result: &Result<Vec<Outcome>, BatchError>,
         is_timeout: bool,
@@ -198,18 +369,19 @@ impl Partition {
     ) -> Option<Cause> {
         match result.as_deref() {
             Err(BatchError::Overloaded(_)) => {
-                return Some(self.on_overload(request, batch, is_timeout, now));
+                return Some(self.on_overload(ended, batch, is_timeout, now));
             }
             // These never use an attempt, but another message makes a better probe.
-            Err(BatchError::Unavailable(_)) | Ok([Outcome::Throttled { .. }]) => {
-                self.suspect(batch, self.concurrency.sent());
+            Err(BatchError::Unavailable(_) | BatchError::Throttled { .. })
+            | Ok([Outcome::Throttled { .. }]) => {
+                self.suspect(batch, self.concurrency.sent(), ended.is_probe);
             }
             Err(BatchError::Failed(_)) => {}
             Ok(outcomes) => {
                 let is_final =
                     |it: &Outcome| it.error().is_none() || matches!(it, Outcome::Reject(_));
                 if outcomes.iter().any(is_final) {
-                    self.concurrency.on_response(request, now);
+                    self.concurrency.on_response(&ended.request, now);
                 }
             }
         }
@@ -218,22 +390,25 @@ impl Partition {
 
     fn on_overload(
         &mut self,
-        request: &Request,
+        ended: &Ended,
         batch: &[Message],
         is_timeout: bool,
         now: Instant,
     ) -> Cause {
+        let request = &ended.request;
         let is_overtaken = self.concurrency.is_overtaken(request, now);
         let since = if is_overtaken {
             request.number
         } else {
             self.concurrency.sent()
         };
-        match self.suspect(batch, since) {
+        match self.suspect(batch, since, ended.is_probe) {
             // The request did not time out behind others of ours.
             _ if is_timeout && (is_overtaken || request.is_alone) => Cause::Message,
             Cause::Message => Cause::Message,
             _ if is_overtaken => Cause::Unknown,
+            // The probe of a failing event must not slow down the events that are delivered.
+            _ if ended.is_probe && !self.is_down => Cause::Unknown,
             cause => {
                 self.concurrency.on_overload(request, now);
                 cause
@@ -241,8 +416,7 @@ impl Partition {
         }
     }
 
-    fn suspect(&mut self, batch: &[Message], since: u64) -> Cause {
-        let is_probe = self.breaker.opened_at().is_some();
+    fn suspect(&mut self, batch: &[Message], since: u64, is_probe: bool) -> Cause {
         match batch {
             [message] => self.suspects.on_failure(hash(message), since, is_probe),
             _ => Cause::Destination,
@@ -263,65 +437,96 @@ impl Partition {
         }
     }
 
-    /// Feeds the result of a batch to the breaker.
+    /// Feeds the result of a batch to the breakers.
     pub(super) fn observe(
         &mut self,
-        request: &Request,
+        ended: &Ended,
         batch: &[Message],
         result: &Result<Vec<Outcome>, BatchError>,
         cause: Option<Cause>,
         now: Instant,
-    ) -> Signal {
-        let was_open = self.breaker.opened_at().is_some();
-        let outcomes = match result {
-            Ok(outcomes) => outcomes,
-            Err(BatchError::Unavailable(reason)) => return Signal::Outage(reason.clone(), None),
-            // While other requests are in flight, the lower concurrency limit may be enough.
-            Err(BatchError::Overloaded(reason))
-                if was_open
-                    || cause == Some(Cause::Destination) && self.concurrency.in_flight() == 0 =>
-            {
-                return Signal::Outage(reason.clone(), None);
+    ) -> Option<Signal> {
+        if !ended.is_current {
+            // The breaker already knows of the outage, but must still honor a longer delay.
+            if let Err(BatchError::Throttled { retry_after, .. }) = result {
+                self.breaker.extend(now + retry_after.unwrap_or_default());
+            }
+            return None;
+        }
+
+        match result {
+            Ok(outcomes) => self.observe_outcomes(ended, batch, outcomes, now),
+            Err(BatchError::Unavailable(reason)) => {
+                self.is_outage = true;
+                Some(self.open(reason, None, now))
+            }
+            Err(BatchError::Throttled {
+                reason,
+                retry_after,
+            }) => {
+                // A single request to slow down is not an outage that an operator has to review.
+                self.is_outage |= ended.is_probe;
+                Some(self.open(reason, *retry_after, now))
+            }
+            Err(BatchError::Overloaded(reason)) => {
+                // While other requests are in flight, the lower concurrency limit may be enough.
+                let is_last = self.concurrency.in_flight() == self.event_probes;
+                let head = &batch[0];
+                let is_new = is_last && self.events.holding(head).is_none();
+                let is_failing = ended.is_probe || is_new && cause == Some(Cause::Destination);
+                is_failing.then(|| self.open_event(head, reason, now))
             }
             // Bisection will show which messages fail.
-            Err(BatchError::Failed(_) | BatchError::Overloaded(_)) => return Signal::None,
-        };
-        if let Some((reason, delay)) = requested_delay(outcomes) {
-            return Signal::Outage(reason.into(), Some(delay));
+            Err(BatchError::Failed(_)) => None,
         }
-        let (mut signal, mut is_blocked, mut failed_run) = (Signal::None, false, None);
-        for (message, outcome) in batch.iter().zip(outcomes) {
+    }
+
+    fn observe_outcomes(
+        &mut self,
+        ended: &Ended,
+        batch: &[Message],
+        outcomes: &[Outcome],
+        now: Instant,
+    ) -> Option<Signal> {
+        let mut signal = None;
+        // The events whose breakers open, unless the rest of the batch delivers them.
+        let mut failing = HashMap::new();
+        let mut is_blocked = false;
+        let mut failed_run = None;
+        for (index, (message, outcome)) in batch.iter().zip(outcomes).enumerate() {
             // What follows a failure within a run says nothing about the destination.
             if message.run_key().is_some() && message.run_key() == failed_run {
                 continue;
             }
             failed_run = message.run_key().filter(|_| outcome.error().is_some());
+
+            let is_kept = ended.kept.contains(&index);
             match outcome {
-                // The message blocks its stream, which has not recovered.
-                Outcome::Unroutable if message.is_ordered && message.mandatory == Some(true) => {}
                 Outcome::Delivered | Outcome::Unroutable => {
-                    let message = hash(message);
-                    self.breaker.on_success(message);
-                    self.suspects.on_delivery(message, request.number);
-                    self.issue = None;
-                    signal = if was_open {
-                        Signal::Recovered
+                    if ended.is_probe {
+                        self.close(message, now);
+                        signal = Some(Signal::Recovered);
                     } else {
-                        Signal::None
-                    };
-                }
-                // The sink may have withheld the message because its lease ended.
-                Outcome::Throttled {
-                    retry_after: None, ..
-                } if !message.deadline.is_valid() => {}
-                // The sink has withheld the message, so that it does not overtake a rejected one.
-                Outcome::Throttled { .. } if is_blocked => {}
-                Outcome::Retry(reason) | Outcome::Throttled { reason, .. } => {
-                    if self.breaker.on_failure(hash(message), message.attempt == 1) {
-                        signal = Signal::Outage(reason.clone(), None);
+                        self.breaker.on_success();
                     }
-                    if matches!(outcome, Outcome::Throttled { .. }) {
-                        self.set_issue(reason, now);
+                    self.on_delivery(message, &ended.request);
+                    if !failing.is_empty() {
+                        failing.remove(&EventId::of(message));
+                    }
+                }
+                // The delay concerns this message only.
+                Outcome::Throttled {
+                    retry_after: Some(_),
+                    ..
+                } => {}
+                // The sink may have withheld the message because its lease ended, or so that it
+                // does not overtake a rejected one.
+                Outcome::Throttled { .. } if is_blocked || !message.deadline.is_valid() => {}
+                // The message is routed by its content, which the others need not share.
+                Outcome::Retry(_) if is_kept => {}
+                Outcome::Retry(reason) | Outcome::Throttled { reason, .. } => {
+                    if ended.is_probe || self.on_failure(message, outcome, now) {
+                        failing.insert(EventId::of(message), (message, reason, is_kept));
                     }
                 }
                 // The destination responds, but that does not show that it can accept messages.
@@ -329,7 +534,33 @@ impl Partition {
                 Outcome::Pause { .. } => {}
             }
         }
+
+        for (message, reason, is_kept) in failing.into_values() {
+            signal = Some(self.open_event(message, reason, now));
+            self.events.entry(message).admits_new = is_kept;
+        }
         signal
+    }
+
+    fn on_delivery(&mut self, message: &Message, request: &Request) {
+        let hash = hash(message);
+        self.events.on_success(message, hash);
+        self.suspects.on_delivery(hash, request.number);
+        self.is_down = false;
+        self.issue = None;
+    }
+
+    /// Records a failed message that was no probe. Returns `true` if its event is failing.
+    fn on_failure(&mut self, message: &Message, outcome: &Outcome, now: Instant) -> bool {
+        if !self.events.entry(message).breaker.is_closed() {
+            return false;
+        }
+        if let Outcome::Throttled { reason, .. } = outcome {
+            self.set_issue(reason, now);
+        }
+
+        // Only first attempts count: a failed retry may be due to a poison message.
+        message.attempt == 1 && (self.events.on_failure(message, hash(message)) || self.is_down)
     }
 
     /// Reports `reason` as the cause of waiting messages, which are not retried before `retry_at`.
@@ -337,40 +568,25 @@ impl Partition {
         self.issue = Some((reason.to_owned(), retry_at + ISSUE_TTL));
     }
 
+    /// Returns why messages are waiting, if they all may be.
     pub(super) fn issue(&self, now: Instant) -> Option<&str> {
         let (reason, expires_at) = self.issue.as_ref()?;
-        let is_open = matches!(self.breaker.state(now), CircuitState::Open(_));
-        (is_open || now < *expires_at).then_some(reason)
+        (self.breaker.open_until(now).is_some() || now < *expires_at).then_some(reason)
     }
 
-    /// Returns how long to postpone a message that the partition cannot take now.
-    ///
-    /// Each postponement rewrites a row, so the delay grows with the outage. It is a multiple of
-    /// `step`, so that many rows share one update.
-    pub(super) fn deferral(&self, step: Duration, now: Instant) -> Duration {
-        let outage = self.breaker.opened_at().map(|since| now - since);
-        let mut delay = (outage.unwrap_or_default() / 2).min(MAX_DEFERRAL);
-        if let CircuitState::Open(probe_at) = self.breaker.state(now) {
-            delay = delay.max(probe_at - now);
-        }
-        step.mul_f64(delay.div_duration_f64(step).ceil().max(1.0))
+    /// Returns the names of the failing events, each with the reason.
+    pub(super) fn event_issues(&self, now: Instant) -> impl Iterator<Item = (&str, &str)> {
+        self.events.failing().filter_map(move |event| {
+            let expires_at = event.breaker.outage()?.probe_at + ISSUE_TTL;
+            (now < expires_at).then_some((&*event.name, &*event.reason))
+        })
     }
-}
 
-/// Returns the longest requested delay if every message was throttled with one.
-pub(crate) fn requested_delay(outcomes: &[Outcome]) -> Option<(&str, Duration)> {
-    let mut longest = None;
-    for outcome in outcomes {
-        let Outcome::Throttled {
-            reason,
-            retry_after: Some(delay),
-        } = outcome
-        else {
-            return None;
-        };
-        longest = longest.max(Some((*delay, reason.as_str())));
+    /// Returns why `message` has to wait, if the cause is a failure.
+    pub(super) fn last_error(&self, message: &Message, now: Instant) -> Option<&str> {
+        let of_event = self.events.holding(message).map(|event| &*event.reason);
+        of_event.or(self.issue(now))
     }
-    longest.map(|(delay, reason)| (reason, delay))
 }
 
 fn hash(message: &Message) -> u64 {

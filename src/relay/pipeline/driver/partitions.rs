@@ -7,7 +7,8 @@ use tokio::time::Instant;
 use super::{WHOLE_SINK, partition::Partition};
 use crate::{
     model::sink::{HealthIssue, IssueScope},
-    sink::Limits,
+    routing::message::Message,
+    sink::{BatchError, Limits, Outcome},
     telemetry::metrics,
     util::text::plural,
 };
@@ -70,7 +71,7 @@ impl Partitions {
     fn evict(&mut self) {
         let idle = self.by_name.iter();
         let idle = idle.filter(|(name, it)| *name != WHOLE_SINK && it.concurrency.in_flight() == 0);
-        let rank = |it: &Partition| (it.breaker.opened_at().is_some(), it.progress_at);
+        let rank = |it: &Partition| (it.is_failing(), it.progress_at);
         let mut idle = Vec::from_iter(idle.map(|(name, it)| (rank(it), name.clone())));
         idle.sort_unstable();
         for (_, name) in idle.into_iter().take(MAX_PARTITIONS / 4) {
@@ -80,29 +81,53 @@ impl Partitions {
         }
     }
 
-    pub(super) fn set_circuit_metric(&self, name: &str, is_open: bool) {
-        if self.get(name).is_some_and(|it| it.has_metrics) {
-            metrics::set_circuit_open(&self.sink, name, is_open);
+    /// Records whether the partitions of `batch` may share the next one.
+    pub(super) fn record_proof(
+        &mut self,
+        batch: &[Message],
+        result: &Result<Vec<Outcome>, BatchError>,
+    ) {
+        let is_success = result
+            .as_ref()
+            .is_ok_and(|outcomes| outcomes.iter().all(|it| it.error().is_none()));
+        for run in batch.chunk_by(|a, b| a.partition() == b.partition()) {
+            if let Some(partition) = self.by_name.get_mut(run[0].partition()) {
+                partition.is_proven = is_success;
+            }
         }
     }
 
-    /// Returns the issues of the failing partitions, sorted by name.
+    pub(super) fn update_circuit_metric(&self, name: &str) {
+        if let Some(partition) = self.get(name).filter(|it| it.has_metrics) {
+            metrics::set_circuit_open(&self.sink, name, partition.is_failing());
+        }
+    }
+
+    /// Returns the issues of the failing partitions and events, sorted by name.
     pub(super) fn issues(&self, now: Instant) -> Vec<HealthIssue> {
-        let failing = self.by_name.iter();
-        let mut failing =
-            Vec::from_iter(failing.filter_map(|(name, it)| Some((name, it.issue(now)?))));
+        let mut failing = Vec::new();
+        for (name, partition) in &self.by_name {
+            match partition.issue(now) {
+                Some(reason) => failing.push((&**name, reason)),
+                None if name == WHOLE_SINK => failing.extend(partition.event_issues(now)),
+                None => {
+                    let first = partition.event_issues(now).min();
+                    failing.extend(first.map(|(_, reason)| (&**name, reason)));
+                }
+            }
+        }
         failing.sort_unstable();
+
         let omitted = failing.len().saturating_sub(MAX_ISSUES);
         let issues = failing.iter().take(MAX_ISSUES).enumerate();
-        let issues = issues.map(|(index, &(name, reason))| match name.as_str() {
+        let issues = issues.map(|(index, &(name, reason))| match name {
             WHOLE_SINK => HealthIssue::new(reason),
             _ => HealthIssue {
-                scope: IssueScope::Partition(name.clone()),
-                reason: match omitted {
-                    1.. if index + 1 == MAX_ISSUES => {
-                        format!("{name} and {}: {reason}", plural(omitted, "other"))
-                    }
-                    _ => format!("{name}: {reason}"),
+                scope: IssueScope::Partition(name.to_owned()),
+                reason: if omitted > 0 && index + 1 == MAX_ISSUES {
+                    format!("{name} and {}: {reason}", plural(omitted, "other"))
+                } else {
+                    format!("{name}: {reason}")
                 },
             },
         });
@@ -121,7 +146,7 @@ mod tests {
         let mut partitions = Partitions::new("sink", Limits::default(), second, second);
         let busy = partitions.entry("busy");
         busy.begin(&message("a", "{}"), 1, Default::default(), now);
-        partitions.entry("failing").open(now, None);
+        partitions.entry("failing").open("refused", None, now);
         for index in 0..MAX_PARTITIONS * 3 {
             partitions.entry(&index.to_string());
             assert!(partitions.by_name.len() <= MAX_PARTITIONS);

@@ -32,6 +32,7 @@ impl Spans {
             let (outcome, reason) = match result {
                 Ok(outcomes) => (name(&outcomes[index]), outcomes[index].error()),
                 Err(BatchError::Unavailable(reason)) => ("unavailable", Some(&**reason)),
+                Err(BatchError::Throttled { reason, .. }) => ("throttled", Some(&**reason)),
                 Err(BatchError::Overloaded(reason)) => ("overloaded", Some(&**reason)),
                 Err(BatchError::Failed(reason)) => ("failed", Some(&**reason)),
             };

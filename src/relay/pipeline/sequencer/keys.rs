@@ -469,6 +469,12 @@ impl<T> Keys<T> {
         }
     }
 
+    /// Like [`block`](Self::block), but keeps the reason if the key is blocked already.
+    pub(crate) fn keep_blocked(&mut self, name: Arc<str>, number: i64, reason: String) {
+        let known = self.blocked.get(&name).map(|it| it.reason.clone());
+        self.block(name, number, known.unwrap_or(reason));
+    }
+
     fn advance(&mut self, name: Arc<str>) {
         let Some(key) = self.active.get(&name) else {
             return;

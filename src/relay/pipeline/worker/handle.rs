@@ -1,6 +1,6 @@
 //! Connects a worker to one outbox, and turns the outcomes of its messages into row updates.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicUsize};
 
 use tokio::sync::{mpsc, oneshot};
 
@@ -39,6 +39,8 @@ pub(crate) struct SinkHandle {
     pub(crate) completions: mpsc::UnboundedSender<Vec<Completion>>,
     /// Set if the sink has key order.
     pub(crate) sequencer: Option<Arc<Sequencer>>,
+    /// How many waiting messages were read in vain since the sink's pump last paused for them.
+    pub(crate) rereads: AtomicUsize,
 }
 
 /// What a sink's routes make of a row.
@@ -73,6 +75,7 @@ impl SinkHandle {
             let (worker, attempt) = (&self.worker, attempts.get(index));
             let mut rendering = route.render(row, &worker.renderer, attempt, deadline)?;
             if let Rendering::Message(message) = &mut rendering {
+                message.is_waiting = attempts.waiting.contains(index);
                 worker.driver.assign_partition(message)?;
             }
             Ok(rendering)

@@ -3,7 +3,12 @@
 //! A job has one permit, and its outcomes reach the completer together if they arrive together. A
 //! row that is slow holds up no other, because the permit shrinks as rows finish.
 
-use std::{collections::VecDeque, mem, sync::Arc};
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use slab::Slab;
 
@@ -233,6 +238,15 @@ impl Jobs {
             let update = sink.resolve(&row.id, name, route, message.partition(), attempt, outcome);
             completion.record(route, update);
         }
+        self.release(reply);
+    }
+
+    /// Returns a message that is already waiting to the outbox, without updating its row. The pump
+    /// reads it again after `delay`.
+    pub(super) fn leave_waiting(&mut self, reply: Reply, delay: Duration) {
+        let row = &mut self.rows[reply.row];
+        row.completion.reread_in = Some(delay);
+        self.jobs[row.job].job.sink.rereads.fetch_add(1, Relaxed);
         self.release(reply);
     }
 

@@ -1,7 +1,8 @@
-//! The rendered messages that wait for a slot, in one queue per partition.
+//! The rendered messages that wait for a slot, in one queue per partition and [`Group`].
 //!
 //! A queued message holds one of the sink's permits, so it stays only while the sink is making
-//! progress. Otherwise it is *deferred*: it goes back to the outbox without using an attempt.
+//! progress. Otherwise it is *deferred*: it goes back to the outbox without using an attempt. Only
+//! its first deferral updates the row.
 //!
 //! The messages of a run wait as one entry. Those that do not fit in its batch are queued again
 //! once that has succeeded. After a failure, the rest of the run gets no outcome.
@@ -10,6 +11,7 @@ use std::{
     cmp::Reverse,
     collections::{HashMap, VecDeque},
     iter::{once, repeat},
+    mem,
     time::Duration,
 };
 
@@ -17,7 +19,7 @@ use tokio::time::Instant;
 
 use super::job::{Jobs, Reply, Run};
 use crate::{
-    relay::pipeline::driver::{BatchResult, Blocked, Driver, Load, Slot, requested_delay},
+    relay::pipeline::driver::{BatchResult, Blocked, Driver, Group, Load, MIN_BACKOFF, Slot},
     routing::message::Message,
     sink::Outcome,
     util::clock::LEASE_CHECK_INTERVAL,
@@ -28,6 +30,9 @@ const MAX_PARTITION_WAIT: Duration = Duration::from_secs(3);
 
 /// How long to collect messages before choosing a probe among them.
 const PROBE_DELAY: Duration = Duration::from_millis(50);
+
+/// The most messages of a queue that stay in it while a backoff is about to end.
+const MAX_PROBE_CANDIDATES: usize = 100;
 
 /// From this many messages in flight, a partition lets a further batch fill for up to
 /// [`FILL_DELAY`]. Many partitions would otherwise split the load into batches of a few messages.
@@ -79,14 +84,31 @@ impl Batch<'_> {
 pub(super) struct Queues<'a> {
     driver: &'a Driver,
     pub(super) jobs: Jobs,
-    by_partition: HashMap<String, Queue>,
+    by_partition: HashMap<String, HashMap<Group, Queue>>,
+    /// The value of [`Driver::openings`] when the messages were last grouped.
+    openings: u64,
     check_leases_at: Instant,
     /// The number of messages in the batches that have started and not finished.
     in_flight: usize,
 }
 
+/// What a queue needs to know to start batches.
+#[derive(Clone, Copy)]
+struct Turn<'a> {
+    partition: &'a str,
+    /// Whether the messages wait for the whole sink. Their permits are then of no use to others.
+    is_main: bool,
+    is_stopping: bool,
+    /// Whether [`BUSY_MESSAGES`] are in flight.
+    is_busy: bool,
+}
+
 #[derive(Default)]
-struct Queue(VecDeque<Entry>);
+struct Queue {
+    entries: VecDeque<Entry>,
+    /// When it last started a batch.
+    served_at: Option<Instant>,
+}
 
 impl<'a> Queues<'a> {
     pub(super) fn new(driver: &'a Driver) -> Self {
@@ -94,6 +116,7 @@ impl<'a> Queues<'a> {
             driver,
             jobs: Jobs::default(),
             by_partition: HashMap::new(),
+            openings: 0,
             check_leases_at: Instant::now(),
             in_flight: 0,
         }
@@ -107,28 +130,37 @@ impl<'a> Queues<'a> {
     pub(super) fn render_next(&mut self) {
         self.jobs.render_next(|head, followers| {
             let entry = Entry::new(head, followers, self.driver);
-            match self.by_partition.get_mut(entry.message.partition()) {
-                Some(queue) => queue.0.push_back(entry),
-                None => {
-                    let partition = entry.message.partition().to_owned();
-                    self.by_partition.insert(partition, Queue([entry].into()));
-                }
-            }
+            let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
+            queue.entries.push_back(entry);
         });
     }
 
     /// Queues messages that were in a batch, or had to wait for one, ahead of the others.
     fn requeue(&mut self, mut run: Run) {
         if let Some(head) = run.pop_front() {
-            let queue = self.by_partition.entry(head.0.partition().to_owned());
             let entry = Entry::new(head, run, self.driver);
-            queue.or_default().0.push_front(entry);
+            let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
+            queue.entries.push_front(entry);
+        }
+    }
+
+    /// Moves the messages that a breaker has begun to hold back out of the way of the others.
+    fn regroup(&mut self) {
+        let openings = self.driver.openings();
+        if mem::replace(&mut self.openings, openings) == openings {
+            return;
+        }
+
+        let queues = mem::take(&mut self.by_partition).into_values().flatten();
+        for entry in queues.flat_map(|(_, queue)| queue.entries) {
+            let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
+            queue.entries.push_back(entry);
         }
     }
 
     /// Returns all queued messages to the outbox.
     pub(super) fn clear(&mut self) {
-        for (_, mut queue) in self.by_partition.drain() {
+        for (_, mut queue) in mem::take(&mut self.by_partition).into_values().flatten() {
             queue.defer(&mut self.jobs, LEASE_EXPIRED, None);
         }
     }
@@ -139,28 +171,48 @@ impl<'a> Queues<'a> {
         is_stopping: bool,
         mut start: impl FnMut(Batch<'a>),
     ) -> Option<Instant> {
+        self.regroup();
+        let mut queues = Vec::new();
+        for (partition, by_group) in &mut self.by_partition {
+            for (group, queue) in by_group {
+                let is_main = partition.is_empty() && !matches!(group, Group::HeldEvent(_));
+                queues.push((partition, is_main, queue));
+            }
+        }
+
         let now = Instant::now();
         if self.check_leases_at <= now {
             self.check_leases_at = now + LEASE_CHECK_INTERVAL;
-            let queues = self.by_partition.values_mut();
-            queues.for_each(|queue| queue.release_expired(&mut self.jobs));
+            for (_, _, queue) in &mut queues {
+                queue.release_expired(&mut self.jobs);
+            }
         }
+
+        // Round robin, because the queues compete for the concurrency and the rate limit.
+        queues.sort_by_key(|(_, _, queue)| {
+            let queued_at = queue.entries.front().map(|entry| entry.queued_at);
+            (queue.served_at, queued_at)
+        });
         let mut wake_at = self.check_leases_at;
-        // Oldest first, because the partitions compete for the rate limit.
-        let mut queues: Vec<_> = self.by_partition.iter_mut().collect();
-        queues.sort_by_key(|(_, queue)| queue.0.front().map(|entry| entry.queued_at));
-        for (partition, queue) in queues {
-            let is_busy = self.in_flight >= BUSY_MESSAGES;
+        for (partition, is_main, queue) in queues {
+            let turn = Turn {
+                partition,
+                is_main,
+                is_stopping,
+                is_busy: self.in_flight >= BUSY_MESSAGES,
+            };
             let mut start = |batch: Batch<'a>| {
                 self.in_flight += batch.contents.messages.len();
                 start(batch);
             };
-            let (driver, jobs) = (self.driver, &mut self.jobs);
-            let retry_at =
-                queue.start_batches(driver, jobs, partition, is_stopping, is_busy, &mut start);
+            let retry_at = queue.start_batches(self.driver, &mut self.jobs, turn, &mut start);
             wake_at = wake_at.min(retry_at.unwrap_or(wake_at));
         }
-        self.by_partition.retain(|_, queue| !queue.0.is_empty());
+
+        self.by_partition.retain(|_, by_group| {
+            by_group.retain(|_, queue| !queue.entries.is_empty());
+            !by_group.is_empty()
+        });
         (!self.is_empty()).then_some(wake_at)
     }
 
@@ -214,17 +266,23 @@ impl<'a> Queues<'a> {
                 ]);
             }
         };
-        // The breaker waits for a delay that covers the batch, so its rows need no update.
-        let is_batch_delayed = requested_delay(&outcomes).is_some();
         for (message, outcome) in messages.iter().zip(&mut outcomes) {
             if let Outcome::Throttled { retry_after, .. } = outcome {
-                let deferral = self.driver.deferral(message.partition());
-                let needs_update = deferral.is_some() || !is_batch_delayed;
-                *retry_after = retry_after.or(deferral).filter(|_| needs_update);
+                *retry_after = retry_after.or_else(|| self.driver.deferral(message));
             }
         }
         Some(outcomes)
     }
+}
+
+fn queue_for<'q>(
+    by_partition: &'q mut HashMap<String, HashMap<Group, Queue>>,
+    message: &Message,
+    driver: &Driver,
+) -> &'q mut Queue {
+    let by_group = by_partition.entry(message.partition().to_owned());
+    let queue = by_group.or_default().entry(driver.group(message));
+    queue.or_default()
 }
 
 impl Entry {
@@ -250,57 +308,65 @@ impl Entry {
     }
 }
 
+impl From<VecDeque<Entry>> for Queue {
+    fn from(entries: VecDeque<Entry>) -> Self {
+        Self {
+            entries,
+            served_at: None,
+        }
+    }
+}
+
 impl Queue {
     /// Starts batches until the driver refuses. Returns when to try again, if that is known.
     fn start_batches<'a>(
         &mut self,
         driver: &'a Driver,
         jobs: &mut Jobs,
-        partition: &str,
-        is_stopping: bool,
-        is_busy: bool,
+        turn: Turn<'_>,
         start: &mut impl FnMut(Batch<'a>),
     ) -> Option<Instant> {
-        let now = Instant::now();
+        let (partition, now) = (turn.partition, Instant::now());
         loop {
-            let queued_at = self.0.front()?.queued_at;
+            let queued_at = self.entries.front()?.queued_at;
             let fill_until = queued_at + FILL_DELAY;
-            let queued = || self.0.iter().map(|entry| entry.len).sum();
-            if is_busy && now < fill_until && driver.can_fill_batch(partition, queued()) {
+            let queued = || self.entries.iter().map(|entry| entry.len).sum();
+            if turn.is_busy && now < fill_until && driver.can_fill_batch(partition, queued()) {
                 return Some(fill_until);
             }
-            if driver.needs_probe(partition) {
+            if driver.needs_probe(&self.entries.front()?.message) {
                 if now < queued_at + PROBE_DELAY {
                     return Some(queued_at + PROBE_DELAY);
                 }
                 self.sort_for_probe(driver);
             }
-            let head = &self.0.front()?.message;
+            let head = &self.entries.front()?.message;
             if !head.deadline.is_valid() {
                 self.release_expired(jobs);
                 continue;
             }
-            // Keep retries apart, so that a poison message does not fail new messages again.
+            // The queue of a half-open breaker, and a run, can have both retries and new messages.
             let fits = |(message, _): &(&Message, Load)| {
                 (message.attempt > 1) == (head.attempt > 1) && message.deadline.is_valid()
             };
-            let mut messages = self.0.iter().flat_map(|entry| {
+            let mut messages = self.entries.iter().flat_map(|entry| {
                 let loads = once(entry.load).chain(repeat(Load::default()));
                 entry.messages().zip(loads)
             });
             let messages = messages.next().into_iter().chain(messages.take_while(fits));
             let fallback = match driver.try_acquire(partition, messages) {
                 Ok(slot) => {
+                    self.served_at = Some(now);
                     let contents = self.take(slot.size);
                     start(Batch { slot, contents });
                     continue;
                 }
-                Err(Blocked::RateLimited(_)) if is_stopping => {
+                Err(Blocked::RateLimited(_)) if turn.is_stopping => {
                     self.defer(jobs, UNAVAILABLE, None);
                     return None;
                 }
                 Err(Blocked::RateLimited(until)) => return Some(until),
-                Err(Blocked::Busy(_)) if partition.is_empty() => return None,
+                Err(Blocked::Busy(_)) if turn.is_main => return None,
                 Err(Blocked::Busy(progress_at)) => {
                     let deadline = progress_at.min(queued_at) + MAX_PARTITION_WAIT;
                     if now < deadline {
@@ -308,11 +374,23 @@ impl Queue {
                     }
                     SLOW
                 }
+                Err(Blocked::Open(until)) if until <= now + MIN_BACKOFF => {
+                    let kept = self.entries.len().min(MAX_PROBE_CANDIDATES);
+                    let mut surplus = Self::from(self.entries.split_off(kept));
+                    surplus.postpone(driver, jobs, UNAVAILABLE);
+                    return Some(until);
+                }
                 Err(Blocked::Suspended | Blocked::Open(_)) => UNAVAILABLE,
             };
-            let reason = driver.last_error(partition);
-            let reason = reason.as_deref().unwrap_or(fallback);
-            self.defer(jobs, reason, driver.deferral(partition));
+            self.postpone(driver, jobs, fallback);
+        }
+    }
+
+    /// Defers all messages for as long as the driver expects the first to be held up.
+    fn postpone(&mut self, driver: &Driver, jobs: &mut Jobs, default_reason: &str) {
+        if let Some(Entry { message, .. }) = self.entries.front() {
+            let (reason, delay) = (driver.last_error(message), driver.deferral(message));
+            self.defer(jobs, reason.as_deref().unwrap_or(default_reason), delay);
         }
     }
 
@@ -324,7 +402,7 @@ impl Queue {
             entries: Vec::new(),
         };
         while contents.messages.len() < size
-            && let Some(mut entry) = self.0.pop_front()
+            && let Some(mut entry) = self.entries.pop_front()
         {
             let len = entry.len.min(size - contents.messages.len());
             let followers = entry.followers.drain(..len - 1);
@@ -344,21 +422,30 @@ impl Queue {
     /// the newest, which is least likely to belong to a run of poison messages.
     fn sort_for_probe(&mut self, driver: &Driver) {
         let prefers_newest: bool = rand::random();
-        self.0.make_contiguous().sort_by_cached_key(|entry| {
+        self.entries.make_contiguous().sort_by_cached_key(|entry| {
             let tiebreak = if prefers_newest {
                 entry.message.row.created_at()
             } else {
                 rand::random()
             };
             let is_suspect = driver.is_suspect(&entry.message);
-            (entry.message.attempt, is_suspect, Reverse(tiebreak))
+            let message = &entry.message;
+            (
+                message.attempt,
+                is_suspect,
+                message.is_waiting,
+                Reverse(tiebreak),
+            )
         });
     }
 
     fn defer(&mut self, jobs: &mut Jobs, reason: &str, delay: Option<Duration>) {
         let outcome = Outcome::throttled(reason, delay);
-        for entry in self.0.drain(..) {
-            jobs.record(entry.reply, &entry.message, &outcome);
+        for entry in self.entries.drain(..) {
+            match delay.filter(|_| entry.message.is_waiting) {
+                Some(delay) => jobs.leave_waiting(entry.reply, delay),
+                None => jobs.record(entry.reply, &entry.message, &outcome),
+            }
             entry
                 .followers
                 .into_iter()
@@ -368,9 +455,10 @@ impl Queue {
 
     /// Releases the messages whose lease has ended, since another instance may now deliver them.
     fn release_expired(&mut self, jobs: &mut Jobs) {
-        let entries = self.0.drain(..);
-        let (valid, expired) = entries.partition(|entry| entry.message.deadline.is_valid());
-        self.0 = valid;
-        Self(expired).defer(jobs, LEASE_EXPIRED, None);
+        let entries = self.entries.drain(..);
+        let (valid, expired): (_, VecDeque<_>) =
+            entries.partition(|entry| entry.message.deadline.is_valid());
+        self.entries = valid;
+        Self::from(expired).defer(jobs, LEASE_EXPIRED, None);
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of the delivery policy in virtual time, through a real worker and driver.
 
+mod isolation;
 mod overload;
 mod runs;
 mod simulation;
@@ -76,6 +77,16 @@ fn fail(_: &Call) -> Response {
 
 fn throttle(call: &Call, retry_after: Option<Duration>) -> Response {
     respond(call, |_| Outcome::throttled("busy", retry_after))
+}
+
+/// Asks the whole partition to wait.
+fn slow_down(retry_after: Option<Duration>) -> Response {
+    let reason = "busy".into();
+    let error = BatchError::Throttled {
+        reason,
+        retry_after,
+    };
+    (LATENCY, Err(error))
 }
 
 /// Responds with `fault` until `end`, and accepts everything afterwards.
@@ -191,8 +202,10 @@ async fn batches_catch_up_after_outage() {
         let outbox = batched().start(until(secs(120), fault));
         outbox.commit(6000, ms(20)).await;
         assert_eq!(outbox.driver().health_issues().len(), 1);
-        let updates = outbox.count(|row| row.updates > 0);
-        assert!(updates <= max_attempts, "{updates} rows were rewritten");
+        // The errors may concern this event only, so its rows are postponed once, out of the way.
+        let postponements = u32::from(max_attempts > 0);
+        let rewritten = outbox.count(|row| row.updates > row.attempts + postponements);
+        assert_eq!(rewritten, 0);
         assert!(outbox.attempts() as usize <= max_attempts);
         assert!(outbox.calls().len() < 60, "{}", outbox.calls().len());
         outbox.wait_delivered(6000, secs(24)).await;
@@ -436,8 +449,8 @@ async fn thousand_poison_messages_do_not_hold_the_breaker_open() {
 async fn longest_retry_after_applies_to_all_requests() {
     // Row 0 opens the breaker. Row 1 asks for more while the first probe is in flight.
     let outbox = at_ceiling().start(until(secs(60), |call| match call.rows[..] {
-        [0] if call.at < secs(1) => throttle(call, Some(secs(1))),
-        [1] if call.at < secs(1) => (secs(2), throttle(call, Some(secs(600))).1),
+        [0] if call.at < secs(1) => slow_down(Some(secs(1))),
+        [1] if call.at < secs(1) => (secs(2), slow_down(Some(secs(600))).1),
         _ => (secs(3), unavailable(call).1),
     }));
     outbox.commit(32, Duration::ZERO).await;
@@ -451,16 +464,28 @@ async fn longest_retry_after_applies_to_all_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn retry_after_is_clamped() {
-    let outbox = single().start(until(secs(1), |call| throttle(call, Some(Duration::MAX))));
-    outbox.seed(1);
-    sleep(DAY).await;
-    assert_eq!(outbox.calls().len(), 1);
-    outbox.wait_delivered(1, secs(1)).await;
+    let longest: [fn(&Call) -> Response; 2] = [
+        |call| throttle(call, Some(Duration::MAX)),
+        |_| slow_down(Some(Duration::MAX)),
+    ];
+    for fault in longest {
+        let outbox = single().start(until(secs(1), fault));
+        outbox.seed(1);
+        sleep(DAY).await;
+        assert_eq!(outbox.calls().len(), 1);
+        outbox.wait_delivered(1, secs(1)).await;
+    }
 
-    let outbox = single().start(|call| (ms(0), throttle(call, Some(ms(0))).1));
-    outbox.seed(1);
-    sleep(secs(1)).await;
-    assert!(outbox.calls().len() <= 10);
+    let shortest: [fn(&Call) -> Response; 2] = [
+        |call| throttle(call, Some(ms(0))),
+        |_| slow_down(Some(ms(0))),
+    ];
+    for fault in shortest {
+        let outbox = single().start(move |call| (ms(0), fault(call).1));
+        outbox.seed(1);
+        sleep(secs(1)).await;
+        assert!(outbox.calls().len() <= 10);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -595,7 +620,7 @@ async fn batches_resume_according_to_the_outage_policy() {
 async fn one_request_to_slow_down_needs_no_approval() {
     for mode in [AfterOutage::Canary, AfterOutage::Hold] {
         let setup = single().options(SinkOptions::new().after_outage(mode));
-        let outbox = setup.start(until(secs(1), |call| throttle(call, Some(secs(2)))));
+        let outbox = setup.start(until(secs(1), |_| slow_down(Some(secs(2)))));
         outbox.seed(100);
         outbox.wait_delivered(100, secs(5)).await;
     }
@@ -666,9 +691,10 @@ async fn failing_partition_is_reported_and_recovers() {
     let issues = outbox.driver().health_issues();
     let scopes: Vec<_> = issues.into_iter().map(|issue| issue.scope).collect();
     assert_eq!(scopes, [IssueScope::Partition("odd".into())]);
-    // Rows are postponed for longer as the outage lasts, up to a minute.
-    assert_eq!(outbox.count(|row| row.updates > 30), 0);
-    outbox.wait_delivered(200, secs(65)).await;
+    // Each row is postponed once, and again if it has served as a probe.
+    let updates: u32 = outbox.rows().iter().map(|row| row.updates).sum();
+    assert!(updates as usize <= 100 + outbox.calls().len(), "{updates}");
+    outbox.wait_delivered(200, secs(10)).await;
     assert_eq!(outbox.attempts(), 0);
     assert_eq!(outbox.driver().health_issues(), []);
 }
@@ -680,9 +706,13 @@ async fn nearly_full_queue_is_not_flooded() {
         // The consumer makes room for one message every three seconds.
         let accepted = AtomicU64::new(0);
         let outbox = Setup::new(100, 4).partition(partition).start(move |call| {
+            let is_full = || accepted.load(Relaxed) >= call.at.as_secs() / 3;
+            if is_full() {
+                return slow_down(Some(secs(1)));
+            }
             respond(call, |_| {
-                if accepted.load(Relaxed) >= call.at.as_secs() / 3 {
-                    return Outcome::throttled("queue full", Some(secs(1)));
+                if is_full() {
+                    return Outcome::throttled("queue full", None);
                 }
                 accepted.fetch_add(1, Relaxed);
                 Outcome::Delivered

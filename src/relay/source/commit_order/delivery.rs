@@ -21,10 +21,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{
-        row::{Date, RowRef, now_millis},
-        sink::ConsumerState,
-    },
+    model::row::{Date, RowRef, now_millis},
     registry::cursors::Cursor,
     relay::pipeline::driver::BatchResult,
     routing::message::Message,
@@ -281,7 +278,7 @@ impl<'a> DeliveryLoop<'a> {
         let started_at = Instant::now();
         self.retry_requests.mark_unchanged();
         let (outcomes, is_refused) = match slot.send(&mut batch).await {
-            BatchResult::Outcomes(outcomes) => (keep_toa_messages(&batch, outcomes), false),
+            BatchResult::Outcomes(outcomes) => (outcomes, false),
             BatchResult::Overloaded(reason) => (vec![Outcome::throttled(reason, None)], true),
             BatchResult::Bisect => return Ok(false),
             BatchResult::Aborted => return Err(StopReason::Cancelled),
@@ -371,7 +368,7 @@ impl<'a> DeliveryLoop<'a> {
             Outcome::Throttled { retry_after, .. } => {
                 policy.cancel_test();
                 // There is no deferral while the breaker paces the whole sink.
-                let deferral = driver.deferral(message.partition());
+                let deferral = driver.deferral(message);
                 Decision::Retry(retry_after.unwrap_or(deferral.unwrap_or_default().min(interval)))
             }
             _ if policy.step == Step::Neighbour => policy.on_neighbour(outcome),
@@ -520,17 +517,4 @@ impl<'a> DeliveryLoop<'a> {
     fn created_at(&self) -> Option<i64> {
         self.queue.front()?.created_at
     }
-}
-
-/// Retries the unroutable messages that would otherwise be recorded and reported as dropped, if
-/// they come from rows of Toa, which can record nothing.
-fn keep_toa_messages(batch: &[Message], mut outcomes: Vec<Outcome>) -> Vec<Outcome> {
-    for (message, outcome) in batch.iter().zip(&mut outcomes) {
-        let is_expected = message.consumers == ConsumerState::Known && message.mandatory.is_none();
-        if *outcome == Outcome::Unroutable && is_expected && message.row.is_toa_managed {
-            let reason = "its queue is no longer bound; bind one, or set `mandatory = false`";
-            *outcome = Outcome::Retry(reason.into());
-        }
-    }
-    outcomes
 }

@@ -118,10 +118,7 @@ fn disposition_overrides_status() {
         (r#""retry""#, ["Retry", "Failed"]),
         (r#""retry","retry_after":0"#, ["Retry", "Failed"]),
         (r#""retry","retry_after":null"#, ["Retry", "Failed"]),
-        (
-            r#""retry","retry_after":30"#,
-            ["Throttled", "Throttled Throttled"],
-        ),
+        (r#""retry","retry_after":30"#, ["Throttled"; 2]),
         (r#""paused""#, ["Pause", "Pause Pause"]),
     ] {
         for status in [200, 302, 409, 410, 500, 503] {
@@ -137,6 +134,15 @@ fn disposition_overrides_status() {
         kinds(&response(409, r#"{"disposition":"maybe"}"#), 1),
         "Reject"
     );
+}
+
+#[test]
+fn delay_applies_to_the_destination_unless_it_names_a_message() {
+    let by_id = r#"{"dispositions":[{"id":"a.created","disposition":"retry","retry_after":30}]}"#;
+    assert!(classify(&response(200, by_id), 1).is_ok());
+
+    let overall = r#"{"disposition":"retry","retry_after":30}"#;
+    assert!(classify(&response(200, overall), 1).is_err());
 }
 
 #[test]

@@ -26,12 +26,12 @@ async fn missing_queue_is_unroutable_under_its_own_name() {
     }
     fixture.wait_listed("--state delivered", 4).await;
     fixture
-        .wait_listed("--state skipped --reason unroutable", 6)
+        .wait_listed("--state skipped --reason unroutable", 3)
         .await;
     assert_eq!(admin.depth(&good).await, 3);
 
-    let issue = format!("3 messages to amq.default/{deleted} were unroutable");
-    wait_status(&fixture, &[&issue]).await;
+    let kept = format!("sinks forget amqp amq.default/{deleted}");
+    wait_status(&fixture, &[&kept]).await;
     let status = fixture.try_run("status").await.stdout;
     assert!(
         ["was", "were"]
@@ -42,10 +42,13 @@ async fn missing_queue_is_unroutable_under_its_own_name() {
     assert!(!status.contains(&format!("amq.default/{good}")), "{status}");
 
     admin.declare_queue(&deleted, table(&[])).await;
-    let filter = format!("--state skipped --reason unroutable --exchange amq.default/{deleted}");
+    wait_depth(&admin, &deleted, 3).await;
+
+    admin.declare_queue(&never, table(&[])).await;
+    let filter = format!("--state skipped --reason unroutable --exchange amq.default/{never}");
     let replay = fixture.run(&format!("replay --sink amqp {filter}")).await;
     replay.line("replayed 3 rows");
-    wait_depth(&admin, &deleted, 3).await;
+    wait_depth(&admin, &never, 3).await;
 }
 
 #[store_test(mongodb)]

@@ -211,7 +211,7 @@ async fn declaration_that_overlaps_a_deletion_is_repeated() {
     fixture.store.edit_record(&history, &add_consumer).await;
     eventually(TIMEOUT, "a returned message is kept", async || {
         fixture.write(1).await;
-        !sidecar.logs("has no queue (returned").is_empty()
+        !sidecar.logs("returned by the broker").is_empty()
     })
     .await;
     let consumer = fixture.consumer(EVENT).await;

@@ -25,6 +25,7 @@ use crate::{
 /// Publishes the label `created` to a topic exchange, with the state's `to` field as routing key.
 async fn open_topic(fixture: &mut Library) -> Service {
     fixture.component = fixture.bare_component().labels([Label::created()]);
+    fixture.settings.mandatory = Some(true);
     let amqp = Amqp::start(&fixture.settings)
         .unwrap()
         .exchange_type(ExchangeType::Topic)
@@ -94,7 +95,7 @@ async fn deleted_exchange_does_not_block_others() {
     outbox.shutdown().await;
 }
 
-/// Declaring the exchange again would bring it back without bindings, and drop its messages.
+/// Creating the exchange again could conflict with the declaration of its consumer.
 #[store_test(mongodb, sql, workers = 2)]
 async fn deleted_exchange_keeps_messages_across_reconnects() {
     let mut fixture = on_shared_broker().await;
@@ -127,10 +128,7 @@ async fn deleted_exchange_keeps_messages_across_reconnects() {
     proxy.restore();
     wait_for_refusals(count).await;
 
-    // Hold the retries, because the exchange drops messages until its queue is bound.
-    proxy.blackhole();
     let consumer = TestConsumer::bind(&rabbit.uri(), &exchange).await;
-    proxy.restore();
     consumer.wait_for(1, TIMEOUT).await;
     fixture.wait_published().await;
     outbox.shutdown().await;
@@ -292,7 +290,6 @@ async fn confirm_timeout_keeps_the_other_outcomes() {
     let rabbit = shared_rabbit().await;
     let mut fixture = on_shared_broker().await;
     fixture.settings.confirm_timeout = Duration::from_secs(3);
-    fixture.settings.mandatory = Some(true);
     let admin = BrokerAdmin::connect(&rabbit.uri()).await;
     let exchange = fixture.exchange("created");
     let good = admin.bind_queue(&exchange, Topic, "good").await;
@@ -325,7 +322,6 @@ async fn confirm_timeout_keeps_the_other_outcomes() {
 #[store_test(mongodb, workers = 2)]
 async fn unbound_routing_key_does_not_block_others() {
     let mut fixture = on_shared_broker().await;
-    fixture.settings.mandatory = Some(true);
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
     let exchange = fixture.exchange("created");
     let good = admin.bind_queue(&exchange, Topic, "good").await;

@@ -1,13 +1,13 @@
 //! Messages that reach no queue, and exchanges that the broker has lost.
 
-use test_support::{BrokerAdmin, EVENT, Fixture, Sidecar, store_test};
+use test_support::{BrokerAdmin, EVENT, Fixture, Sidecar, event, store_test};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
 
-use super::wait_depth;
-use crate::sinks::wait_output;
+use super::{wait_depth, with_sink};
+use crate::sinks::{isolation::in_sequence, wait_output, wait_status};
 
 const UNROUTABLE: &str = "--state skipped --reason unroutable";
 
@@ -74,6 +74,72 @@ async fn forgotten_consumer_releases_the_messages_of_a_lost_exchange() {
     fixture.wait_listed(UNROUTABLE, 3).await;
 }
 
+#[store_test(mongodb, sql)]
+async fn messages_are_kept_while_their_queue_is_recreated() {
+    let (fixture, admin, exchange) = with_broker().await;
+    let fixture = fixture.with_default_timers();
+    let queue = admin.queue(&exchange).await;
+    let _sidecar = fixture.start();
+    fixture.write(1).await;
+    fixture.wait_published().await;
+
+    admin.delete_queue(&queue).await;
+    fixture.write(100).await;
+    let forget = format!("sinks forget amqp {exchange}");
+    wait_status(&fixture, &["bind one", &forget, "`discard`", "mandatory"]).await;
+
+    let queue = admin.queue(&exchange).await;
+    wait_depth(&admin, &queue, 100).await;
+}
+
+#[store_test(mongodb, sql)]
+async fn move_to_an_exchange_without_consumer_is_an_issue_across_restarts() {
+    let (fixture, admin, old) = with_broker().await;
+    let mut fixture = fixture.with_default_timers();
+    admin.queue(&old).await;
+    let sidecar = fixture.start();
+    fixture.write(1).await;
+    fixture.wait_published().await;
+    assert!(sidecar.stop().await.success());
+
+    let new = fixture.exchange("moved");
+    fixture.config = fixture.config.replace(&old, &new);
+    let sidecar = fixture.start();
+    fixture.write(100).await;
+    fixture.wait_listed(UNROUTABLE, 100).await;
+    assert!(sidecar.stop().await.success());
+
+    let _sidecar = fixture.start().ready().await;
+    let issue = format!("100 messages to {new} were unroutable");
+    wait_status(&fixture, &[&issue, "toa-outbox replay"]).await;
+    fixture.run(&format!("sinks forget amqp {new}")).await;
+    assert_no_issue(&fixture).await;
+}
+
+/// Deleting the exchanges has the effect of a broker that restarts empty.
+#[store_test(mongodb, sql)]
+async fn lost_exchange_that_never_had_a_consumer_blocks_no_key() {
+    let (fixture, admin) = with_sink("order = 'key'").await;
+    let fixture = fixture.with_default_timers();
+    let [ignored, consumed] = ["ignored", "consumed"].map(|name| fixture.exchange(name));
+    let write = async |seq| {
+        let first = in_sequence(event("ignored", 1), 7, seq);
+        let second = in_sequence(event("consumed", 1), 7, seq + 1);
+        fixture.insert_all(vec![first, second]).await;
+    };
+    admin.queue(&consumed).await;
+    let _sidecar = fixture.start();
+    write(1).await;
+    fixture.wait_published().await;
+
+    admin.delete_exchange(&ignored).await;
+    admin.delete_exchange(&consumed).await;
+    let queue = admin.queue(&consumed).await;
+    write(3).await;
+    wait_depth(&admin, &queue, 1).await;
+    fixture.wait_listed(UNROUTABLE, 2).await;
+}
+
 /// Waits until `status` reports `count` unroutable messages as an issue, and returns that line.
 async fn wait_issue(fixture: &Fixture, count: usize) -> String {
     let exchange = fixture.exchange(EVENT);
@@ -134,12 +200,11 @@ async fn unroutable_issue_has_a_replay_button_and_is_silenced_by_mandatory_false
     let tokens = fixture.dir().join("tokens");
     std::fs::write(&tokens, format!("anna write {TOKEN}")).unwrap();
     let fixture = fixture.with("CONSOLE_TOKENS", tokens.display());
-    let queue = admin.queue(&exchange).await;
     let sidecar = fixture.start();
-    fixture.write(1).await;
-    wait_depth(&admin, &queue, 1).await;
-    admin.delete_queue(&queue).await;
     fixture.write(2).await;
+    fixture.wait_listed(UNROUTABLE, 2).await;
+    admin.queue(&exchange).await;
+    fixture.write(1).await;
     wait_issue(&fixture, 2).await;
 
     let overview = console_page(&sidecar, "/").await;

@@ -5,9 +5,9 @@ use std::{sync::Mutex, time::Duration};
 use tokio::time::sleep;
 
 use super::{
-    LATENCY, accept, batched, fail, hang, max_latency, ms, poisoned, retry, secs,
+    LATENCY, accept, batched, calls_before, fail, hang, max_latency, ms, poisoned, retry, secs,
     simulation::{Call, DAY, Response, Setup, Simulation},
-    single, throttle, unavailable, until,
+    single, slow_down, unavailable, until,
 };
 use crate::{
     model::{retry::RetryPolicy, row::Date},
@@ -225,7 +225,10 @@ async fn outage_costs_no_attempts() {
             outbox.commit(events, ms(100)).await;
             sleep(secs(599) - outbox.now()).await;
             assert_eq!(outbox.driver().health_issues().len(), 1);
-            assert!(outbox.count(|row| row.updates > 0) <= 32);
+            // Each row is postponed once, and again if it has served as a probe.
+            let updates: u32 = outbox.rows().iter().map(|row| row.updates).sum();
+            let probes = outbox.calls().len() - calls_before(&outbox, secs(10));
+            assert!(updates as usize <= events + probes, "{updates}");
             outbox.wait_delivered(100 + events, secs(30)).await;
         }
     }
@@ -233,7 +236,7 @@ async fn outage_costs_no_attempts() {
 
 #[tokio::test(start_paused = true)]
 async fn retry_request_ends_the_backoff_once() {
-    let outbox = single().start(until(secs(100), |call| throttle(call, Some(DAY))));
+    let outbox = single().start(until(secs(100), |_| slow_down(Some(DAY))));
     outbox.seed(1);
     for _ in 0..2 {
         sleep(secs(60)).await;

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use bson::Document;
+use bson::{Bson, Document};
 use tokio::{
     sync::{mpsc, watch},
     task::coop::unconstrained,
@@ -23,7 +23,7 @@ use crate::{
     lease::Lease,
     model::{
         lane::LANES,
-        row::{Change, Row, RowId},
+        row::{EventData, NamedEvent, Row, RowId},
     },
     relay::{
         pipeline::{
@@ -37,7 +37,6 @@ use crate::{
     },
     routing::{
         component::Component,
-        label::Label,
         message::Message,
         routes::{RouteSet, Routes},
     },
@@ -55,6 +54,9 @@ pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How often conditions are checked, and the shortest time between two polls.
 const TICK: Duration = Duration::from_millis(50);
 
+/// How long the pump pauses for each row that it has read in vain.
+const REREAD_PAUSE: Duration = Duration::from_micros(300);
+
 /// One call to the sink.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
@@ -70,6 +72,7 @@ pub(super) struct Setup {
     pub(super) limits: Limits,
     pub(crate) options: SinkOptions,
     pub(crate) partition: fn(usize) -> &'static str,
+    event: fn(usize) -> &'static str,
     pub(super) readiness: Option<watch::Receiver<bool>>,
     pub(super) payload: Document,
 }
@@ -83,6 +86,13 @@ struct ScriptedSink {
 
 /// Returns a row that is newer than those with a lower index.
 fn new_row(index: usize, setup: &Setup) -> Arc<Row> {
+    let event = EventData::Named(NamedEvent {
+        name: (setup.event)(index).into(),
+        payload: setup.payload.clone().into(),
+        content_type: None,
+        key: Bson::Null,
+        headers: Document::new(),
+    });
     Arc::new(Row {
         id: RowId::Text(index.to_string()),
         lane: 0,
@@ -92,7 +102,7 @@ fn new_row(index: usize, setup: &Setup) -> Arc<Row> {
         stamp: None,
         is_toa_managed: false,
         trail: Vec::new(),
-        event: Change::created(setup.payload.clone()).into(),
+        event: event.into(),
     })
 }
 
@@ -146,6 +156,7 @@ pub(super) struct Simulation {
     settings: Settings,
     rows: Mutex<Vec<RowState>>,
     wakeups: watch::Sender<()>,
+    rereads: Mutex<u32>,
     stop: Mutex<Option<DropGuard>>,
 }
 
@@ -159,6 +170,7 @@ impl Setup {
             },
             options: SinkOptions::new(),
             partition: |_| "",
+            event: |_| "placed",
             readiness: None,
             payload: Document::new(),
         }
@@ -170,6 +182,10 @@ impl Setup {
 
     pub(crate) fn partition(self, partition: fn(usize) -> &'static str) -> Self {
         Self { partition, ..self }
+    }
+
+    pub(super) fn event(self, event: fn(usize) -> &'static str) -> Self {
+        Self { event, ..self }
     }
 
     pub(super) fn timeout(mut self, timeout: Duration) -> Self {
@@ -192,7 +208,7 @@ impl Setup {
         let mut workers = Workers::default();
         workers.add("hook", sink.clone(), options, &settings);
         let (mut workers, stop) = workers.detach();
-        let pots = Component::new("tea", "pots").labels([Label::created()]);
+        let pots = Component::new("tea", "pots").labels([]);
         let simulation = Arc::new(Simulation {
             worker: workers.remove(0),
             lease: SharedDeadline::new(DAY),
@@ -204,6 +220,7 @@ impl Setup {
             settings,
             rows: Mutex::default(),
             wakeups: watch::Sender::default(),
+            rereads: Mutex::default(),
             stop: Mutex::new(Some(stop)),
         });
         simulation.renew_lease();
@@ -325,7 +342,12 @@ impl Simulation {
                     self.offer(row, false);
                 }
             }
-            sleep(TICK).await;
+            let rereads = if polls_retries {
+                take(&mut *lock(&self.rereads))
+            } else {
+                0
+            };
+            sleep(TICK + REREAD_PAUSE * rereads).await;
         }
     }
 
@@ -350,14 +372,18 @@ impl Simulation {
             metrics: self.routes.metrics("hook", true),
             completions,
             sequencer: None,
+            rereads: Default::default(),
         };
         (Arc::new(sink), receiver)
     }
 
-    fn sendable(&self, row: usize, failures: u32, is_fresh: bool) -> Sendable {
+    fn sendable(&self, row: usize, state: &RowState, is_fresh: bool) -> Sendable {
         let (mut attempts, mut attempt) = (Attempts::default(), Attempt::default());
-        attempt.attempts = failures;
+        attempt.attempts = state.attempts;
         attempts.add(0, attempt);
+        if state.updates > 0 {
+            attempts.waiting.insert(0);
+        }
         Sendable {
             row: new_row(row, &self.sink.setup),
             attempts,
@@ -375,7 +401,7 @@ impl Simulation {
     pub(super) async fn send_run(&self, rows: Range<usize>) -> Vec<usize> {
         let (sink, mut receiver) = self.handle();
         let (mut job, len) = (JobBuilder::new(&sink, false), rows.len());
-        rows.for_each(|row| job.push(self.sendable(row, 0, false)));
+        rows.for_each(|row| job.push(self.sendable(row, &RowState::default(), false)));
         job.end_run(len, &Ack::new(len).0);
         job.build().unwrap().send();
         drop(sink);
@@ -389,8 +415,7 @@ impl Simulation {
 
     fn offer(self: &Arc<Self>, row: usize, is_fresh: bool) {
         let state = &mut lock(&self.rows)[row];
-        let ((sink, mut receiver), sendable) =
-            (self.handle(), self.sendable(row, state.attempts, is_fresh));
+        let ((sink, mut receiver), sendable) = (self.handle(), self.sendable(row, state, is_fresh));
         assert!(!self.worker.has_stopped(), "the worker has stopped");
         state.is_claimed = JobBuilder::try_send(&sink, sendable, is_fresh);
         let this = self.clone();
@@ -405,7 +430,9 @@ impl Simulation {
                 .done
                 .contains(0)
                 .then_some(DeliveryUpdate::Delivered);
-            if let Some(delay) = this.complete(row, success.or(failure)) {
+            *lock(&this.rereads) += u32::from(completion.reread_in.is_some());
+            let delay = this.complete(row, success.or(failure));
+            if let Some(delay) = delay.or(completion.reread_in) {
                 sleep(delay).await;
                 this.wakeups.send_replace(());
             }

@@ -1,0 +1,291 @@
+//! A failure delays only what shares its cause, and waiting is cheap. In virtual time.
+
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
+
+use proptest::{prelude::*, test_runner::RngSeed};
+use tokio::time::sleep;
+
+use super::{
+    LATENCY, accept, batched, fail, halves, hang, is_odd, max_latency, ms, poisoned, respond,
+    retry, secs,
+    simulation::{Call, Response, Setup, Simulation},
+    single, slow_down, throttle, unavailable, until,
+};
+use crate::{
+    model::{retry::RetryPolicy, sink::IssueScope},
+    sink::{BatchError, Outcome},
+};
+
+const NAMES: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
+
+/// The number of events in a mix. The first is always delivered.
+const EVENTS: usize = 4;
+
+/// How the destination treats the messages of one event.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Traffic {
+    Good,
+    Failing,
+    Overloaded,
+    Refused,
+    /// Each message is asked to wait for 30 s.
+    Delayed,
+    Hanging,
+    /// The last two concern a partition.
+    Unavailable,
+    Full,
+}
+
+impl Traffic {
+    fn respond(self, call: &Call) -> Response {
+        match self {
+            Self::Good => accept(call),
+            Self::Failing => fail(call),
+            Self::Overloaded => (LATENCY, Err(BatchError::Overloaded("503".into()))),
+            Self::Refused => throttle(call, None),
+            Self::Delayed => throttle(call, Some(secs(30))),
+            Self::Hanging => hang(call),
+            Self::Unavailable => unavailable(call),
+            Self::Full => slow_down(None),
+        }
+    }
+
+    /// Answers a batch of several events. One that fails a request fails all its messages.
+    fn respond_to_mix(mix: [Self; EVENTS], call: &Call) -> Response {
+        let alone = |row: usize| {
+            let rows = vec![row];
+            mix[row % EVENTS].respond(&Call { rows, at: call.at })
+        };
+
+        let responses: Vec<_> = call.rows.iter().map(|&row| alone(row)).collect();
+        let latency = responses.iter().map(|(latency, _)| *latency).max().unwrap();
+        let outcomes: Result<Vec<_>, _> = responses.into_iter().map(|(_, it)| it).collect();
+        (latency, outcomes.map(|outcomes| outcomes.concat()))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Shape {
+    Webhook,
+    BatchedWebhook,
+    /// Has a partition per event.
+    Broker,
+}
+
+fn mixes() -> impl Strategy<Value = (Shape, [Traffic; EVENTS])> {
+    use Traffic::*;
+    const ALL: &[Traffic] = &[
+        Good,
+        Failing,
+        Overloaded,
+        Refused,
+        Delayed,
+        Hanging,
+        Unavailable,
+        Full,
+    ];
+
+    let shapes = prop::sample::select(&[Shape::Webhook, Shape::BatchedWebhook, Shape::Broker][..]);
+    shapes.prop_flat_map(|shape| {
+        let kinds = if shape == Shape::Broker {
+            ALL
+        } else {
+            &ALL[..6]
+        };
+        let others = prop::array::uniform3(prop::sample::select(kinds));
+        others.prop_map(move |[b, c, d]| (shape, [Good, b, c, d]))
+    })
+}
+
+/// Returns how often each row was sent at or after `start`.
+fn sends_since(outbox: &Simulation, start: Duration) -> Vec<u32> {
+    let mut sends = vec![0; outbox.rows().len()];
+    for call in outbox.calls().iter().filter(|call| call.at >= start) {
+        call.rows.iter().for_each(|&row| sends[row] += 1);
+    }
+    sends
+}
+
+async fn check_mix(shape: Shape, mix: [Traffic; EVENTS], backlog: usize) {
+    /// Long enough to bisect a batch that hangs.
+    const SETTLING: Duration = secs(300);
+    const OBSERVED: Duration = secs(100);
+    const PERIOD: Duration = secs(1);
+
+    let name = |row: usize| NAMES[row % EVENTS];
+    let setup = match shape {
+        Shape::Webhook => single(),
+        Shape::BatchedWebhook => Setup::new(10, 32),
+        Shape::Broker => Setup::new(50, 8).partition(name),
+    };
+    let setup = setup.event(name).options(retry(RetryPolicy::forever()));
+    let outbox = setup.start(move |call| Traffic::respond_to_mix(mix, call));
+
+    let commits = |duration: Duration| duration.div_duration_f64(PERIOD) as usize;
+    outbox.seed(backlog);
+    outbox.commit(commits(SETTLING), PERIOD).await;
+    let settled = outbox.rows().len();
+    outbox.commit(commits(OBSERVED), PERIOD).await;
+    sleep(secs(1)).await;
+
+    let is_good = |row: usize| mix[row % EVENTS] == Traffic::Good;
+    let latency = max_latency(&outbox, |row| is_good(row) && row >= settled);
+    assert!(latency < secs(1), "good traffic took {latency:?}");
+    assert!(max_latency(&outbox, is_good) < SETTLING);
+
+    let sends = sends_since(&outbox, Duration::ZERO);
+    for (row, sends) in outbox.rows().iter().zip(sends) {
+        assert!(row.updates <= 1 + sends, "{row:?} was sent {sends} times");
+    }
+
+    let recent = sends_since(&outbox, SETTLING);
+    for (event, traffic) in mix.iter().enumerate() {
+        let of_event = recent.iter().skip(event).step_by(EVENTS);
+        match traffic {
+            Traffic::Good => assert!(of_event.max() <= Some(&1)),
+            Traffic::Delayed => assert!(of_event.max() <= Some(&4)),
+            // One probe every five seconds.
+            _ => assert!(
+                of_event.sum::<u32>() <= 21,
+                "too many probes of {traffic:?}"
+            ),
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 12,
+        max_shrink_iters: 0,
+        failure_persistence: None,
+        rng_seed: std::env::var("SEED").map_or(RngSeed::Random, |seed| {
+            RngSeed::Fixed(seed.parse().unwrap())
+        }),
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn good_traffic_flows_and_the_rest_is_cheap((shape, mix) in mixes(), backlog in 0..400_usize) {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(check_mix(shape, mix, backlog));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_event_delays_no_rare_one_and_is_reported() {
+    fn is_busy(row: usize) -> bool {
+        row % 120 != 119
+    }
+
+    let setup = single().event(|row| if is_busy(row) { "busy" } else { "rare" });
+    let outbox = setup.start(until(secs(61), |call| poisoned(is_busy, fail)(call)));
+    outbox.commit(1200, ms(50)).await;
+    sleep(LATENCY).await;
+
+    assert!(max_latency(&outbox, |row| !is_busy(row)) < secs(1));
+    assert!(outbox.attempts() < 40, "{}", outbox.attempts());
+    let issues = outbox.driver().health_issues();
+    let scopes: Vec<_> = issues.into_iter().map(|issue| issue.scope).collect();
+    assert_eq!(scopes, [IssueScope::Partition("tea.pots.busy".into())]);
+
+    outbox.wait_delivered(1200, secs(20)).await;
+    assert_eq!(outbox.driver().health_issues(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_of_many_events_costs_as_much_as_that_of_one() {
+    let setup = single().event(|row| NAMES[row % NAMES.len()]);
+    let outbox = setup.start(until(secs(120), fail));
+    outbox.commit(1200, ms(100)).await;
+
+    // A failure or two per event, and then one probe every five seconds.
+    let calls = outbox.calls().len();
+    assert!(calls <= 2 * NAMES.len() + 50, "{calls}");
+    let issues = outbox.driver().health_issues();
+    assert!(issues.iter().map(|it| &it.scope).eq([&IssueScope::Sink]));
+    outbox.wait_delivered(1200, secs(25)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn delay_for_a_message_sent_alone_delays_no_other() {
+    let delay = |call: &Call| throttle(call, Some(secs(30)));
+    let outbox = single().start(poisoned(|row| row < 10, delay));
+    outbox.commit(500, ms(100)).await;
+    sleep(LATENCY).await;
+    assert!(max_latency(&outbox, |row| row >= 10) < secs(1));
+}
+
+/// A webhook with a URL template moves failing URLs to partitions of their own.
+#[tokio::test(start_paused = true)]
+async fn isolated_partitions_share_the_concurrency_of_the_sink() {
+    let partition = |row: usize| if is_odd(row) { NAMES[row % 12] } else { "" };
+    let outbox = Setup::new(1, 4).partition(partition).start(accept);
+    outbox.seed(200);
+    outbox.wait_delivered(200, secs(20)).await;
+    let calls = outbox.calls();
+    assert!(calls.windows(5).all(|it| it[4].at >= it[0].at + LATENCY));
+
+    let setup = Setup::new(1, 4).partition(partition);
+    let outbox = setup.start(poisoned(is_odd, hang));
+    outbox.commit(200, ms(200)).await;
+    assert!(max_latency(&outbox, |row| !is_odd(row)) < secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_queue_keeps_its_consumer_busy_with_few_updates() {
+    const CAPACITY: usize = 50;
+    const PER_SECOND: usize = 50;
+    let accepted = AtomicUsize::new(0);
+    let setup = Setup::new(50, 8).partition(|_| "exchange");
+    let outbox = setup.timeout(Duration::MAX).start(move |call| {
+        let consumed = call.at.as_millis() as usize * PER_SECOND / 1000;
+        let stored = accepted.fetch_max(consumed, Relaxed).max(consumed);
+        let room = (consumed + CAPACITY - stored).min(call.rows.len());
+        if room == 0 {
+            return (ms(2), slow_down(None).1);
+        }
+
+        accepted.fetch_add(room, Relaxed);
+        let mut outcomes = vec![Outcome::Delivered; room];
+        outcomes.resize(call.rows.len(), Outcome::throttled("nack", None));
+        (ms(2), Ok(outcomes))
+    });
+    outbox.seed(1500);
+
+    // The consumer needs 27 s for these. The last rows wait longer, because they were refused.
+    outbox.wait_delivered(1400, secs(29)).await;
+    outbox.wait_delivered(1500, secs(10)).await;
+    let postponements: u32 = outbox.rows().iter().map(|row| row.updates).sum();
+    assert!(postponements < 2 * 1500, "{postponements}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unroutable_message_is_kept_if_its_partition_has_had_a_consumer() {
+    let outbox = halves(batched()).start(|call| {
+        let is_bound = !(secs(1)..secs(60)).contains(&call.at);
+        respond(call, |row| {
+            if is_bound && !is_odd(row) {
+                Outcome::Delivered
+            } else {
+                Outcome::Unroutable
+            }
+        })
+    });
+    outbox.seed(2);
+    sleep(secs(2)).await;
+    outbox.seed(200);
+    sleep(secs(57)).await;
+
+    // The simulation counts a skipped row as delivered.
+    assert_eq!((outbox.delivered(), outbox.attempts()), (102, 0));
+    assert!(outbox.calls().len() < 30, "{}", outbox.calls().len());
+    let issue = &outbox.driver().health_issues()[0].reason;
+    for way_out in ["bind", "sinks forget hook even", "discard", "mandatory"] {
+        assert!(issue.contains(way_out), "{issue}");
+    }
+    outbox.wait_delivered(202, secs(10)).await;
+}
