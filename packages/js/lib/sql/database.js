@@ -57,9 +57,16 @@ function* openTable(adapter, name) {
   return new TABLES[dialect](adapter, name)
 }
 
+/** Like `openTable`, for an operation that needs no transaction, and must not leave one open. */
+function* openAutocommitting(adapter, name) {
+  const table = yield* openTable(adapter, name)
+  yield* table.requireAutocommit()
+  return table
+}
+
 /** PostgreSQL rejects NUL, and UTF-8 cannot encode lone surrogates. */
 function isStorable(text) {
   return !/[\0\p{Surrogate}]/u.test(text)
 }
 
-module.exports = { isStorable, openTable, run, runInTransaction }
+module.exports = { isStorable, openAutocommitting, openTable, run, runInTransaction }

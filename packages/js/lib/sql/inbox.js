@@ -1,7 +1,7 @@
 'use strict'
 
 const { recordId } = require('../identity')
-const { isStorable, openTable, run, runInTransaction } = require('./database')
+const { isStorable, openAutocommitting, openTable, run, runInTransaction } = require('./database')
 const { rejectUnknownOptions } = require('./errors')
 
 const MAX_KEY_BYTES = 768
@@ -15,7 +15,7 @@ class Inbox {
   static async open(db, { table = 'inbox', ...rest } = {}) {
     rejectUnknownOptions('Inbox.open', rest)
     await run(db, function* (adapter) {
-      const inbox = yield* openTable(adapter, table)
+      const inbox = yield* openAutocommitting(adapter, table)
       const columns = yield* inbox.readColumns()
       if (!columns.length) {
         yield* inbox.createInbox()
@@ -43,7 +43,7 @@ class Inbox {
     if (!Number.isFinite(keepDays) || keepDays < 1) throw new TypeError(`keepDays must be finite and at least 1, got ${keepDays}`)
     const { table } = this
     return run(db, function* (adapter) {
-      const inbox = yield* openTable(adapter, table)
+      const inbox = yield* openAutocommitting(adapter, table)
       // The subquery is evaluated once, which lets PostgreSQL use the index.
       const cutoff = `(SELECT ${inbox.now} - ${Math.round(keepDays * MS_PER_DAY)})`
       return yield* inbox.execute(`DELETE FROM ${inbox.quoted} WHERE handled_at < ${cutoff}`)

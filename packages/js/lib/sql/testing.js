@@ -1,7 +1,7 @@
 'use strict'
 
 const { uuid7Text } = require('../uuid')
-const { openTable, run } = require('./database')
+const { openAutocommitting, openTable, run } = require('./database')
 const { rejectUnknownOptions } = require('./errors')
 const { isInbox } = require('./inbox')
 
@@ -12,7 +12,7 @@ async function emitted(db, work, { table = 'outbox', ...rest } = {}) {
   rejectUnknownOptions('emitted', rest)
   const read = (columns, clauses) =>
     run(db, function* (adapter) {
-      return yield* (yield* openTable(adapter, table)).read(columns, clauses)
+      return yield* (yield* openAutocommitting(adapter, table)).read(columns, clauses)
     })
   const [[lastId] = [0]] = await read(['id'], 'ORDER BY id DESC LIMIT 1')
   const start = uuid7Text()
@@ -41,7 +41,7 @@ function toEvent([name, key, headers, notBefore, json, contentType, bytes]) {
 async function reset(db, { table = 'outbox', inbox = 'inbox', ...rest } = {}) {
   rejectUnknownOptions('reset', rest)
   await run(db, function* (adapter) {
-    const [events, records] = [yield* openTable(adapter, table), yield* openTable(adapter, inbox)]
+    const [events, records] = [yield* openAutocommitting(adapter, table), yield* openTable(adapter, inbox)]
     // These names may be longer than `openTable` allows.
     const [counters, deliveries] = ['keys', 'deliveries'].map((suffix) => new events.constructor(adapter, `${table}_${suffix}`))
     // A copy of an outbox, such as an archive, has no deliveries table.

@@ -166,6 +166,9 @@ test('a connection with autocommit off is refused', { skip: !isMysql }, async (t
   const [rollback, writes, begin] = [db.query('ROLLBACK'), startWrites(db), db.query('BEGIN')]
   await Promise.allSettled([rollback, ...writes, begin])
   await assertRefused(writes, /TypeError: .*autocommit/)
+  // Nothing would commit the transaction that these began.
+  await db.query('ROLLBACK')
+  for (const call of [() => Inbox.open(db), () => inbox.prune(db)]) await assert.rejects(call, /TypeError: .*autocommit/)
 })
 
 const ENCODINGS = isMysql

@@ -10,9 +10,11 @@ from contextlib import AsyncExitStack, suppress
 from datetime import datetime, timedelta, timezone
 from uuid import UUID, uuid4
 
+from django.db import connections
 from drivers import DIALECT, connect, run
 from stacks import STACKS
 
+import toa_outbox.django
 from toa_outbox import reset, sql
 from toa_outbox.sql import Cancellation, IdTaken
 from toa_outbox.sql.adapters.base import complete
@@ -172,6 +174,23 @@ class Contract:
             self.assertEqual(await self.stack.prune(source), 1)
         self.assertEqual(claimed(), ["billing"])
 
+    async def test_open_and_prune_end_the_transactions_that_they_begin(self):
+        run(admin, "INSERT INTO inbox (message_key, handled_at) VALUES ('old', 0)")
+        self.assertEqual(await self.stack.prune(self.stack.source), 1)
+        self.assertEqual(claimed(), [])
+        # This would be a savepoint or an error if they had left a transaction open.
+        async with self.stack.transaction() as source:
+            await self.stack.claim(source, "billing", MESSAGE)
+        self.assertEqual(claimed(), ["billing"])
+
+    async def test_prune_does_not_commit_an_open_transaction(self):
+        with suppress(Failure):
+            async with self.stack.transaction() as source:
+                await self.stack.claim(source, "billing", MESSAGE)
+                await self.stack.prune(source)
+                raise Failure
+        self.assertEqual(claimed(), [])
+
     async def test_emitted_and_reset(self):
         inputs = [
             {"name": "placed", "payload": {"text": AWKWARD}, "key": "k", "headers": {"tenant": "t1"}},
@@ -298,6 +317,15 @@ class AsyncContract(Contract):
             self.assertRaisesRegex(TypeError, "await cancel_async", sql.cancel, source, "a")
             self.assertRaisesRegex(TypeError, "await AsyncInbox.claim", sql.Inbox().claim, source, "billing", MESSAGE)
             self.assertRaisesRegex(TypeError, "await reset_async", reset, source)
+
+
+class DjangoWithoutAutocommit(unittest.TestCase):
+    def test_prune_commits(self):
+        self.addCleanup(connections.close_all)
+        connections["other"].set_autocommit(False)
+        run(admin, "INSERT INTO inbox (message_key, handled_at) VALUES ('old', 0)")
+        toa_outbox.django.prune(using="other")
+        self.assertNotIn("old", claimed())
 
 
 def as_test(stack, function):

@@ -10,6 +10,7 @@ from contextlib import closing
 from datetime import datetime, timedelta, timezone
 from importlib import import_module
 from pathlib import Path
+from unittest import mock
 from uuid import UUID, uuid4
 
 from drivers import DIALECT, URL, connect, engine_arguments, run
@@ -445,13 +446,24 @@ class Sql(unittest.TestCase):
     def test_one_of_several_starting_consumers_claims_a_message(self):
         def consume(connection):
             inbox = Inbox.open(connection, table="raced")
-            connection.commit()
             is_new = inbox.claim(connection, "billing", MESSAGE)
             connection.commit()
             return is_new
 
         with ThreadPoolExecutor(4) as pool:
             self.assertEqual(sum(pool.map(consume, [self.connect() for _ in range(4)])), 1)
+
+    @unittest.skipUnless(DIALECT == "postgres", "uses psycopg")
+    def test_consumer_of_the_guide_commits_before_it_acknowledges(self):
+        page = (Path(__file__).parents[4] / "docs/guides/consuming.md").read_text("utf-8")
+        snippet = re.search(r"With psycopg:\s+```python\n(.*?)```", page, re.DOTALL)[1]
+        committed = []
+        channel = mock.Mock(basic_ack=lambda _: committed.append(len(run(self.admin, "SELECT * FROM inbox"))))
+        names = {"connection": self.db, "inbox": Inbox.open(self.db), "channel": channel}
+        names.update(method=mock.Mock(), bill=mock.Mock(), order={})
+        for row in "aab":
+            exec(snippet, {**names, "properties": {**MESSAGE, "row": row}})
+        self.assertEqual(committed, [1, 1, 2])
 
     def test_prune_deletes_only_old_records(self):
         self.inbox.claim(self.db, "billing", MESSAGE)

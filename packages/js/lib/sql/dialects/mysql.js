@@ -32,6 +32,11 @@ class MysqlTable extends Table {
     super(adapter, name, '`')
   }
 
+  *requireAutocommit() {
+    const [[autocommit]] = yield* this.query('SELECT @@autocommit + 0 AS c0')
+    if (!Number(autocommit)) throw autocommitOffError()
+  }
+
   /** Returns false for a duplicate. The row's first column must be NOT NULL. */
   *insert(row) {
     const outcome = insertOutcome(row, checked(yield* this.send([...CHECK, this.#insertIf(IN_TRANSACTION, row)])))

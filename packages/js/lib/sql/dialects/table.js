@@ -22,6 +22,9 @@ class Table {
     this.unqualified = name.split('.').pop()
   }
 
+  /** Throws if a statement would begin a transaction that nothing ends. Only MySQL has such a mode. */
+  *requireAutocommit() {}
+
   /** Returns the rows as arrays. Plugins may rename columns, but they keep their order. */
   *query(statement, values) {
     const [rows] = yield* this.send([{ query: statement, values }])

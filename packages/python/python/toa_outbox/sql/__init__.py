@@ -1,7 +1,7 @@
 """The outbox and inbox for PostgreSQL, MySQL and SQLite.
 
-Every function takes your `connection`, and leaves the commit or rollback to you. `emit`, `cancel`
-and `Inbox` take:
+Every function takes your `connection`, and leaves the commit or rollback of your transaction to you.
+`emit`, `cancel` and `Inbox` take:
 
 - A connection or cursor of sqlite3, psycopg, psycopg2, PyMySQL or mysqlclient, a connection of
   MySQL Connector, or a psycopg `Transaction`.

@@ -7,19 +7,20 @@ from collections.abc import Coroutine, Generator
 from typing import Any
 
 from .adapters import adapt
-from .adapters.base import Operation, T, complete
+from .adapters.base import Adapter, Operation, T, complete
 
 _log = logging.getLogger("toa_outbox")
 
 
 def call(connection: Any, operation: Operation[T], *, instead: str, in_transaction: bool = True) -> T:
-    """Runs `operation`. `instead` names the function to use with an async connection."""
+    """Runs `operation`. `instead` names the function to use with an async connection.
+
+    Unless it must run `in_transaction`, a transaction that it begins also ends with it.
+    """
     adapter = adapt(connection)
     if adapter.is_async:
         raise TypeError(f"This {type(connection).__name__} is async. Use `await {instead}(...)`.")
-    if in_transaction:
-        adapter.pin()
-    return complete(adapter.run(operation))
+    return complete(_start(adapter, operation, in_transaction))
 
 
 def call_async(
@@ -29,9 +30,14 @@ def call_async(
     adapter = adapt(connection)
     if not adapter.is_async:
         raise TypeError(f"This {type(connection).__name__} is not async. Use `{instead}(...)`, without await.")
-    if in_transaction:
-        adapter.pin()
-    return _MustAwait(adapter.run(operation), what)
+    return _MustAwait(_start(adapter, operation, in_transaction), what)
+
+
+def _start(adapter: Adapter, operation: Operation[T], in_transaction: bool) -> Coroutine[Any, Any, T]:
+    if not in_transaction:
+        return adapter.run_and_commit(operation)
+    adapter.pin()
+    return adapter.run(operation)
 
 
 class _MustAwait(Coroutine[Any, Any, T]):

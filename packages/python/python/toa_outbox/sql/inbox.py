@@ -64,7 +64,9 @@ class Inbox:
 
     @classmethod
     def open(cls, connection: Any, *, table: str = "inbox") -> Inbox:
-        """Opens the inbox, creating its table if needed. Call this once at startup, then commit.
+        """Opens the inbox, creating its table if needed. Call this once at startup.
+
+        If a transaction is open, this joins it. Otherwise it commits, and leaves none open.
 
         Raises:
             RuntimeError: The table is missing, and creating it would commit a MySQL transaction.
@@ -87,7 +89,10 @@ class Inbox:
         return call(connection, _claim(self.table, consumer, message), instead="AsyncInbox.claim")
 
     def prune(self, connection: Any, *, keep_days: float = 30) -> int:
-        """Deletes the records older than `keep_days` (at least 1), and returns their number."""
+        """Deletes the records older than `keep_days` (at least 1), and returns their number.
+
+        Like `open`, this commits unless a transaction is open.
+        """
         return call(connection, _prune(self.table, keep_days), instead="AsyncInbox.prune", in_transaction=False)
 
 

@@ -55,7 +55,7 @@ class Adapter(ABC):
         return await operation(self)
 
     async def run_and_commit(self, operation: Operation[T]) -> T:
-        """Like `run`, but commits a transaction that the statements began. For the test helpers."""
+        """Like `run`, but ends a transaction that the statements began. One of the caller stays open."""
         return await self.run(operation)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 from ..status import is_mysql_idle
@@ -27,12 +27,17 @@ class DbApiAdapter(Adapter):
             return read_cursor(cursor)
 
     async def run_and_commit(self, operation: Operation[T]) -> T:
-        was_idle = await self._is_idle()
-        try:
+        if not await self._is_idle():
             return await self.run(operation)
-        finally:
-            if was_idle:
-                self.driver.commit()
+        try:
+            result = await self.run(operation)
+        except BaseException:
+            # This fails if the connection is lost, which must not hide the first error.
+            with suppress(Exception):
+                self.driver.rollback()
+            raise
+        self.driver.commit()
+        return result
 
     async def _is_idle(self) -> bool:
         if self.dialect == "mysql":

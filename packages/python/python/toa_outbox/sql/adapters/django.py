@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from .base import Adapter, Result, dialect_named, no_transaction
-from .dbapi import read_cursor
+from .base import Result, dialect_named, no_transaction
+from .dbapi import DbApiAdapter, read_cursor
 
 
-class DjangoAdapter(Adapter):
+class DjangoAdapter(DbApiAdapter):
     def __init__(self, connection: Any) -> None:
         self._connection, self.dialect = connection, dialect_named(connection.vendor)
 
@@ -22,3 +22,10 @@ class DjangoAdapter(Adapter):
         with self._connection.cursor() as cursor:
             cursor.execute(statement.replace("?", "%s"), values)
             return read_cursor(cursor)
+
+    async def _is_idle(self) -> bool:
+        # With autocommit there is nothing to end, and an `atomic` block ends its own transaction.
+        if self._connection.get_autocommit() or self._connection.in_atomic_block:
+            return False
+        self.driver = self._connection.connection
+        return await super()._is_idle()
