@@ -113,7 +113,7 @@ mod util;
 pub use client::sql::{SqlDatabase, SqlInbox, SqlOutbox};
 pub use client::{
     builder::Builder,
-    dedup::{InboxMessage, ToaMessage},
+    dedup::{InboxMessage, ToaMessage, WebhookId},
     event::{Cancellation, Event},
     health::HealthReport,
     subscription::{Subscription, SubscriptionEvent},

@@ -5,6 +5,8 @@ mod headers;
 
 use std::borrow::Cow;
 
+use percent_encoding::percent_decode_str;
+
 use crate::{
     error::{Error, Result},
     routing::message::Message,
@@ -91,6 +93,41 @@ impl<T> InboxMessage for ToaMessage<T> {
 
     fn label(&self) -> Option<Cow<'_, str>> {
         Some("toa".into())
+    }
+}
+
+/// The `webhook-id` header of a request with a single message.
+///
+/// Deduplicate webhooks by this, because their signature does not cover the `toa-*` headers. For a
+/// batch, pass each element's `(component, row, label)` instead.
+///
+/// ```
+/// use toa_outbox::{InboxMessage, WebhookId};
+///
+/// let id = WebhookId("shop.orders/placed/order%207");
+/// assert_eq!(id.row_id().as_deref(), Some("order 7"));
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct WebhookId<'a>(pub &'a str);
+
+impl WebhookId<'_> {
+    fn part(&self, index: usize) -> Option<Cow<'_, str>> {
+        let part = self.0.splitn(3, '/').nth(index)?;
+        percent_decode_str(part).decode_utf8().ok()
+    }
+}
+
+impl InboxMessage for WebhookId<'_> {
+    fn component(&self) -> Option<Cow<'_, str>> {
+        self.part(0)
+    }
+
+    fn row_id(&self) -> Option<Cow<'_, str>> {
+        self.part(2)
+    }
+
+    fn label(&self) -> Option<Cow<'_, str>> {
+        self.part(1)
     }
 }
 

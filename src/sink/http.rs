@@ -31,19 +31,14 @@ use self::{
     credentials::{CredentialStore, Credentials},
     destinations::Destinations,
     response::Response,
-    signature::{batch_id, sign},
+    signature::{batch_id, sign, webhook_id},
     templates::Templates,
 };
 use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
     error::{BoxError, Error},
     model::{failure::Fault, sink::HealthIssue},
-    routing::{
-        cloud_event::{delivery_kind, message_id},
-        encoding::Encoding,
-        format::Format,
-        message::Message,
-    },
+    routing::{cloud_event::delivery_kind, encoding::Encoding, format::Format, message::Message},
 };
 
 pub use builder::HttpBuilder;
@@ -73,7 +68,7 @@ const ORIGIN: &str = "http sink";
 ///
 /// | Header | Value |
 /// | --- | --- |
-/// | `webhook-id` | The message id, `<row>.<label>`. For a batch, a hash of its message ids. |
+/// | `webhook-id` | `<component>/<label>/<row>`; see [`WebhookId`](crate::WebhookId). For a batch, a hash of those of its messages. |
 /// | `webhook-timestamp` | The send time in Unix seconds. |
 /// | `webhook-signature` | One [Standard Webhooks] signature per [secret](HttpBuilder::secret), if any. |
 /// | `toa-delivery` | `replay` if the request has a message that an operator replayed, else `live`. |
@@ -81,9 +76,10 @@ const ORIGIN: &str = "http sink";
 /// | `toa-row`, `toa-label`, `toa-component`, `toa-entity` (JSON), `toa-time` | The message's metadata. |
 /// | `toa-key`, `toa-seq` | The [key](Message::key) and [sequence number](Message::sequence), if the row has them. |
 ///
-/// In ids and metadata headers, `%` and everything except visible ASCII is percent-encoded. In ids,
-/// so are dots in the row id. The event's trace headers and `x-` headers are sent too, unless they
-/// are configured on the sink or commonly control authentication, forwarding or the method.
+/// In ids and metadata headers, `%` and everything except visible ASCII is percent-encoded. In a
+/// body's `id`, so are dots in the row id. The event's trace headers and `x-` headers are sent too,
+/// unless they are configured on the sink or commonly control authentication, forwarding or the
+/// method.
 ///
 /// With a [batch size](HttpBuilder::batch_size) above 1, the body is a JSON array, even for one
 /// message, and holds the metadata and event headers. `entity` and `time` are null if unknown, and
@@ -189,7 +185,7 @@ impl Http {
                 }
                 self.templates.set_headers(&mut headers, message)?;
                 url = self.templates.url(message)?;
-                message_id(message)
+                webhook_id(message)
             }
             _ => batch_id(batch),
         };

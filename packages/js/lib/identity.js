@@ -2,7 +2,7 @@
 
 // Derives the inbox key from a received message.
 
-const { header } = require('./webhook')
+const { header, signedId } = require('./webhook')
 
 /** The percent-encoded headers of webhook requests, Kafka records and NATS messages. */
 const TOA_HEADERS = ['toa-row', 'toa-label', 'toa-component']
@@ -31,7 +31,7 @@ function recordId(consumer, message) {
     throw new TypeError("The consumer name must be a non-empty string without '/', such as 'billing'")
   }
   const [row, label, component] = readIdentity(message)
-  if (!isNonEmptyString(row)) throw missingIdError(consumer, 'id', 'message_id in RabbitMQ, toa-row in Kafka and NATS, row in a webhook, id in the body of a Toa message')
+  if (!isNonEmptyString(row)) throw missingIdError(consumer, 'id', 'message_id in RabbitMQ, toa-row in Kafka and NATS, a matching webhook-id or row in a webhook, id in the body of a Toa message')
   if (!isIdSegment(label)) throw missingIdError(consumer, 'label', 'type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook')
   // The component is optional in hand-built identities.
   return `${consumer}/${component ?? ''}/${label}/${row}`
@@ -39,6 +39,8 @@ function recordId(consumer, message) {
 
 /** Returns the row id, label and component, or nothing if they are missing or wrongly encoded. */
 function readIdentity(message) {
+  // Whoever has captured a request can add or replace any header that is not signed.
+  if (header(Object(message), 'webhook-signature') != null) return readIdentity(signedId(message))
   const toaId = readToaId(message)
   // Toa's id covers the component and the event.
   if (toaId) return [toaId, 'toa']

@@ -5,6 +5,8 @@ const { isAnyArrayBuffer } = require('node:util/types')
 
 const TOLERANCE_MS = 5 * 60_000
 const SECRET_PREFIX = 'whsec_'
+/** The signature does not cover these headers, but it covers `webhook-id`, which joins them. */
+const ID_HEADERS = ['toa-component', 'toa-label', 'toa-row']
 
 class InvalidSignature extends Error {
   name = 'InvalidSignature'
@@ -30,8 +32,18 @@ function verify(headers, body, secret) {
 
   const signature = createHmac('sha256', key).update(`${id}.${timestamp}.`).update(body).digest('base64')
   // During secret rotation the header has one signature per secret.
-  if (signatures.split(' ').some((actual) => constantTimeEqual(actual, `v1,${signature}`))) return
-  throw new InvalidSignature('The signature does not match: the secret is wrong or the body was modified')
+  if (!signatures.split(' ').some((actual) => constantTimeEqual(actual, `v1,${signature}`))) {
+    throw new InvalidSignature('The signature does not match: the secret is wrong or the body was modified')
+  }
+  if (!signedId(headers)) throw new InvalidSignature('The headers toa-component, toa-label and toa-row do not match the signed webhook-id')
+}
+
+/** Returns the headers that `webhook-id` stands for, or null if the request has different ones. */
+function signedId(headers) {
+  const parts = /^([^/]*)\/([^/]*)\/(.*)$/.exec(header(headers, 'webhook-id'))?.slice(1) ?? []
+  const received = ID_HEADERS.map((name) => header(headers, name))
+  const isSame = received.every((value) => value == null) || received.every((value, index) => value === parts[index])
+  return isSame ? Object.fromEntries(ID_HEADERS.map((name, index) => [name, parts[index]])) : null
 }
 
 function requireHeader(headers, name) {
@@ -62,4 +74,4 @@ function header(headers, name) {
   return headers[Object.keys(headers).find((key) => key.toLowerCase() === name)]
 }
 
-module.exports = { header, InvalidSignature, verify }
+module.exports = { header, InvalidSignature, signedId, verify }

@@ -16,6 +16,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::causes;
+use super::signature::webhook_id;
 use crate::{
     model::pause::is_valid_circuit,
     routing::{cloud_event::message_id, message::Message},
@@ -171,7 +172,11 @@ impl Response {
             if json.get("disposition").is_some() {
                 return Err(INVALID_DISPOSITION);
             }
-            for entry in entries.map_err(|_| INVALID_DISPOSITION)? {
+            for mut entry in entries.map_err(|_| INVALID_DISPOSITION)? {
+                // A raw payload has no other id than that of its request.
+                if entry.id == webhook_id(&batch[0]) {
+                    entry.id.clone_from(&ids[0]);
+                }
                 // Rows of different outboxes can share an id. Bisection then separates them.
                 let is_unique = ids.iter().filter(|id| **id == entry.id).count() == 1;
                 if !is_unique || each.insert(entry.id, entry.disposition).is_some() {

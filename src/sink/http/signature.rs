@@ -7,7 +7,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 
 use crate::{
     model::canonical::digest,
-    routing::{cloud_event::message_id, message::Message},
+    routing::{cloud_event::escape, message::Message},
 };
 
 /// Decodes `whsec_` followed by padded base64, the only form that all official libraries and the
@@ -30,9 +30,16 @@ pub(super) fn sign(keys: &[hmac::Key], id: &str, timestamp: u64, body: &[u8]) ->
     signatures
 }
 
+/// Returns `<component>/<label>/<row id>`. The signature covers no other header, so this one must
+/// hold everything that an inbox deduplicates by.
+pub(super) fn webhook_id(message: &Message) -> String {
+    let parts = [message.component(), message.label(), message.row_id()];
+    parts.map(escape).join("/")
+}
+
 /// Returns an id that depends only on the batch's message ids, regardless of their order.
 pub(super) fn batch_id(batch: &[Message]) -> String {
-    let mut ids: Vec<String> = batch.iter().map(message_id).collect();
+    let mut ids: Vec<String> = batch.iter().map(webhook_id).collect();
     ids.sort_unstable();
     format!("batch_{}", hex::encode(digest(ids.join("\n").as_bytes())))
 }

@@ -36,7 +36,7 @@ async fn single_message_has_raw_body_and_metadata_headers() {
     assert_eq!(request.request_line, "POST /hunter2?t=1 HTTP/1.1");
     assert_eq!(request.body, [0, 255]);
     for (name, value) in [
-        ("webhook-id", "a%20b.created"),
+        ("webhook-id", "tea.pots/created/a%20b"),
         ("content-type", "application/bson"),
         ("toa-delivery", "live"),
         ("toa-attempt", "1"),

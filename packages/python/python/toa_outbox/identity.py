@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import unquote
 from uuid import UUID
 
-from .webhooks import lowercase_keys
+from .webhooks import lowercase_keys, signed_id
 
 # The percent-encoded headers of webhook requests, Kafka records and NATS messages.
 _TOA_HEADERS = ("toa-row", "toa-label", "toa-component")
@@ -39,7 +39,8 @@ def record_id(consumer: str, message: Any) -> str:
     row, label, component = _identity(message)
     if not row or not isinstance(row, str):
         location = (
-            "message_id in RabbitMQ, toa-row in Kafka and NATS, row in a webhook, id in the body of a Toa message"
+            "message_id in RabbitMQ, toa-row in Kafka and NATS, a matching webhook-id or row in a webhook, "
+            "id in the body of a Toa message"
         )
         raise _missing_id(consumer, "id", location)
     if not _is_id_segment(label):
@@ -49,9 +50,12 @@ def record_id(consumer: str, message: Any) -> str:
 
 def _identity(message: Any) -> tuple[Any, Any, Any]:
     """Returns the message's row id, label and optional component."""
-    if toa_id := _toa_id(message):
-        return toa_id, "toa", None  # the id covers the component and the event
     fields = _fields(message)
+    # Whoever has captured a request can add or replace any header that is not signed.
+    if "webhook-signature" in fields:
+        fields = signed_id(fields) or {}
+    elif toa_id := _toa_id(message):
+        return toa_id, "toa", None  # the id covers the component and the event
     names = next((names for names in _IDENTITY_FIELDS if fields.get(names[0]) is not None), _IDENTITY_FIELDS[-1])
     row, label, component = (fields.get(name) for name in names)
     if names == _TOA_HEADERS:

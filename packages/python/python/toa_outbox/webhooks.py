@@ -6,10 +6,14 @@ import base64
 import binascii
 import hmac
 import time
+from collections.abc import Mapping
 from typing import Any
 
 _SECRET_PREFIX = "whsec_"
 _TOLERANCE_SECONDS = 5 * 60
+
+# The signature does not cover these headers, but it covers `webhook-id`, which joins them.
+_ID_HEADERS = ("toa-component", "toa-label", "toa-row")
 
 
 class InvalidSignature(Exception):
@@ -18,6 +22,8 @@ class InvalidSignature(Exception):
 
 def verify(headers: Any, body: bytes | bytearray | str, secret: str) -> None:
     """Verifies a webhook request's signature, and that its timestamp is within five minutes of now.
+
+    This covers the body, `webhook-id`, and the headers `toa-component`, `toa-label` and `toa-row`.
 
     Args:
         headers: The request headers, as provided by your web framework.
@@ -43,6 +49,15 @@ def verify(headers: Any, body: bytes | bytearray | str, secret: str) -> None:
     expected = b"v1," + base64.b64encode(hmac.digest(_decode_secret(secret), signed, "sha256"))
     if not any(hmac.compare_digest(_to_bytes(signature), expected) for signature in signatures.split()):
         raise InvalidSignature("The signature does not match: the secret is wrong or the body was modified.")
+    if signed_id(fields) is None:
+        raise InvalidSignature("The headers toa-component, toa-label and toa-row do not match the signed webhook-id.")
+
+
+def signed_id(fields: Mapping[str, Any]) -> dict[str, str] | None:
+    """Returns the headers that `webhook-id` stands for, or None if the request has different ones."""
+    signed = dict(zip(_ID_HEADERS, str(fields.get("webhook-id")).split("/", 2)))
+    received = {name: fields[name] for name in _ID_HEADERS if name in fields}
+    return signed if received in (signed, {}) else None
 
 
 def lowercase_keys(headers: Any) -> dict[str, Any]:

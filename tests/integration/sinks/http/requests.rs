@@ -3,12 +3,17 @@
 use std::{fs, process::Stdio};
 
 use serde_json::json;
-use test_support::{Fixture, Reply, TIMEOUT, WebhookServer, eventually, store_test};
-use toa_outbox::{Http, SinkOptions};
+use test_support::{
+    CliOutput, EVENT, Fixture, Reply, SECRET, TIMEOUT, WebhookServer, eventually, store_test,
+};
+use toa_outbox::{Http, InboxMessage, SinkOptions, WebhookId};
 use tokio::{io::AsyncWriteExt, process::Command};
 
 use super::{PATH, delivered, hook, numbers, open, wait_requests};
-use crate::{common::Library, sinks::emit};
+use crate::{
+    common::{Library, seeded::named_row},
+    sinks::emit,
+};
 
 #[store_test(mongodb, sql, workers = 2)]
 async fn default_sends_up_to_32_single_messages_concurrently() {
@@ -77,6 +82,47 @@ async fn documented_secrets_verify_with_the_official_library() {
     let stdin = python.stdin.as_mut().unwrap();
     stdin.write_all(input.as_bytes()).await.unwrap();
     assert!(python.wait().await.unwrap().success());
+}
+
+/// Prints the inbox key of a request, and checks that no changed header gives it another.
+const TAMPER: &str = "
+import json, sys
+from toa_outbox import InvalidSignature, MissingId, verify
+from toa_outbox.identity import record_id
+headers, body, secret = json.loads(sys.argv[1])
+verify(headers, body, secret)
+print(record_id('billing', headers))
+for name in 'toa-component', 'toa-label', 'toa-row':
+    forged = {**headers, name: 'other'}
+    for check in lambda: verify(forged, body, secret), lambda: record_id('billing', forged):
+        try:
+            check()
+        except (InvalidSignature, MissingId):
+            continue
+        sys.exit(f'accepted another {name}')
+";
+
+#[store_test(mongodb, sql)]
+async fn captured_request_is_deduplicated_by_signed_values() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    let ids = [fixture.insert(named_row("a/b c")).await];
+    let _sidecar = fixture.start();
+    fixture.wait_received("hook", &ids).await;
+    let request = fixture.requests("hook").remove(0);
+
+    let id = WebhookId(request.header("webhook-id"));
+    let parts = [id.component(), id.label(), id.row_id()].map(Option::unwrap);
+    assert_eq!(parts, [&*fixture.component(), EVENT, "a/b c"]);
+
+    let body = String::from_utf8_lossy(&request.body);
+    let input = json!([request.headers, body, SECRET]).to_string();
+    let libraries = concat!(env!("CARGO_MANIFEST_DIR"), "/.servers/python");
+    let mut python = Command::new("python3");
+    python
+        .args(["-c", TAMPER, &input])
+        .env("PYTHONPATH", libraries);
+    let output = CliOutput::of(python).await.assert_code(0);
+    assert_eq!(output.stdout.trim(), format!("billing/{}", parts.join("/")));
 }
 
 #[store_test(mongodb, sql, workers = 2)]
