@@ -4,7 +4,7 @@
 //!
 //! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records), the latter
 //!   with their [manifests](manifest)
-//! - `{ sink }`: a pause and the time of the last retry request, which apply to all outboxes
+//! - `{ sink }`: a pause, a hold and the time of the last retry request, for all outboxes
 //! - `{ consumers }`: the partitions of a sink that have had [consumers]
 //! - `{ health, instance }`: the [health report](health) of a sink on one instance
 //! - `{ cursor }` and `{ watermark }`: the positions of an ordered sink
@@ -173,6 +173,9 @@ impl RegistrySnapshot {
                 self.paused.extend(pause.map(|it| (sink.to_owned(), it)));
                 self.retry_requests
                     .extend(retry_at.map(|it| (sink.to_owned(), it)));
+                if get_datetime(&document, "heldUntil") > get_datetime(&document, "now") {
+                    self.held.insert(sink.to_owned());
+                }
             }
             self.add_report(&document);
             let issues = cursors::parse_issues(&document).unwrap_or_default();

@@ -162,10 +162,10 @@ impl Admin {
     ///
     /// Without a state, it selects dead letters. An id also selects a row that is unreadable,
     /// scheduled or unroutable and, with a sink, its outstanding deliveries to that sink.
-    /// Discarding an outstanding delivery is recorded in the audit log, which the console shows. It
-    /// does not recall a message that is being sent, and a sink with commit or audit order may
-    /// still send it within a second. A key that the delivery blocked continues within 12 poll
-    /// intervals.
+    /// Discarding an outstanding delivery is recorded in the audit log, which the console shows. If
+    /// the delivery is due and a relay is running, the call first holds the sink for six seconds,
+    /// so that the relay does not send what it has queued. It does not recall a message that is
+    /// being sent. A key that the delivery blocked continues within 12 poll intervals.
     ///
     /// See [`Action`] for errors and cancel safety.
     pub fn discard(&self, filter: Filter) -> Action {

@@ -1,6 +1,7 @@
 //! Plans a replay or a discard. Either only changes stored state; relays do the sending.
 
 mod apply;
+mod hold;
 mod outcomes;
 mod overtaken;
 mod steps;
@@ -328,10 +329,21 @@ impl<'a> Plan<'a> {
         self.requested.ids.iter().filter_map(message).collect()
     }
 
-    /// Returns a warning for each selected sink that is paused or has no running relay.
+    /// Returns the sinks that lose outstanding deliveries, which their relays may have read.
+    fn sinks_to_hold(&self) -> BTreeSet<String> {
+        self.steps()
+            .filter(|(_, step)| matches!(step, Step::DiscardOutstanding { .. }))
+            .map(|(route, _)| route.sink.to_string())
+            .collect()
+    }
+
+    /// Returns a warning for each selected sink that is paused or has no running relay, or that may
+    /// be sending what is discarded.
     pub(crate) async fn warnings(&self) -> Result<Vec<String>> {
         if self.operation == Operation::Discard {
-            return Ok(Vec::new());
+            let warn =
+                |sink| format!("a message that sink {sink} is already sending may still arrive");
+            return Ok(self.sinks_to_hold().into_iter().map(warn).collect());
         }
         let mut routes = BTreeSet::new();
         for item in &self.items {

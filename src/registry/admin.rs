@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, time::Duration};
 use bson::doc;
 
 use super::{
-    Registration, RegistrationId, Registry, RegistrySnapshot, RouteId, SinkRecord, pause_id,
+    Registration, RegistrationId, Registry, RegistrySnapshot, RouteId, SinkRecord, get_datetime,
+    pause_id,
 };
 use crate::{
     error::Result,
@@ -103,6 +104,18 @@ impl Registry {
     pub(crate) async fn request_retry(&self, sink: &str) -> Result<()> {
         self.upsert("requesting a retry", &pause_id(sink), |stored, now| {
             stored.insert("retryAt", now);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Makes every instance that reads the registry within `duration` treat the sink as paused.
+    pub(crate) async fn hold(&self, sink: &str, duration: Duration) -> Result<()> {
+        self.upsert("holding a sink", &pause_id(sink), |stored, now| {
+            let until = now.saturating_add_duration(duration);
+            if get_datetime(stored, "heldUntil") < Some(until) {
+                stored.insert("heldUntil", until);
+            }
             Ok(())
         })
         .await

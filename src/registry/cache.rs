@@ -15,6 +15,9 @@ const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(4);
 /// How late a refresh may be before a writer without sinks stops omitting rows.
 const OMIT_MARGIN: Duration = Duration::from_secs(2);
 
+/// How long it takes until every instance has seen a change, whatever its interval.
+pub(crate) const MAX_NOTICE: Duration = MAX_REFRESH_INTERVAL.saturating_add(OMIT_MARGIN);
+
 pub(crate) struct RegistryCache {
     pub(crate) registry: Registry,
     snapshot: watch::Sender<Arc<RegistrySnapshot>>,

@@ -136,6 +136,8 @@ pub(crate) struct RegistrySnapshot {
     pub(super) resolved: BTreeMap<String, Vec<SinkRecord>>,
     pub(super) consumers: BTreeMap<String, ConsumerHistory>,
     pub(crate) paused: BTreeMap<String, Pause>,
+    /// The sinks that must not send while an operator discards their deliveries.
+    pub(crate) held: BTreeSet<String>,
     /// When an operator last asked each sink to end its backoff.
     pub(crate) retry_requests: BTreeMap<String, Date>,
     pub(crate) issues: Vec<HealthIssue>,

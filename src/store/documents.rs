@@ -46,6 +46,7 @@ pub(super) const REGISTRY_FIELDS: &[&str] = &[
     "forgotten",
     "paused",
     "retryAt",
+    "heldUntil",
     "health",
     "streak",
     "failure",

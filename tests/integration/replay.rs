@@ -6,3 +6,4 @@ mod delivered;
 mod filters;
 mod keys;
 mod skipped;
+mod slow;

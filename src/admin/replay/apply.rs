@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use super::{
     Operation, Plan,
+    hold::Hold,
     outcomes::await_canary,
     steps::{SkipReason, Step, by_delivery},
 };
@@ -86,9 +87,16 @@ impl Plan<'_> {
     ) -> Result<()> {
         let (terms, is_replay) = (self.operator.terms, self.operation == Operation::Replay);
         let needs_whole_row = SkipReason::NeedsWholeRow(terms.sink);
-        let (started, summary) = (Instant::now(), &mut self.summary);
+        let mut hold = Hold::new(self.sinks_to_hold());
+        let mut started = Instant::now();
+        let summary = &mut self.summary;
         let mut needs_canary = limits.canary && is_replay && !dry_run;
         for item in &mut self.items {
+            let now = self.registry.now();
+            if !dry_run && item.steps.iter().any(|(_, step)| step.needs_hold(now)) {
+                // The wait does not count towards the time limit.
+                started += hold.ensure(self.operator.database, stop).await?;
+            }
             if stop.is_cancelled()
                 || limits.max_time.is_some_and(|max| started.elapsed() >= max)
                 || limits.max_rows.is_some_and(|max| summary.rows >= max)
@@ -129,7 +137,9 @@ impl Plan<'_> {
                     if !is_applied {
                         skipped = skipped.or(Some(match step {
                             Step::Skip(reason) => reason,
-                            Step::DiscardOutstanding if item.is_unreadable => &needs_whole_row,
+                            Step::DiscardOutstanding { .. } if item.is_unreadable => {
+                                &needs_whole_row
+                            }
                             _ => &SkipReason::Conflict,
                         }));
                         continue;
@@ -203,7 +213,9 @@ impl Step {
             Self::Unconfirmed if is_replay => Some(Transition::ReopenUnconfirmed(route)),
             Self::Unconfirmed => Some(Transition::DiscardUnconfirmed(route)),
             Self::ClearBackoff => Some(Transition::ClearBackoff(route)),
-            Self::DiscardOutstanding => Some(Transition::DiscardOutstanding { registry, route }),
+            Self::DiscardOutstanding { .. } => {
+                Some(Transition::DiscardOutstanding { registry, route })
+            }
             Self::DiscardUnroutable => Some(Transition::DiscardUnroutable(route)),
             Self::DiscardRow => Some(Transition::DiscardRow(routes)),
         }

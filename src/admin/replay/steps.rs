@@ -14,6 +14,9 @@ use crate::{
     },
 };
 
+/// The time that is allowed for the update of one row.
+const UPDATE_MILLIS: i64 = 1000;
+
 pub(super) enum Step {
     /// Replay or discard a dead letter.
     Dead(DeadDelivery),
@@ -27,7 +30,10 @@ pub(super) enum Step {
     ClearBackoff,
     /// Leave a due delivery unchanged. It can only be waiting for the backoff of its sink.
     RetrySink,
-    DiscardOutstanding,
+    DiscardOutstanding {
+        /// When the backoff of a failed delivery ends, in Unix milliseconds.
+        retry_at: Option<i64>,
+    },
     DiscardUnroutable,
     /// Discard all unfinished deliveries in one update. Every step of the row is of this kind.
     DiscardRow,
@@ -36,7 +42,16 @@ pub(super) enum Step {
 
 impl Step {
     pub(super) fn discards_outstanding(&self) -> bool {
-        matches!(self, Self::DiscardOutstanding | Self::DiscardRow)
+        matches!(self, Self::DiscardOutstanding { .. } | Self::DiscardRow)
+    }
+
+    /// Returns `true` if the step discards a delivery that a relay may have read by `now`, or may
+    /// read before the update.
+    pub(super) fn needs_hold(&self, now: i64) -> bool {
+        let Self::DiscardOutstanding { retry_at } = self else {
+            return false;
+        };
+        retry_at.is_none_or(|at| at <= now + UPDATE_MILLIS)
     }
 
     /// Returns `true` if a replay sends a message that was not outstanding.
@@ -172,7 +187,8 @@ fn discard_steps(
             let is_retrying = filter.state == Some(StateFilter::Retrying) && entry.error.is_some();
             let is_selected = (selects(StateFilter::Outstanding) || is_retrying)
                 && filter.matches(row, route, entry.error.as_deref());
-            is_selected.then_some(Step::DiscardOutstanding)
+            let retry_at = entry.next_attempt_at.filter(|_| entry.error.is_some());
+            is_selected.then_some(Step::DiscardOutstanding { retry_at })
         }
         RouteState::Unattempted if is_scheduled => {
             let is_selected = selects(StateFilter::Scheduled) && filter.matches(row, route, None);
@@ -180,7 +196,7 @@ fn discard_steps(
         }
         RouteState::Unattempted => {
             let is_selected = selects(StateFilter::Outstanding) && filter.matches(row, route, None);
-            is_selected.then_some(Step::DiscardOutstanding)
+            is_selected.then_some(Step::DiscardOutstanding { retry_at: None })
         }
         RouteState::Skipped(skipped) => {
             let step = match skipped.cause {

@@ -262,6 +262,15 @@ impl Dispatcher {
         attempts
     }
 
+    /// Makes the pumps and the key-ordered sinks read the rows again that they have read ahead.
+    pub(crate) fn forget_reads(&self) {
+        self.in_flight.expire_reads();
+        for sequencer in self.sinks.iter().filter_map(|sink| sink.sequencer.as_ref()) {
+            lock(&sequencer.keys).forget_rows();
+            sequencer.offered.notify_one();
+        }
+    }
+
     /// Offers a streamed row to the key-ordered sinks only.
     pub(crate) fn offer_streamed(&self, candidate: &Candidate) {
         for sink in &self.sinks {

@@ -270,6 +270,11 @@ impl InFlight {
         }
     }
 
+    /// Refuses the rows of the reads that have begun.
+    pub(crate) fn expire_reads(&self) {
+        lock(&self.state).expire_reads();
+    }
+
     /// Starts keeping written rows for the change listener. Call this before opening the stream.
     pub(crate) fn open_listener(&self) {
         lock(&self.state).listener = Some(ListenerState::default());
@@ -495,11 +500,15 @@ impl State {
             .is_some_and(|listener| listener.lag == Lag::None)
     }
 
+    fn expire_reads(&mut self) {
+        self.clock += 1;
+        self.min_valid_read = self.clock;
+    }
+
     /// Evicts written rows that no source can yield again, and enforces `capacity`.
     fn evict(&mut self, capacity: usize) {
         if self.written.len() > capacity {
-            self.clock += 1;
-            self.min_valid_read = self.clock;
+            self.expire_reads();
         }
         let oldest = self.reads.range(self.min_valid_read..).next().copied();
         let is_expired =
@@ -567,7 +576,7 @@ pub(crate) struct ReadGuard {
 }
 
 impl ReadGuard {
-    /// Returns `false` if the read is too old for its rows to be deduplicated.
+    /// Returns `false` if the read has expired, or is too old for its rows to be deduplicated.
     pub(crate) fn is_valid(&self) -> bool {
         self.started_at >= lock(&self.in_flight.state).min_valid_read
     }

@@ -395,9 +395,13 @@ impl Pump {
     async fn send(&self, candidates: &[Candidate], read: &ReadGuard) -> usize {
         let (dispatcher, mut sent) = (&self.dispatcher, 0);
         while sent < candidates.len() && dispatcher.wait_capacity(&candidates[sent]).await {
-            let count = dispatcher.dispatch(&candidates[sent..], Source::Pump(read));
+            let mut count = 0;
+            // A key-ordered sink would accept the rows of an expired read.
+            if read.is_valid() {
+                count = dispatcher.dispatch(&candidates[sent..], Source::Pump(read));
+            }
             if !read.is_valid() {
-                // The read is too old to deduplicate against, so poll again immediately.
+                // The read is too old, so poll again immediately.
                 dispatcher.timer.wake();
                 break;
             }

@@ -4,7 +4,7 @@
 mod expiry;
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -51,6 +51,8 @@ pub(crate) struct RegistryMaintainer {
     requests: Arc<Mutex<Vec<RegistrationRequest>>>,
     /// After a failure to store a pause: the number of failures, and when to try again.
     pause_backoff: Option<(usize, Instant)>,
+    /// The sinks that were held at the last refresh.
+    held: BTreeSet<String>,
     operations: Operations,
     /// Stalls if any step of a refresh hangs.
     progress: Operation,
@@ -77,6 +79,7 @@ impl RegistryMaintainer {
         Self {
             requests: requests.clone(),
             pause_backoff: None,
+            held: BTreeSet::new(),
             cache: cache.clone(),
             dispatchers: dispatchers.clone(),
             settings: settings.clone(),
@@ -145,6 +148,12 @@ impl RegistryMaintainer {
     async fn run_once(&mut self) -> Result<()> {
         let snapshot = self.cache.refresh().await?;
         self.expiry.observe(&snapshot, Instant::now());
+        // A hold has ended, and rows that were read before may have been discarded.
+        if !self.held.is_subset(&snapshot.held) {
+            let dispatchers = self.dispatchers.list();
+            dispatchers.iter().for_each(|it| it.forget_reads());
+        }
+        self.held.clone_from(&snapshot.held);
         update_drivers(&self.dispatchers.workers, &snapshot);
         let mut due = lock(&self.requests).clone();
         due.retain(|request| snapshot.needs_renewal(request));
@@ -343,11 +352,12 @@ async fn repeat_until<F: Future<Output = Result<bool>>>(
     Ok(false)
 }
 
-/// Applies the pauses, retry requests and consumer histories of `snapshot`.
+/// Applies the pauses, holds, retry requests and consumer histories of `snapshot`.
 pub(crate) fn update_drivers(workers: &[Arc<Worker>], snapshot: &RegistrySnapshot) {
     for worker in workers {
         let is_paused = snapshot.paused.contains_key(&*worker.name);
-        worker.driver.set_paused(is_paused);
+        let is_held = snapshot.held.contains(&*worker.name);
+        worker.driver.set_paused(is_paused || is_held);
         if let Some(&requested_at) = snapshot.retry_requests.get(&*worker.name) {
             worker.driver.set_retry_request(requested_at);
         }

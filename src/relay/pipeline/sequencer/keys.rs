@@ -293,6 +293,17 @@ impl<T> Keys<T> {
         }
     }
 
+    /// Drops all queued rows. Each key is looked up again before it sends another.
+    pub(crate) fn forget_rows(&mut self) {
+        for key in self.active.values_mut() {
+            key.queue.clear();
+            key.last = None;
+            key.has_more = true;
+        }
+        self.bytes = 0;
+        self.waiting.append(&mut self.ready);
+    }
+
     pub(crate) fn clear_blocked(&mut self) {
         self.blocked.clear();
     }

@@ -1,0 +1,67 @@
+//! Keeps relays from sending the deliveries that a discard changes.
+//!
+//! A relay may have read a due delivery long before a slow sink has room for it. A *hold* is a
+//! pause that ends by itself: relays return what they have queued, and afterwards read it again.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    error::Result,
+    lease::group::snapshot::MembershipSnapshot,
+    registry::{Registry, cache::MAX_NOTICE},
+    store::DatabaseRef,
+};
+
+/// How long a hold lasts after each renewal, and the remainder at which it is renewed.
+const DURATION: Duration = Duration::from_secs(3);
+const MIN_REMAINING: Duration = Duration::from_secs(2);
+
+pub(super) struct Hold {
+    sinks: BTreeSet<String>,
+    ends_at: Instant,
+}
+
+impl Hold {
+    /// Returns a hold that has not begun.
+    pub(super) fn new(sinks: BTreeSet<String>) -> Self {
+        Self {
+            sinks,
+            ends_at: Instant::now(),
+        }
+    }
+
+    /// Begins or renews the hold, and waits until the relays know of it. Returns the wait.
+    pub(super) async fn ensure(
+        &mut self,
+        database: &DatabaseRef,
+        stop: &CancellationToken,
+    ) -> Result<Duration> {
+        let remaining = self.ends_at.saturating_duration_since(Instant::now());
+        if remaining > MIN_REMAINING {
+            return Ok(Duration::ZERO);
+        }
+
+        let mut notice = Duration::ZERO;
+        if remaining.is_zero() {
+            let membership = MembershipSnapshot::load(database).await?;
+            let is_running = |sink: &String| !membership.live_instances(sink).is_empty();
+            if self.sinks.iter().any(is_running) {
+                notice = MAX_NOTICE;
+            }
+        }
+
+        let registry = Registry::new(database);
+        self.ends_at = Instant::now() + notice + DURATION;
+        for sink in &self.sinks {
+            registry.hold(sink, notice + DURATION).await?;
+        }
+        stop.run_until_cancelled(sleep(notice)).await;
+        Ok(notice)
+    }
+}
