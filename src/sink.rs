@@ -135,9 +135,10 @@ pub trait Sink: Send + Sync + 'static {
         "custom"
     }
 
-    /// Returns the options that [`Builder::sink`](crate::Builder::sink) uses for this sink.
+    /// Returns the options that [`Builder::sink`](crate::Builder::sink) uses for this sink. Their
+    /// retry policy also applies to other options that [set none](SinkOptions::retry).
     fn default_options(&self) -> SinkOptions {
-        SinkOptions::new()
+        SinkOptions::for_kind(self.kind())
     }
 
     /// Returns the part of the destination that `message` goes to, such as an exchange or a topic.

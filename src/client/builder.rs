@@ -10,7 +10,7 @@ use futures::FutureExt;
 use crate::{
     error::{BoxError, Error, Result},
     lease::Membership,
-    model::{retry::RetryPolicy, sink::Order},
+    model::sink::Order,
     registry::{Registry, RegistrySnapshot},
     relay::{
         AttachedOutbox, Relay,
@@ -33,8 +33,6 @@ use crate::{
 
 #[cfg(feature = "amqp")]
 use crate::sink::amqp::Amqp;
-
-const MAX_HANDLER_ATTEMPTS: u32 = 10;
 
 /// Configures an outbox in `D`, a `mongodb::Database` or a sqlx pool; see
 /// [`Outbox::builder`](crate::Outbox::builder). Sinks cannot be changed after opening.
@@ -108,8 +106,7 @@ impl<D> Builder<D> {
         self
     }
 
-    /// Sets the options of the default sink, `amqp`, which is otherwise unordered and uses
-    /// [`RetryPolicy::forever`]. Note that [`SinkOptions::new`] has a different retry policy.
+    /// Sets the options of the default sink, `amqp`, which is otherwise unordered.
     #[cfg(feature = "amqp")]
     pub fn amqp_options(mut self, options: SinkOptions) -> Self {
         self.amqp_options = Some(options);
@@ -149,8 +146,8 @@ impl<D> Builder<D> {
         self.sinks.push(SinkSpec {
             name: name.into().into(),
             patterns: patterns.into_iter().map(Into::into).collect(),
+            options: options.or(sink.default_options()),
             sink: Arc::new(sink),
-            options,
         });
         self
     }
@@ -204,7 +201,6 @@ impl<D> Builder<D> {
     /// Sets the options of the [handlers](Self::consume) called `name`, such as
     /// [key order](SinkOptions::key_order) or a retry policy.
     ///
-    /// The retry policy of `options` replaces the handlers' default of 10 attempts.
     /// [Opening](Self::open) fails if no handler has this name, or if `options` asks for commit or
     /// audit order.
     ///
@@ -277,9 +273,8 @@ impl<D> Builder<D> {
         let invalid =
             |name: &str, problem: &str| Error::setting("handler_options", "builder", name, problem);
         for (name, consumer) in consumers {
-            let options = self.handler_options.remove(&*name).unwrap_or_else(|| {
-                SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(MAX_HANDLER_ATTEMPTS))
-            });
+            let options = self.handler_options.remove(&*name).unwrap_or_default();
+            let options = options.or(consumer.default_options());
             if matches!(options.order, Order::Commit | Order::Audit) {
                 let problem = "handlers support only key order; for commit or audit order, \
                                implement `Sink`";
@@ -361,8 +356,8 @@ impl<D> Builder<D> {
                     Some(amqp) => amqp.clone(),
                     None => Amqp::start(&self.settings)?,
                 };
-                let options = self.amqp_options.take();
-                let options = options.unwrap_or_else(|| amqp.default_options());
+                let options = self.amqp_options.take().unwrap_or_default();
+                let options = options.or(amqp.default_options());
                 workers.add(DEFAULT_SINK, Arc::new(amqp), options, &self.settings);
             }
             #[cfg(not(feature = "amqp"))]

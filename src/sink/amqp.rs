@@ -39,11 +39,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{
     BatchError, Limits, Outcome, Sink,
     common::{limits::Batching, monitor::ConnectionMonitor},
-    options::SinkOptions,
 };
 use crate::{
     error::Result,
-    model::{retry::RetryPolicy, sink::HealthIssue},
+    model::sink::HealthIssue,
     routing::{
         encoding::Encoding, envelope::Envelope, format::Format, message::Message,
         template::Template,
@@ -268,10 +267,6 @@ impl Sink for Amqp {
 
     fn format(&self) -> Format {
         self.addressing.message_format()
-    }
-
-    fn default_options(&self) -> SinkOptions {
-        SinkOptions::new().retry(RetryPolicy::forever())
     }
 
     fn partition<'a>(&self, message: &'a Message) -> Cow<'a, str> {

@@ -78,8 +78,7 @@ pub(super) trait Table: DeserializeOwned {
     /// The value of the `kind` key.
     const KIND: &'static str;
 
-    /// For a message broker, its word for a destination, such as `exchange`. A broker's messages
-    /// are retried forever by default.
+    /// For a message broker, its word for a destination, such as `exchange`.
     const DESTINATION: Option<&'static str> = None;
 
     /// Whether `order` has no default, because the destination's users would assume one.

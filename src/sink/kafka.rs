@@ -113,7 +113,7 @@ impl Sink for Kafka {
     fn default_options(&self) -> SinkOptions {
         SinkOptions {
             requires_order: true,
-            ..SinkOptions::new()
+            ..SinkOptions::for_kind(self.kind())
         }
     }
 

@@ -26,10 +26,10 @@ use self::{
     connector::Connector,
     envelope::Envelope,
 };
-use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
+use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
     error::Error,
-    model::{failure::Fault, retry::RetryPolicy, sink::HealthIssue},
+    model::{failure::Fault, sink::HealthIssue},
     routing::{format::Format, message::Message},
     util::text::abbreviate,
 };
@@ -184,10 +184,6 @@ impl Sink for Nats {
 
     fn format(&self) -> Format {
         self.envelope.format.clone()
-    }
-
-    fn default_options(&self) -> SinkOptions {
-        SinkOptions::new().retry(RetryPolicy::forever())
     }
 
     fn readiness(&self) -> Option<watch::Receiver<bool>> {

@@ -13,6 +13,8 @@ use crate::{
 /// Failures after which a commit-order sink tests whether the row is a poison message.
 const ORDERED_MAX_ATTEMPTS: u32 = 5;
 
+const HANDLER_MAX_ATTEMPTS: u32 = 10;
+
 /// Delivery options for one sink. See [`Builder::sink_with`](crate::Builder::sink_with).
 ///
 /// ```
@@ -23,6 +25,8 @@ const ORDERED_MAX_ATTEMPTS: u32 = 5;
 #[derive(Clone, Debug, Default)]
 pub struct SinkOptions {
     pub(crate) retry: RetryPolicy,
+    /// Whether `retry` was chosen. Otherwise the sink's default replaces it.
+    pub(crate) has_retry: bool,
     pub(crate) order: Order,
     /// Set in the default options of a sink whose user has to choose the order.
     pub(crate) requires_order: bool,
@@ -83,9 +87,28 @@ impl OrderOptions {
 }
 
 impl SinkOptions {
-    /// Returns the defaults: unordered, [`RetryPolicy::backoff`], and starting with the backlog.
+    /// Returns the defaults: unordered, starting with the backlog, and with the sink's own
+    /// [retry policy](Self::retry).
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Returns the defaults for a [kind](crate::Sink::kind) of sink, in Rust and in TOML.
+    pub(crate) fn for_kind(kind: &str) -> Self {
+        Self::new().retry(match kind {
+            "amqp" | "kafka" | "nats" => RetryPolicy::forever(),
+            "handler" => RetryPolicy::backoff().max_attempts(HANDLER_MAX_ATTEMPTS),
+            _ => RetryPolicy::backoff(),
+        })
+    }
+
+    /// Takes the retry policy from `defaults`, unless one was chosen.
+    pub(crate) fn or(self, defaults: Self) -> Self {
+        if self.has_retry {
+            self
+        } else {
+            self.retry(defaults.retry)
+        }
     }
 
     /// Like [`new`](Self::new), but with [`RetryPolicy::webhook`].
@@ -134,9 +157,8 @@ impl SinkOptions {
     /// Requires a replica set: opening the outbox fails on a standalone server.
     pub fn commit_order() -> Self {
         Self {
-            retry: RetryPolicy::backoff().max_attempts(ORDERED_MAX_ATTEMPTS),
             order: Order::Commit,
-            ..Self::default()
+            ..Self::new().retry(RetryPolicy::backoff().max_attempts(ORDERED_MAX_ATTEMPTS))
         }
     }
 
@@ -150,9 +172,8 @@ impl SinkOptions {
     /// those rows in id order.
     pub fn audit() -> Self {
         Self {
-            retry: RetryPolicy::forever(),
             order: Order::Audit,
-            ..Self::default()
+            ..Self::new().retry(RetryPolicy::forever())
         }
     }
 
@@ -171,8 +192,16 @@ impl SinkOptions {
     }
 
     /// Sets the retry policy.
-    pub fn retry(self, retry: RetryPolicy) -> Self {
-        Self { retry, ..self }
+    ///
+    /// Except in commit and audit order, it defaults to that of [`Sink::default_options`]:
+    /// [`RetryPolicy::forever`] for RabbitMQ, Kafka and NATS, and otherwise
+    /// [`RetryPolicy::backoff`], with 10 attempts for handlers.
+    ///
+    /// [`Sink::default_options`]: crate::Sink::default_options
+    pub fn retry(mut self, retry: RetryPolicy) -> Self {
+        self.retry = retry;
+        self.has_retry = true;
+        self
     }
 
     /// Sends only the messages for which `condition` returns `true`, whether they are changes or

@@ -4,6 +4,7 @@ mod amqp;
 mod conformance;
 mod custom;
 mod declared;
+mod defaults;
 mod file;
 mod harness;
 mod http;

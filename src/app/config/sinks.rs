@@ -319,18 +319,17 @@ impl SinkTable {
         order: Order,
         section: &Section<'_>,
     ) -> Result<(SinkOptions, Start, Retry)> {
-        let is_broker = kind.is_broker();
-        let (mut options, default_start, default_retry) = match order {
-            Order::None if is_broker => (SinkOptions::new(), Start::Backlog, Retry::Forever),
-            Order::None => (SinkOptions::new(), Start::Backlog, Retry::Backoff),
-            Order::Key if is_broker => (SinkOptions::key_order(), Start::Backlog, Retry::Forever),
-            Order::Key => (SinkOptions::key_order(), Start::Backlog, Retry::Backoff),
-            Order::Commit => (
-                SinkOptions::commit_order(),
-                Start::Beginning,
-                Retry::Backoff,
-            ),
-            Order::Audit => (SinkOptions::audit(), Start::Beginning, Retry::Forever),
+        let (mut options, default_start) = match order {
+            Order::None => (SinkOptions::new(), Start::Backlog),
+            Order::Key => (SinkOptions::key_order(), Start::Backlog),
+            Order::Commit => (SinkOptions::commit_order(), Start::Beginning),
+            Order::Audit => (SinkOptions::audit(), Start::Beginning),
+        };
+        let defaults = options.clone().or(SinkOptions::for_kind(kind.name));
+        let default_retry = if defaults.retry == RetryPolicy::forever() {
+            Retry::Forever
+        } else {
+            Retry::Backoff
         };
         let start = self.start.unwrap_or(default_start);
         options.starts_now = start == Start::Now;

@@ -9,7 +9,7 @@ use test_support::{
     kafka::{Kafka as Cluster, Listener, PASSWORD, USER},
     store_test, unique,
 };
-use toa_outbox::{Kafka, SaslMechanism, SinkOptions, Template};
+use toa_outbox::{Kafka, RetryPolicy, SaslMechanism, SinkOptions, Template};
 
 use super::numbers;
 use crate::{
@@ -79,7 +79,9 @@ impl SinkHarness for Harness {
             .sasl(SaslMechanism::ScramSha512, USER, PASSWORD)
             .topic(Template::literal(TOPIC))
             .message_key(key);
-        builder.sink_with(name, &[pattern], sink.build().unwrap(), SinkOptions::new())
+        // The default policy would keep retrying the rejected message.
+        let options = SinkOptions::new().retry(RetryPolicy::backoff());
+        builder.sink_with(name, &[pattern], sink.build().unwrap(), options)
     }
 
     async fn set_behavior(&self, next: Behavior) {

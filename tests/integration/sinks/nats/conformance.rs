@@ -9,7 +9,7 @@ use test_support::{
     nats::{Nats, Options, Tls},
     store_test,
 };
-use toa_outbox::{NatsBuilder, SinkOptions, Template};
+use toa_outbox::{NatsBuilder, RetryPolicy, SinkOptions, Template};
 use tokio::time::Duration;
 
 use super::{STREAM, payloads};
@@ -97,7 +97,8 @@ impl SinkHarness for Harness {
         });
         let sink = self.sink.clone().header("padding", padding);
         // The default policy would keep retrying the rejected message.
-        builder.sink_with(name, &[pattern], sink.build().unwrap(), SinkOptions::new())
+        let options = SinkOptions::new().retry(RetryPolicy::backoff());
+        builder.sink_with(name, &[pattern], sink.build().unwrap(), options)
     }
 
     async fn set_behavior(&self, behavior: Behavior) {
