@@ -224,8 +224,9 @@ impl Error {
         Self::setting(setting, "text", input, format!("expected {expected}"))
     }
 
-    /// Returns `true` if retrying the same call later may succeed. A retry after
-    /// [`OutcomeUnknown`](Self::OutcomeUnknown) may apply the change twice.
+    /// Returns `true` if retrying the same call later may succeed. That excludes
+    /// [`NotPublished`](Self::NotPublished) and [`OutcomeUnknown`](Self::OutcomeUnknown), after
+    /// which a retry may apply the change twice.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Setting { .. }
@@ -238,15 +239,16 @@ impl Error {
             | Self::TooLarge { .. }
             | Self::Unencodable { .. }
             | Self::IdTaken { .. }
+            | Self::NotPublished { .. }
             | Self::NotFound { .. } => false,
-            Self::Conflict { .. } | Self::BacklogFull { .. } | Self::NotPublished { .. } => true,
+            Self::Conflict { .. } | Self::BacklogFull { .. } => true,
             #[cfg(feature = "sql")]
             Self::Store { .. } if self.sql_failure().is_some_and(SqlFailure::is_permanent) => false,
             #[cfg(feature = "mongodb")]
             Self::Store { .. } if self.mongo_source().is_some_and(mongo::is_permanent) => false,
             Self::Store { .. } => true,
             #[cfg(feature = "mongodb")]
-            Self::OutcomeUnknown { .. } => true,
+            Self::OutcomeUnknown { .. } => false,
             #[cfg(feature = "mongodb")]
             Self::Driver(source) => !mongo::is_permanent(source),
         }

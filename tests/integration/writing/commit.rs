@@ -95,6 +95,7 @@ async fn unacknowledged_commit_times_out() {
         matches!(result, Ok(Err(Error::OutcomeUnknown { .. }))),
         "{result:?}"
     );
+    assert!(!result.unwrap().unwrap_err().is_retryable());
     // The commit was applied despite the error, so the pump publishes the row once.
     created.wait_for(1, TIMEOUT).await;
     fixture.wait_published().await;

@@ -49,7 +49,10 @@ async fn inline_rejection_is_not_retried() {
     let outbox = open_standalone(RejectingSink(sent.clone())).await;
     let result = timeout(CREATE_TIMEOUT, outbox.create(doc! {}, doc! {})).await;
     assert_eq!(sent.load(Relaxed), 1, "{result:?}");
-    assert!(result.is_ok_and(|result| result.is_err()));
+    // The entity is saved, so a retry would create another.
+    let error = result.unwrap().unwrap_err();
+    assert!(matches!(error, Error::NotPublished { .. }), "{error}");
+    assert!(!error.is_retryable());
 
     let entities = outbox.entities();
     let database = entities.client().database(&entities.namespace().db);
