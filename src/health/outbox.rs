@@ -60,8 +60,8 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
         }
         for source in &outbox.detached_sources {
             let cause = format!(
-                "the trigger that copies from {source} is missing or disabled, so new events in \
-                 that table are not delivered"
+                "the trigger that copies from {source} is missing or disabled, there or in a table \
+                 that inherits from it, so new events in that table are not delivered"
             );
             let source = shell_word(source);
             let remedy = format!(

@@ -95,6 +95,7 @@ impl CopyTriggers for SqlDatabase {
         let mut warnings = types::warnings(trigger, self.dialect);
         let defaults = self.nullable_defaults(&script).await?;
         warnings.extend(types::default_warnings(trigger, &defaults));
+        warnings.extend(self.partition_warning(&script).await?);
         Ok(Installed {
             trigger: script.trigger_name(),
             definer,
@@ -189,6 +190,26 @@ impl SqlDatabase {
             Dialect::Sqlite => return Ok(Vec::new()),
         };
         self.catalog(NO_PARAMS, &sql).await
+    }
+
+    /// Warns about a partitioned source, because PostgreSQL fires insert triggers for a moved row.
+    async fn partition_warning(&self, script: &Script<'_>) -> Result<Option<String>> {
+        if self.dialect != Dialect::Postgres {
+            return Ok(None);
+        }
+        let sql = format!(
+            "SELECT DISTINCT pg_get_partkeydef(relid) FROM pg_partition_tree(to_regclass({})) \
+             WHERE NOT isleaf",
+            literal(&script.quoted_source())
+        );
+        let keys = self.catalog(NO_PARAMS, &sql).await?.join(" and ");
+        Ok((!keys.is_empty()).then(|| {
+            format!(
+                "table {} is partitioned by {keys}; an update that moves a row to another \
+                 partition copies it again as a new event, so do not update those columns",
+                script.source
+            )
+        }))
     }
 
     /// Returns the name and type of each column, or nothing unless the source is a table.

@@ -162,6 +162,31 @@ async fn owner_can_add_partitions() {
 }
 
 #[store_test(postgres, every_store)]
+async fn inheritance_children_are_refused_and_reported() {
+    let (fixture, _) = setup(COLUMNS).await;
+    fixture.run(INIT).await;
+    fixture
+        .execute("CREATE TABLE child () INHERITS (legacy)")
+        .await;
+    fixture.assert_fails("check", "inherit").await;
+    fixture.assert_fails(INIT, "inheritance children").await;
+}
+
+#[store_test(postgres, every_store)]
+async fn rows_that_may_move_between_partitions_are_a_warning() {
+    let (fixture, _) = setup(COLUMNS).await;
+    let warning = "to another partition";
+    assert!(!fixture.run(INIT).await.text().contains(warning));
+
+    let create = format!("CREATE TABLE legacy ({COLUMNS}, sent bool) PARTITION BY LIST (sent)");
+    fixture.execute("DROP TABLE legacy").await;
+    fixture.execute(&create).await;
+    let output = fixture.run(INIT).await.text();
+    assert!(output.contains(warning), "{output}");
+    assert!(output.contains("LIST (sent)"), "{output}");
+}
+
+#[store_test(postgres, every_store)]
 async fn open_sessions_survive_a_migration_of_the_table() {
     let (fixture, _) = setup(COLUMNS).await;
     fixture.run(INIT).await;

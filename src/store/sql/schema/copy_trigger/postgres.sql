@@ -47,6 +47,10 @@ BEGIN
         RAISE 'an outbox cannot copy from itself; give the new outbox another name';
     ELSIF row_security_active(outbox_id) OR NOT has_table_privilege(outbox_id, 'INSERT') THEN
         RAISE 'the trigger could not insert into %; run this as the table''s owner', outbox_id;
+    ELSIF EXISTS (SELECT FROM pg_class JOIN pg_inherits ON inhparent = oid
+        WHERE oid = source_id AND relkind = 'r')
+    THEN
+        RAISE '% has inheritance children, whose inserts would not fire its trigger; make them partitions, or detach them with NO INHERIT', source_id;
     END IF;
     -- A function is not checked until it runs.
     EXECUTE format('SELECT %s FROM %s LIMIT 0', fields, source_id);

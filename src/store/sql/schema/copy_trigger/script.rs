@@ -105,6 +105,7 @@ impl Script<'_> {
     }
 
     /// Returns a condition that holds if the trigger exists and is enabled, on every partition.
+    /// Inheritance children do not get it.
     pub(super) fn is_working(&self) -> String {
         let (name, table) = (self.trigger_name(), literal(self.source.table.as_str()));
         match self.dialect {
@@ -113,7 +114,8 @@ impl Script<'_> {
                 "EXISTS (SELECT FROM pg_trigger own JOIN pg_class ON pg_class.oid = tgrelid \
                  JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE tgname = '{name}' \
                  AND relname = {table} AND {} AND NOT EXISTS (SELECT FROM pg_trigger \
-                 WHERE tgfoid = own.tgfoid AND tgenabled NOT IN ('O', 'A')))",
+                 WHERE tgfoid = own.tgfoid AND tgenabled NOT IN ('O', 'A')) AND (relkind = 'p' \
+                 OR NOT EXISTS (SELECT FROM pg_inherits WHERE inhparent = tgrelid)))",
                 self.source_schema().map_or_else(
                     || "pg_table_is_visible(tgrelid)".into(),
                     |schema| format!("nspname = {}", literal(schema))
