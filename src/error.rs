@@ -67,7 +67,8 @@ pub enum Error {
         source: BoxError,
     },
 
-    /// The session's state, or the server's topology, contents or privileges, rule out the call.
+    /// The state of the session or the relay, or the server's topology, contents or privileges,
+    /// rule out the call.
     #[error("database {database}: {problem}")]
     Unsupported {
         /// The database name.

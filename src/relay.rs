@@ -45,7 +45,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
-    error::Result,
+    error::{Error, Result},
     health::instance::Instance,
     lease::{Leases, Membership, Ownership},
     model::sink::IssueScope,
@@ -116,6 +116,7 @@ pub(crate) struct Relay {
     drained: CancellationToken,
     /// Cancelled when a task panics or the runtime drops it, which also ends the relay.
     pub(crate) crashed: CancellationToken,
+    crash_log: Once,
     /// Whether [`observe`](Self::observe) has seen every lease held.
     has_leased: AtomicBool,
     _stop_guard: DropGuard,
@@ -204,6 +205,7 @@ impl Relay {
             stop,
             drained,
             crashed,
+            crash_log: Once::new(),
             has_leased: AtomicBool::new(false),
             finished: finished.boxed().shared(),
         };
@@ -518,12 +520,27 @@ impl Relay {
             outbox.dispatcher.in_flight.flush().await;
             Ok(())
         };
-        tokio::select! {
+        let result = tokio::select! {
             biased;
             // A shutdown that times out never releases its in-flight rows.
             _ = self.finished.clone() => Ok(()),
             result = poll => result,
+        };
+        self.check_alive().and(result)
+    }
+
+    /// Fails if the relay has [crashed](Self::crashed). The first failure is also logged.
+    pub(crate) fn check_alive(&self) -> Result<()> {
+        if !self.crashed.is_cancelled() {
+            return Ok(());
         }
+        let problem = "this process delivers nothing, because the Tokio runtime that opened the \
+                       outbox was dropped, or a task of the relay panicked; open the outbox again, \
+                       in a runtime that outlives it";
+        let error = Error::unsupported(self.database.name(), problem);
+        self.crash_log
+            .call_once(|| tracing::error!(%error, "the relay is not running"));
+        Err(error)
     }
 
     /// Returns the state of a library's relay, whose sinks are active once its outbox is open. It

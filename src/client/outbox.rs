@@ -225,7 +225,8 @@ impl Outbox {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Store`] if the rows cannot be read.
+    /// Returns [`Error::Store`] if the rows cannot be read, and [`Error::Unsupported`] if the relay
+    /// has died, as it does with the runtime that opened the outbox.
     ///
     /// # Cancel safety
     ///
@@ -346,9 +347,11 @@ impl Outbox {
         id: RowId,
         bypass_limit: bool,
     ) -> Result<Option<StagedRow>> {
-        let Mode::Relayed(_, attached) = &self.inner.mode else {
+        let Mode::Relayed(relay, attached) = &self.inner.mode else {
             return Ok(None);
         };
+        // Only logged, because another instance or a restart delivers the row.
+        let _ = relay.check_alive();
         commit::require_transaction(session, self.inner.database.name()).await?;
         let content = prepare_content(&self.inner.component, event.content)?;
         if let Some(id) = &event.id {

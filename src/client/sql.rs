@@ -222,6 +222,10 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// - [`Error::Store`] if the database fails. Its source is a [`sqlx::Error`].
     pub async fn emit(&self, transaction: &mut Transaction<'_, DB>, event: Event) -> Result<RowId> {
         let (writer, connection) = (&self.inner.writer, DB::erase(transaction));
+        if let Some(started) = &self.inner.started {
+            // Only logged, because another instance or a restart delivers the row.
+            let _ = started.relay.check_alive();
+        }
         let row = self.inner.build_row(event)?;
         let admission = match &self.inner.limiter {
             Some(limiter) => limiter.admit(row.size()).await,
@@ -286,7 +290,8 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Store`] if the rows cannot be read.
+    /// Returns [`Error::Store`] if the rows cannot be read, and [`Error::Unsupported`] if the relay
+    /// has died, as it does with the runtime that opened the outbox.
     pub async fn run_once(&self) -> Result<()> {
         let Some(started) = &self.inner.started else {
             return Ok(());

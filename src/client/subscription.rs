@@ -151,6 +151,7 @@ impl SubscriptionHub {
         outbox: &AttachedOutbox,
         pattern: &str,
     ) -> Result<Subscription> {
+        relay.check_alive()?;
         let outbox = &outbox.dispatcher;
         let (sender, pushed) = watch::channel(());
         let buffer = Arc::new(Mutex::new(Buffer {

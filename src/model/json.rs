@@ -33,6 +33,16 @@ pub(crate) fn minify(json: &mut Vec<u8>) {
     json.truncate(written);
 }
 
+/// Counts the values of valid JSON. An empty array or object counts twice.
+pub(crate) fn count_values(json: &[u8]) -> usize {
+    let (mut index, mut count) = (0, 0);
+    while index < json.len() {
+        index += 1 + find_unquoted(&json[index..], |byte| b",[{".contains(byte));
+        count += 1;
+    }
+    count
+}
+
 /// Returns the index of the first byte outside a string that `is_match` accepts, or the length.
 fn find_unquoted(json: &[u8], is_match: impl Fn(&u8) -> bool) -> usize {
     let mut index = 0;

@@ -218,6 +218,16 @@ impl RawEvent {
         self.size
     }
 
+    /// Returns `true` if decoding the event would produce more than about `limit` values.
+    pub(crate) fn has_more_values_than(&self, limit: usize) -> bool {
+        self.size > limit
+            && match &self.payload {
+                Payload::Json(text) => json::count_values(text) > limit,
+                Payload::Bson(fields) => count_values(RawBsonRef::Document(fields)) > limit,
+                Payload::Binary { .. } => false,
+            }
+    }
+
     /// Returns the key of a named event, or null.
     pub(crate) fn key(&self) -> RawBsonRef<'_> {
         match &self.payload {
@@ -372,6 +382,15 @@ pub(crate) fn to_raw(value: &Bson) -> Result<RawBson, BsonError> {
 /// Returns a field of a validated document, or null if it is missing.
 fn get<'a>(document: &'a RawDocument, key: &str) -> RawBsonRef<'a> {
     document.get(key).ok().flatten().unwrap_or(RawBsonRef::Null)
+}
+
+/// Counts a validated value and those that it contains.
+fn count_values(value: RawBsonRef<'_>) -> usize {
+    1 + match value {
+        RawBsonRef::Array(values) => values.into_iter().flatten().map(count_values).sum(),
+        RawBsonRef::Document(fields) => fields.iter().flatten().map(|it| count_values(it.1)).sum(),
+        _ => 0,
+    }
 }
 
 fn parse_name(name: RawBsonRef<'_>) -> Result<&str, String> {

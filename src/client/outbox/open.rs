@@ -109,7 +109,8 @@ impl Builder<Database> {
     /// without knowing them. That is immediate, unless a sink is new and the outbox has had a
     /// writer without sinks, which gets up to 6 seconds to notice.
     ///
-    /// Must be called within a Tokio runtime. An unreachable broker is retried in the background.
+    /// Must be called within a Tokio runtime that outlives the outbox. An unreachable broker is
+    /// retried in the background.
     ///
     /// # Errors
     ///

@@ -27,6 +27,7 @@ use super::{
 use crate::{
     model::{
         entity_fields::EntityFields,
+        raw_event::{Decoded, RawEvent},
         row::{Change, EventData},
     },
     routing::message::Message,
@@ -41,6 +42,9 @@ const PARSER_STACK_SIZE: usize = 256 << 20;
 
 /// In characters. CEL errors can include entire values.
 const MAX_ERROR_LEN: usize = 200;
+
+/// A decoded value takes over 100 bytes, however short it is in the row.
+const MAX_VALUES: usize = 250_000;
 
 const BINARY_PAYLOAD: &str = "the payload is binary, so an expression cannot read it; put the value in the event's key or headers";
 
@@ -80,6 +84,17 @@ pub(super) fn eval_constant(expression: &IdedExpr) -> Result<Option<Bson>, Strin
     let event = &EventData::from(Change::created(Document::new()));
     let fields = &EntityFields::default();
     evaluate(expression, &Variables::new(event, fields)).map(Some)
+}
+
+/// Decodes `event` for an expression. Fails if that would take too much memory.
+pub(super) fn decode(event: &RawEvent) -> Result<Decoded<'_>, String> {
+    if event.has_more_values_than(MAX_VALUES) {
+        return Err(format!(
+            "the event has more than {MAX_VALUES} values, too many for an expression; split it, or \
+             write its payload as binary"
+        ));
+    }
+    Ok(event.decoded())
 }
 
 pub(super) fn evaluate(expression: &IdedExpr, variables: &Variables<'_>) -> Result<Bson, String> {

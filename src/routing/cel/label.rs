@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{
     as_bool,
-    expression::{Variables, eval_constant, evaluate, parse},
+    expression::{Variables, decode, eval_constant, evaluate, parse},
     payload::eval_payload,
 };
 use crate::{
@@ -19,7 +19,8 @@ pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> 
         as_bool(&value)?;
     }
     Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
-        let value = evaluate(&expression, &Variables::new(&event.decoded(), fields));
+        let event = decode(event)?;
+        let value = evaluate(&expression, &Variables::new(&event, fields));
         let result = value.and_then(|value| as_bool(&value));
         Ok(result.map_err(|error| format!("when: {error}"))?)
     }))
@@ -30,7 +31,8 @@ pub(crate) fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
     let expression = parse(text, &[])?;
     eval_constant(&expression)?;
     Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
-        let payload = eval_payload(&expression, &Variables::new(&event.decoded(), fields));
+        let event = decode(event)?;
+        let payload = eval_payload(&expression, &Variables::new(&event, fields));
         Ok(Some(payload.map_err(|error| format!("payload: {error}"))?))
     }))
 }

@@ -5,7 +5,7 @@ use cel::IdedExpr;
 
 use super::{
     as_bool,
-    expression::{FieldRef, Variables, eval_constant, parse},
+    expression::{FieldRef, Variables, decode, eval_constant, parse},
     payload::eval_payload,
     scope::{self, MESSAGE_FIELDS},
 };
@@ -60,7 +60,7 @@ impl Expression {
     }
 
     pub(crate) fn eval(&self, message: &Message) -> Result<Bson, String> {
-        let event = message.row.event.decoded();
+        let event = decode(&message.row.event)?;
         let variables = Variables {
             message: Some(message),
             ..Variables::new(&event, &message.message_type.entity_fields)

@@ -112,6 +112,29 @@ async fn dead_relay_task_is_an_issue() {
     .await;
     assert!(!report.is_ready());
     assert!(report.issues()[0].remedy().starts_with("restart"));
+
+    let polled = outbox.run_once().await;
+    let subscribed = outbox.subscribe("*").await.map(drop);
+    for error in [polled.unwrap_err(), subscribed.unwrap_err()] {
+        assert!(error.to_string().contains("runtime"), "{error}");
+        assert!(!error.is_retryable());
+    }
+}
+
+#[store_test(mongodb, sqlite)]
+async fn expression_refuses_an_event_with_too_many_values() {
+    let mut fixture = Fixture::new().await.with_default_timers();
+    fixture.store.create_groups(&["hook"]).await;
+    fixture.add_sink("hook", "filter = 'payload.isWanted'");
+    let text = doc! { "isWanted": true, "text": "0,".repeat(300_000) };
+    let values = doc! { "isWanted": true, "values": vec![0; 300_000] };
+    let text = fixture.insert(event(EVENT, text)).await;
+    fixture.insert(event(EVENT, values)).await;
+
+    let _sidecar = fixture.start();
+    fixture.wait_received("hook", &[text]).await;
+    let failed = fixture.wait_listed("--state retrying", 1).await.remove(0);
+    assert!(failed.to_string().contains("250000 values"), "{failed}");
 }
 
 #[store_test(mongodb, sqlite)]
