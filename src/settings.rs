@@ -218,6 +218,7 @@ impl Settings {
     /// # Errors
     ///
     /// Returns [`Error::Setting`] for an invalid value or an unknown `TOA_OUTBOX_*` variable.
+    /// Those that Kubernetes and Docker inject for a service of that name are ignored.
     pub fn from_env() -> Result<Self> {
         Self::load(&env::load(std::env::vars_os())?)
     }

@@ -70,7 +70,16 @@ pub(crate) fn key_for_var(name: &str) -> Option<&'static str> {
     accepted_keys().find(|key| var_name(key) == name)
 }
 
-/// Collects the settings in `vars`. An unknown `TOA_OUTBOX_*` variable is an error.
+/// Returns `true` for a variable that Kubernetes or a Docker link injects for a service named
+/// `toa-outbox` or `toa-outbox-*`, such as `TOA_OUTBOX_PORT_9464_TCP_ADDR`.
+fn is_service_link(name: &str, value: &str) -> bool {
+    name.split('_').any(|word| word == "PORT" || word == "ENV")
+        || name.ends_with("_SERVICE_HOST")
+        || (name.ends_with("_NAME") && value.starts_with('/'))
+}
+
+/// Collects the settings in `vars`. An unknown `TOA_OUTBOX_*` variable is an error, unless it is a
+/// service link.
 pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<Layer> {
     let (mut layer, mut events) = (Layer::default(), Map::new());
     for (name, value) in vars {
@@ -84,7 +93,7 @@ pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<L
                 _ => "",
             };
             layer.insert(key, format!("{value}{unit}"), &name, "environment");
-        } else if name.starts_with(PREFIX) {
+        } else if name.starts_with(PREFIX) && !is_service_link(&name, value) {
             let problem = unknown_name(&name, &Vec::from_iter(accepted_keys().map(var_name)));
             return Err(Error::setting(name, "environment", "…", problem));
         } else if name.starts_with(EVENTS_PREFIX) {

@@ -33,8 +33,8 @@ env: []
 envFrom: []
 
 console:
-  # Loads the console tokens and creates the Service console-RELEASE. Without tokens, the console
-  # refuses every request.
+  # Loads the console tokens and creates a Service named after the release. Without tokens, the
+  # console refuses every request.
   enabled: false
   # The key of the Secret that holds the token file.
   tokensKey: tokens

@@ -31,6 +31,7 @@ fn rejects_invalid_variables() {
         r#"
 TOA_OUTBOX_INTERVALL=hunter2 => TOA_OUTBOX_INTERVALL | did you mean TOA_OUTBOX_INTERVAL?
 TOA_OUTBOX_MONGO=mongodb://me:hunter2@db => TOA_OUTBOX_MONGO | did you mean TOA_OUTBOX_MONGODB?
+TOA_OUTBOX_DATABASE_NAME=shop => TOA_OUTBOX_DATABASE_NAME | unknown setting
 TOA_OUTBOX_XYZZY_PLUGH=1 => unknown setting; expected one of TOA_OUTBOX_STORE
 TOA_OUTBOX_INTERVAL=soon => `TOA_OUTBOX_INTERVAL` (environment) | a duration such as "5s"
 TOA_OUTBOX_INTERVAL=9 => "9ms" | from 10ms to 1h
@@ -66,6 +67,43 @@ TOA_OUTBOX_AMQP_FILE=folder => TOA_OUTBOX_AMQP_FILE | cannot read
 TOA_OUTBOX_AMQP_FILE=secret => TOA_OUTBOX_AMQP_FILE | from secret | scheme must be amqp or amqps
 "#,
     );
+}
+
+#[test]
+fn service_links_are_ignored() {
+    // The library reads the environment of a child process that runs this test again.
+    if std::env::var_os("TOA_OUTBOX_PORT").is_some() {
+        toa_outbox::Settings::from_env().unwrap();
+        return;
+    }
+    let links = [
+        ("SERVICE_HOST", "10.0.0.1"),
+        ("SERVICE_PORT", "9464"),
+        ("SERVICE_PORT_HTTP_METRICS", "9464"),
+        ("PORT", "tcp://10.0.0.1:9464"),
+        ("PORT_9464_TCP", "tcp://10.0.0.1:9464"),
+        ("PORT_9464_TCP_PROTO", "tcp"),
+        ("PORT_9464_TCP_PORT", "9464"),
+        ("PORT_9464_UDP_ADDR", "10.0.0.1"),
+        ("NAME", "/shop/toa-outbox"),
+        ("ENV_TOA_OUTBOX_INTERVAL", ""),
+    ];
+    let services = ["TOA_OUTBOX", "TOA_OUTBOX_AMQP", "TOA_OUTBOX_SHOP_CONSOLE_1"];
+    let env = services
+        .iter()
+        .flat_map(|service| links.map(|(name, value)| (format!("{service}_{name}"), value.into())));
+    let input = Input {
+        env: env.collect(),
+        ..Input::default()
+    };
+
+    let sidecar = run_config(TempDir::new().unwrap().path(), &input);
+    assert!(sidecar.status.success(), "{sidecar:?}");
+
+    let mut library = test_support::child_test(std::thread::current().name().unwrap());
+    let library = library.envs(input.env).output().unwrap();
+    let stdout = String::from_utf8_lossy(&library.stdout);
+    assert!(stdout.contains("ok. 1 passed"), "{library:?}");
 }
 
 #[test]

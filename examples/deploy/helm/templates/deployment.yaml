@@ -28,9 +28,6 @@ spec:
     spec:
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       automountServiceAccountToken: false
-      # A Service named toa-outbox would inject variables such as TOA_OUTBOX_PORT, which toa-outbox
-      # rejects as unknown settings.
-      enableServiceLinks: false
       securityContext:
         {{- toYaml .Values.podSecurityContext | nindent 8 }}
       {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "affinity" }}

@@ -2,9 +2,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  # Kubernetes injects variables named after each Service into other Pods. The prefix keeps them from
-  # starting with TOA_OUTBOX_, which toa-outbox would reject as unknown settings.
-  name: console-{{ .Release.Name }}
+  name: {{ .Release.Name | quote }}
   labels:
     {{- include "toa-outbox.labels" . | nindent 4 }}
 spec:
