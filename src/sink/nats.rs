@@ -77,7 +77,8 @@ pub struct Nats {
 }
 
 impl Nats {
-    /// Returns a builder for `nats://` or `tls://` URLs, separated by commas or whitespace.
+    /// Returns a builder for `nats://` or `tls://` URLs, or `host:port`, separated by commas or
+    /// whitespace.
     ///
     /// List every server of a cluster, because no others are used. A URL may contain
     /// `user:password@` or `token@`, percent-encoded.

@@ -78,8 +78,15 @@ async fn check_subject(connection: &Connection, subject: &str) -> Result<String,
     let list = call(connection, "STREAM.LIST", json!({ "subject": subject })).await?;
     let streams = list["streams"].as_array().map_or(&[][..], |it| it);
     if streams.is_empty() {
-        let remedy = "create one with `nats stream add`, or change `subject`";
-        return Err((Severity::Error, "no stream covers it".into(), remedy));
+        let cause = "no stream covers it".into();
+        if call(connection, "STREAM.LIST", json!({})).await?["total"] == 0 {
+            return Err((Severity::Error, cause, "create one with `nats stream add`"));
+        }
+        // A client cannot read the server's subject mappings.
+        let remedy = "create one with `nats stream add`, or change `subject`; if the server maps \
+                      it into a stream, set that stream's `max_msg_size`, because the relay \
+                      cannot read its limits";
+        return Err((Severity::Warning, cause, remedy));
     }
     if subject == ">" {
         let cause = "not checked, because it depends on the event".into();

@@ -70,9 +70,9 @@ impl NatsConfig {
             !server.is_websocket() && !server.host().is_empty() && !has_rest
         };
         let parse = |url: &str| {
-            url.parse()
-                .ok()
-                .filter(|it| url.contains("://") && is_valid(it))
+            // Without a scheme, anything but `host:port` may be a misplaced secret.
+            let is_address = url.contains("://") || (url.contains(':') && !url.contains('@'));
+            url.parse().ok().filter(|it| is_address && is_valid(it))
         };
         let text = self.urls().read()?;
         let urls = text.split(|c: char| c == ',' || c.is_whitespace());

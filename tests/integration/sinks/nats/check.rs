@@ -1,9 +1,13 @@
 //! What `check` says about streams, and the errors of the configuration.
 
 use serde_json::{Value, json};
-use test_support::{Fixture, nats::Nats, store_test};
+use test_support::{
+    Fixture,
+    nats::{Nats, Options},
+    store_test,
+};
 
-use super::{STREAM, SUBJECTS, configure, initialized, url_key, with_sink};
+use super::{STREAM, SUBJECTS, configure, event, initialized, url_key, with_sink};
 
 #[store_test(sqlite, nightly)]
 async fn check_finds_streams_that_would_not_keep_messages() {
@@ -17,6 +21,7 @@ async fn check_finds_streams_that_would_not_keep_messages() {
         );
     };
     check(&fixture, "no stream covers it").await;
+    fixture.try_run("check").await.assert_code(1);
     assert_eq!(nats.api("STREAM.NAMES", json!({})).await["total"], 0);
 
     let stream = json!({ "subjects": SUBJECTS, "no_ack": true });
@@ -46,7 +51,7 @@ async fn check_finds_streams_that_would_not_keep_messages() {
     );
     check(&fixture, "stored by stream orders").await;
     configure(&mut fixture, &(url + "subject = 'other.{payload}'"));
-    let output = fixture.try_run("check").await.assert_code(1);
+    let output = fixture.run("check").await;
     assert!(output.line("no stream covers it").contains("other.>"));
 }
 
@@ -56,11 +61,39 @@ async fn check_ignores_the_streams_of_other_components() {
     let stream = json!({ "subjects": ["billing.>"] });
     nats.create_stream_with("billing", stream).await;
     let mut fixture = initialized("init --name shop.orders", &url_key(&nats)).await;
-    let output = fixture.try_run("check").await.assert_code(1);
+    let output = fixture.run("check").await;
     assert!(output.line("no stream covers it").contains("shop.orders.>"));
     fixture.config += "subject = '{payload}'";
     let output = fixture.run("check").await;
     assert!(output.line("not checked").contains("subject >"));
+}
+
+#[store_test(sqlite)]
+async fn mapped_subject_is_only_a_warning() {
+    let nats = Nats::start_with(Options {
+        config: "mappings { 'shop.orders.>': 'stored.>' }".into(),
+        ..Options::default()
+    })
+    .await;
+    nats.create_stream(STREAM, &["stored.>"]).await;
+    let fixture = with_sink(&nats, "subject = 'shop.orders.all'").await;
+    let output = fixture.run("check").await;
+    let line = output.line("no stream covers it");
+    assert!(
+        line.starts_with("warning: ") && line.contains("maps it"),
+        "{line}"
+    );
+
+    fixture.insert(event("placed", 1)).await;
+    let _sidecar = fixture.start();
+    nats.wait_for(STREAM, 1).await;
+}
+
+#[store_test(sqlite)]
+async fn url_needs_no_scheme() {
+    let nats = super::server().await;
+    let fixture = initialized("init", &url_key(&nats).replace("nats://", "")).await;
+    fixture.run("check").await.line("connected (sink bus)");
 }
 
 #[store_test(sqlite)]

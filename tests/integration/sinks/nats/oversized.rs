@@ -135,6 +135,14 @@ async fn user_who_cannot_read_the_limits_is_told_what_to_allow() {
         "order = 'commit'\nusername = 'relay'\npassword = 'x'",
     )
     .await;
+    let output = fixture.run("check").await;
+    assert!(
+        output
+            .stdout
+            .contains("cannot reject a message that is larger"),
+        "{output:#?}"
+    );
+
     insert(&fixture, &[json!(1), text(LIMIT), json!(3)]).await;
     let sidecar = fixture.start();
     sidecar.wait_for_log("cannot read the limits").await;
