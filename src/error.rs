@@ -10,10 +10,14 @@ use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
 #[cfg(feature = "mongodb")]
 pub(crate) use mongo::{
     DUPLICATE_KEY, MAX_TIME_EXPIRED, NAMESPACE_EXISTS, NAMESPACE_NOT_FOUND, code,
-    describe as describe_driver, is_refused, is_unauthorized,
+    describe as describe_driver, is_refused, is_unauthorized, topology,
 };
 #[cfg(feature = "sql")]
 pub(crate) use sql::{ConnectionError, IgnoredUpdate, SqlFailure};
+
+/// The remedy for an encrypted private key.
+pub(crate) const DECRYPT_KEY: &str =
+    "decrypt the key with `openssl pkey -in OLD -out NEW`, and use that without a password";
 
 /// A boxed error returned by handlers and sinks.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -1,5 +1,7 @@
 //! Classifies and describes the errors of the MongoDB driver.
 
+pub(crate) mod topology;
+
 use mongodb::error::Error as DriverError;
 
 use super::Error;
@@ -184,7 +186,13 @@ pub(super) fn is_too_large(error: &DriverError) -> bool {
 /// Describes a driver error without the raw server reply, which its `Display` includes, and without
 /// the arguments of the command, which can hold rows or a validator.
 pub(crate) fn describe(error: &DriverError) -> String {
-    use mongodb::error::{ErrorKind::Write, WriteFailure::WriteError};
+    use mongodb::error::{
+        ErrorKind::{ServerSelection, Write},
+        WriteFailure::WriteError,
+    };
+    if let ServerSelection { message, .. } = error.kind.as_ref() {
+        return topology::diagnose(message).unwrap_or_else(|| topology::summarize(message));
+    }
     // The details of a failed validation are long, and quote the document.
     if let Write(WriteError(failure)) = error.kind.as_ref()
         && is_bad_document(error)

@@ -225,6 +225,14 @@ impl SqlFailure {
 
 /// Describes `error`, with a remedy if one is known.
 pub(super) fn describe(error: &sqlx::Error) -> String {
+    if let sqlx::Error::Configuration(cause) = error
+        && cause.to_string().contains("no keys found")
+    {
+        return format!(
+            "the key file has no unencrypted PEM key; {}",
+            super::DECRYPT_KEY
+        );
+    }
     let remedy = match SqlFailure::of(error) {
         SqlFailure::TooManyConnections => {
             "; raise the limit of the server or of this user, or lower `max_connections`"

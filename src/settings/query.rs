@@ -1,4 +1,7 @@
-//! Checks the query parameters of connection URLs, because drivers skip those they do not know.
+//! Selects the parameters of a connection URL that apply to the relay.
+//!
+//! An application's URL may have any of the hundreds of options that tune its own driver, so an
+//! unknown parameter is dropped, unless it may affect security or looks like a typo.
 //!
 //! Errors never quote a value, or a name that may be part of a password.
 
@@ -6,20 +9,26 @@ use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 
-/// The minimum Jaro-Winkler similarity of a suggested name.
-const MIN_SIMILARITY: f64 = 0.85;
+/// An unknown parameter is refused if its name contains one of these.
+const SECURITY_WORDS: &str = "ssl tls cert cafile capath cadata crl ocsp key pfx trust verif \
+    identity crypt cipher secure security auth pass secret token role gss krb kerberos sasl \
+    require proxy ssh factory";
+
+/// The values of a boolean parameter.
+pub(crate) const BOOLEAN: &[&str] = &["true 1 yes", "false 0 no"];
 
 /// Maps space-separated parameter names to their rule. Names match regardless of case, `-` and `_`.
 pub(crate) type Rules = [(&'static str, Rule)];
 
 pub(crate) enum Rule {
-    /// Passed to the driver under the first name. The value must be one of these, if any.
+    /// Kept under the first name. The value must be one of these, if any. Each lists its
+    /// space-separated spellings, and is kept as the first.
     Apply(&'static [&'static str]),
     /// Like `Apply`, for an unsigned integer.
     Number,
-    /// Dropped, because it affects neither security nor data.
+    /// Dropped, although its name would get it refused.
     Ignore,
-    /// Refused with a remedy, except for the listed values, which describe what we do anyway.
+    /// Refused with a remedy, except for the listed values, which are safe to drop.
     Refuse(&'static [&'static str], &'static str),
 }
 
@@ -42,19 +51,24 @@ impl<'a> Query<'a> {
             let Some((name, value)) = pair.split_once('=') else {
                 return Err(format!("parameter {number} is not of the form name=value"));
             };
-            if !query.add(name, value, rules)? {
-                let is_word = name
-                    .chars()
-                    .all(|it| it.is_alphanumeric() || "-_.".contains(it));
-                // The rest of a password with an unescaped `&` looks like a parameter.
-                let subject = if is_word && query.get("password").is_none() {
-                    format!("`{name}`")
-                } else {
-                    number.to_string()
-                };
-                let remedy = suggest(name, rules);
-                return Err(format!("parameter {subject} is unknown; {remedy}"));
+            if query.add(name, value, rules)? {
+                continue;
             }
+            if pair.contains('@') && !base.contains('@') {
+                return Err("special characters in a password have to be percent-encoded".into());
+            }
+            let Some(problem) = check_unknown(name, value, rules) else {
+                continue;
+            };
+
+            let is_word = name
+                .chars()
+                .all(|it| it.is_alphanumeric() || "-_.".contains(it));
+            // The rest of a password with an unescaped `&` looks like a parameter.
+            if is_word && query.get("password").is_none() {
+                return Err(format!("parameter `{name}` {problem}"));
+            }
+            return Err(format!("parameter {number} {problem}"));
         }
         Ok(query)
     }
@@ -66,23 +80,29 @@ impl<'a> Query<'a> {
             return Ok(false);
         };
         let decoded = decode(value);
-        let is_match = |known: &&str| known.eq_ignore_ascii_case(&decoded);
-        let is_among = |values: &[&str]| values.iter().any(is_match);
-        // Some drivers accept only the listed spelling.
+        let find = |values: &[&'static str]| {
+            let is_match = |spelling: &str| spelling.eq_ignore_ascii_case(&decoded);
+            let found = values.iter().find(|it| it.split(' ').any(is_match));
+            found.copied().map(first)
+        };
         let value = match rule {
-            Rule::Apply(values) => values.iter().copied().find(is_match).unwrap_or(value),
+            Rule::Apply(values) => find(values).unwrap_or(value),
             _ => value,
         };
         let problem = match rule {
-            Rule::Ignore if decoded.contains('=') => "must be followed by `&`".into(),
             Rule::Ignore => return Ok(true),
-            Rule::Refuse(harmless, _) if is_among(harmless) => return Ok(true),
+            Rule::Refuse(harmless, _) if find(harmless).is_some() => return Ok(true),
             Rule::Refuse(_, remedy) => format!("is not supported; {remedy}"),
+            // An unset variable in a template must not turn TLS off.
+            _ if value.is_empty() && mentions_tls(name) => {
+                "is empty; give it a value or remove it".into()
+            }
+            _ if value.is_empty() => return Ok(true),
             Rule::Number if decoded.parse::<u32>().is_err() => "must be a number".into(),
-            Rule::Apply(values) if !values.is_empty() && !is_among(values) => {
+            Rule::Apply(values) if !values.is_empty() && find(values).is_none() => {
+                let values: Vec<_> = values.iter().copied().map(first).collect();
                 format!("must be one of {}", values.join(", "))
             }
-            _ if value.is_empty() => "is empty; give it a value or remove it".into(),
             _ => match self.get(first(names)) {
                 Some(earlier) if earlier == decode(value) => return Ok(true),
                 Some(_) => "is set twice, to different values; remove one".into(),
@@ -101,6 +121,23 @@ impl<'a> Query<'a> {
         Some(decode(value))
     }
 
+    pub(crate) fn is(&self, name: &str, value: &str) -> bool {
+        self.get(name).is_some_and(|it| it == value)
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) {
+        self.params.retain(|it| it.0 != name);
+    }
+
+    /// Renames the parameter `from`, unless `to` is set.
+    pub(crate) fn rename(&mut self, from: &str, to: &'static str) {
+        if self.get(to).is_none()
+            && let Some((name, _)) = self.params.iter_mut().find(|it| it.0 == from)
+        {
+            *name = to;
+        }
+    }
+
     pub(crate) fn to_url(&self) -> String {
         let pairs = self
             .params
@@ -111,7 +148,7 @@ impl<'a> Query<'a> {
 }
 
 /// Fails if a parameter would be lost in a fragment, the path or the value of another parameter.
-pub(crate) fn check_delimiters(url: &str) -> Result<(), &'static str> {
+fn check_delimiters(url: &str) -> Result<(), &'static str> {
     let (base, query) = url.split_once('?').unwrap_or((url, ""));
     let address = base.rsplit_once('@').map_or(base, |(_, address)| address);
     if address.contains('#') || query.contains('#') {
@@ -134,19 +171,34 @@ fn entries(rules: &Rules) -> impl Iterator<Item = (&'static str, &'static str, &
         .flat_map(|(names, rule)| names.split(' ').map(move |name| (name, *names, rule)))
 }
 
-fn suggest(name: &str, rules: &Rules) -> String {
-    let applied = rules
-        .iter()
-        .filter(|(_, rule)| matches!(rule, Rule::Apply(_) | Rule::Number));
-    let names = Vec::from_iter(applied.map(|(names, _)| first(names)));
-    let similarity = |known: &str| strsim::jaro_winkler(&normalize(known), &normalize(name));
-    match names
-        .iter()
-        .max_by(|a, b| similarity(a).total_cmp(&similarity(b)))
-    {
-        Some(best) if similarity(best) >= MIN_SIMILARITY => format!("did you mean `{best}`?"),
-        _ => format!("remove it, or use one of {}", names.join(", ")),
+/// Returns why a parameter without a rule cannot be dropped.
+fn check_unknown(name: &str, value: &str, rules: &Rules) -> Option<String> {
+    if decode(value).contains('=') && mentions_tls(value) {
+        return Some("must be followed by `&`".into());
     }
+
+    let name = normalize(name);
+    let is_sensitive = name == "ca" || SECURITY_WORDS.split(' ').any(|word| name.contains(word));
+    let is_typo_of = |known: &str| {
+        let known = normalize(known);
+        strsim::damerau_levenshtein(&known, &name) <= (known.len() / 3).min(2)
+            || (is_sensitive && known.starts_with(&name))
+    };
+    let intended = entries(rules)
+        .filter(|(.., rule)| matches!(rule, Rule::Apply(_) | Rule::Number))
+        .find(|(known, ..)| is_typo_of(known));
+    if let Some((known, ..)) = intended {
+        return Some(format!("is unknown; did you mean `{known}`?"));
+    }
+
+    let problem = "is unknown, and may affect security; remove it, or replace it as in \
+                   docs/reference/configuration.md#url-parameters";
+    is_sensitive.then(|| problem.into())
+}
+
+fn mentions_tls(text: &str) -> bool {
+    let text = normalize(text);
+    text.contains("ssl") || text.contains("tls")
 }
 
 fn first(names: &str) -> &str {

@@ -24,7 +24,7 @@ use crate::{
     settings::{
         Settings,
         query::{
-            Query,
+            BOOLEAN, Query,
             Rule::{Apply, Ignore, Number, Refuse},
             Rules,
         },
@@ -46,13 +46,15 @@ const DEFAULT_FRAME_MAX: u32 = 131_072;
 /// The smallest frame size that RabbitMQ accepts (4096 before version 4.1).
 const MIN_FRAME_MAX: u32 = 8192;
 
+const USE_AMQPS: &str = "use amqps://, which always verifies the certificate and the host name";
+
 /// See <https://www.rabbitmq.com/docs/uri-query-parameters>.
 const RULES: &Rules = &[
     ("heartbeat", Number),
     ("frame_max", Number),
     ("channel_max", Number),
     (
-        "auth_mechanism",
+        "auth_mechanism auth",
         Apply(&[
             "plain",
             "amqplain",
@@ -61,21 +63,12 @@ const RULES: &Rules = &[
             "rabbit-cr-demo",
         ]),
     ),
-    // The sink has its own timeouts and retries.
+    ("ssl tls", Apply(BOOLEAN)),
+    ("verify", Apply(&["verify_peer", "verify_none"])),
+    ("fail_if_no_peer_cert no_verify_ssl", Ignore),
+    ("sslmode server_name_indication", Refuse(&[], USE_AMQPS)),
     (
-        "connection_timeout socket_timeout stack_timeout blocked_connection_timeout \
-         connection_attempts retry_delay locale",
-        Ignore,
-    ),
-    (
-        "ssl tls sslmode ssl_options verify fail_if_no_peer_cert server_name_indication",
-        Refuse(
-            &[],
-            "use amqps://, which always verifies the certificate and the host name",
-        ),
-    ),
-    (
-        "cacertfile certfile keyfile",
+        "cacertfile cafile certfile keyfile ssl_options",
         Refuse(
             &[],
             "use amqps:// with amqp_ca, amqp_cert and amqp_key, or a sink's ca, cert and key",
@@ -159,14 +152,21 @@ fn parse(uri: &str) -> Result<AMQPUri, String> {
         return Err("special characters in user and password have to be percent-encoded".into());
     }
     let ipv6 = ipv6_host(authority);
-    let uri = Query::parse(uri, RULES)?.to_url();
+    let query = Query::parse(uri, RULES)?;
+    if plain.is_some() && (query.is("ssl", "true") || query.is("verify", "verify_peer")) {
+        return Err(format!("a parameter asks for TLS; {USE_AMQPS}"));
+    }
     // Discard the parser's error, which may contain the password.
-    let mut uri: AMQPUri = uri.parse().map_err(
+    let mut uri: AMQPUri = query.to_url().parse().map_err(
         |_| "malformed URI; percent-encode special characters in the user, password and vhost",
     )?;
     // The parser replaces IPv6 addresses with localhost.
     if let Some(address) = ipv6 {
         uri.authority.host = address.to_owned();
+    }
+    // The specification reads a lone `/` as the vhost named "", but the common clients do not.
+    if uri.vhost.is_empty() {
+        uri.vhost = "/".into();
     }
     uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
     // Zero means unlimited.
@@ -195,7 +195,6 @@ fn address(uri: &AMQPUri) -> String {
     } else {
         authority.host.clone()
     };
-    // A URI without a path selects the default vhost, whereas `/` selects the one named "".
     let path = match &*uri.vhost {
         "/" => String::new(),
         vhost => format!("/{}", utf8_percent_encode(vhost, RESERVED)),
@@ -336,7 +335,7 @@ mod tests {
         for (path, expected) in [
             ("", ""),
             ("/%2f", ""),
-            ("/", "/"),
+            ("/", ""),
             ("/my-shop", "/my-shop"),
             ("/%2fa%20b%40", "/%2Fa%20b%40"),
         ] {

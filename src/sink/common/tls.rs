@@ -19,7 +19,7 @@ use rustls_platform_verifier::BuilderVerifierExt;
 use serde::Deserialize;
 
 use crate::{
-    error::{Error, Result},
+    error::{DECRYPT_KEY, Error, Result},
     settings::layer::mask_path,
 };
 
@@ -134,6 +134,9 @@ impl PemFile<'_> {
             let problem = format!("{EXPECTED_KEY}: {error}");
             Error::setting(&self.name, self.origin, mask_path(self.path), problem)
         })?;
+        if String::from_utf8_lossy(&text).contains("ENCRYPTED") {
+            return Err(self.invalid(format!("the key is encrypted; {DECRYPT_KEY}")));
+        }
         PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
             pem::Error::NoItemsFound => {
                 self.invalid(format!("{EXPECTED_KEY}: none found in the file"))

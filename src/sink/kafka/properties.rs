@@ -150,6 +150,13 @@ impl KafkaConfig {
                 set(property, &Secret::file(ORIGIN, name, path.clone()).read()?);
             }
         }
+        let key = properties.get("ssl.key.pem");
+        if key.is_some_and(|key| key.contains("ENCRYPTED"))
+            && !properties.contains_key("ssl.key.password")
+        {
+            let problem = "the key is encrypted; set `properties.ssl.key.password`";
+            return Err(invalid_setting("key", problem));
+        }
         if self.uses_tls() && !properties.contains_key("ssl.ca.pem") {
             // A statically linked OpenSSL looks for the roots where it was built. With `probe`,
             // librdkafka tries the usual locations, but ignores OpenSSL's variables.

@@ -6,3 +6,4 @@ pub(crate) mod connector;
 mod metadata;
 pub(super) mod request;
 pub(crate) mod server;
+mod url;

@@ -7,6 +7,7 @@ pub(super) mod ddl;
 pub(super) mod drift;
 mod hazards;
 mod install;
+mod legacy_uuids;
 mod retention;
 pub(super) mod sharding;
 mod validation;
@@ -66,7 +67,10 @@ impl Schema for MongoStore {
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
         let drift = self.schema_drift(retention).await?;
         let drift = drift.iter().map(|it| it.report(&self.collection));
-        Ok(drift.chain(self.counter_drift().await?).collect())
+        Ok(drift
+            .chain(self.counter_drift().await?)
+            .chain(self.legacy_uuid_drift().await?)
+            .collect())
     }
 
     async fn check_sharding(&self, ordered_sink: Option<&str>) -> Result<()> {

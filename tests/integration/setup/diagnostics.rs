@@ -18,6 +18,7 @@ use tokio::{
 };
 
 use super::{PASSWORD, admin_uri, shared_auth_mongo};
+use crate::common::write_encrypted_key;
 
 /// Runs all cases concurrently and reports every failure. `values` replace the `{PLACEHOLDERS}`.
 async fn assert_cases(table: &str, values: &[(&str, String)]) {
@@ -109,7 +110,7 @@ async fn mongodb_errors_are_actionable() {
 --mongodb mongodb://me:hunter2@127.0.0.1:1/?{LONG_TIMEOUT} => running | 127.0.0.1:1 | Connection refused | check hosts | TOA_OUTBOX_STORE
 --mongodb mongodb://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => running | nowhere.invalid | check hosts | TOA_OUTBOX_STORE
 --mongodb mongodb+srv://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => running | nowhere.invalid | check hosts | TOA_OUTBOX_STORE
---mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&replicaSet=rs7 => running | Server selection timeout | check hosts, replicaSet | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&replicaSet=rs7 => running | belongs to the replica set rs7 | correct `replicaSet`
 --mongodb mongodb://127.0.0.1:{RABBIT}/?{SHORT_TIMEOUT} => running | 127.0.0.1:{RABBIT} | check hosts | TOA_OUTBOX_STORE
 --mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT} => running | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_STORE
 --mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&tls=true => running | 127.0.0.1:{MONGO} | tls | TOA_OUTBOX_STORE
@@ -117,6 +118,7 @@ async fn mongodb_errors_are_actionable() {
 --mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCAFile={CA} => running | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_STORE
 --mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCAFile=/nowhere/ca.pem => 1 | /nowhere/ca.pem | check that tlsCAFile | TOA_OUTBOX_STORE
 --mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCertificateKeyFile={EMPTY} => 1 | {EMPTY} | tlsCertificateKeyFile | TOA_OUTBOX_STORE
+--mongodb mongodb://localhost:{MONGO_TLS}/?{LONG_TIMEOUT}&tlsCAFile={CA} => running | not valid for name | a host name that the certificate lists
 --mongodb mongodb://me:hunter22@127.0.0.1:{MONGO_AUTH}/?authSource={USERS} => 1 | Authentication failed | check user, password and authSource | TOA_OUTBOX_STORE
 --mongodb mongodb://you:hunter2@127.0.0.1:{MONGO_AUTH}/?authSource={USERS} => 1 | Authentication failed | check user, password and authSource
 --mongodb mongodb://me:hunter2@127.0.0.1:{MONGO_AUTH}/ => 1 | Authentication failed | authSource | TOA_OUTBOX_STORE
@@ -167,6 +169,10 @@ async fn certificate_and_port_errors_are_actionable() {
 --amqp amqps://me:hunter2@localhost --amqp-key {KEY} => 2 | "{KEY}" for `--amqp-key` (command line) | also set the matching certificate
 --amqp amqps://me:hunter2@localhost --amqp-cert {CERT} --amqp-key {CERT} => 2 | "{CERT}" for `--amqp-key` (command line) | private key | none found in the file
 --amqp amqps://me:hunter2@localhost --amqp-cert {CA} --amqp-key {KEY} => 2 | "{KEY}" for `--amqp-key` (command line) | the private key of the client certificate
+--amqp amqps://me:hunter2@localhost --amqp-cert {CERT} --amqp-key {ENCRYPTED} => 2 | `--amqp-key` (command line) | the key is encrypted | openssl pkey
+--mongodb mongodb://db/?tlsCertificateKeyFile={ENCRYPTED} => 1 | {ENCRYPTED} | decrypt an encrypted key
+--mongodb mongodb://db/?tlsCertificateKeyFile={ENCRYPTED}&tlsCertificateKeyFilePassword=hunter2 => 2 | `tlsCertificateKeyFilePassword` | openssl pkey
+--mongodb mongodb://db/?tls=true&tlsAllowInvalidHostnames=true => 2 | `tlsAllowInvalidHostnames` | host names that the server's certificate lists
 --listen 127.0.0.1:{BUSY} => 1 | 127.0.0.1:{BUSY} | in use | choose another with --listen
 --listen 192.0.2.1:9464 => 1 | 192.0.2.1:9464 | pass a local address to --listen
 "#;
@@ -179,6 +185,7 @@ async fn certificate_and_port_errors_are_actionable() {
         ("CA", display(&ca)),
         ("CERT", display(client.cert)),
         ("KEY", display(client.key)),
+        ("ENCRYPTED", display(write_encrypted_key(&authority))),
         ("FOLDER", display(ca.parent().unwrap())),
         ("EMPTY", write(&authority, "empty", "")),
         ("TRUNCATED", write(&authority, "cut", &pem[..pem.len() / 2])),

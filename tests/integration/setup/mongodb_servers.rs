@@ -1,10 +1,11 @@
 //! MongoDB servers, collections and connection strings that someone else set up.
 
-use bson::{Document, doc};
+use bson::{Binary, Document, doc, spec::BinarySubtype};
 use test_support::{
-    CliOutput, Fixture, ReplicaSet, Reply, TIMEOUT, eventually, exclusive_mongo, state, store_test,
+    CliOutput, Fixture, Mongo, Proxy, ReplicaSet, Reply, TIMEOUT, event, eventually,
+    exclusive_mongo, state, store_test,
 };
-use toa_outbox::SinkOptions;
+use toa_outbox::{Inbox, SinkOptions};
 
 use super::assert_finding;
 use crate::common::{Library, MockSink};
@@ -242,4 +243,91 @@ async fn cloud_identity_is_attempted_or_names_its_feature() {
             requests.any(|it| it.request_line.contains(query) && it.header(header) == value);
         assert_eq!(is_sent, has_feature, "{query}");
     }
+}
+
+#[store_test(mongodb)]
+async fn options_of_other_drivers_do_not_stop_delivery() {
+    let mut fixture = Fixture::new().await.with_sink("hook", "");
+    fixture.url += "&socketTimeoutMS=30000&uuidRepresentation=standard&timeoutMS=5000\
+        &waitQueueMultiple=5&maxPoolSize=0&minPoolSize=50&maxLifeTimeMS=60000&w=0&j=true\
+        &wtimeout=100&readPreference=nearest&readPreferenceTags=dc:a&readPreferenceTags=\
+        &authMechanism=DEFAULT&authSource=&retryWrites=True&useNewUrlParser=true&family=4\
+        &connect=false&tz_aware=true&ssl=false&tlsAllowInvalidCertificates=true&";
+    fixture.write(1).await;
+    let _sidecar = fixture.start();
+    fixture.wait_distinct("hook", 1).await;
+    fixture.wait_published().await;
+}
+
+#[store_test(mongodb)]
+async fn replica_set_mistakes_are_explained() {
+    let mongo = Mongo::standalone_with(&["--replSet", "rs0"]).await;
+    let address = format!("127.0.0.1:{}", mongo.port());
+    let assert_explained = async |options: &str, fix: &str| {
+        let url = format!("mongodb://{address}/shop?serverSelectionTimeoutMS=1000{options}");
+        let client = mongodb::Client::with_uri_str(&url).await.unwrap();
+        let database = client.database("shop");
+        let run = |command| {
+            let mut process = tokio::process::Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+            process.env_clear().args([command, "--store", &url]);
+            CliOutput::of(process)
+        };
+        // On a busy machine, the server may not have answered within the timeout.
+        eventually(TIMEOUT, fix, async || {
+            let (status, check, inbox) =
+                tokio::join!(run("status"), run("check"), Inbox::open(&database));
+            let errors = [status.text(), check.text(), inbox.unwrap_err().to_string()];
+            println!("{errors:#?}");
+            assert!(!errors.concat().contains("Topology"));
+            errors.iter().all(|error| error.contains(fix))
+        })
+        .await;
+    };
+    tokio::join!(
+        assert_explained("", "run rs.initiate()"),
+        assert_explained("&replicaSet=rs0", "run rs.initiate()"),
+        assert_explained("&directConnection=true", "run rs.initiate()"),
+    );
+
+    // Like a container's name, the advertised address does not lead to the server from outside.
+    let proxy = Proxy::start(mongo.port()).await;
+    let advertised = format!("127.0.0.1:{}", proxy.port());
+    let config = doc! { "_id": "rs0", "members": [{ "_id": 0, "host": &advertised }] };
+    mongo
+        .admin_command(doc! { "replSetInitiate": config })
+        .await
+        .unwrap();
+    eventually(TIMEOUT, "the member is primary", async || {
+        let hello = mongo.admin_command(doc! { "hello": 1 }).await.unwrap();
+        hello.get_bool("isWritablePrimary").unwrap()
+    })
+    .await;
+    proxy.disconnect();
+    let unreachable = format!("replica set advertises ({advertised}");
+    tokio::join!(
+        assert_explained("", &unreachable),
+        assert_explained("&replicaSet=rs0", "add directConnection=true"),
+        assert_explained("&replicaSet=rs7", "correct `replicaSet`"),
+    );
+}
+
+#[store_test(mongodb)]
+async fn check_warns_about_legacy_uuids() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    let row = |subtype| {
+        let id = Binary {
+            subtype,
+            bytes: vec![7; 16],
+        };
+        event("placed", doc! { "items": [{ "id": id }] })
+    };
+    fixture.insert(row(BinarySubtype::Uuid)).await;
+    assert!(!fixture.run("check").await.stdout.contains("legacy UUID"));
+
+    let id = fixture.insert(row(BinarySubtype::UuidOld)).await;
+    let _sidecar = fixture.start();
+    fixture.wait_published().await;
+    let output = fixture.run("check").await;
+    let text = format!("row {id} has a legacy UUID");
+    assert_finding(&output, "warning", &text, "uuidRepresentation=standard");
 }

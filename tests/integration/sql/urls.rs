@@ -1,4 +1,4 @@
-//! A URL parameter is applied, harmless or refused, and never weakens TLS.
+//! The URLs of other drivers work, and no parameter is dropped if that would weaken security.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
@@ -7,6 +7,8 @@ use test_support::{
     sql::{Engine, SqlServer},
     store_test,
 };
+
+use crate::common::write_encrypted_key;
 
 /// Runs `command` for each line `[VARIABLE=value] ARGUMENT... => OUTCOME`. The outcome is `ok`, or
 /// a part of the error.
@@ -41,8 +43,13 @@ async fn parameters_are_checked_without_connecting() {
         PG?schema=public&connection_limit=5&pool_timeout=10& => ok
         PG?sslmode=require&channel_binding=prefer&options=endpoint%3Dep-1 => ok
         PG?sslmode=require&sslmode=require&ApplicationName=shop => ok
-        PG?ssl=true => sslmode=verify-full
-        PG?sslaccept=strict => sslmode=verify-full
+        PG?ssl=true&sslmode=disable => sslmode=verify-full
+        PG?sslaccept=strict&sslmode=prefer => sslmode=verify-full
+        PG?sslfactory=com.example.Pinning => `sslfactory`
+        PG?socketFactory=com.google.cloud.sql.postgres.SocketFactory => may affect security
+        PG?tsl=true => did you mean `ssl`
+        PG?shcema=app => did you mean `schema`
+        PG?connect_timeout=5%20sslmode=require => `&`
         PG?sslmode=require&channel_binding=require => `channel_binding`
         PG?sslMode=VERIFY_IDENTITY => verify-full
         PG?sslmode= => `sslmode`
@@ -50,14 +57,15 @@ async fn parameters_are_checked_without_connecting() {
         PG?sslmod=require => did you mean `sslmode`
         PG?sslmode=require&ssl-mode=disable => twice
         PG?sslmode=disable&sslrootcert=ca.pem => sslmode=verify-full
-        PG?sslcert=ca.pem => `sslkey`
+        PG?sslcert=me.pem&sslrootcert=ca.pem => `sslkey`
         PG?sslcrl=crl.pem => `sslcrl`
         PG?port=x => `port`
         PG#?sslmode=require => %23
         PG?connect_timeout=5?sslmode=require => `&`
         PG?application_name=a;sslmode=require => `&`
-        PG?password=a&hunter2=b => parameter 2
-        PG?sslpassword=hunter2 => `sslpassword`
+        PG?password=a&hunter2key=b => parameter 2
+        --store postgres://me:12/a?hunter2=b@db/shop => percent-encoded
+        PG?sslpassword=hunter2 => `sslpassword` is not supported; decrypt the key
         PG?hunter2 => parameter 1
         PG?schema=app --schema other => `schema`
         PGSSLMODE=required PG => PGSSLMODE
@@ -68,21 +76,19 @@ async fn parameters_are_checked_without_connecting() {
         PGGSSENCMODE=disable PG => ok
         PGSSLROOTCERT=ca.pem PG?sslmode=disable => ok
         MY?charset=utf8&parseTime=True&loc=Local&serverTimezone=UTC => ok
-        MY?ssl=true => ssl-mode=VERIFY_IDENTITY
-        MY?ssl={\"rejectUnauthorized\":true} => ssl-mode=VERIFY_IDENTITY
-        MY?sslaccept=strict => ssl-mode=VERIFY_IDENTITY
-        MY?tls=true => ssl-mode=VERIFY_IDENTITY
-        MY?useSSL=true => ssl-mode=VERIFY_IDENTITY
-        MY?sslmode=verify-full => VERIFY_IDENTITY
-        MY?password=hunter2 => user:password@
+        MY?ssl=true&ssl-mode=REQUIRED => twice
+        MY?ssl={\"ca\":\"ca.pem\"} => VERIFY_IDENTITY
+        MY?useSSL=false&requireSSL=true => ssl-mode=VERIFY_IDENTITY
+        MY?serverRSAPublicKeyFile=key.pem => may affect security
+        MY?host=other => user:password@
         MY?schema=app => `schema`
-        TOA_OUTBOX_STORE=mysql://db/shop?ssl=true => ssl-mode=VERIFY_IDENTITY
+        TOA_OUTBOX_STORE=mysql://db/shop?ssl=Amazon => VERIFY_IDENTITY
         --store sqlite:shop.db?mode=rwc&_busy_timeout=5000 => ok
         --store sqlite:shop.db?mode=ro&mode=rw => twice
         --store sqlite:shop.db?mode=RWC&cache=Private => ok
         --store jdbc:postgresql://db/shop?user=me&password=hunter2&currentSchema=app => ok
         --store jdbc:postgresql:shop => postgres://user:password@host/database
-        --store jdbc:mysql://db/shop?user=me&password=hunter2 => mysql://user:password@
+        --store jdbc:mysql://db/shop?user=me&password=hunter2 => ok
         --store jdbc:mysql:replication://me:hunter2@db/shop => expected a URL such as
         --store jdbc:sqlite:shop.db => ok
         --store postgresql+psycopg://me:hunter2@db/shop => ok
@@ -100,8 +106,11 @@ async fn parameters_are_checked_without_connecting() {
         PG?target_session_attrs=standby => needs the primary
         --store sqlite:shop.db?key=hunter2 => `key`
         --store mongodb://db/shop?retryWrites=true&w=majority&appName=a => ok
-        --store mongodb://db/shop?tlsCA=ca.pem => tlscafile
-        --store mongodb://db/shop?authMechanism=hunter2 => mechanism
+        --store mongodb://db/shop?tlsCA=ca.pem => did you mean `tlsCAFile`
+        --store mongodb://db/shop?tlsCRLFile=crl.pem => revocation lists
+        --store mongodb://db/shop?proxyHost=gateway => `proxyHost`
+        --store mongodb://db/shop?replicaSett=rs0 => did you mean `replicaSet`
+        --store mongodb://db/shop?authMechanism=hunter2 => `authMechanism`
         --store mongodb://db/shop&tls=true => `&`
         --store mongodb://db/shop?appName=a;tls=true => `&`
         --store mongodb://me:12?hunter2=a@db/shop => percent-encoded
@@ -110,15 +119,90 @@ async fn parameters_are_checked_without_connecting() {
         MQ?ssl=true => amqps://
         MQ?verify=verify_peer => always verifies
         MQ?cacertfile=ca.pem => amqp_ca
+        MQ?cafile=ca.pem => amqp_ca
         MQ#ssl=true => %23";
-    let cases = cases
+    assert_outcomes("config", &expand(cases)).await;
+}
+
+#[tokio::test]
+async fn options_of_other_drivers_are_accepted() {
+    let urls = "
+        PG?sslmode=no-verify&sslcompression=0&krbsrvname=postgres&application_name=
+        PG?ssl=true&sslfactory=org.postgresql.ssl.NonValidatingFactory&stringtype=unspecified
+        PG?ssl=require&command_timeout=5&max_inactive_connection_lifetime=60
+        PG?sslcert=ca.pem&sslaccept=strict&connection_limit=1
+        PG?TimeZone=UTC&pool_max_conn_lifetime=1h&lock_timeout=5&binary_parameters=yes
+        PG?socketTimeout=5&hostRecheckSeconds=2&defaultRowFetchSize=50&assumeMinServerVersion=12
+        --store jdbc:postgresql://db/shop?user=me@server&password=hunter2@x&tcpKeepAlive=true
+        MY?useSSL=false&allowPublicKeyRetrieval=true&createDatabaseIfNotExist=true
+        MY?useLegacyDatetimeCode=false&tinyInt1isBit=false&sessionVariables=sql_mode=ANSI
+        MY?useCursorFetch=true&foreign_key_checks=0
+        MY?socketTimeout=5&prepStmtCacheSqlLimit=2048&enabledTLSProtocols=TLSv1.2
+        MY?tls=preferred&allowNativePasswords=true&maxAllowedPacket=0&sql_mode=ANSI
+        MY?auth_plugin=mysql_native_password&local_infile=1&ssl_disabled=True
+        MY?schema=public&ssl={\"rejectUnauthorized\":true}
+        --store jdbc:mysql://db/shop?user=root&password=
+        --store sqlite:shop.db?_journal_mode=WAL&_foreign_keys=on&_pragma=busy_timeout(5000)
+        --store sqlite+aiosqlite:////data/shop.db
+        --store file:/data/shop.db?connection_limit=1
+        --store mongodb://db/shop?ssl=true&ssl_ca_certs=ca.pem&retryWrites=False&appName=@shop@
+        --store mongodb://db/shop?tlsAllowInvalidCertificates=true&tlsAllowInvalidHostnames=true
+        --store mongodb://db/shop?tls=true&tlsDisableOCSPEndpointCheck=true&sslValidate=true
+        MQ?frameMax=8192&channelMax=10&locale=en_US&ssl=false
+        MQ?client_properties=%7B%7D&tcp_options=%7B%7D&retry_delay=0.5&name=shop&fail_fast=0
+        --amqp amqps://me:hunter2@mq?verify=verify_peer&fail_if_no_peer_cert=true&auth=external";
+    let cases: String = urls
+        .lines()
+        .skip(1)
+        .map(|url| format!("{url} => ok\n"))
+        .collect();
+    assert_outcomes("config", &expand(&cases)).await;
+}
+
+/// Replaces the abbreviations of URLs.
+fn expand(cases: &str) -> String {
+    cases
         .replace("PG?", "PG_URL?")
         .replace("PG#", "PG_URL#")
         .replace("PG ", "PG_URL ")
         .replace("PG_URL", "--store postgres://me:hunter2@db/shop")
         .replace("MY", "--store mysql://me:hunter2@db/shop")
-        .replace("MQ", "--amqp amqp://me:hunter2@mq/shop");
-    assert_outcomes("config", &cases).await;
+        .replace("MQ", "--amqp amqp://me:hunter2@mq/shop")
+}
+
+/// Returns the parameters by which other drivers require TLS: unverified, and verified.
+fn foreign_spellings() -> [&'static [&'static str]; 2] {
+    match engine() {
+        Engine::Postgres => [
+            &[
+                "ssl=require",
+                "sslmode=no-verify",
+                "ssl=true&sslmode=require",
+                "ssl=true&sslfactory=org.postgresql.ssl.NonValidatingFactory",
+            ],
+            &[
+                "ssl=true",
+                "sslaccept=strict",
+                "sslmode=require&sslaccept=strict",
+            ],
+        ],
+        _ => [
+            &[
+                "useSSL=true",
+                "requireSSL=true",
+                "tls=skip-verify",
+                "sslaccept=accept_invalid_certs",
+            ],
+            &[
+                "ssl=true",
+                "tls=true",
+                "sslaccept=strict",
+                "ssl={\"rejectUnauthorized\":true}",
+                "useSSL=true&verifyServerCertificate=true",
+                "ssl_verify_identity=true",
+            ],
+        ],
+    }
 }
 
 /// Returns the parameter for the CA file, and the modes from `require` upwards.
@@ -133,13 +217,16 @@ fn spellings() -> [&'static str; 4] {
 async fn server_without_tls_is_refused() {
     let (fixture, authority) = (Fixture::empty().await, CertAuthority::new());
     let (url, [ca, require, _, full]) = (&fixture.url, spellings());
-    let cases = format!(
+    let mut cases = format!(
         "--store {url} => ok
          --store {url}?sslMode={require} => does not support TLS
          --store {url}?sslMode={full} => does not support TLS
          --store {url}?{ca}={} => does not support TLS",
         authority.ca_path().display()
     );
+    for query in foreign_spellings().concat() {
+        cases += &format!("\n--store {url}?{query} => does not support TLS");
+    }
     assert_outcomes("init", &cases).await;
 }
 
@@ -181,6 +268,20 @@ async fn server_with_tls_is_verified() {
          --store {by_address}?sslMode={full}&{ca}={good} => not valid for name
          SSL_CERT_FILE={good} --store {by_address}?sslMode={verify_ca}&{ca}={bad} => certificate lists\n"
     );
+    let [unverified, verified] = foreign_spellings();
+    for query in unverified {
+        cases += &format!("--store {url}?{query} => ok\n");
+    }
+    for query in verified {
+        cases += &format!("--store {url}?{query} => UnknownIssuer\n");
+    }
+    let encrypted = write_encrypted_key(&authority);
+    cases += &format!(
+        "--store {url}?sslcert={good} => ok
+         --store {url}?sslcert={bad} => UnknownIssuer
+         --store {url}?sslcert={cert}&sslkey={} => decrypt the key\n",
+        encrypted.display()
+    );
     cases += &match engine() {
         Engine::Postgres => format!(
             "--store {url}?sslmode=disable => no encryption
@@ -192,7 +293,12 @@ async fn server_with_tls_is_verified() {
              PGSSLMODE=verify-full --store {url} => UnknownIssuer"
         ),
         Engine::MySql => format!("--store {url}?ssl-mode=DISABLED => insecure transport"),
-        _ => format!("--store {url}?ssl-mode=DISABLED => Access denied"),
+        _ => format!(
+            "--store {url}?ssl-mode=DISABLED => Access denied
+             --store {url}?useSSL=false => Access denied
+             --store {}?useSsl=true => UnknownIssuer",
+            url.replacen("mysql:", "jdbc:mariadb:", 1)
+        ),
     };
     assert_outcomes("init", &cases).await;
 }
@@ -218,4 +324,18 @@ async fn schemes_of_other_clients_connect() {
     };
     let cases = schemes.map(|scheme| format!("--store {scheme}:{rest} => ok\n"));
     assert_outcomes("init", &cases.concat()).await;
+}
+
+#[store_test(postgres, mysql, every_store)]
+async fn credentials_may_be_parameters() {
+    let url = Fixture::empty().await.url;
+    let (scheme, rest) = url.split_once("://").unwrap();
+    let (login, address) = rest.split_once('@').unwrap();
+    let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let url = format!("jdbc:{scheme}://{address}");
+    let cases = format!(
+        "--store {url}?user={user}&password={password} => ok
+         --store {url}?user=stranger@server&password=hunter2 => stranger@server"
+    );
+    assert_outcomes("init", &cases).await;
 }

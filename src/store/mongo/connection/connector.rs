@@ -2,84 +2,26 @@
 
 use std::time::Duration;
 
-use mongodb::{
-    Client,
-    error::ErrorKind,
-    options::{ClientOptions, ConnectionString},
-};
+use mongodb::{Client, error::ErrorKind, options::ClientOptions};
 
-use super::clients::MongoDatabase;
+use super::{clients::MongoDatabase, url};
 use crate::{
-    error::{Error, Result},
-    settings::query::check_delimiters,
+    error::{Error, Result, topology},
     store::{ConnectError, ConnectOptions, database::Purpose},
 };
 
 /// Server selection timeout for the first request to MongoDB.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-const INVALID_URL: &str = "expected a connection string such as \
-    mongodb://user:password@host/?replicaSet=rs0, with user and password percent-encoded";
-
-const NO_CLOUD_AUTH: &str = "this build cannot log in with a cloud identity; use a released \
-    binary, or build with `--features mongodb-cloud-auth`";
-
-/// A service's URL may ask for compression, which is optional. The driver is built without it, and
-/// would refuse these.
-const IGNORED_OPTIONS: [&str; 2] = ["compressors", "zlibCompressionLevel"];
-
 pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
-    parse_url(url).map(drop)
-}
-
-fn parse_url(url: &str) -> Result<ConnectionString, ConnectError> {
-    // The driver's errors about the part before the options may quote the password.
-    let (base, options) = url.split_once('?').unwrap_or((url, ""));
-    let without_options = ConnectionString::parse(base);
-    let is_used = |option: &&str| {
-        let name = option.split('=').next().unwrap_or_default();
-        !IGNORED_OPTIONS
-            .iter()
-            .any(|it| it.eq_ignore_ascii_case(name))
-    };
-    let used = Vec::from_iter(options.split('&').filter(is_used)).join("&");
-    let parsed = if used.is_empty() {
-        without_options.clone()
-    } else {
-        ConnectionString::parse(format!("{base}?{used}"))
-    };
-    match parsed {
-        Ok(parsed) if !cfg!(feature = "mongodb-cloud-auth") && needs_metadata(&parsed) => {
-            Err(ConnectError::InvalidUrl(NO_CLOUD_AUTH.into()))
-        }
-        Ok(parsed) => match check_delimiters(url) {
-            Ok(()) => Ok(parsed),
-            Err(problem) => Err(ConnectError::InvalidUrl(problem.into())),
-        },
-        // The driver names its own feature for MONGODB-AWS.
-        Err(error) if error.kind.to_string().contains("aws-auth") => {
-            Err(ConnectError::InvalidUrl(NO_CLOUD_AUTH.into()))
-        }
-        Err(error) if without_options.is_ok() && !options.contains('@') => {
-            Err(to_connect_error(error))
-        }
-        Err(_) => Err(ConnectError::InvalidUrl(INVALID_URL.into())),
-    }
-}
-
-/// Returns `true` if the OIDC token comes from a metadata service. On Kubernetes it is a file,
-/// which the driver reads in every build.
-fn needs_metadata(url: &ConnectionString) -> bool {
-    let credential = url.credential.as_ref();
-    let properties = credential.and_then(|it| it.mechanism_properties.as_ref());
-    properties.is_some_and(|it| matches!(it.get_str("ENVIRONMENT"), Ok("azure" | "gcp")))
+    url::parse(url).map(drop).map_err(ConnectError::InvalidUrl)
 }
 
 pub(crate) async fn connect(
     url: &str,
     options: &ConnectOptions,
 ) -> Result<MongoDatabase, ConnectError> {
-    let url = parse_url(url)?;
+    let url = url::parse(url).map_err(ConnectError::InvalidUrl)?;
     let mut client_options = ClientOptions::parse(url).await.map_err(to_connect_error)?;
     #[cfg(feature = "mongodb-cloud-auth")]
     if let Some(credential) = &mut client_options.credential {
@@ -113,7 +55,7 @@ fn open(options: ClientOptions, name: Option<&str>) -> Result<mongodb::Database,
 
 fn to_connect_error(error: mongodb::error::Error) -> ConnectError {
     match error.kind.as_ref() {
-        // The driver refuses unknown options, and quotes no secret when it does.
+        // These messages quote no secret.
         ErrorKind::InvalidArgument { message, .. } => {
             ConnectError::InvalidUrl(format!("correct the connection string: {message}"))
         }
@@ -128,8 +70,7 @@ pub(crate) fn describe_error(error: &Error) -> Option<String> {
     Some(match source.kind.as_ref() {
         // Omit the operation, which is irrelevant when no server is reachable.
         ErrorKind::ServerSelection { message, .. } => {
-            let servers = server_errors(message);
-            format!("cannot reach MongoDB: {servers}{remedy}")
+            topology::diagnose(message).unwrap_or_else(|| topology::summarize(message) + remedy)
         }
         _ if error.is_timeout() => {
             format!("{error}; narrow the query, for example with --outbox or row ids")
@@ -138,37 +79,18 @@ pub(crate) fn describe_error(error: &Error) -> Option<String> {
     })
 }
 
-/// Extracts each server's address and error from the driver's message, or returns it unchanged.
-fn server_errors(message: &str) -> String {
-    let parse_server = |message: &str| {
-        let (address, rest) = message.split_once(',')?;
-        let (_, reason) = rest.split_once("Error: Kind: ")?;
-        let reason = reason.split(", labels:").next()?;
-        let reason = reason.strip_prefix("I/O error: ").unwrap_or(reason);
-        Some(format!("{address}: {reason}"))
-    };
-    let servers: Vec<String> = message
-        .split("Address: ")
-        .skip(1)
-        .filter_map(parse_server)
-        .collect();
-    if servers.is_empty() {
-        message.to_owned()
-    } else {
-        servers.join("; ")
-    }
-}
-
 fn remedy_for(error: &mongodb::error::Error) -> &'static str {
     match error.kind.as_ref() {
         ErrorKind::ServerSelection { .. } | ErrorKind::DnsResolve { .. } | ErrorKind::Io(_) => {
-            "; check hosts, replicaSet and tls in TOA_OUTBOX_STORE, and that MongoDB is running"
+            "; check hosts, replicaSet and tls in TOA_OUTBOX_STORE, and that MongoDB is running \
+             at the addresses in rs.conf()"
         }
         ErrorKind::Authentication { .. } => {
             "; check user, password and authSource in TOA_OUTBOX_STORE"
         }
         ErrorKind::InvalidTlsConfig { .. } => {
-            "; check that tlsCAFile and tlsCertificateKeyFile in TOA_OUTBOX_STORE are readable PEM files"
+            "; check that tlsCAFile and tlsCertificateKeyFile in TOA_OUTBOX_STORE are readable PEM \
+             files, and decrypt an encrypted key with `openssl pkey`"
         }
         _ => "",
     }

@@ -24,12 +24,6 @@ const INVALID_URL: &str = "expected a URL such as postgres://user:password@host/
 const AMBIGUOUS_PATH: &str = "drivers disagree on what a path after `+driver://` means; write \
     sqlite:relative/path.db or sqlite:/absolute/path.db";
 
-/// Parameters that tune the pools of other clients. The relay has its own sizes and timeouts.
-const POOL_PARAMS: &str = "connection_limit pool pool_size pool_timeout pool_recycle max_overflow \
-    conn_max_age max_connection_lifetime max_idle_connection_lifetime connect_timeout \
-    socket_timeout idle_timeout tcpKeepAlive checkout_timeout reaping_frequency \
-    prepared_statements advisory_locks";
-
 /// A parsed URL, with the options for each of its hosts.
 pub(crate) enum Target {
     #[cfg(feature = "postgres")]
@@ -53,6 +47,10 @@ pub(crate) fn dialect(url: &str) -> Option<Dialect> {
 /// Returns the dialect, whether the scheme names a driver, and what follows the scheme.
 fn split_scheme(url: &str) -> Option<(Dialect, bool, &str)> {
     let (scheme, rest) = url.strip_prefix("jdbc:").unwrap_or(url).split_once(':')?;
+    // Prisma resolves a relative path against its schema file, which we do not know.
+    if scheme == "file" && rest.starts_with('/') {
+        return Some((Dialect::Sqlite, false, rest));
+    }
     let (product, driver) = scheme.split_once('+').unwrap_or((scheme, ""));
     // `srv` changes the meaning of the host.
     let dialect = Dialect::from_name(product).filter(|_| driver != "srv")?;
@@ -63,7 +61,10 @@ fn split_scheme(url: &str) -> Option<(Dialect, bool, &str)> {
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 fn split_hosts(scheme: &str, rest: &str) -> Result<Vec<String>, &'static str> {
     let rest = rest.strip_prefix("//").ok_or(INVALID_URL)?;
-    let (userinfo, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
+    // After a path, an `@` belongs to a parameter, as in Azure's `?user=me@server`.
+    let address = rest.split_once('?').map(|(address, _)| address);
+    let address = address.filter(|it| it.contains('/')).unwrap_or(rest);
+    let (userinfo, rest) = rest.split_at(address.rfind('@').map_or(0, |at| at + 1));
     let (hosts, tail) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
     // With an unescaped `/`, `?` or `#`, part of a password would pass for the database name. So
     // would a parameter that lacks its `?`.
@@ -83,7 +84,9 @@ impl Target {
 
     fn try_parse(url: &str) -> Result<Self, String> {
         match split_scheme(url) {
-            Some((Dialect::Sqlite, true, _)) => Err(AMBIGUOUS_PATH.into()),
+            Some((Dialect::Sqlite, true, rest)) if !rest.starts_with("////") => {
+                Err(AMBIGUOUS_PATH.into())
+            }
             #[cfg(feature = "sqlite")]
             Some((Dialect::Sqlite, _, rest)) => {
                 let (options, has_mode) = sqlite::parse(&format!("sqlite:{rest}"))?;
@@ -103,7 +106,8 @@ impl Target {
             #[cfg(feature = "mysql")]
             Some((Dialect::MySql, _, rest)) => {
                 let urls = split_hosts("mysql", rest)?;
-                let hosts = urls.iter().map(|url| mysql::parse(url));
+                let is_mariadb = url.starts_with("jdbc:mariadb:");
+                let hosts = urls.iter().map(|url| mysql::parse(url, is_mariadb));
                 hosts.collect::<Result<_, _>>().map(Self::MySql)
             }
             _ => Err("this build lacks the Cargo feature for that database".into()),
@@ -126,7 +130,7 @@ impl Target {
 
 /// Discards the parser's error, which may quote the password.
 fn parse_options<T: FromStr>(query: &Query<'_>) -> Result<T, &'static str> {
-    // sqlx logs `schema`, which it does not know, and malformed lines of the password file.
+    // sqlx logs the parameters that it does not know, and malformed lines of the password file.
     let _quiet = tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new());
     query.to_url().parse().map_err(|_| INVALID_URL)
 }

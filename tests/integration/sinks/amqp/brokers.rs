@@ -137,3 +137,14 @@ async fn library_publishes_to_two_brokers() {
     assert!(status.lines().any(is_ordered), "{status}");
     outbox.shutdown().await;
 }
+
+#[store_test(sqlite)]
+async fn trailing_slash_selects_the_default_vhost() {
+    let fixture = Fixture::new().await.with_broker().await;
+    let uri = shared_rabbit().await.uri().replace("%2f", "");
+    let consumer = fixture.consumer(EVENT).await;
+    let fixture = fixture.with("AMQP", uri);
+    fixture.write(1).await;
+    let _sidecar = fixture.start();
+    consumer.wait_for(1, TIMEOUT).await;
+}

@@ -2,85 +2,117 @@
 
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 
-use super::{POOL_PARAMS, parse_options};
-use crate::settings::query::{
-    Query,
-    Rule::{Apply, Ignore, Number, Refuse},
-    Rules,
+use super::parse_options;
+use crate::{
+    error::DECRYPT_KEY,
+    settings::query::{
+        BOOLEAN, Query,
+        Rule::{Apply, Ignore, Number, Refuse},
+        Rules,
+    },
 };
 
+/// For `VERIFY_CA`, see the parent module.
 const MODES: &[&str] = &[
-    "DISABLED",
+    "DISABLED disable false 0",
     "PREFERRED",
-    "REQUIRED",
-    "VERIFY_CA",
-    "VERIFY_IDENTITY",
+    r#"REQUIRED require trust skip-verify accept_invalid_certs {"rejectUnauthorized":false}"#,
+    r#"VERIFY_IDENTITY VERIFY_CA verify-full verify-ca true 1 strict {"rejectUnauthorized":true}"#,
 ];
 
 const RULES: &Rules = &[
-    ("ssl-mode", Apply(MODES)),
-    ("ssl-ca sslrootcert", Apply(&[])),
+    ("ssl-mode ssl tls sslaccept", Apply(MODES)),
+    ("useSSL", Apply(BOOLEAN)),
+    ("requireSSL", Apply(BOOLEAN)),
+    (
+        "verifyServerCertificate ssl_verify_cert ssl_verify_identity ssl_check_hostname \
+         ssl-verify-server-cert",
+        Apply(BOOLEAN),
+    ),
+    ("ssl-ca sslrootcert serverSslCert", Apply(&[])),
     ("ssl-cert", Apply(&[])),
     ("ssl-key", Apply(&[])),
     ("tls-sni-servername", Apply(&[])),
     ("socket socketPath unix_socket", Apply(&[])),
+    ("user username", Apply(&[])),
+    ("password", Apply(&[])),
     ("statement-cache-capacity", Number),
-    (POOL_PARAMS, Ignore),
-    // The relay always uses utf8mb4 and UTC.
     (
-        "charset encoding collation set-names characterEncoding characterSetResults \
-         connectionCollation useUnicode timezone serverTimezone connectionTimeZone loc \
-         parseTime dateStrings",
+        "sql_mode foreign_key_checks ssl_disabled auth_plugin usePipelineAuth insecureAuth \
+         allowCleartextPasswords allowOldPasswords passwordCharacterEncoding",
         Ignore,
     ),
     (
-        "timeout readTimeout writeTimeout reconnect autoReconnect waitForConnections queueLimit \
-         enableKeepAlive compress multiStatements multipleStatements allowMultiQueries \
-         interpolateParams cachePrepStmts useServerPrepStmts rewriteBatchedStatements \
-         supportBigNumbers bigNumberStrings decimalNumbers zeroDateTimeBehavior serverVersion",
-        Ignore,
+        "ssl-crl",
+        Refuse(&[], "revocation lists are not checked, so remove it"),
     ),
+    ("sslpassword", Refuse(&[], DECRYPT_KEY)),
     (
-        "ssl tls useSSL requireSSL verifyServerCertificate sslaccept ssl_disabled ssl_verify_cert \
-         ssl_verify_identity ssl_check_hostname ssl-verify-server-cert",
-        Refuse(
-            &[],
-            "replace it with ssl-mode=VERIFY_IDENTITY, REQUIRED (unverified) or DISABLED",
-        ),
-    ),
-    (
-        "sslidentity sslpassword trustCertificateKeyStoreUrl clientCertificateKeyStoreUrl",
+        "sslidentity trustCertificateKeyStoreUrl clientCertificateKeyStoreUrl",
         Refuse(
             &[],
             "give unencrypted PEM files as `ssl-ca`, `ssl-cert` and `ssl-key`",
         ),
     ),
     (
-        "allowPublicKeyRetrieval",
+        "allowPublicKeyRetrieval allowNativePasswords",
         Refuse(&["true"], "remove it, and write ssl-mode=VERIFY_IDENTITY"),
     ),
     (
-        "user password host port database schema",
-        Refuse(&[], "write mysql://user:password@host:port/database"),
+        "enabledTLSProtocols tlsVersions",
+        Refuse(
+            &["TLSv1.2 TLSv1.2,TLSv1.3 TLSv1,TLSv1.1,TLSv1.2"],
+            "remove it, and enforce it on the server",
+        ),
+    ),
+    // Prisma's template has `schema=public`, which it ignores on MySQL.
+    (
+        "host port database db schema",
+        Refuse(
+            &["public"],
+            "write mysql://user:password@host:port/database",
+        ),
     ),
 ];
 
-pub(super) fn parse(url: &str) -> Result<MySqlConnectOptions, String> {
-    let query = Query::parse(url, RULES)?;
-    let options: MySqlConnectOptions = parse_options(&query)?;
+/// With `is_mariadb`, `useSSL` also verifies the server, as in MariaDB's JDBC driver.
+pub(super) fn parse(url: &str, is_mariadb: bool) -> Result<MySqlConnectOptions, String> {
+    let mut query = Query::parse(url, RULES)?;
+    // In Prisma, `sslcert` is the server's CA.
+    if query.get("ssl-key").is_none() {
+        query.rename("ssl-cert", "ssl-ca");
+    }
+    if query.is("useSSL", "false") && query.get("ssl-mode").is_none() {
+        query.add("ssl-mode", "DISABLED", RULES)?;
+    }
+
+    let mut options: MySqlConnectOptions = parse_options(&query)?;
+    if let Some(user) = query.get("user") {
+        options = options.username(&user);
+    }
+    if let Some(password) = query.get("password") {
+        options = options.password(&password);
+    }
+
     let has = |name| query.get(name).is_some();
+    let is_on = |name| query.is(name, "true");
     if has("ssl-cert") != has("ssl-key") {
         return Err("set `ssl-cert` and `ssl-key` together; the server's CA is `ssl-ca`".into());
     }
-    let needs_tls = has("ssl-ca") || has("ssl-cert") || has("tls-sni-servername");
+    let must_verify = has("ssl-ca")
+        || is_on("verifyServerCertificate")
+        || (is_mariadb && is_on("useSSL") && !has("ssl-mode"));
+    let needs_tls = must_verify
+        || has("ssl-cert")
+        || has("tls-sni-servername")
+        || is_on("useSSL")
+        || is_on("requireSSL");
     let mode = match options.get_ssl_mode() {
         MySqlSslMode::Disabled | MySqlSslMode::Preferred if needs_tls && has("ssl-mode") => {
             let problem = "TLS is configured, but not required; write ssl-mode=VERIFY_IDENTITY";
             return Err(problem.into());
         }
-        // See the parent module.
-        _ if has("ssl-ca") => MySqlSslMode::VerifyIdentity,
-        MySqlSslMode::VerifyCa => MySqlSslMode::VerifyIdentity,
+        _ if must_verify => MySqlSslMode::VerifyIdentity,
         MySqlSslMode::Preferred if needs_tls => MySqlSslMode::Required,
         mode => mode,
     };

@@ -4,61 +4,55 @@ use std::env;
 
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 
-use super::{POOL_PARAMS, parse_options};
-use crate::settings::query::{
-    Query,
-    Rule::{Apply, Ignore, Number, Refuse},
-    Rules,
+use super::parse_options;
+use crate::{
+    error::DECRYPT_KEY,
+    settings::query::{
+        Query,
+        Rule::{Apply, Ignore, Number, Refuse},
+        Rules,
+    },
 };
 
+/// `allow` would make sqlx never try TLS. For `verify-ca`, see the parent module.
 const MODES: &[&str] = &[
-    "disable",
-    "allow",
-    "prefer",
-    "require",
-    "verify-ca",
-    "verify-full",
+    "disable false 0",
+    "prefer allow",
+    "require no-verify",
+    "verify-full verify-ca true 1",
 ];
 
 const RULES: &Rules = &[
     ("sslmode", Apply(MODES)),
+    ("ssl", Apply(MODES)),
+    ("sslaccept", Apply(&["strict", "accept_invalid_certs"])),
+    (
+        "sslfactory",
+        Apply(&["org.postgresql.ssl.NonValidatingFactory"]),
+    ),
     ("sslrootcert ssl-ca", Apply(&[])),
     ("sslcert", Apply(&[])),
     ("sslkey", Apply(&[])),
     ("host", Apply(&[])),
     ("hostaddr", Apply(&[])),
     ("port", Number),
-    ("dbname", Apply(&[])),
-    ("user", Apply(&[])),
+    ("dbname database", Apply(&[])),
+    ("user username", Apply(&[])),
     ("password", Apply(&[])),
     ("schema currentSchema search_path", Apply(&[])),
     ("application_name", Apply(&[])),
     ("options", Apply(&[])),
     ("statement-cache-capacity", Number),
-    (POOL_PARAMS, Ignore),
-    // The relay always uses UTF-8 and UTC.
-    ("client_encoding encoding charset timezone", Ignore),
-    (
-        "keepalives keepalives_idle keepalives_interval keepalives_count tcp_user_timeout \
-         loginTimeout statement_timeout query_timeout fallback_application_name sslcompression \
-         uselibpqcompat prepareThreshold reWriteBatchedInserts statement_cache_size \
-         prepared_statement_cache_size pool_max_conns pool_min_conns serverVersion supa",
-        Ignore,
-    ),
-    (
-        "ssl tls useSSL requiressl sslaccept sslfactory sslhostnameverifier",
-        Refuse(
-            &[],
-            "replace it with sslmode=verify-full, sslmode=require (unverified) or sslmode=disable",
-        ),
-    ),
+    ("sslcompression krbsrvname gsslib gssdelegation", Ignore),
+    ("requiressl", Refuse(&["0"], "write sslmode=require")),
     (
         "channel_binding gssencmode",
         Refuse(&["disable", "prefer"], AUTHENTICATE),
     ),
     ("require_auth requirepeer", Refuse(&[], AUTHENTICATE)),
+    ("sslpassword", Refuse(&[], DECRYPT_KEY)),
     (
-        "sslpassword sslidentity",
+        "sslidentity",
         Refuse(&[], "give unencrypted PEM files as `sslcert` and `sslkey`"),
     ),
     (
@@ -82,14 +76,9 @@ const RULES: &Rules = &[
     (
         "target_session_attrs targetServerType",
         Refuse(
-            &["any", "read-write", "primary", "master", "preferPrimary"],
+            &["any read-write primary master preferPrimary prefer-standby preferSecondary"],
             "the relay needs the primary, so remove it",
         ),
-    ),
-    // A pooler needs no special mode, and of several hosts only the primary is used.
-    (
-        "pgbouncer load_balance_hosts loadBalanceHosts hostRecheckSeconds default_query_exec_mode",
-        Ignore,
     ),
     (
         "service",
@@ -122,6 +111,16 @@ const VARIABLES: [(&str, &str); 14] = [
 /// Returns the options, and the schema if the URL names one.
 pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), String> {
     let mut query = Query::parse(url, RULES)?;
+    // As in JDBC, `sslmode` overrides the other two.
+    if query.get("sslfactory").is_some() && query.get("sslmode").is_none() {
+        query.add("sslmode", "require", RULES)?;
+    }
+    query.rename("ssl", "sslmode");
+    // In Prisma, `sslcert` is the server's CA.
+    if query.get("sslkey").is_none() && read_variable("PGSSLKEY").is_none() {
+        query.rename("sslcert", "sslrootcert");
+    }
+
     let has_own_mode = query.get("sslmode").is_some();
     for (variable, name) in VARIABLES {
         if let Some(value) = read_variable(variable).filter(|_| query.get(name).is_none()) {
@@ -136,10 +135,7 @@ pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), Str
     let mut options: PgConnectOptions = parse_options(&query)?;
 
     let mode = options.get_ssl_mode();
-    let is_optional = matches!(
-        mode,
-        PgSslMode::Disable | PgSslMode::Allow | PgSslMode::Prefer
-    );
+    let is_optional = matches!(mode, PgSslMode::Disable | PgSslMode::Prefer);
     // A URL that does not require TLS overrides the certificates of the environment.
     let file = |name, variable| {
         let inherited = read_variable(variable).filter(|_| !(has_own_mode && is_optional));
@@ -150,21 +146,17 @@ pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), Str
     if cert.is_some() != file("sslkey", "PGSSLKEY").is_some() {
         return Err("set `sslcert` and `sslkey` together; the server's CA is `sslrootcert`".into());
     }
-    if is_optional && query.get("sslmode").is_some() && (ca.is_some() || cert.is_some()) {
-        return Err(
-            "certificates are set, but TLS is not required; write sslmode=verify-full".into(),
-        );
+    let must_verify = ca.is_some() || query.is("sslaccept", "strict");
+    let needs_tls = must_verify || cert.is_some() || query.is("ssl", "verify-full");
+    if needs_tls && is_optional && query.get("sslmode").is_some() {
+        return Err("TLS is configured, but not required; write sslmode=verify-full".into());
     }
     if ca.as_deref() == Some("system") {
         options = options.ssl_root_cert_from_pem(Vec::new());
     }
     let mode = match mode {
-        // See the parent module.
-        _ if ca.is_some() => PgSslMode::VerifyFull,
-        PgSslMode::VerifyCa => PgSslMode::VerifyFull,
-        PgSslMode::Prefer if cert.is_some() => PgSslMode::Require,
-        // sqlx would never try TLS.
-        PgSslMode::Allow => PgSslMode::Prefer,
+        _ if must_verify => PgSslMode::VerifyFull,
+        PgSslMode::Prefer if needs_tls => PgSslMode::Require,
         mode => mode,
     };
     Ok((options.ssl_mode(mode), schema))

@@ -2,9 +2,9 @@
 
 use sqlx::sqlite::SqliteConnectOptions;
 
-use super::{POOL_PARAMS, parse_options};
+use super::parse_options;
 use crate::settings::query::{
-    Query,
+    BOOLEAN, Query,
     Rule::{Apply, Ignore},
     Rules,
 };
@@ -12,10 +12,9 @@ use crate::settings::query::{
 const RULES: &Rules = &[
     ("mode", Apply(&["ro", "rw", "rwc"])),
     ("cache", Apply(&["private", "shared"])),
-    ("immutable", Apply(&["true", "false", "1", "0"])),
+    ("immutable", Apply(BOOLEAN)),
     ("vfs", Apply(&[])),
-    (POOL_PARAMS, Ignore),
-    ("timeout busy_timeout check_same_thread", Ignore),
+    ("foreign_keys", Ignore),
 ];
 
 /// Returns the options, and whether the URL has a `mode`, which decides if the file is created.
