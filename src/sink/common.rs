@@ -13,5 +13,6 @@ pub(super) mod limits;
 #[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
 pub(super) mod metadata;
 pub(super) mod monitor;
+pub(super) mod output;
 pub(super) mod secret;
 pub(super) mod tls;

@@ -11,24 +11,23 @@ use std::{
     io::{self, Read, Seek, SeekFrom, Write},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::{Arc, Weak},
-    time::Duration,
+    sync::Arc,
 };
 
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::{Mutex, OnceCell, watch};
 
 use super::{
     BatchError, Limits, Outcome, Sink,
-    common::json::{self, encode_lines},
+    common::{
+        json::{self, encode_lines},
+        output::{Output, OutputStatus},
+    },
 };
 use crate::{
     model::sink::HealthIssue,
     routing::{encoding::Encoding, format::Format, message::Message, template::Template},
-    telemetry::log::LogThrottle,
-    util::{file_lock::FileLock, lock::lock, task::spawn},
+    util::{file_lock::FileLock, task::spawn},
 };
-
-const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Read size when scanning backwards for the last newline.
 const CHUNK_SIZE: u64 = 64 * 1024;
@@ -46,21 +45,25 @@ const CHUNK_SIZE: u64 = 64 * 1024;
 ///
 /// Give each instance its own path. Exclusive access is enforced with `<path>.lock`, which is never
 /// deleted. Tools such as `logrotate` may rename, truncate or delete the file at any time, and the
-/// next batch recreates it. While the disk is full, the sink backs off without counting attempts.
+/// next batch recreates it.
+///
+/// While the file cannot be opened, locked or written, the sink is not [ready](Sink::readiness) and
+/// tries again every second. Messages use no attempts, and other instances take them over.
 pub struct JsonLines {
     file: Arc<LazyFile>,
     format: Format,
-    /// Maximum file size in bytes, and the number of rotated files to keep.
-    rotation: Option<(u64, usize)>,
+    rotation: Option<Rotation>,
 }
+
+/// The maximum file size in bytes, and the number of rotated files to keep.
+type Rotation = (u64, usize);
 
 /// A file that may not be open yet.
 struct LazyFile {
     path: PathBuf,
     /// Locked during a write, which can outlive a cancelled `send`.
     writer: OnceCell<Arc<Mutex<FileWriter>>>,
-    /// Why the last attempt to open the file failed.
-    error: std::sync::Mutex<Option<String>>,
+    status: OutputStatus,
 }
 
 struct FileWriter {
@@ -69,22 +72,32 @@ struct FileWriter {
     size: u64,
     /// Whether a failed write may have left bytes beyond `size`.
     is_torn: bool,
+    /// The size and the rotation of the last batch, which a probe repeats.
+    last_append: (u64, Option<Rotation>),
     _lock: FileLock,
 }
 
 impl JsonLines {
     /// Opens or creates the file in the background. Must be called within a Tokio runtime.
     ///
-    /// While the file cannot be opened or another process has locked it, the sink reports a
-    /// [health issue](Sink::health) and tries again every second. Messages stay in the outbox and
-    /// use no attempts. The directory is not created.
+    /// The directory is not created.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let file = Arc::new(LazyFile {
             path: path.into(),
             writer: OnceCell::new(),
-            error: std::sync::Mutex::default(),
+            status: OutputStatus::default(),
         });
-        spawn(retry_open(Arc::downgrade(&file)));
+
+        // Open it now, so that its health is known without traffic.
+        let opening = Arc::downgrade(&file);
+        spawn(async move {
+            if let Some(file) = opening.upgrade()
+                && let Err(reason) = file.open().await
+            {
+                file.suspend(reason);
+            }
+        });
+
         Self {
             file,
             format: Format::default(),
@@ -124,24 +137,12 @@ impl Sink for JsonLines {
 
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let lines = encode_lines(batch).map_err(BatchError::failed)?;
-        let writer = self.file.open().await.map_err(BatchError::Unavailable)?;
-        let Ok(mut writer) = writer.clone().try_lock_owned() else {
-            let reason = "the previous write is still in progress; check for a stalled disk";
-            return Err(BatchError::unavailable(reason));
-        };
         let rotation = self.rotation;
         // If `send` is cancelled, the write continues and the retry duplicates these lines.
-        let task = tokio::task::spawn_blocking(move || {
-            let result = writer.append(&lines, rotation);
-            // I/O errors such as a full disk must not count as attempts.
-            result.map_err(|error| {
-                let path = writer.path.display();
-                BatchError::Unavailable(format!(
-                    "cannot append to {path}: {error}; check disk space and permissions"
-                ))
-            })
-        });
-        task.await.map_err(BatchError::failed)??;
+        let append = self
+            .file
+            .write(move |writer| writer.append(&lines, rotation));
+        append.await.map_err(|reason| self.file.suspend(reason))?;
         Ok(vec![Outcome::Delivered; batch.len()])
     }
 
@@ -153,8 +154,22 @@ impl Sink for JsonLines {
         self.format.clone()
     }
 
+    fn readiness(&self) -> Option<watch::Receiver<bool>> {
+        Some(self.file.status.readiness())
+    }
+
     fn health(&self) -> Vec<HealthIssue> {
-        Vec::from_iter(lock(&self.file.error).clone().map(HealthIssue::new))
+        self.file.status.issues()
+    }
+}
+
+impl Output for LazyFile {
+    fn status(&self) -> &OutputStatus {
+        &self.status
+    }
+
+    async fn probe(&self) -> Result<(), String> {
+        self.write(FileWriter::probe).await
     }
 }
 
@@ -166,26 +181,27 @@ impl LazyFile {
             let task = tokio::task::spawn_blocking(move || FileWriter::open(path));
             let result = task.await.unwrap_or_else(|error| Err(error.into()));
             let path = self.path.display();
-            let result = result.map_err(|error| format!("cannot open {path}: {error}"));
-            *lock(&self.error) = result.as_ref().err().cloned();
-            result.map(|writer| Arc::new(Mutex::new(writer)))
+            let writer = result.map_err(|error| format!("cannot open {path}: {error}"))?;
+            Ok(Arc::new(Mutex::new(writer)))
         };
         self.writer.get_or_try_init(open).await
     }
-}
 
-/// Runs until the file is open or the sink is dropped, so that its health is known without traffic.
-async fn retry_open(file: Weak<LazyFile>) {
-    let mut log_throttle = LogThrottle::default();
-    while let Some(strong) = file.upgrade() {
-        let Err(error) = strong.open().await else {
-            return;
+    /// Runs `operation` on the blocking pool.
+    async fn write(
+        &self,
+        operation: impl FnOnce(&mut FileWriter) -> io::Result<()> + Send + 'static,
+    ) -> Result<(), String> {
+        let Ok(mut writer) = self.open().await?.clone().try_lock_owned() else {
+            return Err("the previous write is still in progress; check for a stalled disk".into());
         };
-        drop(strong);
-        log_throttle.log(&error, |count| {
-            tracing::warn!(error, count, "file sink is unavailable, retrying");
-        });
-        tokio::time::sleep(OPEN_RETRY_DELAY).await;
+
+        let task = tokio::task::spawn_blocking(move || operation(&mut writer));
+        let result = task.await.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|error| {
+            let path = self.path.display();
+            format!("cannot append to {path}: {error}; check disk space and permissions")
+        })
     }
 }
 
@@ -221,21 +237,46 @@ impl FileWriter {
             file,
             size,
             is_torn: false,
+            last_append: (0, None),
             _lock: lock,
         })
     }
 
-    /// Appends and syncs `lines`, rolling back on failure.
-    fn append(&mut self, lines: &[u8], rotation: Option<(u64, usize)>) -> io::Result<()> {
+    /// Makes the file ready for `len` more bytes.
+    fn prepare(&mut self, len: u64, rotation: Option<Rotation>) -> io::Result<()> {
         self.reopen_if_moved()?;
         self.repair()?;
-        let size = self.size + lines.len() as u64;
         if let Some((max_size, max_files)) = rotation
             && self.size > 0
-            && size > max_size
+            && self.size + len > max_size
         {
             self.rotate(max_files)?;
         }
+        Ok(())
+    }
+
+    /// Fails if the last batch still would. Adds nothing to the file, which others may be reading.
+    fn probe(&mut self) -> io::Result<()> {
+        let (len, rotation) = self.last_append;
+        self.prepare(len, rotation)?;
+        // Some devices refuse even an empty write.
+        self.file.write(&[]).map(drop)?;
+        self.file.sync_data()?;
+
+        let mut scratch = match tempfile::tempfile_in(directory(&self.path.canonicalize()?)) {
+            Ok(scratch) => scratch,
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => return Err(error),
+            // The file may be writable although its directory is not.
+            Err(_) => return Ok(()),
+        };
+        io::copy(&mut io::repeat(b' ').take(len), &mut scratch)?;
+        scratch.sync_data()
+    }
+
+    /// Appends and syncs `lines`, rolling back on failure.
+    fn append(&mut self, lines: &[u8], rotation: Option<Rotation>) -> io::Result<()> {
+        self.last_append = (lines.len() as u64, rotation);
+        self.prepare(lines.len() as u64, rotation)?;
         let result = self.file.write_all(lines);
         if let Err(error) = result.and_then(|()| self.file.sync_data()) {
             // Roll back the partial write. If that fails, the next append repairs the file first.

@@ -9,25 +9,40 @@ use std::{
     sync::Arc,
 };
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
 use super::{
     BatchError, Limits, Outcome, Sink,
-    common::json::{self, encode_lines},
+    common::{
+        json::{self, encode_lines},
+        output::{Output, OutputStatus},
+    },
 };
-use crate::routing::{encoding::Encoding, format::Format, message::Message, template::Template};
+use crate::{
+    model::sink::HealthIssue,
+    routing::{encoding::Encoding, format::Format, message::Message, template::Template},
+};
 
 /// A [`Sink`] that writes to standard output in the [`JsonLines`](crate::JsonLines) format.
 ///
 /// A batch counts as delivered once flushed, even if the reader never processes it. After a partial
-/// write, the interrupted line is completed first. If the reader closes the pipe, messages stay
-/// outstanding and no attempts are counted. A stalled reader blocks only this sink, but also delays
-/// process exit. Do not write logs or anything else to standard output.
+/// write, the interrupted line is completed first. Do not write logs or anything else to standard
+/// output.
+///
+/// While writes fail or time out, the sink is not [ready](Sink::readiness). Messages use no
+/// attempts, and other instances take them over. The first line afterwards starts with a space. A
+/// stalled reader also delays process exit.
 #[derive(Clone, Default)]
 pub struct Stdout {
+    stream: Arc<Stream>,
+    format: Format,
+}
+
+#[derive(Default)]
+struct Stream {
     /// The rest of a partially written line. Locked during a write, which can outlive `send`.
     remainder: Arc<Mutex<Vec<u8>>>,
-    format: Format,
+    status: OutputStatus,
 }
 
 impl Stdout {
@@ -58,15 +73,8 @@ impl Sink for Stdout {
 
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let lines = encode_lines(batch).map_err(BatchError::failed)?;
-        let Ok(mut remainder) = self.remainder.clone().try_lock_owned() else {
-            return Err(write_error("the previous write is still blocked"));
-        };
-        let task = tokio::task::spawn_blocking(move || {
-            write(&mut io::stdout().lock(), &mut remainder, &lines)
-        });
-        task.await
-            .map_err(BatchError::failed)?
-            .map_err(write_error)?;
+        let result = self.stream.write(lines).await;
+        result.map_err(|reason| self.stream.suspend(reason))?;
         Ok(vec![Outcome::Delivered; batch.len()])
     }
 
@@ -76,6 +84,39 @@ impl Sink for Stdout {
 
     fn format(&self) -> Format {
         self.format.clone()
+    }
+
+    fn readiness(&self) -> Option<watch::Receiver<bool>> {
+        Some(self.stream.status.readiness())
+    }
+
+    fn health(&self) -> Vec<HealthIssue> {
+        self.stream.status.issues()
+    }
+}
+
+impl Stream {
+    async fn write(&self, lines: Vec<u8>) -> Result<(), String> {
+        let Ok(mut remainder) = self.remainder.clone().try_lock_owned() else {
+            return Err(write_error("the previous write is still blocked"));
+        };
+        let task = tokio::task::spawn_blocking(move || {
+            write(&mut io::stdout().lock(), &mut remainder, &lines)
+        });
+        task.await.map_err(write_error)?.map_err(write_error)
+    }
+}
+
+impl Output for Stream {
+    fn status(&self) -> &OutputStatus {
+        &self.status
+    }
+
+    async fn probe(&self) -> Result<(), String> {
+        // Flush first, so that the spaces of failed probes do not pile up in the buffer.
+        self.write(Vec::new()).await?;
+        // An empty write would succeed on a closed pipe. JSON ignores a leading space.
+        self.write(b" ".to_vec()).await
     }
 }
 
@@ -112,11 +153,11 @@ fn write(writer: &mut impl Write, remainder: &mut Vec<u8>, lines: &[u8]) -> io::
     result
 }
 
-fn write_error(error: impl fmt::Display) -> BatchError {
-    BatchError::Unavailable(format!(
+fn write_error(error: impl fmt::Display) -> String {
+    format!(
         "cannot write to standard output: {error}; unblock the reader, or restart this process with \
          a new reader"
-    ))
+    )
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::{
     fs::{self, OpenOptions},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
+    process::Stdio,
     time::Duration,
 };
 
@@ -116,7 +117,7 @@ async fn unopenable_file_affects_only_its_sink() {
     let consumer = fixture.consumer(EVENT).await;
     let sidecar = fixture.start();
     sidecar
-        .wait_page("/readyz", 200, "sink log: warning: cannot open")
+        .wait_page("/readyz", 503, "sink log: failed: cannot open")
         .await;
     let check = fixture.try_run("check").await.text();
     assert!(check.contains("error: sink log: cannot open"), "{check}");
@@ -129,6 +130,36 @@ async fn unopenable_file_affects_only_its_sink() {
     let (_, body) = sidecar.get("/readyz").await;
     assert!(body.contains("sink log: ok"), "{body}");
     assert!(sidecar.stop().await.success());
+}
+
+#[store_test(mongodb, postgres, nightly)]
+async fn instance_that_cannot_write_gives_up_its_lanes() {
+    let (mut fixture, log) = logging_fixture("orders.jsonl").await;
+    fixture = fixture.with_default_timers().init().await;
+    let declaration = fixture.declaration("");
+    fixture.declare("");
+    fixture.store.create_groups(&["log"]).await;
+    let [missing, full] = ["later/orders.jsonl", "full.jsonl"].map(|it| fixture.dir().join(it));
+    symlink("/dev/full", &full).unwrap();
+
+    let _healthy = fixture.start();
+    let faulty =
+        [&missing, &full].map(|path| fixture.start_with(&(file_sink(path, "*") + &declaration)));
+    let mut stdout = fixture.clone();
+    stdout.config = "[[sink]]\nname = 'log'\nkind = 'stdout'\nevents = ['*']\n".into();
+    stdout.declare("");
+    let mut command = stdout.command("run");
+    command.stdout(OpenOptions::new().write(true).open("/dev/full").unwrap());
+    let _stdout = command.stderr(Stdio::null()).spawn().unwrap();
+    faulty[1].wait_for_log("members=4").await;
+
+    assert_file_has(&log, &fixture.write(100).await).await;
+
+    fs::create_dir(missing.parent().unwrap()).unwrap();
+    fs::remove_file(&full).unwrap();
+    for sidecar in &faulty {
+        sidecar.wait_for_log("reclaiming lanes").await;
+    }
 }
 
 #[store_test(mongodb, sql, workers = 2)]

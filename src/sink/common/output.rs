@@ -1,0 +1,88 @@
+//! The readiness of a sink that writes to a local file or stream.
+//!
+//! Such a failure affects only this instance, so the sink stops being ready, and its lanes move to
+//! a peer. It then gets no messages, so only a probe can show that it has recovered.
+
+use std::{
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+
+use tokio::{sync::watch, time::sleep};
+
+use crate::{
+    model::sink::HealthIssue,
+    sink::BatchError,
+    telemetry::log::LogThrottle,
+    util::{lock::lock, task::spawn},
+};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(in crate::sink) trait Output: Send + Sync + Sized + 'static {
+    fn status(&self) -> &OutputStatus;
+
+    /// Fails if a write would, without writing a message.
+    fn probe(&self) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Makes the sink unready until a probe succeeds.
+    fn suspend(self: &Arc<Self>, reason: String) -> BatchError {
+        if self.status().set_error(Some(reason.clone())) {
+            spawn(probe_until_ready(Arc::downgrade(self)));
+        }
+        BatchError::Unavailable(reason)
+    }
+}
+
+pub(in crate::sink) struct OutputStatus {
+    readiness: watch::Sender<bool>,
+    error: Mutex<Option<String>>,
+}
+
+impl Default for OutputStatus {
+    fn default() -> Self {
+        Self {
+            readiness: watch::Sender::new(true),
+            error: Mutex::default(),
+        }
+    }
+}
+
+impl OutputStatus {
+    pub(in crate::sink) fn readiness(&self) -> watch::Receiver<bool> {
+        self.readiness.subscribe()
+    }
+
+    pub(in crate::sink) fn issues(&self) -> Vec<HealthIssue> {
+        lock(&self.error)
+            .iter()
+            .cloned()
+            .map(HealthIssue::new)
+            .collect()
+    }
+
+    /// Returns `true` if the sink was ready.
+    fn set_error(&self, error: Option<String>) -> bool {
+        let mut current = lock(&self.error);
+        *current = error;
+        self.readiness.send_replace(current.is_none())
+    }
+}
+
+/// Also ends once the sink is dropped.
+async fn probe_until_ready(output: Weak<impl Output>) {
+    let mut log_throttle = LogThrottle::default();
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        let Some(output) = output.upgrade() else {
+            return;
+        };
+
+        let error = output.probe().await.err();
+        output.status().set_error(error.clone());
+        let Some(error) = error else { return };
+        log_throttle.log(&error, |count| {
+            tracing::warn!(error, count, "sink is unavailable, retrying");
+        });
+    }
+}
