@@ -181,10 +181,12 @@ pub fn main() -> ExitCode {
     // Leak the runtime: the MongoDB driver panics if one of its tasks is dropped while another
     // still depends on it.
     std::mem::forget(runtime);
-    match result {
+    let code = match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
-    }
+    };
+    log::flush();
+    code
 }
 
 impl Cli {

@@ -1,10 +1,8 @@
 //! Command errors, their messages and their exit codes.
 
-use std::{
-    io::{self, Write},
-    process::ExitCode,
-};
+use std::{io, process::ExitCode};
 
+use super::log;
 use crate::{error::Error, store::connect::describe_error, telemetry::log::Escaped};
 
 pub(super) type CliResult = Result<(), CliError>;
@@ -56,5 +54,5 @@ impl CliError {
 
 /// Prints a line to stderr, ignoring write errors.
 pub(super) fn print_stderr(text: &str) {
-    let _ = writeln!(io::stderr(), "toa-outbox: {}", Escaped(text));
+    log::write_line(format!("toa-outbox: {}\n", Escaped(text)));
 }

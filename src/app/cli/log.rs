@@ -1,6 +1,17 @@
 //! Logging setup.
+//!
+//! A thread writes the lines, so that a stalled or failing stderr loses them and delays nothing.
 
-use std::io::{self, IsTerminal, Write};
+use std::{
+    io::{self, IsTerminal, Write},
+    sync::{
+        OnceLock,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+        mpsc::{self, Receiver, Sender},
+    },
+    thread,
+    time::{Duration, Instant},
+};
 
 use tracing_subscriber::{
     EnvFilter, field::MakeExt, filter::filter_fn, fmt, layer::SubscriberExt,
@@ -9,8 +20,28 @@ use tracing_subscriber::{
 
 use crate::{app::config::ProcessConfig, sink::config::KINDS, telemetry::log::Escaped};
 
+const MAX_QUEUED_BYTES: usize = 8 << 20;
+
+/// How long the exit waits for the queued lines.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Set once the thread is running.
+static QUEUE: OnceLock<Sender<String>> = OnceLock::new();
+
+/// Includes the line that is being written.
+static QUEUED_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// The lines that were lost since that was last logged.
+static DROPPED: AtomicUsize = AtomicUsize::new(0);
+
 /// Logs text or JSON lines to stderr. The log level uses [`EnvFilter`] syntax.
 pub(super) fn init(config: &ProcessConfig) {
+    let (sender, receiver) = mpsc::channel();
+    let writer = thread::Builder::new().name("log".into());
+    if writer.spawn(|| write_queued(receiver)).is_ok() {
+        QUEUE.get_or_init(|| sender);
+    }
+
     let builder = fmt()
         .with_env_filter(EnvFilter::new(&config.log_level))
         .with_ansi(io::stderr().is_terminal());
@@ -18,7 +49,7 @@ pub(super) fn init(config: &ProcessConfig) {
     // Keep the global subscriber if one is already installed.
     let _ = if config.json_logs {
         builder
-            .with_writer(|| JsonLine)
+            .with_writer(|| EventWriter { is_json: true })
             .json()
             .flatten_event(true)
             .finish()
@@ -33,7 +64,7 @@ pub(super) fn init(config: &ProcessConfig) {
             }
         });
         builder
-            .with_writer(io::stderr)
+            .with_writer(|| EventWriter { is_json: false })
             .fmt_fields(fields.delimited(" "))
             .finish()
             .with(secret_filter)
@@ -41,13 +72,55 @@ pub(super) fn init(config: &ProcessConfig) {
     };
 }
 
-/// Writes one event to stderr. JSON itself escapes only the ASCII control characters.
-struct JsonLine;
+/// Writes `line` to stderr, or queues it once logging has started. Never fails.
+pub(super) fn write_line(line: String) {
+    let Some(queue) = QUEUE.get() else {
+        let _ = io::stderr().write_all(line.as_bytes());
+        return;
+    };
+    if QUEUED_BYTES.load(SeqCst) < MAX_QUEUED_BYTES {
+        QUEUED_BYTES.fetch_add(line.len(), SeqCst);
+        // The thread never ends.
+        let _ = queue.send(line);
+    } else {
+        DROPPED.fetch_add(1, SeqCst);
+    }
+}
 
-impl Write for JsonLine {
+/// Waits up to [`FLUSH_TIMEOUT`] until the queued lines are written.
+pub(super) fn flush() {
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    while QUEUED_BYTES.load(SeqCst) > 0 && Instant::now() < deadline {
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+fn write_queued(queue: Receiver<String>) {
+    for line in queue {
+        let result = io::stderr().write_all(line.as_bytes());
+        let has_caught_up = QUEUED_BYTES.fetch_sub(line.len(), SeqCst) == line.len();
+        if result.is_err() {
+            DROPPED.fetch_add(1, SeqCst);
+        } else if has_caught_up && let lines @ 1.. = DROPPED.swap(0, SeqCst) {
+            tracing::warn!(lines, "stderr was stalled or failing, dropped log lines");
+        }
+    }
+}
+
+/// Passes one event to [`write_line`].
+struct EventWriter {
+    /// JSON itself escapes only the ASCII control characters.
+    is_json: bool,
+}
+
+impl Write for EventWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let line = format!("{}\n", Escaped(String::from_utf8_lossy(event).trim_end()));
-        io::stderr().write_all(line.as_bytes())?;
+        let text = String::from_utf8_lossy(event);
+        write_line(if self.is_json {
+            format!("{}\n", Escaped(text.trim_end()))
+        } else {
+            text.into_owned()
+        });
         Ok(event.len())
     }
 
