@@ -143,6 +143,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
         if pending.is_empty() {
             break;
         }
+        pin_partitions(kafka, &producer, &mut pending);
         // A large record is the likeliest to be refused, which is fatal for the gapless producer.
         let max_size = gapless.as_ref().map(|it| it.batch_bytes());
         let is_small = |record: &Record<'_>| Some(record.size) <= max_size;
@@ -262,6 +263,25 @@ fn withhold_stalled(
         true
     });
     first_reason
+}
+
+/// Gives each keyed record the same Kafka partition, whichever producer sends it.
+fn pin_partitions(kafka: &Kafka, producer: &Producer, records: &mut [Record<'_>]) {
+    for same_topic in
+        records.chunk_by_mut(|a, b| a.message.destination() == b.message.destination())
+    {
+        let topic = same_topic[0].message.destination();
+        let Some(count) = producer.shared_partition_count(topic) else {
+            continue;
+        };
+
+        let stalls = lock(&kafka.monitor.stalls);
+        for record in same_topic {
+            record.partition = stalls
+                .partition_of(record.message, count)
+                .or(record.partition);
+        }
+    }
 }
 
 /// The keys of some of the runs in a batch.

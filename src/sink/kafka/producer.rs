@@ -8,6 +8,9 @@
 //!
 //! Idempotence does not keep later requests from overtaking one that the broker refuses. Runs
 //! therefore use a second, *gapless* producer, for which a refusal is fatal.
+//!
+//! The two learn of added partitions at different times. Both use the lower count until then, or a
+//! key would alternate between two partitions.
 
 use std::{
     collections::HashSet,
@@ -64,7 +67,10 @@ pub(super) type Report = Result<(), Code>;
 pub(super) struct Producer {
     pub(super) client: BaseProducer<Context>,
     properties: Properties,
-    gapless: Mutex<GaplessSlot>,
+    /// The gapless producer, which the first run starts.
+    gapless: Mutex<Option<Arc<Producer>>>,
+    /// The last attempt to start one. Locked during an attempt.
+    gapless_started_at: Mutex<Option<Instant>>,
     /// Locked while records are enqueued, so that a purge takes all of them or none.
     is_closed: Mutex<bool>,
     /// Limits the rounds of all batches in commit order.
@@ -73,14 +79,6 @@ pub(super) struct Producer {
     pub(super) is_ordered: AtomicBool,
     pub(super) topic_locks: TopicLocks,
     pub(super) missing_topics: Mutex<HashSet<String>>,
-}
-
-/// The gapless producer, which the first run starts.
-#[derive(Default)]
-struct GaplessSlot {
-    producer: Option<Arc<Producer>>,
-    /// The last attempt to start one.
-    started_at: Option<Instant>,
 }
 
 pub(super) struct Context {
@@ -154,6 +152,7 @@ impl Producer {
             client: create(&properties, context)?,
             properties,
             gapless: Mutex::default(),
+            gapless_started_at: Mutex::default(),
             is_closed: Mutex::new(false),
             limits: Mutex::default(),
             is_ordered: AtomicBool::new(false),
@@ -165,28 +164,40 @@ impl Producer {
     /// Returns a usable gapless producer with the same credentials, unless the last one failed
     /// at or soon after its start.
     pub(super) async fn gapless(self: &Arc<Self>) -> Option<Arc<Self>> {
-        let usable = |slot: &GaplessSlot| slot.producer.clone().filter(|it| it.is_usable());
-        if let Some(producer) = self.gapless.try_lock().ok().and_then(|it| usable(&it)) {
+        if let Some(producer) = self.running_gapless() {
             return Some(producer);
         }
         let this = self.clone();
         let start = move || {
-            let mut slot = lock(&this.gapless);
-            let is_due = slot
-                .started_at
-                .is_none_or(|at| at.elapsed() >= GAPLESS_INTERVAL);
-            if is_due && usable(&slot).is_none() {
+            let mut started_at = lock(&this.gapless_started_at);
+            let is_due = started_at.is_none_or(|at| at.elapsed() >= GAPLESS_INTERVAL);
+            if is_due && this.running_gapless().is_none() {
                 let monitor = &this.client.context().monitor;
                 let started = Self::new(to_gapless(&this.properties), monitor).and_then(|it| {
                     let polled = it.clone();
                     spawn(move || polled.drain()).map(|()| it)
                 });
                 monitor.on_gapless_start(started.as_ref().err());
-                (slot.producer, slot.started_at) = (started.ok(), Some(Instant::now()));
+                *lock(&this.gapless) = started.ok();
+                *started_at = Some(Instant::now());
             }
-            usable(&slot)
+            this.running_gapless()
         };
         tokio::task::spawn_blocking(start).await.ok()?
+    }
+
+    fn running_gapless(&self) -> Option<Arc<Self>> {
+        let gapless = lock(&self.gapless).clone();
+        gapless.filter(|producer| producer.is_usable())
+    }
+
+    /// Returns the number of partitions of `topic` that this producer and the gapless one both
+    /// know, or `None` if librdkafka's choice cannot differ between them.
+    pub(super) fn shared_partition_count(&self, topic: &str) -> Option<u32> {
+        let gapless = self.running_gapless()?;
+        let count =
+            |producer: &Self| lock(&producer.client.context().progress).partition_count(topic);
+        count(self).into_iter().chain(count(&gapless)).min()
     }
 
     /// Returns the size in bytes above which a record gets a request of its own.
@@ -332,7 +343,7 @@ impl Supervisor {
             if self.monitor.is_disconnected() {
                 // Otherwise a shutdown or a rebalance would wait for the timeout.
                 producer.purge(false);
-                let gapless = std::mem::take(&mut *lock(&producer.gapless)).producer;
+                let gapless = lock(&producer.gapless).take();
                 gapless.inspect(|it| it.purge(true));
             }
             let is_spent =

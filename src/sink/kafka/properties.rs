@@ -35,7 +35,7 @@ const FIXED: [(&str, &str); 9] = [
 /// As in the Java client. librdkafka's default puts most keys on other partitions.
 const DEFAULT_PARTITIONER: &str = "murmur2_random";
 
-const DEFAULTS: [(&str, &str); 8] = [
+const DEFAULTS: [(&str, &str); 10] = [
     ("client.id", "toa-outbox"),
     ("partitioner", DEFAULT_PARTITIONER),
     // The relay has already formed a batch.
@@ -44,6 +44,10 @@ const DEFAULTS: [(&str, &str); 8] = [
     ("message.max.bytes", "1048588"),
     // Messages wait this long for a topic that the broker may be creating, instead of 30 seconds.
     ("topic.metadata.propagation.max.ms", "500"),
+    // All instances learn of added partitions within this time, instead of five minutes.
+    ("topic.metadata.refresh.interval.ms", "10000"),
+    // The default, which would otherwise shrink with that interval.
+    ("metadata.max.age.ms", "900000"),
     ("reconnect.backoff.max.ms", "2000"),
     ("socket.connection.setup.timeout.ms", "10000"),
     ("socket.keepalive.enable", "true"),

@@ -67,6 +67,7 @@ pub(super) enum Placement {
 #[derive(Default)]
 pub(super) struct Progress {
     topics: BTreeMap<String, BTreeMap<i32, Queue>>,
+    partition_counts: BTreeMap<String, u32>,
     slowest_round_trip: Option<(Duration, Instant)>,
     /// Set when its records wait for a partition that has just stalled.
     pub(super) new_stall: Option<Cause>,
@@ -119,6 +120,12 @@ impl Progress {
             None => self.topics.entry(topic.to_owned()).or_default(),
         };
         queues.entry(id).or_default().reported += 1;
+    }
+
+    /// Returns `None` unless the producer knows the topic.
+    pub(super) fn partition_count(&self, topic: &str) -> Option<u32> {
+        let count = self.partition_counts.get(topic);
+        count.copied().filter(|count| *count > 0)
     }
 
     /// Returns how long records may wait, given the round trip of the latest sample.
@@ -206,8 +213,11 @@ impl Stalls {
                     stall.has_records = has_records;
                 }
             }
+
+            let count = partitions.len() as u32;
+            progress.partition_counts.insert(name.clone(), count);
             if let Some(known) = self.topics.get_mut(name) {
-                known.partition_count = partitions.len() as u32;
+                known.partition_count = count;
             }
         }
     }
@@ -251,7 +261,8 @@ impl Stalls {
         placement.unwrap_or(Placement::Default)
     }
 
-    fn partition_of(&self, message: &Message, partition_count: u32) -> Option<i32> {
+    /// Returns `None` if the partitioner chooses at random.
+    pub(super) fn partition_of(&self, message: &Message, partition_count: u32) -> Option<i32> {
         let key = message.routing_key_bytes();
         Some(hash(&self.partitioner, key)?.checked_rem(partition_count)? as i32)
     }

@@ -156,6 +156,18 @@ impl Kafka {
             .await;
     }
 
+    /// Adds partitions to a topic until it has `partitions`, and waits until they have leaders.
+    pub async fn grow_topic(&self, topic: &str, partitions: u32) {
+        self.change(json!({ "op": "grow", "topic": topic, "partitions": partitions }))
+            .await;
+        eventually(TIMEOUT, "the topic has grown", async || {
+            let described = self.query("describe", topic).await;
+            described.as_array().map(Vec::len) == Some(partitions as usize)
+        })
+        .await;
+        self.count(topic).await;
+    }
+
     /// Deletes a topic. The brokers drop it shortly after this returns.
     pub async fn delete_topic(&self, topic: &str) {
         self.change(json!({ "op": "delete", "topic": topic })).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bson::{Bson, Document, doc};
-use test_support::{TIMEOUT, kafka::shared, store_test, unique, with};
+use test_support::{TIMEOUT, eventually, kafka::shared, store_test, unique, with};
 use toa_outbox::{BatchError, Format, Kafka, Message, Outcome, Sink, Template};
 
 use super::{events, numbers, sorted_numbers, start, topic_of, with_sink};
@@ -166,4 +166,49 @@ async fn message_of_a_dropped_send_is_never_sent() {
 async fn timed_out_message_is_never_sent() {
     let reason = assert_abandoned(Duration::from_secs(2), TIMEOUT).await;
     assert!(reason.contains("Unavailable"), "{reason}");
+}
+
+/// Single events and runs go through different producers, which learn of the partitions apart.
+#[store_test(mongodb, nightly)]
+async fn key_moves_once_when_partitions_are_added() {
+    const KEYS: usize = 20;
+    let kafka = shared().await;
+    let fixture = with_sink(&kafka.brokers(), "order = 'key'").await;
+    let topic = topic_of(&fixture, "placed");
+    kafka.create_topic(&topic, 2).await;
+    let _sidecar = start(&fixture).await;
+
+    let mut written = 0;
+    let mut send = async |per_key: usize| {
+        let rows = (written..written + per_key * KEYS).map(|n| {
+            let (key, seq) = ((n % KEYS).to_string(), (n / KEYS) as i64 + 1);
+            let row = numbered("placed", &key, n, 0);
+            with(row, doc! { "lane": 3, "key": key, "seq": seq })
+        });
+        written += fixture.insert_all(rows.collect()).await.len();
+        fixture.wait_published().await;
+        kafka.read(&topic).await
+    };
+    send(1).await;
+    kafka.grow_topic(&topic, 8).await;
+    send(5).await;
+
+    let keys: Vec<_> = (0..KEYS).map(|key| key.to_string()).collect();
+    let targets = kafka.java_partitions(&keys, 8).await;
+    eventually(TIMEOUT, "every key has moved", async || {
+        send(1).await;
+        let records = send(5).await;
+        let partitions = records.iter().map(|record| record.partition);
+        let mut placed: Vec<_> = numbers(&records).into_iter().zip(partitions).collect();
+        placed.sort_unstable();
+
+        (0..KEYS).all(|key| {
+            let of_key = placed.iter().filter(|(n, _)| n % KEYS == key);
+            let mut visited: Vec<_> = of_key.map(|(_, partition)| *partition).collect();
+            visited.dedup();
+            assert!(visited.len() <= 2, "key {key} was in {visited:?}");
+            visited.last() == Some(&targets[key])
+        })
+    })
+    .await;
 }

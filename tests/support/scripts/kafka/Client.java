@@ -92,6 +92,7 @@ public final class Client {
                 var rate = new ClientQuotaAlteration.Op("producer_byte_rate", request.get("rate").asDouble());
                 yield admin.alterClientQuotas(List.of(new ClientQuotaAlteration(client, List.of(rate)))).all().get();
             }
+            case "grow" -> admin.createPartitions(Map.of(topic, NewPartitions.increaseTo(partitions))).all().get();
             case "delete" -> admin.deleteTopics(List.of(topic)).all().get();
             case "configure" -> configure(topic, config(request));
             case "describe" -> describe(topic).stream()
