@@ -132,8 +132,8 @@ const ORIGIN: &str = "http sink";
 ///
 /// # Credential files
 ///
-/// Files are read again on [`reload`](Sink::reload), after a connection error, and after a 401 or
-/// 403. If one has become invalid, the sink keeps all previous values and reports a
+/// Files are read again on [`reload`](Sink::reload), after a connection error, and after a 400,
+/// 401 or 403. If one has become invalid, the sink keeps all previous values and reports a
 /// [health issue](Sink::health) until it is fixed.
 ///
 /// [Standard Webhooks]: https://www.standardwebhooks.com
@@ -233,8 +233,16 @@ impl Http {
                 return Err(self.transport_error(&error));
             }
         };
-        if let StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN = response.status {
+        // nginx responds to an expired client certificate with 400.
+        if let StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN =
+            response.status
+        {
             self.credentials.reload_async().await;
+            if !Arc::ptr_eq(&credentials, &self.credentials.current()) {
+                let (address, status) = (self.address(), response.status);
+                let reason = format!("{address} responded with {status} to outdated credentials");
+                return Err(BatchError::Unavailable(reason));
+            }
         }
         let excerpt = if self.captures_response {
             response.excerpt(&credentials.redactions)

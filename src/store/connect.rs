@@ -5,9 +5,9 @@
     expect(unused_variables, reason = "only SQL needs some arguments")
 )]
 
-mod url_file;
+mod files;
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 #[cfg(feature = "mongodb")]
 use super::mongo;
@@ -41,18 +41,24 @@ pub(crate) async fn connect(
     url: &str,
     options: ConnectOptions,
 ) -> Result<DatabaseRef, ConnectError> {
-    let Some(path) = options.url_file.clone() else {
-        return open(url, &options).await;
-    };
-    let url = url_file::read(&path).unwrap_or_else(|| url.to_owned());
-    let database = open(&url, &options).await?;
-    spawn(url_file::follow(
+    let credentials = files::Credentials::load(url, &options);
+    let database = open(&credentials.url, &options).await?;
+    spawn(files::follow(
         Arc::downgrade(&database),
-        path,
-        url,
+        credentials,
         options,
     ));
     Ok(database)
+}
+
+/// Returns the TLS files of `url` that its driver reads only once. sqlx reads them for each
+/// connection.
+fn cached_tls_files(url: &str) -> Vec<PathBuf> {
+    #[cfg(feature = "mongodb")]
+    if url_kind(url) == MONGODB {
+        return mongo::connection::connector::tls_files(url);
+    }
+    Vec::new()
 }
 
 async fn open(url: &str, options: &ConnectOptions) -> Result<DatabaseRef, ConnectError> {

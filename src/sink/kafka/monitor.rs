@@ -193,6 +193,8 @@ impl Monitor {
         }
         if is_failure {
             state.last_error = Some(reason);
+            // A restarted broker may refuse credentials that the other connections still use.
+            state.is_reload_requested = true;
         }
     }
 

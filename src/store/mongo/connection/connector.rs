@@ -1,8 +1,12 @@
 //! Connects to MongoDB, and explains connection errors.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
-use mongodb::{Client, error::ErrorKind, options::ClientOptions};
+use mongodb::{
+    Client,
+    error::ErrorKind,
+    options::{ClientOptions, Tls},
+};
 
 use super::{clients::MongoDatabase, url};
 use crate::{
@@ -15,6 +19,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
     url::parse(url).map(drop).map_err(ConnectError::InvalidUrl)
+}
+
+/// Returns the CA file and the client certificate of `url`, if it has them.
+pub(crate) fn tls_files(url: &str) -> Vec<PathBuf> {
+    let Ok(Some(Tls::Enabled(tls))) = url::parse(url).map(|parsed| parsed.tls) else {
+        return Vec::new();
+    };
+    tls.ca_file_path
+        .into_iter()
+        .chain(tls.cert_key_file_path)
+        .collect()
 }
 
 pub(crate) async fn connect(

@@ -1,6 +1,12 @@
 //! Webhooks over TLS with a private CA and client certificates.
 
-use std::{fs, sync::Arc};
+use std::{
+    fs,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 
 use rustls::{
     RootCertStore, ServerConfig,
@@ -103,6 +109,35 @@ async fn expired_client_certificate_costs_no_attempts_until_renewed() {
     fixture.wait_published().await;
     outbox.shutdown().await;
     assert_eq!(delivered(&fixture), [0, 1, 2]);
+}
+
+/// nginx completes the handshake with an expired certificate, and then responds with 400.
+#[store_test(mongodb, sqlite, workers = 2)]
+async fn bad_request_is_repeated_with_a_renewed_certificate() {
+    let (fixture, issuer) = (Library::new().await, CertAuthority::new());
+    let url = tls_proxy(&fixture.hook, &issuer, Some(&issuer)).await;
+    let client = issuer.issue("client", &["client"]);
+    let sink = webhook(url)
+        .ca(issuer.ca_path())
+        .client_cert(client.cert, client.key);
+    let outbox = open(&fixture, sink, one_attempt()).await;
+
+    issuer.issue("client", &["client"]);
+    let is_first = AtomicBool::new(true);
+    fixture.hook.respond_with(move |_| {
+        Reply::body(
+            if is_first.swap(false, Relaxed) {
+                400
+            } else {
+                204
+            },
+            "",
+        )
+    });
+    emit(&outbox, 0..1).await;
+    fixture.wait_published().await;
+    outbox.shutdown().await;
+    assert_eq!(delivered(&fixture), [0]);
 }
 
 #[store_test(mongodb, sqlite, workers = 2)]
