@@ -34,6 +34,7 @@ use serde::Serialize;
 use crate::{
     lease::group::snapshot::MembershipSnapshot,
     model::issue::{Issue, IssueKind, Severity, SinkState},
+    store::check::CommitStall,
 };
 use outbox::ObservedOutbox;
 use sink::{ConfiguredSink, SinkStatus};
@@ -49,6 +50,8 @@ pub(crate) struct Observations {
     /// Whether the database is known to have no outbox yet.
     pub(crate) is_new_database: bool,
     pub(crate) membership: MembershipSnapshot,
+    /// Observed only while no instance is alive, which it would explain.
+    pub(crate) commit_stall: Option<CommitStall>,
     pub(crate) outboxes: Vec<ObservedOutbox>,
     /// Each registered sink of each outbox.
     pub(crate) sinks: Vec<SinkStatus>,
@@ -136,8 +139,17 @@ pub(crate) fn assess(observed: Observations) -> Report {
 
 impl Observations {
     /// Returns `true` if any instance is alive.
-    fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.membership.live_members().next().is_some()
+    }
+
+    /// Returns `remedy`, unless no relay can work because the database cannot commit.
+    fn unless_stalled<'a>(&self, remedy: &'a str) -> &'a str {
+        if self.commit_stall.is_some() {
+            "fix the database's replication; running relays then resume automatically"
+        } else {
+            remedy
+        }
     }
 
     /// Returns `true` if any live instance serves a route.

@@ -154,7 +154,7 @@ pub(crate) async fn load_status(
     let backlogs = stream::iter(backlogs.collect::<Vec<_>>());
     let (backlogs, mut observed) = tokio::join!(
         backlogs.buffered(CONCURRENCY).collect::<Vec<_>>(),
-        observe(outboxes, membership, &registry),
+        observe(database, outboxes, membership, &registry),
     );
     let (mut statuses, membership) = (Vec::new(), &observed.membership);
     for (backlog, seen) in backlogs.into_iter().zip(&mut observed.outboxes) {
@@ -198,6 +198,7 @@ pub(crate) fn unreadable_probe(
 
 /// Counts the rows of each outbox and sink.
 pub(crate) async fn observe(
+    database: &DatabaseRef,
     outboxes: &[OutboxHandle],
     membership: MembershipSnapshot,
     registry: &RegistrySnapshot,
@@ -212,6 +213,9 @@ pub(crate) async fn observe(
         observed.sinks.extend(sinks);
     }
     observed.membership = membership;
+    if !observed.is_running() {
+        observed.commit_stall = database.find_commit_stall().await;
+    }
     observed
 }
 

@@ -113,7 +113,8 @@ impl Inspection {
         match load_registry(database, &outboxes.handles).await {
             Ok(registry) => {
                 if let Ok(membership) = membership {
-                    self.observed = observe(&outboxes.handles, membership, &registry).await;
+                    self.observed =
+                        observe(database, &outboxes.handles, membership, &registry).await;
                     outboxes.compare(config, &registry, &mut self.observed);
                 }
                 self.registry = registry;

@@ -4,10 +4,15 @@ use super::{Observations, Report, error, warning};
 use crate::{
     lease::group::snapshot::Group,
     model::issue::{Issue, IssueKind},
+    store::check::CommitStall,
     util::text::plural,
 };
 
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
+    if let Some(CommitStall { cause, remedy }) = &observed.commit_stall {
+        report.add(error(IssueKind::Database, "database", cause, *remedy));
+    }
+
     let membership = &observed.membership;
     for (sink, parse_error) in &membership.parse_errors {
         report.add(warning(
@@ -34,13 +39,15 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 IssueKind::NoRelay,
                 subject,
                 "no relay is running, so no rows are delivered",
-                "run `toa-outbox run`, or start a service that embeds the relay",
+                observed.unless_stalled(
+                    "run `toa-outbox run`, or start a service that embeds the relay",
+                ),
             )),
             (0, instances) => report.add(error(
                 IssueKind::NoRelay,
                 subject,
                 format!("no instance is alive ({instances} registered), so no rows are delivered"),
-                "start a relay, or read its log if one is already running",
+                observed.unless_stalled("start a relay, or read its log if one is already running"),
             )),
             _ => {}
         }

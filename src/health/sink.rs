@@ -69,7 +69,7 @@ impl SinkStatus {
             ));
         }
         if let Some(remaining) = self.dead_in_seconds() {
-            report.add(self.orphan_issue(remaining));
+            report.add(self.orphan_issue(remaining, observed));
         }
         if self.declarations > 1 {
             let effect = if self.order.has_cursor() {
@@ -250,7 +250,7 @@ impl SinkStatus {
         )
     }
 
-    fn orphan_issue(&self, remaining: u64) -> Issue {
+    fn orphan_issue(&self, remaining: u64, observed: &Observations) -> Issue {
         let (name, remaining) = (&self.sink, format_secs(remaining));
         // Limit the command to this outbox. Others may still use a sink with this name.
         let remove = format!("toa-outbox sinks remove {name} {}", self.title.option());
@@ -273,13 +273,17 @@ impl SinkStatus {
                 ToaRows::Expiring(_) => "will expire with Toa's retention".to_owned(),
                 _ => format!("will be dead-lettered in {remaining}"),
             };
-            return self.issue(
-                IssueKind::Unserved,
-                format!("no instance serves this sink; {rows} {outcome}"),
-                format!(
-                    "start a relay that serves this sink or, to cancel those deliveries, run `{remove} --yes`{alternative}"
-                ),
-            );
+            // Without any live instance, nothing suggests that the sink was retired.
+            let start = "start a relay that serves this sink";
+            let remedy = if observed.is_running() {
+                &format!(
+                    "{start} or, to cancel those deliveries, run `{remove} --yes`{alternative}"
+                )
+            } else {
+                observed.unless_stalled(start)
+            };
+            let cause = format!("no instance serves this sink; {rows} {outcome}");
+            return self.issue(IssueKind::Unserved, cause, remedy);
         }
         let labels = Vec::from_iter(self.orphaned.iter().map(|orphan| &*orphan.label));
         let list = |labels: &[&str]| {

@@ -13,6 +13,12 @@ pub(crate) struct ServerReport {
     pub(crate) old_snapshots: Vec<(i64, i64)>,
 }
 
+/// Why a server that responds cannot commit.
+pub(crate) struct CommitStall {
+    pub(crate) cause: String,
+    pub(crate) remedy: &'static str,
+}
+
 /// The roles or accounts that can add, change or delete the events of an outbox.
 pub(crate) struct Writers {
     pub(crate) names: Vec<String>,

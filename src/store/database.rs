@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use super::{
     StoreRef,
-    check::{ServerReport, Wording},
+    check::{CommitStall, ServerReport, Wording},
     copy_trigger::CopyTriggers,
     documents::Documents,
     feed::{InsertFeed, OutboxSet, change_stream::ChangeSource, ordered::CommitLog},
@@ -100,6 +100,9 @@ pub(crate) trait Database: Documents + GroupStore {
 
     /// Describes the server, and measures its clock. Fails if it is unreachable.
     async fn check_server(&self) -> Result<ServerReport>;
+
+    /// Returns why commits are waiting for a replica, if they are. Best effort.
+    async fn find_commit_stall(&self) -> Option<CommitStall>;
 }
 
 impl dyn Database {

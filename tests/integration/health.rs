@@ -10,6 +10,7 @@ mod monitoring;
 #[cfg(feature = "opentelemetry")]
 mod otlp;
 mod refusals;
+mod replication;
 #[cfg(feature = "opentelemetry")]
 mod traces;
 mod writes;

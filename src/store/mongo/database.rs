@@ -1,6 +1,6 @@
 //! A MongoDB database: its topology, its outboxes and the user's privileges.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bson::doc;
@@ -20,10 +20,17 @@ use crate::{
     store::{
         Capabilities, ConnectError, ConnectOptions, Database, DatabaseRef, NameFilter, NewRows,
         RelayRole, SampledContents, StoreOptions, StoreRef,
-        check::{ClockSkew, ServerReport, Wording},
+        check::{ClockSkew, CommitStall, ServerReport, Wording},
         feed::{InsertFeed, OutboxSet, change_stream::POLL_INTERVAL},
     },
+    util::clock::format_secs,
 };
+
+/// Commits are stalled once the last one that a majority has is this old.
+const MAX_MAJORITY_LAG: Duration = Duration::from_secs(5);
+
+/// How long a healthy majority may take for the first write after an idle period.
+const REPLICATION_DELAY: Duration = Duration::from_millis(500);
 
 impl MongoDatabase {
     pub(crate) fn shared(database: &mongodb::Database) -> DatabaseRef {
@@ -144,10 +151,9 @@ impl Database for MongoDatabase {
         if other.name() != self.name() {
             return Err(ConnectError::other_database());
         }
-        match other.probe().await {
-            Err(error) if !error.is_outage() => return Err(ConnectError::Failed(error)),
-            _ => self.adopt(&other),
-        }
+        // A refused certificate looks like an outage, so only a success counts.
+        other.probe().await.map_err(ConnectError::Failed)?;
+        self.adopt(&other);
         Ok(())
     }
 
@@ -190,6 +196,22 @@ impl Database for MongoDatabase {
             description,
             skew,
             old_snapshots: Vec::new(),
+        })
+    }
+
+    async fn find_commit_stall(&self) -> Option<CommitStall> {
+        let excess_lag = async || {
+            let hello = Hello::fetch(&self.database()).await.ok()?;
+            hello.majority_lag().filter(|lag| *lag > MAX_MAJORITY_LAG)
+        };
+        excess_lag().await?;
+        tokio::time::sleep(REPLICATION_DELAY).await;
+
+        let lag = format_secs(excess_lag().await?.as_secs());
+        Some(CommitStall {
+            cause: format!("no write of the last {lag} has reached a majority of the replica set"),
+            remedy: "restore the members that rs.status() shows as down or lagging; an arbiter \
+                     does not count towards the majority",
         })
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use async_trait::async_trait;
 
 use super::{
-    connection::{driver::NO_PARAMS, handle::SqlDatabase},
+    connection::{connector::stalled_commits, driver::NO_PARAMS, handle::SqlDatabase},
     dialect::Dialect,
     feed::{MAX_POLL_DELAY, MIN_POLL_DELAY},
     names::{META, TableName},
@@ -20,7 +20,7 @@ use crate::{
     store::{
         Capabilities, ConnectError, ConnectOptions, Database, NameFilter, NewRows, RelayGuard,
         RelayRole, SampledContents, StoreOptions, StoreRef,
-        check::{ClockSkew, ServerReport, Wording},
+        check::{ClockSkew, CommitStall, ServerReport, Wording},
         feed::{InsertFeed, OutboxSet},
     },
 };
@@ -242,6 +242,18 @@ impl Database for SqlDatabase {
             description: "connected",
             skew,
             old_snapshots,
+        })
+    }
+
+    async fn find_commit_stall(&self) -> Option<CommitStall> {
+        if self.dialect == Dialect::Sqlite {
+            return None;
+        }
+        let sql = stalled_commits(self.dialect);
+        let stalled = self.query("listing stalled commits", META, &sql, NO_PARAMS);
+        stalled.await.ok()?.first().map(|_| CommitStall {
+            cause: "commits are stalled, probably waiting for a synchronous replica".into(),
+            remedy: "restore the replica, or remove it from the server's configuration",
         })
     }
 }

@@ -111,6 +111,13 @@ async fn outbox_is_shown_and_selected_by_its_name() {
     let fixture = initialized("--name shop.sales").await;
     let ids = fixture.write(1).await;
     fixture.register("gone/*").await;
+    // Removal is suggested only while an instance is alive, as one without a timestamp is.
+    let epoch = doc! { "number": 1_i64, "nonce": "x" };
+    let member =
+        doc! { "id": "a.1", "heartbeat": 0, "ackedEpoch": &epoch, "routes": [], "lease": 1 };
+    let group = doc! { "_id": "other", "protocol": 1, "epoch": epoch, "members": [member] };
+    fixture.store.insert_groups(vec![group]).await;
+
     let remove = "sinks remove gone --outbox shop.sales --yes";
     let show = format!("show {} --outbox shop.sales", ids[0]);
     let dry_run = format!("{remove} --dry-run");

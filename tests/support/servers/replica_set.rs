@@ -36,6 +36,14 @@ impl ReplicaSet {
         Self::launch(SET_NAME, members, args, String::new()).await
     }
 
+    /// Starts a member for each of `configs`, such as `{ arbiterOnly: true }`. The first becomes
+    /// the primary.
+    pub async fn start_members(configs: &[Document]) -> Self {
+        let set = Self::spawn(SET_NAME, configs.len(), &[], String::new()).await;
+        set.initiate(configs).await;
+        set
+    }
+
     /// Starts one member that requires TLS and a client certificate signed by `ca`. Its URI
     /// authenticates with `client`.
     pub async fn start_tls(ca: &Path, server: &Identity, client: &Identity) -> Self {
@@ -54,14 +62,18 @@ impl ReplicaSet {
     }
 
     pub(super) async fn launch(name: &str, members: usize, args: &[&str], tls: String) -> Self {
+        let set = Self::spawn(name, members, args, tls).await;
+        set.initiate(&vec![Document::new(); members]).await;
+        set
+    }
+
+    async fn spawn(name: &str, members: usize, args: &[&str], tls: String) -> Self {
         let args = [&["--replSet", name, "--oplogSize", "200"], args].concat();
         let members = join_all((0..members).map(|_| Mongo::start(&args, &tls))).await;
         join_all(members.iter().map(|member| member.wait_ready(|_| true))).await;
 
         let name = name.to_owned();
-        let set = Self { name, members, tls };
-        set.initiate().await;
-        set
+        Self { name, members, tls }
     }
 
     /// Returns the URI of the whole set.
@@ -145,6 +157,22 @@ impl ReplicaSet {
         self.members[index].resume();
     }
 
+    /// Makes a secondary apply each write up to `seconds` late.
+    pub async fn delay_replication(&self, index: usize, seconds: i32) {
+        let primary = &self.members[self.primary_index().await];
+        let reply = primary.admin_command(doc! { "replSetGetConfig": 1 }).await;
+        let reply = reply.expect("a reply");
+        let mut config = reply.get_document("config").expect("a config").clone();
+
+        config.insert("version", config.get_i32("version").expect("a version") + 1);
+        let members = config.get_array_mut("members").expect("the members");
+        let member = members[index].as_document_mut().expect("a member");
+        member.extend(doc! { "priority": 0, "secondaryDelaySecs": seconds });
+
+        let reconfigure = primary.admin_command(doc! { "replSetReconfig": config });
+        reconfigure.await.expect("a new config");
+    }
+
     /// Enables the `failCommand` fail point on the primary. Example settings:
     /// `"mode": { "times": 1 }, "data": { "failCommands": ["insert"], "errorCode": 91 }`.
     pub async fn fail_command(&self, settings: Document) {
@@ -177,11 +205,11 @@ impl ReplicaSet {
             .collect()
     }
 
-    async fn initiate(&self) {
-        let hosts = self.hosts().into_iter().zip(0..);
-        let members: Vec<_> = hosts
-            .map(|(host, id)| doc! { "_id": id, "host": host })
-            .collect();
+    async fn initiate(&self, configs: &[Document]) {
+        let mut members = configs.to_vec();
+        for ((member, host), id) in members.iter_mut().zip(self.hosts()).zip(0..) {
+            member.extend(doc! { "_id": id, "host": host });
+        }
         // The defaults of 10 s and 2 s would make failover tests slow.
         let settings = doc! { "electionTimeoutMillis": 2000, "heartbeatIntervalMillis": 500 };
         let config = doc! { "_id": &self.name, "members": members, "settings": settings };
@@ -193,7 +221,9 @@ impl ReplicaSet {
             .expect("an initiated replica set");
         first.wait_ready(is_primary).await;
         for member in &self.members[1..] {
-            member.wait_ready(is_secondary).await;
+            member
+                .wait_ready(|hello| is_secondary(hello) || hello.contains_key("arbiterOnly"))
+                .await;
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The server's topology and clock.
 
+use std::time::Duration;
+
 use bson::{Bson, Document, Timestamp, doc};
 use mongodb::{Database, error::Error as DriverError};
 
@@ -46,6 +48,15 @@ impl Hello {
     pub(crate) fn local_time(&self) -> Option<i64> {
         let time = self.0.get_datetime("localTime").ok()?;
         Some(time.timestamp_millis())
+    }
+
+    /// Returns the age of the last write that a majority has, unless that is the last of all.
+    pub(crate) fn majority_lag(&self) -> Option<Duration> {
+        let last_write = self.0.get_document("lastWrite").ok()?;
+        let written_at = last_write.get_datetime("majorityWriteDate").ok()?;
+        let now = self.0.get_datetime("localTime").ok()?;
+        let is_behind = last_write.get("majorityOpTime") != last_write.get("opTime");
+        is_behind.then(|| now.saturating_duration_since(*written_at))
     }
 
     /// Returns a cluster time that is at or after every write majority-committed so far.

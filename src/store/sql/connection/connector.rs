@@ -169,7 +169,13 @@ pub(super) fn timed_out(problem: String) -> BoxError {
 /// No timeout ends that wait, and neither does closing the socket. If we replaced each connection
 /// that is stuck in it, we would use up all those of the server.
 async fn has_stalled_commits(dialect: Dialect, physical: &mut PhysicalConnection) -> bool {
-    let sql = if dialect == Dialect::Postgres {
+    let stalled = physical.connection().run(&stalled_commits(dialect)).await;
+    stalled.is_ok_and(|output| !output.records().is_empty())
+}
+
+/// Returns a query for the stalled commits of this user. Not every compatible server has its views.
+pub(crate) fn stalled_commits(dialect: Dialect) -> String {
+    if dialect == Dialect::Postgres {
         format!(
             "SELECT 1 FROM pg_catalog.pg_stat_activity WHERE usename = session_user \
              AND wait_event = 'SyncRep' AND query_start < now() - interval '{STALL_SECONDS} s'"
@@ -180,10 +186,7 @@ async fn has_stalled_commits(dialect: Dialect, physical: &mut PhysicalConnection
              WHERE user = substring_index(user(), '@', 1) AND time > {STALL_SECONDS} \
              AND (state LIKE '%commit%' OR state LIKE '%semi-sync%')"
         )
-    };
-    // Not every compatible server has these views.
-    let stalled = physical.connection().run(&sql).await;
-    stalled.is_ok_and(|output| !output.records().is_empty())
+    }
 }
 
 fn check_version(dialect: Dialect, version: &str) -> Result<(), ConnectionError> {
