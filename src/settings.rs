@@ -99,7 +99,8 @@ pub struct Settings {
     #[serde(deserialize_with = "de::size")]
     pub max_in_flight_bytes: u64,
     /// Heartbeat interval, from 10 ms to 1 minute. Defaults to 2 s. An instance loses its lanes
-    /// after three missed heartbeats. Set by `TOA_ATOMICITY_INTERVAL`.
+    /// after three missed heartbeats. The interval grows while the database is too slow for it.
+    /// Set by `TOA_ATOMICITY_INTERVAL`.
     #[serde(deserialize_with = "de::duration")]
     pub heartbeat: Duration,
     /// Creates the outbox collection and its indexes at startup, and the entity collection on the

@@ -5,6 +5,7 @@
 //! out and the leases expire.
 
 mod log;
+mod pace;
 mod requests;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -57,6 +58,7 @@ pub(super) struct GroupMember {
     /// Whether the current lanes have been published to `outboxes`.
     is_applied: bool,
     protocol: Protocol,
+    /// As configured. That of the protocol is longer while the database is slow.
     timing: Timing,
     /// Whether the sink is unhealthy and its lanes are left to other members.
     is_yielding: bool,
@@ -189,6 +191,7 @@ impl GroupMember {
             self.step(sample, Input::ClockJump);
         }
         self.step(sample, input);
+        self.update_timing(sample);
         self.update_routes(sample);
         self.log
             .on_abort_deadline(self.protocol.abort_deadline(), sample.now);
@@ -285,6 +288,14 @@ impl GroupMember {
                 outbox.unassign(&self.sink);
             }
             self.shared.assigned.send_replace(());
+        }
+    }
+
+    fn update_timing(&mut self, sample: ClockSample) {
+        let timing = self.requests.timing();
+        if timing != self.protocol.timing() {
+            self.log.on_timing_change(timing, timing != self.timing);
+            self.step(sample, Input::SetTiming(timing));
         }
     }
 

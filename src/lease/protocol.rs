@@ -44,6 +44,15 @@
 //! than one lease, because the joiner does not wait for later members. The eviction timers start
 //! with these reads, so a joiner that finds only dead members takes over after one lease.
 //!
+//! # Changing the interval
+//!
+//! The host may change H at any time, as it does while the store is slow. Like its routes, a
+//! member's lease is stored in the document and changes only with the epoch.
+//!
+//! **A member owns no epoch that stores a shorter lease than it uses.** A shorter H applies to its
+//! deadlines at once. A longer one expires its lease, because a delayed renewal could still store
+//! the shorter lease in the current epoch.
+//!
 //! # Assumptions
 //!
 //! - **Store:** writes to one document are atomic, and durable once a majority acknowledges them.
@@ -122,7 +131,8 @@
 //!   of them wakes within 2 H of the restore. It cannot tell this from a primary election, and a
 //!   fix would add 2.5 H to every election that expires a whole group.
 //! - Any other loss of a majority-acknowledged write.
-//! - A document dropped while members use different intervals: the creator waits only its own 3 H.
+//! - A document dropped or restored while members use different intervals: a process waits only for
+//!   its own lease and for those in the document.
 //! - A restore while a deposed primary answers a joiner's reads with the counters of that backup.
 
 mod assignment;
@@ -163,6 +173,8 @@ pub enum Input {
         revocation: u64,
     },
     SetRoutes(Routes),
+    /// Changes the heartbeat interval, which starts a new epoch.
+    SetTiming(Timing),
     /// The wall clock jumped ahead by a heartbeat interval, so the host may have been suspended.
     ClockJump,
     /// Release all lanes and leave the group.
@@ -276,6 +288,10 @@ impl Protocol {
         &self.routes
     }
 
+    pub fn timing(&self) -> Timing {
+        self.timing
+    }
+
     /// Returns the group document from the last acknowledged write.
     pub fn group(&self) -> Option<&GroupState> {
         match &self.state {
@@ -356,6 +372,14 @@ impl Protocol {
         self.revoke(true);
     }
 
+    fn set_timing(&mut self, timing: Timing) {
+        if timing.lease > self.timing.lease {
+            self.expire_lease();
+        }
+        self.timing = timing;
+        self.check_timeouts();
+    }
+
     fn on_no_reply(&mut self) {
         self.in_flight = None;
         if let State::Member(member) = &mut self.state {
@@ -380,6 +404,7 @@ impl Protocol {
                 }
             }
             Input::SetRoutes(routes) => self.routes = routes,
+            Input::SetTiming(timing) => self.set_timing(timing),
             // The lease may have expired, and the in-flight request may be older than it appears.
             Input::ClockJump => {
                 self.on_no_reply();
@@ -484,7 +509,8 @@ impl Protocol {
                 let Some(current) = member.group.as_ref().map(|group| &group.epoch) else {
                     return;
                 };
-                let is_granted = self.renewed_at.is_some() && member.granted_epoch().is_some();
+                let is_granted =
+                    self.renewed_at.is_some() && member.granted_epoch(&self.timing).is_some();
                 match &self.holding {
                     Holding::Nothing if is_granted => {
                         self.holding = Holding::Lanes(current.clone())
@@ -603,12 +629,13 @@ impl Protocol {
             });
         }
         let may_change = !member.needs_refresh && !self.leaving;
-        if may_change && let Some(epoch) = member.epoch_to_renew(&self.routes) {
+        if may_change && let Some(epoch) = member.epoch_to_renew(&self.routes, timing) {
             let (id, epoch, routes) = (member.id.clone(), epoch.clone(), self.routes.clone());
             return Some(Request::Renew {
                 id,
                 epoch,
                 routes,
+                lease: timing.lease,
                 nonce: self.ids.next_id(),
             });
         }
@@ -649,7 +676,9 @@ impl Protocol {
             return Err(IdleReason::Waiting);
         }
         let until = self.stop_at().ok_or(IdleReason::LeaseExpired)?;
-        let epoch = member.granted_epoch().ok_or(IdleReason::Rebalancing)?;
+        let epoch = member
+            .granted_epoch(&self.timing)
+            .ok_or(IdleReason::Rebalancing)?;
         match &self.holding {
             Holding::Lanes(held) if held == epoch && self.now < until => {}
             Holding::Lanes(held) if held == epoch => return Err(IdleReason::LeaseExpired),

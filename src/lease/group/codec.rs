@@ -29,7 +29,7 @@ pub(crate) enum RequestError {
     Unacknowledged(Document),
     #[error("{0}")]
     Failed(String),
-    /// The member has paused its requests so that peers evict it.
+    /// The member has paused its requests, so that peers evict it or to await a slow one.
     #[error("not sent")]
     NotSent,
 }

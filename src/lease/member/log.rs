@@ -6,7 +6,8 @@ use crate::{
     lease::{
         group::codec::RequestError,
         protocol::{
-            Assignment, Epoch, GroupState, IdleReason, Ownership, Request, Response, UniqueId,
+            Assignment, Epoch, GroupState, IdleReason, Ownership, Request, Response, Timing,
+            UniqueId,
         },
     },
     telemetry::{log::LogThrottle, metrics},
@@ -63,7 +64,7 @@ impl MembershipLog {
         let sink = &*self.sink;
         let error = match outcome {
             Ok(_) => return tracing::trace!(sink, ?request, ?outcome, "membership request done"),
-            // Already logged by `on_muted`.
+            // The cause is logged instead.
             Err(RequestError::NotSent) => return,
             Err(error) => error,
         };
@@ -73,7 +74,7 @@ impl MembershipLog {
                 %error,
                 count,
                 "membership request failed; check the user's privileges, and that the database \
-                 responds within TOA_ATOMICITY_INTERVAL"
+                 and its replicas respond"
             );
         });
     }
@@ -261,6 +262,24 @@ impl MembershipLog {
             sink = &*self.sink,
             "membership writes are not reaching a majority, pausing heartbeats so peers can take over"
         );
+    }
+
+    pub(super) fn on_timing_change(&mut self, timing: Timing, is_slow: bool) {
+        self.lease = timing.lease;
+        let (sink, lease) = (&*self.sink, format_duration(timing.lease));
+        if is_slow {
+            tracing::warn!(
+                sink,
+                lease,
+                "the database is slow, lengthening the lease; check the lag of its replicas"
+            );
+        } else {
+            tracing::info!(
+                sink,
+                lease,
+                "the database has recovered, restoring the lease"
+            );
+        }
     }
 
     pub(super) fn on_clock_jump(&self) {

@@ -1,4 +1,9 @@
 //! Executes membership requests with a timeout.
+//!
+//! One request at a time is a *probe*, which may outlive the protocol's timeout. The protocol
+//! ignores its late reply, but it tells a slow database from one that is down.
+
+use std::time::Duration;
 
 use futures::{
     FutureExt, StreamExt,
@@ -6,7 +11,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 
-use super::log::MembershipLog;
+use super::{log::MembershipLog, pace::Pace};
 use crate::{
     error::Error,
     lease::{
@@ -20,8 +25,9 @@ use crate::{
 pub(super) struct RequestRunner {
     store: GroupStoreRef,
     group: String,
-    timing: Timing,
-    /// May include requests that the protocol has abandoned. They time out shortly after.
+    pace: Pace,
+    probe: Option<Probe>,
+    /// May include requests that the protocol has abandoned.
     in_flight: FuturesUnordered<BoxFuture<'static, FinishedRequest>>,
     /// When the last successful reply arrived.
     last_reply: BootInstant,
@@ -32,9 +38,17 @@ pub(super) struct RequestRunner {
     operation: Operation,
 }
 
+struct Probe {
+    id: u64,
+    /// Whether no other request is sent meanwhile. On a slow database, that would only compete for
+    /// the row. After a join, it could find no member, whose id is then abandoned.
+    is_exclusive: bool,
+}
+
 struct FinishedRequest {
     id: u64,
     request: Request,
+    latency: Duration,
     outcome: Result<Response, RequestError>,
 }
 
@@ -49,7 +63,8 @@ impl RequestRunner {
         Self {
             store,
             group: group.to_owned(),
-            timing,
+            pace: Pace::new(timing),
+            probe: None,
             in_flight: FuturesUnordered::new(),
             last_reply: now,
             last_write: now,
@@ -58,16 +73,32 @@ impl RequestRunner {
         }
     }
 
+    /// Returns the timing that suits the latency of the database.
+    pub(super) fn timing(&self) -> Timing {
+        self.pace.timing()
+    }
+
     pub(super) fn send(&mut self, id: u64, request: Request) {
-        if BootInstant::now() < self.muted_until {
+        let sent_at = BootInstant::now();
+        if sent_at < self.muted_until || self.probe.as_ref().is_some_and(|probe| probe.is_exclusive)
+        {
             let unsent = FinishedRequest {
                 id,
                 request,
+                latency: Duration::ZERO,
                 outcome: Err(RequestError::NotSent),
             };
             return self.in_flight.push(ready(unsent).boxed());
         }
-        let timeout = self.timing.timeout;
+
+        let mut timeout = self.timing().timeout;
+        if self.probe.is_none() {
+            let is_join = matches!(request, Request::Join { .. } | Request::Create(_));
+            let is_exclusive = is_join || self.pace.is_slow();
+            self.probe = Some(Probe { id, is_exclusive });
+            timeout = timeout.max(self.pace.max_latency());
+        }
+
         let (store, group) = (self.store.clone(), self.group.clone());
         let future = async move {
             let response = store.execute_request(&group, &request, timeout);
@@ -81,6 +112,7 @@ impl RequestRunner {
             FinishedRequest {
                 id,
                 request,
+                latency: BootInstant::now().duration_since(sent_at),
                 outcome,
             }
         };
@@ -94,7 +126,10 @@ impl RequestRunner {
     pub(super) async fn next(&mut self, log: &mut MembershipLog) -> Option<(u64, Response)> {
         let finished = self.in_flight.next().await?;
         log.on_response(&finished.request, &finished.outcome);
-        let now = BootInstant::now();
+        self.probe.take_if(|probe| probe.id == finished.id);
+        self.record_latency(&finished);
+
+        let (now, timing) = (BootInstant::now(), self.timing());
         match &finished.outcome {
             Ok(Response::Written(_)) => {
                 (self.last_reply, self.last_write) = (now, now);
@@ -102,19 +137,30 @@ impl RequestRunner {
             }
             Ok(_) => self.last_reply = now,
             Err(RequestError::NotSent) => {}
-            Err(error) if now.duration_since(self.last_write) > self.timing.lease => {
+            Err(error) if now.duration_since(self.last_write) > timing.lease => {
                 let name = self.store.groups_name();
                 let failure = Error::store("maintaining the lease", name, error.to_string());
                 self.operation.set_error(Some(&failure));
                 if matches!(error, RequestError::Unacknowledged(_))
-                    && now.duration_since(self.last_reply) > self.timing.lease
+                    && now.duration_since(self.last_reply) > timing.lease
                 {
-                    self.muted_until = now + self.timing.lease + self.timing.heartbeat;
+                    self.muted_until = now + timing.lease + timing.heartbeat;
                     log.on_muted();
                 }
             }
             Err(_) => {}
         }
         Some((finished.id, finished.outcome.unwrap_or(Response::Failed)))
+    }
+
+    /// Among prompt requests only heartbeats count: a read waits for no replica, and the other
+    /// writes come in bursts.
+    fn record_latency(&mut self, finished: &FinishedRequest) {
+        let is_late = finished.outcome.is_ok() && finished.latency > self.timing().timeout;
+        let is_heartbeat = matches!(finished.request, Request::Heartbeat { .. })
+            && matches!(finished.outcome, Ok(Response::Written(_)));
+        if is_late || is_heartbeat {
+            self.pace.record(finished.latency);
+        }
     }
 }

@@ -40,8 +40,8 @@ pub struct Member {
     /// The last epoch acknowledged. `None` only for a creator during its initial wait.
     pub acked_epoch: Option<Epoch>,
     pub routes: Routes,
-    /// Three of this member's heartbeat intervals. Stored because members may be configured with
-    /// different intervals, for example during a rolling deploy.
+    /// Three of this member's heartbeat intervals. Stored because members may have different
+    /// intervals, during a rolling deploy or while the store is slow.
     pub lease: Duration,
 }
 

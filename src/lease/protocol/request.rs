@@ -4,6 +4,8 @@
 //! the group's `_id` and protocol version, and never upsert. A new epoch has the next number and
 //! the request's `nonce`.
 
+use std::time::Duration;
+
 use super::document::{Epoch, GroupState, Member, Routes, UniqueId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -18,11 +20,12 @@ pub enum Request {
     Heartbeat { id: UniqueId },
     /// If `id` is a member and `epoch` is current, sets its `ackedEpoch` to `epoch`.
     Ack { id: UniqueId, epoch: Epoch },
-    /// If `id` is a member and `epoch` is current, sets its `routes` and starts a new epoch.
+    /// If `id` is a member and `epoch` is current, sets these fields and starts a new epoch.
     Renew {
         id: UniqueId,
         epoch: Epoch,
         routes: Routes,
+        lease: Duration,
         nonce: UniqueId,
     },
     /// If `epoch` is current and `id` has this `heartbeat`, removes it and starts a new epoch.
@@ -79,9 +82,15 @@ impl GroupState {
             Request::Heartbeat { id } => self.member_mut(id)?.heartbeat += 1,
             Request::Ack { id, epoch } => self.member_mut(id)?.acked_epoch = Some(epoch.clone()),
             Request::Renew {
-                id, routes, nonce, ..
+                id,
+                routes,
+                lease,
+                nonce,
+                ..
             } => {
-                self.member_mut(id)?.routes = routes.clone();
+                let member = self.member_mut(id)?;
+                member.routes = routes.clone();
+                member.lease = *lease;
                 self.epoch = self.epoch.successor(nonce.clone());
             }
             Request::Evict { id, nonce, .. } | Request::Leave { id, nonce } => {

@@ -94,11 +94,13 @@ impl Membership {
         self.group.as_ref()?.member(&self.id)
     }
 
-    /// Returns the current epoch if all members have acknowledged it and it is not stale.
-    pub fn granted_epoch(&self) -> Option<&Epoch> {
+    /// Returns the current epoch if all members have acknowledged it, it is not stale, and its
+    /// stored lease covers the deadlines of `timing`.
+    pub fn granted_epoch(&self, timing: &Timing) -> Option<&Epoch> {
         let group = self.group.as_ref()?;
-        (group.is_stable() && !self.lease_expired && self.stale_epoch.is_none())
-            .then_some(&group.epoch)
+        let is_stale = self.lease_expired || self.stale_epoch.is_some();
+        let is_covered = self.own_entry()?.lease >= timing.lease;
+        (group.is_stable() && !is_stale && is_covered).then_some(&group.epoch)
     }
 
     /// A creator must not leave before its first ack, or peers would skip the initial wait.
@@ -119,11 +121,12 @@ impl Membership {
         Some((expired?, &group.epoch))
     }
 
-    /// Returns the current epoch if it is stale or lists outdated routes for this member.
-    pub fn epoch_to_renew(&self, routes: &Routes) -> Option<&Epoch> {
+    /// Returns the current epoch if it is stale or has outdated routes or lease for this member.
+    pub fn epoch_to_renew(&self, routes: &Routes, timing: &Timing) -> Option<&Epoch> {
         let group = self.group.as_ref()?;
         let entry = group.member(&self.id)?;
-        (self.stale_epoch.is_some() || entry.routes != *routes).then_some(&group.epoch)
+        let is_outdated = entry.routes != *routes || entry.lease != timing.lease;
+        (self.stale_epoch.is_some() || is_outdated).then_some(&group.epoch)
     }
 
     /// Returns the epoch to acknowledge. The caller must first release all lanes.

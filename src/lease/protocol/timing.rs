@@ -19,6 +19,8 @@ pub struct Timing {
 
 impl Timing {
     pub fn new(heartbeat: Duration) -> Timing {
+        // The lease is stored in milliseconds, and must be read back unchanged.
+        let heartbeat = Duration::new(heartbeat.as_secs(), heartbeat.subsec_millis() * 1_000_000);
         Timing {
             heartbeat,
             timeout: heartbeat * 3 / 4,

@@ -226,6 +226,7 @@ async fn membership_requests_are_atomic() {
             id: "b".into(),
             epoch: group.epoch.clone(),
             routes: Routes::new(["$route".into()].into()),
+            lease: Duration::from_secs(9),
             nonce: "renewed".into(),
         },
         Request::Ack {

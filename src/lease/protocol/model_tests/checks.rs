@@ -11,8 +11,8 @@ use super::{
 };
 
 use Fault::{
-    Crash, Delay, Down, Drop, Duplicate, FailedReply, LateReply, Leave, Pause, Restore, SlowDrain,
-    StaleReply, Withdraw,
+    Crash, Delay, Down, Drop, Duplicate, FailedReply, LateReply, Leave, Pause, Restore, Retime,
+    SlowDrain, StaleReply, Withdraw,
 };
 
 const ALL_FAULTS: &[Fault] = &[
@@ -93,10 +93,11 @@ impl Scenario {
             world = world.stabilize(self.members, &rules, self.duplicate);
         }
         rules.until = world.now + self.heartbeats * HEARTBEAT_TICKS;
+        let slowdown = if self.faults.contains(&Retime) { 2 } else { 1 };
         let limits = Limits {
             max_states: self.max_states,
             sample_every: self.sample_every,
-            max_recovery: MAX_RECOVERY * HEARTBEAT_TICKS,
+            max_recovery: MAX_RECOVERY * HEARTBEAT_TICKS * slowdown,
         };
         explore(world, &rules, &limits)
     }
@@ -175,6 +176,11 @@ fn change_notifications() {
 fn routes_change() {
     Scenario::new(2, 2, 2, soak(4, 8), &[Withdraw, Delay, Crash])
         .verify("two instances, routes withdrawn");
+}
+
+#[test]
+fn interval_changes() {
+    Scenario::new(2, 2, soak(2, 3), 5, &[Retime, Delay, Pause]).verify("changing intervals");
 }
 
 #[test]

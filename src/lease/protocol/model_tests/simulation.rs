@@ -34,6 +34,7 @@ pub enum Event {
     /// Sets the node's routes from a bitmask.
     SetRoutes(usize, u8),
     ClockJump(usize),
+    SetHeartbeat(usize, Duration),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -173,6 +174,9 @@ impl Sim {
             Event::Restore => self.restore(),
             Event::SetRoutes(i, bits) => {
                 self.send_input(i % count, Input::SetRoutes(routes_from_bits(bits)))
+            }
+            Event::SetHeartbeat(i, heartbeat) => {
+                self.send_input(i % count, Input::SetTiming(Timing::new(heartbeat)))
             }
             Event::ClockJump(i) => self.send_input(i % count, Input::ClockJump),
         }

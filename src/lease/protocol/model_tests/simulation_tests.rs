@@ -101,6 +101,27 @@ fn random_histories() {
     result.unwrap_or_else(|error| panic!("{error}"));
 }
 
+/// The document is never dropped or restored, which needs equal intervals.
+#[test]
+fn random_histories_with_changing_intervals() {
+    let change = (0..20usize, 1..4u32)
+        .prop_map(|(node, factor)| Event::SetHeartbeat(node, HEARTBEAT * factor));
+    let other = event().prop_filter("replaces the document", |event| {
+        !matches!(event, Event::Drop | Event::Restore)
+    });
+    let events = prop::collection::vec((0..9_000u64, prop_oneof![change, other]), 5..80);
+    let script = (2..6usize, any::<u64>(), fault_rates(), events);
+
+    let result = runner(300, 2000).run(&script, |(nodes, seed, faults, mut events)| {
+        events.extend((0..nodes).map(|node| (0, Event::SetHeartbeat(node, HEARTBEAT))));
+        events.push((60_000, Event::Dump));
+        run_history(nodes, seed, faults, &events, Mutation::Correct)
+            .map_err(TestCaseError::fail)?;
+        Ok(())
+    });
+    result.unwrap_or_else(|error| panic!("{error}"));
+}
+
 /// Checks that the random histories are harsh enough to catch protocol mutations.
 #[test]
 fn random_histories_catch_mutations() {

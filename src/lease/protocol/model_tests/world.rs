@@ -95,6 +95,8 @@ pub enum Fault {
     Crash,
     Leave,
     Withdraw,
+    /// Doubles the heartbeat interval, or restores it.
+    Retime,
     Down,
     Drop,
     Restore,
@@ -214,6 +216,7 @@ impl World {
             offer(Fault::Crash, i, true);
             offer(Fault::Leave, i, !instance.is_leaving());
             offer(Fault::Withdraw, i, true);
+            offer(Fault::Retime, i, true);
         }
         offer(Fault::Down, 0, !self.down);
         offer(Fault::Drop, 0, self.doc.is_some());
@@ -301,6 +304,14 @@ impl World {
                     instance.step(now, Input::SetRoutes(reduced_routes))
                 });
             }
+            Fault::Retime => self.step_node(i, |instance, now| {
+                let timing = if instance.protocol.timing() == rules.timing {
+                    Timing::new(rules.timing.heartbeat * 2)
+                } else {
+                    rules.timing
+                };
+                instance.step(now, Input::SetTiming(timing))
+            }),
             Fault::Down => self.down = true,
             Fault::Drop => self.doc = None,
             Fault::Restore => {

@@ -70,11 +70,13 @@ pub(super) fn command(
             id,
             epoch,
             routes,
+            lease,
             nonce,
         } => {
             let update = doc! { "$set": {
                 "epoch": encode_epoch(&epoch.successor(nonce.clone())),
                 "members.$.routes": encode_routes(routes),
+                "members.$.lease": millis(*lease),
             } };
             let filter = doc! { "members.id": &**id };
             (with_epoch(epoch, filter), update.into())
@@ -263,6 +265,7 @@ mod tests {
                 id: id.clone(),
                 epoch: epoch.clone(),
                 routes: routes(),
+                lease: Duration::from_secs(9),
                 nonce: nonce.clone(),
             },
             Request::Evict {
@@ -314,9 +317,14 @@ mod tests {
             id: id.clone(),
             epoch: current.clone(),
             routes: routes(),
+            lease: Duration::from_secs(9),
             nonce: nonce.clone(),
         };
-        let update = doc! { "$set": { "epoch": next.clone(), "members.$.routes": route_names } };
+        let update = doc! { "$set": {
+            "epoch": next.clone(),
+            "members.$.routes": route_names,
+            "members.$.lease": 9000_i64,
+        } };
         assert_eq!(
             write_parts(&renew),
             (filter_with(by_id.clone()), update.into())
