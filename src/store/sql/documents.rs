@@ -3,6 +3,7 @@
 //! Every write is a single compare-and-swap, so a frozen relay holds no lock here.
 
 mod renewals;
+mod replicas;
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -187,7 +188,7 @@ impl SqlDatabase {
                 && (old.as_ref().zip(new.as_ref()))
                     .is_some_and(|(old, new)| renewals::is_renewal(&old.into(), &new.into()));
             let body = new.map(|it| text::to_json(&Bson::from(it).into_canonical_extjson()));
-            let sql = match (self.file(), stored, body) {
+            let mut sql = match (self.file(), stored, body) {
                 (Some(file), Some(stored), Some(renewed)) if is_renewal => {
                     let renewal = Renewal { stored, renewed };
                     self.renewals.write(file, (kind, name), renewal)?;
@@ -200,6 +201,9 @@ impl SqlDatabase {
                     self.swap_statement((kind, &name), bodies, expires_at, deadline)
                 }
             };
+            if kind == MEMBERS && self.dialect == Dialect::Postgres {
+                sql = format!("{}; {sql}", replicas::COMMIT_LOCALLY);
+            }
             let result = session.update(&sql, &params).await;
             drop(session);
             match result {
@@ -359,9 +363,8 @@ impl GroupStore for SqlDatabase {
             *stored = written.or(stored.take());
             Ok::<_, String>(response)
         };
-        let result = self
-            .modify("updating the group", (MEMBERS, group), edit)
-            .await;
+        let modify = self.modify("updating the group", (MEMBERS, group), edit);
+        let result = self.replicated(modify).await;
         result
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(RequestError::Failed)

@@ -1,0 +1,60 @@
+//! Waits for PostgreSQL's synchronous standbys without holding a lock.
+//!
+//! A commit keeps its locks while it waits for them, so behind a lagging standby the members of a
+//! group would queue for its row until their leases expire. A group is therefore committed locally,
+//! and the response is held back until a *barrier*, a later commit of an unrelated row, has been
+//! replicated. The log is replicated in order, so that covers whatever the request wrote or read.
+
+use crate::{
+    error::{Error, Result},
+    store::sql::{
+        connection::{driver::NO_PARAMS, handle::SqlDatabase},
+        dialect::Dialect,
+        names::META,
+    },
+};
+
+const OPERATION: &str = "waiting for the synchronous standbys";
+
+/// Changes with a restart or a failover, either of which may have lost a local commit.
+const SERVER_ID: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint";
+
+/// Precedes a statement whose commit [`SqlDatabase::replicated`] waits for instead.
+pub(super) const COMMIT_LOCALLY: &str = "SET LOCAL synchronous_commit = local";
+
+impl SqlDatabase {
+    /// Runs `request`, and then waits until the synchronous standbys, if any, have its effects.
+    pub(super) async fn replicated<T>(
+        &self,
+        request: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        if self.dialect != Dialect::Postgres {
+            return request.await;
+        }
+
+        let database = self.prioritized();
+        let sql =
+            format!("SELECT {SERVER_ID} WHERE current_setting('synchronous_standby_names') <> ''");
+        let servers = database.query(OPERATION, META, &sql, NO_PARAMS).await?;
+        let output = request.await?;
+        let Some(server) = servers.first().map(|record| record.int(0)) else {
+            return Ok(output);
+        };
+
+        let name = rand::random::<u64>();
+        let barrier = format!(
+            "INSERT INTO {META} (kind, name, body) SELECT 'barrier', '{name}', '' \
+             WHERE {SERVER_ID} = {server}; \
+             DELETE FROM {META} WHERE kind = 'barrier' AND name = '{name}'"
+        );
+        if database
+            .update(OPERATION, META, &barrier, NO_PARAMS)
+            .await?
+            == 0
+        {
+            let problem = "the server has restarted or failed over";
+            return Err(Error::store(OPERATION, self.qualify(META), problem));
+        }
+        Ok(output)
+    }
+}
