@@ -16,6 +16,7 @@ mod query_plans;
 mod scheduled;
 mod shutdown;
 mod startup;
+mod surroundings;
 mod ttl_index;
 
 use std::{
