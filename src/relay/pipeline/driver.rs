@@ -846,7 +846,7 @@ impl Slot<'_> {
 
         let partition = state.partitions.entry(name);
         let limit = partition.concurrency.limit();
-        let cause = partition.adapt(&ended, batch, &result, is_timeout, now);
+        let cause = partition.adapt(&mut ended, batch, &result, is_timeout, now);
         if partition.has_metrics && partition.concurrency.limit() != limit {
             metrics::set_concurrency_limit(&driver.name, name, partition.concurrency.limit());
         }

@@ -79,6 +79,8 @@ pub(super) struct Ended {
     /// `false` if a breaker that admitted it has opened since.
     is_current: bool,
     is_probe: bool,
+    /// Whether it has timed out while no later request was answered.
+    has_stalled: bool,
     /// The positions of the messages that failed because they are unroutable.
     pub(super) kept: Vec<usize>,
 }
@@ -185,6 +187,9 @@ impl Partition {
             Group::HeldEvent(event)
         } else if !self.breaker.is_closed() {
             Group::Held
+        } else if self.is_suspect(message) {
+            // It stays behind the messages that have waited for the same outage.
+            Group::HeldEvent(EventId::of(message))
         } else if message.attempt > 1 {
             Group::Retried
         } else if message.is_waiting {
@@ -277,6 +282,7 @@ impl Partition {
             request: ticket.request,
             is_current: self.breaker.release(ticket.generation, messages),
             is_probe: !self.breaker.is_closed(),
+            has_stalled: false,
             kept: Vec::new(),
         };
         if let Some((id, generation)) = ticket.event {
@@ -361,7 +367,7 @@ impl Partition {
     /// Returns the cause if the result is `Overloaded`, which includes a timeout.
     pub(super) fn adapt(
         &mut self,
-        ended: &Ended,
+        ended: &mut Ended,
         batch: &[Message],
         result: &Result<Vec<Outcome>, BatchError>,
         is_timeout: bool,
@@ -390,13 +396,14 @@ impl Partition {
 
     fn on_overload(
         &mut self,
-        ended: &Ended,
+        ended: &mut Ended,
         batch: &[Message],
         is_timeout: bool,
         now: Instant,
     ) -> Cause {
         let request = &ended.request;
         let is_overtaken = self.concurrency.is_overtaken(request, now);
+        ended.has_stalled = is_timeout && !is_overtaken;
         let since = if is_overtaken {
             request.number
         } else {
@@ -407,6 +414,8 @@ impl Partition {
             _ if is_timeout && (is_overtaken || request.is_alone) => Cause::Message,
             Cause::Message => Cause::Message,
             _ if is_overtaken => Cause::Unknown,
+            // The message was refused before, so this says little about the load.
+            Cause::Unknown if !is_timeout => Cause::Unknown,
             // The probe of a failing event must not slow down the events that are delivered.
             _ if ended.is_probe && !self.is_down => Cause::Unknown,
             cause => {
@@ -492,6 +501,7 @@ impl Partition {
         // The events whose breakers open, unless the rest of the batch delivers them.
         let mut failing = HashMap::new();
         let mut is_blocked = false;
+        let mut is_refused = false;
         let mut failed_run = None;
         for (index, (message, outcome)) in batch.iter().zip(outcomes).enumerate() {
             // What follows a failure within a run says nothing about the destination.
@@ -525,7 +535,10 @@ impl Partition {
                 // The message is routed by its content, which the others need not share.
                 Outcome::Retry(_) if is_kept => {}
                 Outcome::Retry(reason) | Outcome::Throttled { reason, .. } => {
-                    if ended.is_probe || self.on_failure(message, outcome, now) {
+                    is_refused |= matches!(outcome, Outcome::Throttled { .. });
+                    // Sampling more timeouts would hold up the other events for minutes.
+                    let has_stalled = ended.has_stalled && message.attempt == 1;
+                    if ended.is_probe || has_stalled || self.on_failure(message, outcome, now) {
                         failing.insert(EventId::of(message), (message, reason, is_kept));
                     }
                 }
@@ -535,6 +548,10 @@ impl Partition {
             }
         }
 
+        // The destination has run out of room within the batch, so a larger one would be in vain.
+        if is_refused && batch.len() > 1 && ended.kept.is_empty() && self.breaker.is_closed() {
+            self.breaker.start_slowly();
+        }
         for (message, reason, is_kept) in failing.into_values() {
             signal = Some(self.open_event(message, reason, now));
             self.events.entry(message).admits_new = is_kept;

@@ -28,6 +28,9 @@ use crate::{
 /// How long messages wait for a busy partition, while they hold permits that the others need.
 const MAX_PARTITION_WAIT: Duration = Duration::from_secs(3);
 
+/// How long retries give way to other messages, so that they too fill batches.
+const RETRY_YIELD: Duration = Duration::from_millis(2500);
+
 /// How long to collect messages before choosing a probe among them.
 const PROBE_DELAY: Duration = Duration::from_millis(50);
 
@@ -108,6 +111,8 @@ struct Queue {
     entries: VecDeque<Entry>,
     /// When it last started a batch.
     served_at: Option<Instant>,
+    /// Whether it goes next, before a batch of another queue can raise the batch size again.
+    is_bisecting: bool,
 }
 
 impl<'a> Queues<'a> {
@@ -136,11 +141,12 @@ impl<'a> Queues<'a> {
     }
 
     /// Queues messages that were in a batch, or had to wait for one, ahead of the others.
-    fn requeue(&mut self, mut run: Run) {
+    fn requeue(&mut self, mut run: Run, is_bisecting: bool) {
         if let Some(head) = run.pop_front() {
             let entry = Entry::new(head, run, self.driver);
             let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
             queue.entries.push_front(entry);
+            queue.is_bisecting |= is_bisecting;
         }
     }
 
@@ -174,10 +180,8 @@ impl<'a> Queues<'a> {
         self.regroup();
         let mut queues = Vec::new();
         for (partition, by_group) in &mut self.by_partition {
-            for (group, queue) in by_group {
-                let is_main = partition.is_empty() && !matches!(group, Group::HeldEvent(_));
-                queues.push((partition, is_main, queue));
-            }
+            let of_partition = by_group.iter_mut();
+            queues.extend(of_partition.map(|(group, queue)| (partition, *group, queue)));
         }
 
         let now = Instant::now();
@@ -188,16 +192,13 @@ impl<'a> Queues<'a> {
             }
         }
 
-        // Round robin, because the queues compete for the concurrency and the rate limit.
-        queues.sort_by_key(|(_, _, queue)| {
-            let queued_at = queue.entries.front().map(|entry| entry.queued_at);
-            (queue.served_at, queued_at)
-        });
+        // The queues compete for the concurrency and the rate limit, so they take turns.
+        queues.sort_by_key(|(_, group, queue)| queue.rank(*group));
         let mut wake_at = self.check_leases_at;
-        for (partition, is_main, queue) in queues {
+        for (partition, group, queue) in queues {
             let turn = Turn {
                 partition,
-                is_main,
+                is_main: partition.is_empty() && !matches!(group, Group::HeldEvent(_)),
                 is_stopping,
                 is_busy: self.in_flight >= BUSY_MESSAGES,
             };
@@ -230,7 +231,7 @@ impl<'a> Queues<'a> {
             for (len, mut run) in entries.into_iter().rev() {
                 let messages = sent.by_ref().rev().take(len);
                 messages.for_each(|message| run.push_front(message));
-                self.requeue(run);
+                self.requeue(run, true);
             }
             return;
         };
@@ -248,7 +249,7 @@ impl<'a> Queues<'a> {
             if has_failed {
                 rest.into_iter().for_each(|it| self.jobs.release(it.1));
             } else {
-                self.requeue(rest);
+                self.requeue(rest, false);
             }
         }
     }
@@ -312,12 +313,23 @@ impl From<VecDeque<Entry>> for Queue {
     fn from(entries: VecDeque<Entry>) -> Self {
         Self {
             entries,
-            served_at: None,
+            ..Self::default()
         }
     }
 }
 
 impl Queue {
+    /// Orders the queues by how long they have been waiting for their turn.
+    fn rank(&self, group: Group) -> impl Ord + use<> {
+        let mut queued_at = self.entries.front().map(|entry| entry.queued_at);
+        if group == Group::Retried {
+            queued_at = queued_at.map(|at| at + RETRY_YIELD);
+        }
+
+        let waits_since = self.served_at.max(queued_at);
+        (!self.is_bisecting, waits_since, self.served_at)
+    }
+
     /// Starts batches until the driver refuses. Returns when to try again, if that is known.
     fn start_batches<'a>(
         &mut self,
@@ -357,6 +369,7 @@ impl Queue {
             let fallback = match driver.try_acquire(partition, messages) {
                 Ok(slot) => {
                     self.served_at = Some(now);
+                    self.is_bisecting = false;
                     let contents = self.take(slot.size);
                     start(Batch { slot, contents });
                     continue;
@@ -378,6 +391,7 @@ impl Queue {
                     let kept = self.entries.len().min(MAX_PROBE_CANDIDATES);
                     let mut surplus = Self::from(self.entries.split_off(kept));
                     surplus.postpone(driver, jobs, UNAVAILABLE);
+                    self.entries.iter_mut().for_each(|it| it.queued_at = now);
                     return Some(until);
                 }
                 Err(Blocked::Suspended | Blocked::Open(_)) => UNAVAILABLE,

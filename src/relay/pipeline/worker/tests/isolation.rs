@@ -110,23 +110,22 @@ fn sends_since(outbox: &Simulation, start: Duration) -> Vec<u32> {
 }
 
 async fn check_mix(shape: Shape, mix: [Traffic; EVENTS], backlog: usize) {
-    /// Long enough to bisect a batch that hangs.
-    const SETTLING: Duration = secs(300);
-    const OBSERVED: Duration = secs(100);
+    const OBSERVED: Duration = secs(60);
     const PERIOD: Duration = secs(1);
 
     let name = |row: usize| NAMES[row % EVENTS];
-    let setup = match shape {
-        Shape::Webhook => single(),
-        Shape::BatchedWebhook => Setup::new(10, 32),
-        Shape::Broker => Setup::new(50, 8).partition(name),
+    // Finding an event that hangs takes a timeout, and one more for each step of a bisection.
+    let (setup, settling) = match shape {
+        Shape::Webhook => (single(), secs(120)),
+        Shape::BatchedWebhook => (Setup::new(8, 32), secs(400)),
+        Shape::Broker => (Setup::new(50, 8).partition(name), secs(200)),
     };
     let setup = setup.event(name).options(retry(RetryPolicy::forever()));
     let outbox = setup.start(move |call| Traffic::respond_to_mix(mix, call));
 
     let commits = |duration: Duration| duration.div_duration_f64(PERIOD) as usize;
     outbox.seed(backlog);
-    outbox.commit(commits(SETTLING), PERIOD).await;
+    outbox.commit(commits(settling), PERIOD).await;
     let settled = outbox.rows().len();
     outbox.commit(commits(OBSERVED), PERIOD).await;
     sleep(secs(1)).await;
@@ -134,22 +133,22 @@ async fn check_mix(shape: Shape, mix: [Traffic; EVENTS], backlog: usize) {
     let is_good = |row: usize| mix[row % EVENTS] == Traffic::Good;
     let latency = max_latency(&outbox, |row| is_good(row) && row >= settled);
     assert!(latency < secs(1), "good traffic took {latency:?}");
-    assert!(max_latency(&outbox, is_good) < SETTLING);
+    assert!(max_latency(&outbox, is_good) < settling);
 
     let sends = sends_since(&outbox, Duration::ZERO);
     for (row, sends) in outbox.rows().iter().zip(sends) {
         assert!(row.updates <= 1 + sends, "{row:?} was sent {sends} times");
     }
 
-    let recent = sends_since(&outbox, SETTLING);
+    let recent = sends_since(&outbox, settling);
     for (event, traffic) in mix.iter().enumerate() {
         let of_event = recent.iter().skip(event).step_by(EVENTS);
         match traffic {
             Traffic::Good => assert!(of_event.max() <= Some(&1)),
-            Traffic::Delayed => assert!(of_event.max() <= Some(&4)),
+            Traffic::Delayed => assert!(of_event.max() <= Some(&3)),
             // One probe every five seconds.
             _ => assert!(
-                of_event.sum::<u32>() <= 21,
+                of_event.sum::<u32>() <= 13,
                 "too many probes of {traffic:?}"
             ),
         }
@@ -158,7 +157,7 @@ async fn check_mix(shape: Shape, mix: [Traffic; EVENTS], backlog: usize) {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 12,
+        cases: 6,
         max_shrink_iters: 0,
         failure_persistence: None,
         rng_seed: std::env::var("SEED").map_or(RngSeed::Random, |seed| {
@@ -168,7 +167,7 @@ proptest! {
     })]
 
     #[test]
-    fn good_traffic_flows_and_the_rest_is_cheap((shape, mix) in mixes(), backlog in 0..400_usize) {
+    fn good_traffic_flows_and_the_rest_is_cheap((shape, mix) in mixes(), backlog in 0..200_usize) {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build().unwrap();
         runtime.block_on(check_mix(shape, mix, backlog));

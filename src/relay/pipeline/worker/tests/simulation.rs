@@ -7,15 +7,16 @@ use std::{
     borrow::Cow,
     mem::take,
     ops::Range,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
 use bson::{Bson, Document};
+use futures::FutureExt;
 use tokio::{
     sync::{mpsc, watch},
     task::coop::unconstrained,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 use tokio_util::sync::DropGuard;
 
@@ -55,7 +56,7 @@ pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const TICK: Duration = Duration::from_millis(50);
 
 /// How long the pump pauses for each row that it has read in vain.
-const REREAD_PAUSE: Duration = Duration::from_micros(300);
+const REREAD_PAUSE: Duration = Duration::from_micros(500);
 
 /// One call to the sink.
 #[derive(Clone, Debug)]
@@ -152,11 +153,10 @@ pub(super) struct Simulation {
     pub(crate) worker: Arc<Worker>,
     pub(crate) lease: Arc<SharedDeadline>,
     sink: Arc<ScriptedSink>,
-    routes: Arc<Routes>,
+    handle: Arc<SinkHandle>,
     settings: Settings,
     rows: Mutex<Vec<RowState>>,
     wakeups: watch::Sender<()>,
-    rereads: Mutex<u32>,
     stop: Mutex<Option<DropGuard>>,
 }
 
@@ -209,26 +209,45 @@ impl Setup {
         workers.add("hook", sink.clone(), options, &settings);
         let (mut workers, stop) = workers.detach();
         let pots = Component::new("tea", "pots").labels([]);
+        let routes = Arc::new(Routes {
+            list: pots.sink_routes(&"hook".into(), &["*".into()]),
+            ..Routes::default()
+        });
+        let worker = workers.remove(0);
+        let (handle, completions) = connect(&worker, &routes);
         let simulation = Arc::new(Simulation {
-            worker: workers.remove(0),
+            worker,
             lease: SharedDeadline::new(DAY),
             sink,
-            routes: Arc::new(Routes {
-                list: pots.sink_routes(&"hook".into(), &["*".into()]),
-                ..Routes::default()
-            }),
+            handle,
             settings,
             rows: Mutex::default(),
             wakeups: watch::Sender::default(),
-            rereads: Mutex::default(),
             stop: Mutex::new(Some(stop)),
         });
         simulation.renew_lease();
         // The pumps never yield while there are permits, so that the first batch is a full one.
         tokio::spawn(unconstrained(simulation.clone().pump(false)));
         tokio::spawn(unconstrained(simulation.clone().pump(true)));
+        tokio::spawn(simulation.clone().store_outcomes(completions));
         simulation
     }
+}
+
+type Completions = mpsc::UnboundedReceiver<Vec<Completion>>;
+
+fn connect(worker: &Arc<Worker>, routes: &Arc<Routes>) -> (Arc<SinkHandle>, Completions) {
+    let (completions, receiver) = mpsc::unbounded_channel();
+    let sink = SinkHandle {
+        worker: worker.clone(),
+        all_routes: routes.clone(),
+        routes: RouteSet::single(0),
+        metrics: routes.metrics("hook", true),
+        completions,
+        sequencer: None,
+        rereads: Default::default(),
+    };
+    (Arc::new(sink), receiver)
 }
 
 impl Simulation {
@@ -343,7 +362,7 @@ impl Simulation {
                 }
             }
             let rereads = if polls_retries {
-                take(&mut *lock(&self.rereads))
+                self.handle.rereads.swap(0, Relaxed) as u32
             } else {
                 0
             };
@@ -361,20 +380,6 @@ impl Simulation {
             }
         }
         false
-    }
-
-    fn handle(&self) -> (Arc<SinkHandle>, mpsc::UnboundedReceiver<Vec<Completion>>) {
-        let (completions, receiver) = mpsc::unbounded_channel();
-        let sink = SinkHandle {
-            worker: self.worker.clone(),
-            all_routes: self.routes.clone(),
-            routes: RouteSet::single(0),
-            metrics: self.routes.metrics("hook", true),
-            completions,
-            sequencer: None,
-            rereads: Default::default(),
-        };
-        (Arc::new(sink), receiver)
     }
 
     fn sendable(&self, row: usize, state: &RowState, is_fresh: bool) -> Sendable {
@@ -399,7 +404,7 @@ impl Simulation {
     /// Sends the rows as one run, without storing them. Returns those that are recorded as
     /// delivered, in the order of their completions.
     pub(super) async fn send_run(&self, rows: Range<usize>) -> Vec<usize> {
-        let (sink, mut receiver) = self.handle();
+        let (sink, mut receiver) = connect(&self.worker, &self.handle.all_routes);
         let (mut job, len) = (JobBuilder::new(&sink, false), rows.len());
         rows.for_each(|row| job.push(self.sendable(row, &RowState::default(), false)));
         job.end_run(len, &Ack::new(len).0);
@@ -413,30 +418,33 @@ impl Simulation {
         delivered
     }
 
-    fn offer(self: &Arc<Self>, row: usize, is_fresh: bool) {
-        let state = &mut lock(&self.rows)[row];
-        let ((sink, mut receiver), sendable) = (self.handle(), self.sendable(row, state, is_fresh));
+    fn offer(&self, row: usize, is_fresh: bool) {
         assert!(!self.worker.has_stopped(), "the worker has stopped");
-        state.is_claimed = JobBuilder::try_send(&sink, sendable, is_fresh);
-        let this = self.clone();
-        tokio::spawn(async move {
-            // A job that ends without a completion leaves its row claimed, which fails the test.
-            let Some(completion) = receiver.recv().await.and_then(|mut it| it.pop()) else {
-                return;
-            };
-            let mut outcome = completion.outcome;
-            let failure = outcome.failures.pop().map(|(_, update)| update);
-            let success = outcome
-                .done
-                .contains(0)
-                .then_some(DeliveryUpdate::Delivered);
-            *lock(&this.rereads) += u32::from(completion.reread_in.is_some());
-            let delay = this.complete(row, success.or(failure));
-            if let Some(delay) = delay.or(completion.reread_in) {
-                sleep(delay).await;
-                this.wakeups.send_replace(());
+        let state = &mut lock(&self.rows)[row];
+        let sendable = self.sendable(row, state, is_fresh);
+        state.is_claimed = JobBuilder::try_send(&self.handle, sendable, is_fresh);
+    }
+
+    /// Imitates the completer. A job without a completion leaves its row claimed, which fails the
+    /// test.
+    async fn store_outcomes(self: Arc<Self>, mut completions: Completions) {
+        let mut last_wakeup = None;
+        while let Some(batch) = completions.recv().await {
+            for mut completion in batch {
+                let row = completion.row.to_string().parse().unwrap();
+                let failure = completion.outcome.failures.pop().map(|(_, update)| update);
+                let is_done = completion.outcome.done.contains(0);
+                let update = is_done.then_some(DeliveryUpdate::Delivered).or(failure);
+
+                let delay = self.complete(row, update).or(completion.reread_in);
+                let wakeup = delay.map(|delay| Instant::now() + delay);
+                if let Some(wake_at) = wakeup.filter(|_| wakeup != last_wakeup) {
+                    last_wakeup = wakeup;
+                    let wakeups = self.wakeups.clone();
+                    tokio::spawn(sleep_until(wake_at).map(move |()| wakeups.send_replace(())));
+                }
             }
-        });
+        }
     }
 
     /// Releases a row and applies `update` to it. Returns the delay until it is due again.
@@ -466,6 +474,6 @@ impl Simulation {
     pub(super) async fn deliver_inline(&self, row: usize, limit: Duration) -> Result<(), String> {
         let (workers, deadline) = ([self.worker.clone()], Instant::now() + limit);
         let row = new_row(row, &self.sink.setup);
-        standalone::deliver(&workers, &self.routes, &row, deadline).await
+        standalone::deliver(&workers, &self.handle.all_routes, &row, deadline).await
     }
 }
