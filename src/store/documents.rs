@@ -43,6 +43,8 @@ pub(super) const REGISTRY_FIELDS: &[&str] = &[
     "omitWindow",
     "mandatory",
     "consumed",
+    "events",
+    "awaited",
     "forgotten",
     "paused",
     "retryAt",

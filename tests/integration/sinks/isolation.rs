@@ -19,6 +19,13 @@ async fn with_webhook(options: &str) -> Fixture {
     fixture.with_sink("hook", options)
 }
 
+/// Makes a SQL outbox number its rows. On MongoDB, the writer does.
+pub(super) async fn number_rows(fixture: &Fixture) {
+    if !fixture.store.is_mongo() {
+        fixture.run("init --ordered").await;
+    }
+}
+
 /// Returns the row with the number `seq` among those of `key`.
 pub(super) fn in_sequence(row: Document, key: usize, seq: i64) -> Document {
     let fields = doc! { "lane": key as i32 % 128, "key": key.to_string(), "seq": seq };
@@ -55,6 +62,7 @@ async fn failing_event_delays_no_other() {
 #[store_test(mongodb, sql)]
 async fn delay_for_one_message_blocks_only_its_key() {
     let fixture = with_webhook("order = 'key'").await;
+    number_rows(&fixture).await;
     fixture.hook.respond_with(|request| {
         if request.json()["key"] != 0 {
             return Reply::status(204);
@@ -78,6 +86,7 @@ async fn delay_for_one_message_blocks_only_its_key() {
 #[store_test(mongodb, sql)]
 async fn keys_behind_a_failing_event_wait_and_then_keep_their_order() {
     let fixture = with_webhook("order = 'key'").await;
+    number_rows(&fixture).await;
     fixture.hook.respond_with(|request| {
         let is_busy = request.header("toa-label") == "busy";
         Reply::status(if is_busy { 500 } else { 204 })

@@ -273,7 +273,7 @@ async fn unbound_queue_blocks_an_ordered_rabbitmq_sink() {
     delete.await.unwrap();
 
     let ids = create(&fixture, &["second"]).await;
-    wait_issue(&fixture, "amqp", "sink_failing", "no longer bound").await;
+    wait_issue(&fixture, "amqp", "sink_failing", "no queue is bound").await;
     let messages = Comq::bind(&fixture, &["created"], 1).await.receive().await;
     assert_eq!(messages[0]["id"], ids[0]);
     // Toa's receivers can tell that this is a duplicate.

@@ -7,7 +7,10 @@ use tokio::{
 };
 
 use super::{wait_depth, with_sink};
-use crate::sinks::{isolation::in_sequence, wait_output, wait_status};
+use crate::sinks::{
+    isolation::{in_sequence, number_rows},
+    wait_output, wait_status,
+};
 
 const UNROUTABLE: &str = "--state skipped --reason unroutable";
 
@@ -121,6 +124,7 @@ async fn move_to_an_exchange_without_consumer_is_an_issue_across_restarts() {
 async fn lost_exchange_that_never_had_a_consumer_blocks_no_key() {
     let (fixture, admin) = with_sink("order = 'key'").await;
     let fixture = fixture.with_default_timers();
+    number_rows(&fixture).await;
     let [ignored, consumed] = ["ignored", "consumed"].map(|name| fixture.exchange(name));
     let write = async |seq| {
         let first = in_sequence(event("ignored", 1), 7, seq);
