@@ -96,8 +96,11 @@ async fn deleted_exchange_does_not_delay_others() {
     write(&bad, 1).await;
     write(&good, 1).await;
     let consumer = TestConsumer::bind(&rabbit.uri(), &good.exchange("created")).await;
+    // The relay would recreate an exchange that has never had a consumer.
+    let early_consumer = TestConsumer::bind(&rabbit.uri(), &exchange).await;
     let sidecar = good.start();
     consumer.wait_for(1, TIMEOUT).await;
+    early_consumer.wait_for(1, TIMEOUT).await;
     for fixture in [&good, &bad] {
         fixture.wait_published().await;
     }
