@@ -13,9 +13,14 @@ use async_trait::async_trait;
 use bson::{Document, RawDocumentBuf, doc};
 use futures::stream::BoxStream;
 
-use super::{collection::MongoStore, connection::request::fetch_all, rows::opaque};
+use super::{
+    codec,
+    collection::MongoStore,
+    connection::request::{fetch_all, timed},
+    rows::opaque,
+};
 use crate::{
-    error::Result,
+    error::{MAX_TIME_EXPIRED, Result},
     model::{
         extended_json,
         route::RouteId,
@@ -23,9 +28,10 @@ use crate::{
     },
     store::{
         StoredId,
+        backlog::RowFilter,
         inspect::{
             Coverage, FailureStats, Filter, Inspector, RowDescription, RowMatch, RowSummary,
-            ScanDepth, UnreadableReport,
+            SCAN_TIMEOUT, ScanDepth, UnreadableReport,
         },
     },
 };
@@ -101,7 +107,27 @@ impl Inspector for MongoStore {
     }
 
     async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
-        Self::unknown_routes(self, known).await
+        let known: Vec<String> = known.iter().map(RouteId::to_string).collect();
+        let route = doc! { "$concat": ["$deliveries.sink", "/", "$deliveries.label"] };
+        let stages = [
+            doc! { "$unwind": "$deliveries" },
+            doc! { "$group": { "_id": route, "rows": { "$sum": 1_i64 } } },
+            doc! { "$match": { "_id": { "$nin": known, "$type": "string" } } },
+            doc! { "$sort": { "_id": 1 } },
+            doc! { "$limit": 20 },
+        ];
+        let query = self.run_pipeline(RowFilter::Partial, &stages, Some(SCAN_TIMEOUT));
+        let operation = "scanning for unregistered routes";
+        let groups = match timed(&self.rows(), operation, query).await {
+            // Best effort: report nothing if the scan times out.
+            Err(error) if error.has_code(MAX_TIME_EXPIRED) => Vec::new(),
+            result => result?,
+        };
+        let route = |group: &RawDocumentBuf| {
+            let rows = codec::get_i64(group, "rows")?.unsigned_abs();
+            Some((RouteId::parse(group.get_str("_id").ok()?)?, rows))
+        };
+        Ok(groups.iter().filter_map(route).collect())
     }
 
     async fn query<'a>(

@@ -3,7 +3,6 @@
 mod backlog;
 pub(super) mod opaque;
 pub(super) mod scan;
-mod sequenced;
 pub(crate) mod toa;
 pub(crate) mod update;
 mod writer;

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bson::doc;
+use bson::{Document, RawDocument, doc};
 use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
+use mongodb::options::{FindOptions, ReadConcern};
 
 use super::{
-    codec::ref_projection,
+    codec::{self, ref_projection},
     collection::MongoStore,
-    connection::request::{run_update, server_now, timed},
+    connection::request::{fetch_all, run_update, server_now, timed, with_hint},
     feed::{change_stream, change_stream::InsertStream, sink_rows::SinkRows},
     rows::{
         opaque,
@@ -31,6 +32,9 @@ use crate::{
         feed::{InsertFeed, Position, ordered::OrderedRows},
     },
 };
+
+/// The most rows that one page of a scan for keys returns.
+const KEY_PAGE_SIZE: i64 = 100;
 
 #[async_trait]
 impl Store for MongoStore {
@@ -167,7 +171,23 @@ impl Store for MongoStore {
         after: i64,
         limit: u32,
     ) -> Result<Box<dyn RowCursor>> {
-        Self::find_sequenced(self, sink, labels, keys, after, limit).await
+        let collection = &self.rows();
+        let keys = doc! { "$in": Vec::from_iter(keys.iter().map(|key| &**key)) };
+        // Each clause is a complete index range, so that the server merges them without sorting.
+        let mut new = self.exclude_toa_managed(is_sequenced(keys, after));
+        let mut routed = new.clone();
+        new.insert("deliveries.sink", bson::Bson::Null);
+        routed.insert("deliveries", has_delivery(sink, labels));
+        let filter = doc! { "$or": [new, routed] };
+        let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
+            let options = FindOptions::builder().hint(hint).build();
+            let rows = collection.find(filter.clone()).with_options(options);
+            let rows = rows.sort(doc! { "key": 1, "seq": 1 });
+            let rows = rows.limit(limit.into()).batch_size(limit);
+            rows.read_concern(ReadConcern::snapshot()).batch()
+        });
+        let cursor = timed(collection, "querying the next rows of keys", query).await?;
+        Ok(self.batches(cursor))
     }
 
     async fn scan_keys(
@@ -176,7 +196,21 @@ impl Store for MongoStore {
         labels: &[&str],
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
-        Self::scan_keys(self, sink, labels, after).await
+        let collection = &self.rows();
+        let mut filter = self.exclude_toa_managed(is_sequenced(doc! { "$gt": after }, 0));
+        filter.insert("deliveries", has_delivery(sink, labels));
+        let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
+            let options = FindOptions::builder().hint(hint).build();
+            let rows = collection.find(filter.clone()).with_options(options);
+            let rows = rows.sort(doc! { "key": 1, "seq": 1 }).limit(KEY_PAGE_SIZE);
+            rows.projection(doc! { "_id": 0, "key": 1, "seq": 1, "lane": 1 })
+        });
+        let rows = fetch_all(collection, "scanning for waiting keys", query).await?;
+        let key_of =
+            |row: &RawDocument| Some((codec::read_sequence(row)?, codec::decode_lane(row)));
+        let mut keys: Vec<_> = rows.iter().filter_map(|row| key_of(row)).collect();
+        keys.dedup_by(|(later, _), (first, _)| later.key == first.key);
+        Ok(keys)
     }
 }
 
@@ -195,4 +229,15 @@ impl MongoStore {
             doc! { "q": update.filter, "u": modifications, "multi": true, "hint": { "_id": 1 } };
         run_update(&self.rows(), operation, statement).await
     }
+}
+
+fn is_sequenced(mut key: Document, after: i64) -> Document {
+    // These types compare equal to a string, but are not valid keys.
+    key.insert("$not", doc! { "$type": ["array", "symbol"] });
+    doc! { "published": false, "key": key, "seq": { "$gt": after }, "notBefore": null }
+}
+
+fn has_delivery(sink: &str, labels: &[&str]) -> Document {
+    let not_replayed = doc! { "$not": { "$gt": 0 } };
+    doc! { "$elemMatch": { "sink": sink, "label": { "$in": labels }, "replays": not_replayed } }
 }

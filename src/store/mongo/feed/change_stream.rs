@@ -57,20 +57,6 @@ pub(crate) struct InsertStream {
 }
 
 impl InsertStream {
-    /// Watches unpublished rows inserted into `lanes` from now on. The server applies the filter,
-    /// so rows of other instances are not transferred.
-    pub(crate) async fn open(
-        db: &MongoDatabase,
-        outboxes: &OutboxSet,
-        lanes: &[u8],
-    ) -> Result<Self> {
-        let lanes: Vec<i32> = lanes.iter().map(|&lane| lane.into()).collect();
-        let filter =
-            doc! { "fullDocument.published": false, "fullDocument.lane": { "$in": lanes } };
-        let pipeline = inserts_into(outboxes, filter);
-        Self::open_with(db, db.database().watch(), pipeline).await
-    }
-
     /// Watches all inserts, including malformed rows. Empties `event` unless `with_payload` is set.
     pub(crate) async fn open_all(
         db: &MongoDatabase,
@@ -258,8 +244,14 @@ impl InsertEvent for ChangeEvent {
 
 #[async_trait]
 impl ChangeSource for MongoDatabase {
+    /// The server applies the filter, so rows of other instances are not transferred.
     async fn open(&self, outboxes: &OutboxSet, lanes: &[u8]) -> Result<Box<dyn ChangeStream>> {
-        Ok(Box::new(InsertStream::open(self, outboxes, lanes).await?))
+        let lanes: Vec<i32> = lanes.iter().map(|&lane| lane.into()).collect();
+        let filter =
+            doc! { "fullDocument.published": false, "fullDocument.lane": { "$in": lanes } };
+        let pipeline = inserts_into(outboxes, filter);
+        let stream = InsertStream::open_with(self, self.database().watch(), pipeline).await?;
+        Ok(Box::new(stream))
     }
 
     async fn fence(&self) -> Result<Timestamp> {

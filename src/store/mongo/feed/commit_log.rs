@@ -10,7 +10,7 @@ use crate::{
     model::{route::RouteId, row::RowId},
     store::{
         Store,
-        feed::ordered::{CommitLog, Phase, SAVE_OPERATION, Unsent},
+        feed::ordered::{CommitLog, OrderedRows, Phase, SAVE_OPERATION, Unsent},
         mongo::{
             codec,
             collection::MongoStore,
@@ -61,7 +61,7 @@ impl CommitLog for MongoDatabase {
         let (store, mut first) = (SinkRows::new(&outbox, sink), None);
         let mut scan = store.scan_outstanding(routes, i64::MAX);
         while let Some(rows) = scan.next_batch(codec::read_ref).await? {
-            let queued = store.filter_rows(&rows, Unsent::Queued(routes)).await?;
+            let queued = store.filter(&rows, Unsent::Queued(routes)).await?;
             let ids = queued.into_iter().map(|row| row.id).chain(first);
             first = ids.min_by_key(|id| (!matches!(id, RowId::Text(_)), id.clone()));
         }

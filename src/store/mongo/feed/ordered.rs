@@ -105,7 +105,25 @@ impl OrderedRows for SinkRows {
     }
 
     async fn filter(&self, rows: &[RowRef], class: Unsent<'_>) -> Result<Vec<RowRef>> {
-        self.filter_rows(rows, class).await
+        let mut filter = match class {
+            Unsent::Queued(routes) => doc! {
+                "published": false,
+                "$or": [
+                    { "deliveries": null, "notBefore": { "$not": { "$type": "date" } } },
+                    { "deliveries": self.unscheduled_filter(routes) },
+                ],
+            },
+            Unsent::Scheduled => {
+                doc! { "published": false, "deliveries": null, "notBefore": { "$type": "date" } }
+            }
+        };
+        let collection = &self.outbox.rows();
+        filter.extend(is_one_of(&stored_refs(rows)));
+        let query = collection.find(self.outbox.exclude_toa_managed(filter));
+        let query = query.read_concern(ReadConcern::majority());
+        let query = query.projection(ref_projection());
+        let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;
+        Ok(rows.iter().filter_map(|row| codec::read_ref(row)).collect())
     }
 
     /// Reads the primary's latest data, because a secondary or the majority snapshot of a new

@@ -13,19 +13,14 @@ use mongodb::{
 
 use crate::{
     error::{Error, Result},
-    model::{route::RouteId, row::RowRef},
+    model::route::RouteId,
     store::{
-        feed::ordered::{FeedStart, Retained, Unsent},
-        id::stored_refs,
+        feed::ordered::{FeedStart, Retained},
         mongo::{
-            codec,
             codec::ref_projection,
             collection::MongoStore,
-            connection::request::{fetch_all, timed, timed_with},
-            rows::{
-                toa,
-                update::{has_entry, is_one_of},
-            },
+            connection::request::{timed, timed_with},
+            rows::{toa, update::has_entry},
         },
     },
     util::backoff::retry_delays,
@@ -150,33 +145,7 @@ impl SinkRows {
         self.scan_ids(vec![ours(implicit), ours(explicit)])
     }
 
-    pub(super) async fn filter_rows(
-        &self,
-        rows: &[RowRef],
-        class: Unsent<'_>,
-    ) -> Result<Vec<RowRef>> {
-        let mut filter = match class {
-            Unsent::Queued(routes) => doc! {
-                "published": false,
-                "$or": [
-                    { "deliveries": null, "notBefore": { "$not": { "$type": "date" } } },
-                    { "deliveries": self.unscheduled_filter(routes) },
-                ],
-            },
-            Unsent::Scheduled => {
-                doc! { "published": false, "deliveries": null, "notBefore": { "$type": "date" } }
-            }
-        };
-        let collection = &self.outbox.rows();
-        filter.extend(is_one_of(&stored_refs(rows)));
-        let query = collection.find(self.outbox.exclude_toa_managed(filter));
-        let query = query.read_concern(ReadConcern::majority());
-        let query = query.projection(ref_projection());
-        let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;
-        Ok(rows.iter().filter_map(|row| codec::read_ref(row)).collect())
-    }
-
-    fn unscheduled_filter(&self, routes: &[RouteId]) -> Document {
+    pub(super) fn unscheduled_filter(&self, routes: &[RouteId]) -> Document {
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
         doc! { "$elemMatch": { "sink": &self.sink, "label": { "$in": labels }, "nextAttemptAt": null } }
     }

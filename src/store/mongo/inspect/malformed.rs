@@ -8,7 +8,6 @@ use mongodb::{Cursor, options::FindOptions};
 use super::summary::display_id;
 use crate::{
     error::{MAX_TIME_EXPIRED, Result},
-    model::route::RouteId,
     store::{
         backlog::RowFilter,
         inspect::{
@@ -16,7 +15,6 @@ use crate::{
             state_problem,
         },
         mongo::{
-            codec,
             collection::MongoStore,
             connection::request::{timed, with_hint},
             rows::update::MAX_ROW_BYTES,
@@ -139,31 +137,6 @@ impl MongoStore {
             result => Ok(result?.first().map(|row| display_id(row))),
         }
     }
-
-    /// Returns up to 20 routes that rows list but that are not in `known`, with their row counts.
-    pub(crate) async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
-        let known: Vec<String> = known.iter().map(RouteId::to_string).collect();
-        let route = doc! { "$concat": ["$deliveries.sink", "/", "$deliveries.label"] };
-        let stages = [
-            doc! { "$unwind": "$deliveries" },
-            doc! { "$group": { "_id": route, "rows": { "$sum": 1_i64 } } },
-            doc! { "$match": { "_id": { "$nin": known, "$type": "string" } } },
-            doc! { "$sort": { "_id": 1 } },
-            doc! { "$limit": 20 },
-        ];
-        let query = self.run_pipeline(RowFilter::Partial, &stages, Some(SCAN_TIMEOUT));
-        let operation = "scanning for unregistered routes";
-        let groups = match timed(&self.rows(), operation, query).await {
-            // Best effort: report nothing if the scan times out.
-            Err(error) if error.has_code(MAX_TIME_EXPIRED) => Vec::new(),
-            result => result?,
-        };
-        let route = |group: &bson::RawDocumentBuf| {
-            let rows = codec::get_i64(group, "rows")?.unsigned_abs();
-            Some((RouteId::parse(group.get_str("_id").ok()?)?, rows))
-        };
-        Ok(groups.iter().filter_map(route).collect())
-    }
 }
 
 #[cfg(test)]
@@ -171,6 +144,7 @@ mod tests {
     use bson::{Bson, RawDocumentBuf};
 
     use super::*;
+    use crate::store::mongo::codec;
 
     #[test]
     fn problem_names_invalid_field() {
