@@ -10,14 +10,14 @@ use futures::{
 };
 
 use super::{
-    connection::driver::{NO_PARAMS, Params, list},
+    connection::driver::{NO_PARAMS, Params, Record, list},
     feed::{inserts, ordered::SinkRows},
     rows::{
         codec::{self, Projection},
         table::Table,
         tail,
     },
-    schema::columns::{NEW, PARTIAL, UNSCHEDULED},
+    schema::columns::{FINISHED, NEW, PARTIAL, UNSCHEDULED},
 };
 use crate::{
     error::{Result, SqlFailure},
@@ -29,9 +29,10 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        ReadLimit, RowClass, RowCursor, Store, StoreOptions, StoredId,
+        BATCH_SIZE, ReadLimit, RowClass, RowCursor, Store, StoreOptions, StoredId,
         feed::{InsertFeed, Position, ordered::OrderedRows},
     },
+    util::clock::millis,
 };
 
 /// The most entries that one page of a scan for keys returns.
@@ -55,6 +56,18 @@ impl Table {
             params.bind_all(labels),
             self.is_live(),
         )
+    }
+
+    /// Returns up to `limit` rows that finished more than `retention` ago.
+    async fn find_expired(&self, retention: Duration, limit: i64) -> Result<Vec<Record>> {
+        let scan = self.marked_state(FINISHED).await?;
+        let scan = scan.and(format!("done_at < {}", self.cutoff(retention)));
+        self.poll("finding expired rows", &scan.select("id", limit), NO_PARAMS)
+            .await
+    }
+
+    fn cutoff(&self, retention: Duration) -> String {
+        format!("{} - {}", self.dialect().now(), millis(retention))
     }
 }
 
@@ -289,7 +302,22 @@ impl Store for Table {
         retention: Duration,
         is_held: BoxFuture<'_, Result<bool>>,
     ) -> Result<bool> {
-        self.expire(retention, is_held).await
+        let operation = "deleting expired rows";
+        let expired = self.find_expired(retention, BATCH_SIZE).await?;
+        let cutoff = self.cutoff(retention);
+        if expired.is_empty() || is_held.await? {
+            return Ok(false);
+        }
+        // A row may have been replayed since it was listed.
+        let sql = format!(
+            "{} WHERE id IN ({}) AND state + 0 = {FINISHED} AND done_at + 0 < {cutoff}",
+            self.dialect().delete_from(&self.name),
+            list(expired.iter().map(|record| record.int(0))),
+        );
+        let deleted = self
+            .write_batch(|| self.database.update(operation, &self.name, &sql, NO_PARAMS))
+            .await?;
+        Ok(deleted == BATCH_SIZE.unsigned_abs())
     }
 
     async fn watch(&self) -> Result<Box<dyn InsertFeed>> {

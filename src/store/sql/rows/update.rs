@@ -1,11 +1,9 @@
-//! Applies transitions, and deletes expired rows.
+//! Applies transitions to rows.
 //!
 //! A transition locks its rows, evaluates its pure definition and writes the result, all in one
 //! transaction. The common case, [`Transition::Publish`], is a single statement.
 
-use std::{collections::HashMap, time::Duration};
-
-use futures::future::BoxFuture;
+use std::collections::HashMap;
 
 use super::{
     codec::{self, STAMP, column},
@@ -19,7 +17,7 @@ use crate::{
         transition::{REGISTRY_MAX_AGE, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        BATCH_SIZE, Store, StoredId,
+        Store, StoredId,
         id::stored_refs,
         sql::{
             connection::{
@@ -210,46 +208,6 @@ impl Table {
             return Err(Error::store(OPERATION, self.name(), IgnoredUpdate));
         }
         Ok(())
-    }
-
-    /// Returns up to `limit` rows that finished more than `retention` ago.
-    pub(crate) async fn find_expired(
-        &self,
-        retention: Duration,
-        limit: i64,
-    ) -> Result<Vec<Record>> {
-        let scan = self.marked_state(FINISHED).await?;
-        let scan = scan.and(format!("done_at < {}", self.cutoff(retention)));
-        self.poll("finding expired rows", &scan.select("id", limit), NO_PARAMS)
-            .await
-    }
-
-    fn cutoff(&self, retention: Duration) -> String {
-        format!("{} - {}", self.dialect().now(), millis(retention))
-    }
-
-    /// Deletes a batch of finished rows whose retention is over. Returns `true` if it was full.
-    pub(crate) async fn expire(
-        &self,
-        retention: Duration,
-        is_held: BoxFuture<'_, Result<bool>>,
-    ) -> Result<bool> {
-        let operation = "deleting expired rows";
-        let expired = self.find_expired(retention, BATCH_SIZE).await?;
-        let cutoff = self.cutoff(retention);
-        if expired.is_empty() || is_held.await? {
-            return Ok(false);
-        }
-        // A row may have been replayed since it was listed.
-        let sql = format!(
-            "{} WHERE id IN ({}) AND state + 0 = {FINISHED} AND done_at + 0 < {cutoff}",
-            self.dialect().delete_from(&self.name),
-            list(expired.iter().map(|record| record.int(0))),
-        );
-        let deleted = self
-            .write_batch(|| self.database.update(operation, &self.name, &sql, NO_PARAMS))
-            .await?;
-        Ok(deleted == BATCH_SIZE.unsigned_abs())
     }
 }
 
