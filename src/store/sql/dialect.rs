@@ -45,6 +45,16 @@ impl Dialect {
         }
     }
 
+    /// Returns the quoted `schema` and a dot, or nothing if there is no schema.
+    pub(super) fn schema_prefix(self, schema: Option<&str>) -> String {
+        schema.map_or_else(String::new, |name| self.quote(name) + ".")
+    }
+
+    /// Quotes `name`, and qualifies it with `schema` if there is one.
+    pub(super) fn qualify(self, schema: Option<&str>, name: &str) -> String {
+        self.schema_prefix(schema) + &self.quote(name)
+    }
+
     /// Casts `expression` on PostgreSQL. The other databases convert implicitly.
     pub(super) fn cast(self, expression: &str, to: &str) -> String {
         match self {

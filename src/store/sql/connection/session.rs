@@ -124,7 +124,7 @@ impl Session {
     }
 
     async fn select_database(&mut self, name: &str) -> Result<()> {
-        self.script(&format!("USE `{}`", name.replace('`', "``")))
+        self.script(&format!("USE {}", self.dialect.quote(name)))
             .await?;
         if let Some(checkout) = &mut self.checkout {
             checkout.physical().database = Some(name.to_owned());

@@ -54,7 +54,7 @@ pub(super) fn greeting(dialect: Dialect) -> String {
 /// Returns the statements that start each of our transactions on PostgreSQL.
 pub(super) fn postgres_prelude(schema: Option<&str>, defaults: PostgresDefaults) -> String {
     let [statement, lock] = [STATEMENT_SECONDS, LOCK_SECONDS].map(|seconds| format!("{seconds}s"));
-    let search_path = schema.map(|name| format!("\"{}\"", name.replace('"', "\"\"")));
+    let search_path = schema.map(|name| Dialect::Postgres.quote(name));
     let mut settings = vec![
         // An outbox goes from empty to large faster than its statistics, so plans must not depend
         // on them.

@@ -102,7 +102,7 @@ impl Writer {
         let parts = Vec::from_iter(name.schema.as_deref().into_iter().chain([&*name.table]));
         Self {
             dialect,
-            table: Vec::from_iter(parts.iter().map(|part| dialect.quote(part))).join("."),
+            table: dialect.qualify(name.schema.as_deref(), &name.table),
             event_index: dialect.quote(&format!("{}_by_event", name.table)),
             name: parts.join("."),
         }

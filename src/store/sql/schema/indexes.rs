@@ -162,9 +162,9 @@ pub(super) fn key_index_ddl(dialect: Dialect, schema: Option<&str>, table: &str)
         Dialect::MySql => "/*M! IF NOT EXISTS */",
         Dialect::Postgres | Dialect::Sqlite => "IF NOT EXISTS",
     };
-    let prefix = schema.map_or_else(String::new, |it| dialect.quote(it) + ".");
-    let (name, quoted, definition) = (index.name, dialect.quote(table), index.definition());
-    format!("CREATE INDEX {if_missing} {table}_{name} ON {prefix}{quoted} {definition};")
+    let qualified = dialect.qualify(schema, table);
+    let (name, definition) = (index.name, index.definition());
+    format!("CREATE INDEX {if_missing} {table}_{name} ON {qualified} {definition};")
 }
 
 impl SqlDatabase {

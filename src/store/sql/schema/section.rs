@@ -70,9 +70,8 @@ pub(super) fn render(
     };
     let mut sections = template.split("-- section: ");
     let section = sections.find_map(|it| it.strip_prefix(title))?.trim();
-    let prefix = schema.map_or_else(String::new, |it| dialect.quote(it) + ".");
     let sql = section
-        .replace("{schema}", &prefix)
+        .replace("{schema}", &dialect.schema_prefix(schema))
         .replace("{not_in_name}", &not_in_name(dialect))
         .replace("{table}", table);
     Some(sql.replace("{now}", dialect.now()))

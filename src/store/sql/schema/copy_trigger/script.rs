@@ -56,7 +56,7 @@ impl Script<'_> {
         let mut records = format!("('{SOURCE}', {record}, '{outbox}')");
         let mut needs_copy = "false".to_owned();
         if let Some(condition) = &trigger.unsent {
-            let (meta, digest) = (self.qualify(self.schema, META), short_digest(condition));
+            let (meta, digest) = (dialect.qualify(self.schema, META), short_digest(condition));
             records += &format!(", ('{COPIED}', {record}, '{digest}')");
             needs_copy = format!(
                 "NOT EXISTS (SELECT 1 FROM {meta} WHERE {is_copy_record} AND body = '{digest}')"
@@ -71,8 +71,8 @@ impl Script<'_> {
             &[
                 ("{types}", &postgres_types(trigger)),
                 ("{due}", &values("NEW").postgres_due()),
-                ("{outbox}", &self.qualify(self.schema, outbox)),
-                ("{trigger_outbox}", &self.qualify(trigger_schema, outbox)),
+                ("{outbox}", &dialect.qualify(self.schema, outbox)),
+                ("{trigger_outbox}", &dialect.qualify(trigger_schema, outbox)),
                 ("{columns}", COLUMNS),
                 ("{fields}", &postgres_fields(trigger)),
                 ("{records}", &records),
@@ -139,11 +139,13 @@ impl Script<'_> {
     }
 
     pub(super) fn quoted_source(&self) -> String {
-        self.qualify(self.source_schema(), self.source.table.as_str())
+        self.dialect
+            .qualify(self.source_schema(), self.source.table.as_str())
     }
 
     pub(super) fn quoted_trigger(&self) -> String {
-        self.qualify(self.source_schema(), &self.trigger_name())
+        self.dialect
+            .qualify(self.source_schema(), &self.trigger_name())
     }
 
     pub(super) fn schema_expression(&self, schema: Option<&str>) -> String {
@@ -176,11 +178,6 @@ impl Script<'_> {
         }
     }
 
-    fn qualify(&self, schema: Option<&str>, name: &str) -> String {
-        let parts = schema.into_iter().chain([name]);
-        Vec::from_iter(parts.map(|part| self.dialect.quote(part))).join(".")
-    }
-
     fn list(&self, columns: &[Identifier]) -> String {
         let quoted = columns.iter().map(|it| self.dialect.quote(it.as_str()));
         Vec::from_iter(quoted).join(", ")
@@ -200,14 +197,14 @@ impl Script<'_> {
         };
         let mut sections = template.split("-- section: ");
         let template = sections.find_map(|it| it.strip_prefix(section));
-        let prefix = self.source_schema().map(|it| self.dialect.quote(it) + ".");
+        let prefix = self.dialect.schema_prefix(self.source_schema());
         let common = [
             ("'{source}'", &*literal(&self.quoted_source())),
             ("'{function}'", &literal(&self.quoted_trigger())),
             ("{source}", &self.quoted_source()),
             ("{source_name}", &self.source.to_string()),
-            ("{source_schema}", &prefix.unwrap_or_default()),
-            ("{meta}", &self.qualify(self.schema, META)),
+            ("{source_schema}", &prefix),
+            ("{meta}", &self.dialect.qualify(self.schema, META)),
             ("{trigger}", &self.trigger_name()),
             ("{function}", &self.quoted_trigger()),
         ];
