@@ -246,11 +246,7 @@ fn candidate_routes(
     row: &RowSummary,
     registry: &RegistrySnapshot,
 ) -> Vec<RouteId> {
-    let registered: BTreeSet<&RouteId> = registry
-        .sinks_for(outbox.name())
-        .flat_map(|sink| &sink.routes)
-        .map(|registration| &registration.route)
-        .collect();
+    let registered: BTreeSet<&RouteId> = registry.route_ids(outbox.name()).collect();
     let configured = outbox.routes.list.iter().map(|route| &route.id);
     // The registry takes precedence over the local configuration.
     let configured = configured.filter(|route| registered.is_empty() || registered.contains(route));

@@ -198,9 +198,9 @@ impl<'a> Plan<'a> {
         // The backoff of a sink leaves no trace in its rows, so the filter may match none of them.
         if selects_backlog {
             for outbox in outboxes.iter().map(|it| it.store.outbox()) {
-                let routes = registry.sinks_for(outbox).flat_map(|sink| &sink.routes);
-                let routes = routes.filter(|it| is_running(outbox, &it.route));
-                retried_sinks.extend(routes.map(|it| it.route.sink.to_string()));
+                let routes = registry.route_ids(outbox);
+                let routes = routes.filter(|&route| is_running(outbox, route));
+                retried_sinks.extend(routes.map(|route| route.sink.to_string()));
             }
             retried_sinks.retain(|name| filter.sink.as_ref().is_none_or(|sink| sink == name));
         }

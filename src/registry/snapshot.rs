@@ -197,6 +197,12 @@ impl RegistrySnapshot {
         self.resolved.get(outbox).into_iter().flatten()
     }
 
+    /// Returns the registered routes of an included `outbox`.
+    pub(crate) fn route_ids(&self, outbox: &str) -> impl Iterator<Item = &RouteId> {
+        let registrations = self.sinks_for(outbox).flat_map(|sink| &sink.routes);
+        registrations.map(|registration| &registration.route)
+    }
+
     /// Returns the sinks of any outbox, whether or not it is included.
     pub(crate) fn records(&self, outbox: &str) -> Cow<'_, [SinkRecord]> {
         match self.resolved.get(outbox) {

@@ -80,8 +80,7 @@ impl Overtaken {
             tracing::debug!(%error, "failed to read the later events of replayed keys");
             History::default()
         });
-        let registered = registry.sinks_for(outbox.name()).flat_map(|it| &it.routes);
-        let routes = Vec::from_iter(registered.map(|it| &it.route));
+        let routes = Vec::from_iter(registry.route_ids(outbox.name()));
         let replayed = HashSet::<_>::from_iter(
             (events.iter()).flat_map(|event| event.sinks.iter().map(|sink| (event.id, *sink))),
         );

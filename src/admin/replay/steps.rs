@@ -134,21 +134,12 @@ fn is_explicit(filter: &Filter) -> bool {
 
 /// Returns the routes that the row lists, and the registered ones that carry its event.
 fn row_routes<'a>(stored: &'a RowMatch, registry: &'a RegistrySnapshot) -> BTreeSet<&'a RouteId> {
-    registered_routes(stored, registry)
+    registry
+        .route_ids(&stored.outbox)
         .chain(stored.row.skipped.iter().map(|skipped| &skipped.route))
         .filter(|route| stored.is_carried_by(route))
         .chain(stored.row.unfinished().map(|(_, route, _)| route))
         .collect()
-}
-
-fn registered_routes<'a>(
-    stored: &'a RowMatch,
-    registry: &'a RegistrySnapshot,
-) -> impl Iterator<Item = &'a RouteId> {
-    let registrations = registry
-        .sinks_for(&stored.outbox)
-        .flat_map(|sink| &sink.routes);
-    registrations.map(|registration| &registration.route)
 }
 
 fn discard_steps(
@@ -225,7 +216,7 @@ fn discard_steps(
     let mut unfinished = Vec::from_iter(routes.iter().copied().filter(is_unfinished));
     let is_selected = if unfinished.is_empty() {
         // The row does not tell which routes it is outstanding on, or none is registered yet.
-        unfinished.extend(registered_routes(stored, registry));
+        unfinished.extend(registry.route_ids(&stored.outbox));
         if unfinished.is_empty() {
             unfinished.extend(outbox.routes.list.iter().map(|route| &route.id));
         }
