@@ -8,13 +8,14 @@
 //! - `rows`
 //! - `schema`
 //! - `collection`
-//! - `connection`, `codec`
+//! - `connection`, `codec`, `expr`
 
 pub(crate) mod codec;
 mod collection;
 pub(crate) mod connection;
 mod database;
 mod documents;
+mod expr;
 mod feed;
 mod inspect;
 pub(crate) mod rows;

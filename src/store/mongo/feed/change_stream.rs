@@ -22,6 +22,7 @@ use crate::{
             codec,
             collection::MongoStore,
             connection::{clients::MongoDatabase, request::primary, server::Hello},
+            expr::has_type,
             inspect::summary::{event_key_expr, summarize},
             rows::toa,
             schema::catalog::OUTBOX_PATTERN,
@@ -64,7 +65,7 @@ impl InsertStream {
         with_payload: bool,
     ) -> Result<Self> {
         // Keep `event` with only its name and key, so that it is still recognized as a row.
-        let has_event = doc! { "$eq": [{ "$type": "$fullDocument.event" }, "object"] };
+        let has_event = has_type("$fullDocument.event", "object");
         let summary = doc! {
             "name": "$fullDocument.event.name",
             "key": event_key_expr("$fullDocument.event"),

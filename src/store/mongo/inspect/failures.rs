@@ -9,7 +9,10 @@ use crate::{
         backlog::RowFilter,
         inspect::{FailureStats, MAX_LABELS, cause, group_by_cause},
         mongo::{
-            codec, collection::MongoStore, connection::request::timed,
+            codec,
+            collection::MongoStore,
+            connection::request::timed,
+            expr::{array_or_empty, filter_array},
             rows::update::distinct_deliveries,
         },
     },
@@ -44,10 +47,8 @@ impl MongoStore {
 fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
     let path = |name: &str| format!("${field}.{name}");
     let list = format!("${field}");
-    let failed = doc! { "$filter": {
-        "input": { "$cond": [{ "$isArray": &list }, &list, []] },
-        "cond": { "$ne": [{ "$type": "$$this.error" }, "missing"] },
-    } };
+    let has_error = doc! { "$ne": [{ "$type": "$$this.error" }, "missing"] };
+    let failed = filter_array(array_or_empty(&list), &has_error);
     vec![
         doc! { "$limit": i64::try_from(max_rows).unwrap_or(i64::MAX) },
         doc! { "$project": { field: distinct_deliveries(failed), "event.name": 1 } },

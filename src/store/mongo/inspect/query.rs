@@ -36,6 +36,7 @@ use crate::{
             codec,
             collection::MongoStore,
             connection::request::timed,
+            expr::has_type,
             rows::{opaque, toa, update::has_entry},
             schema::ddl::{
                 HISTORY_INDEX, ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere,
@@ -416,7 +417,7 @@ impl Filter {
         if !self.needs_validation() {
             stages.push(doc! { "$set": {
                 "_bytes": { "$bsonSize": "$$ROOT" },
-                "_hasState": { "$eq": [{ "$type": "$event.state" }, "object"] },
+                "_hasState": has_type("$event.state", "object"),
                 "_eventKey": event_key_expr("$event"),
             } });
             stages.push(doc! { "$project": summary_projection() });

@@ -33,6 +33,7 @@ use crate::{
             codec,
             collection::MongoStore,
             connection::request::{BAD_HINT, fetch_all, server_now, timed, with_hint},
+            expr::{filter_array, has_type, map_array, matches_sink},
             schema::ddl,
         },
         state::LISTS,
@@ -193,12 +194,12 @@ impl Backlog for MongoStore {
     }
 
     async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64> {
-        let mut conditions = vec![doc! { "$eq": ["$$this.sink", { "$literal": sink }] }];
+        let mut conditions = vec![matches_sink(sink)];
         if let Some(labels) = missed {
             conditions.push(doc! { "$eq": ["$$this.error", ORPHANED] });
             conditions.push(doc! { "$in": ["$$this.label", { "$literal": labels }] });
         }
-        let entries = doc! { "$filter": { "input": "$dead", "cond": { "$and": conditions } } };
+        let entries = filter_array("$dead", &doc! { "$and": conditions });
         let group =
             doc! { "_id": null, "dead": { "$sum": { "$size": distinct_deliveries(entries) } } };
         let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
@@ -234,11 +235,8 @@ impl Backlog for MongoStore {
     ) -> Result<Vec<(String, u64)>> {
         let entry = doc! { "sink": sink, "partition": { "$in": partitions } };
         let reason = SkipCause::Unroutable.as_str();
-        let own = doc! { "$filter": {
-            "input": "$skipped",
-            "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
-        } };
-        let names = doc! { "$map": { "input": own, "in": "$$this.partition" } };
+        let own = filter_array("$skipped", &matches_sink(sink));
+        let names = map_array(own, "$$this.partition");
         let stages = [
             doc! { "$match": { "skipped.reason": reason, "skipped": { "$elemMatch": entry } } },
             limit_stage(max),
@@ -258,7 +256,7 @@ impl Backlog for MongoStore {
         let is_recent = doc! { "$not": { "$lt": since } };
         let times = doc! { FINISHED_ELSEWHERE_AT: &is_recent, "publishedAt": &is_recent };
         let filter = ddl::finished_elsewhere(&times);
-        let is_change = doc! { "$eq": [{ "$type": "$event.state" }, "object"] };
+        let is_change = has_type("$event.state", "object");
         let mut fields = doc! {
             "_id": 0, "published": 1, "publishedAt": 1, "pending": 1, "routed": 1,
             FINISHED_ELSEWHERE_AT: 1, "name": { "$cond": [is_change, null, "$event.name"] },
@@ -447,20 +445,16 @@ fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
     };
     let mut due_at = pending_expr();
     if let RowFilter::OutstandingFor(sink) = kind {
-        let entries = doc! { "$filter": {
-            "input": "$deliveries",
-            "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
-        } };
+        let entries = filter_array("$deliveries", &matches_sink(sink));
         // A replay has been due only since it was requested, however old its row is.
         let is_new_replay = doc! { "$and": ["$$this.replays", { "$not": ["$$this.attempts"] }] };
         let entry_due_at = doc! { "$cond": [is_new_replay, "$$this.nextAttemptAt", &due_at] };
-        let earliest = doc! { "$min": { "$map": { "input": &entries, "in": entry_due_at } } };
+        let earliest = doc! { "$min": map_array(&entries, entry_due_at) };
         due_at = doc! { "$max": [earliest, due_at] };
-        let failed =
-            doc! { "$filter": { "input": entries, "cond": { "$gt": ["$$this.attempts", 0] } } };
+        let failed = filter_array(entries, &doc! { "$gt": ["$$this.attempts", 0] });
         group.extend(doc! {
             "failed": { "$sum": { "$size": distinct_deliveries(failed.clone()) } },
-            "error": { "$max": { "$max": { "$map": { "input": failed, "in": "$$this.error" } } } },
+            "error": { "$max": { "$max": map_array(failed, "$$this.error") } },
         });
     }
     let due_at = doc! { "$cond": [is_toa_managed, NEVER, due_at] };

@@ -24,7 +24,11 @@ use crate::{
         StoredId,
         evidence::FINISHED_ELSEWHERE_AT,
         id::stored_refs,
-        mongo::{codec, connection::request::server_now},
+        mongo::{
+            codec,
+            connection::request::server_now,
+            expr::{array_or_empty, filter_array, has_type, map_array, matches_sink},
+        },
         state::LISTS,
     },
     util::clock::millis,
@@ -333,8 +337,7 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             (Some(registry), vec![change])
         }
         Transition::DeadLetterScheduled(route) => {
-            let dead = doc! { "$cond": [{ "$isArray": "$dead" }, "$dead", []] };
-            let dead = doc! { "$concatArrays": [dead, [orphan_entry(route)]] };
+            let dead = doc! { "$concatArrays": [array_or_empty("$dead"), [orphan_entry(route)]] };
             return vec![doc! { "$set": { "dead": dead, "publishedAt": "$$REMOVE" } }].into();
         }
         Transition::DeadLetterMissed(route) => {
@@ -358,10 +361,7 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             before,
             cause,
         } => {
-            let is_old = doc! { "$and": [
-                { "$eq": ["$$this.sink", literal(sink)] },
-                { "$lt": ["$$this.at", before] },
-            ] };
+            let is_old = doc! { "$and": [matches_sink(sink), { "$lt": ["$$this.at", before] }] };
             (None, vec![skip("dead", &is_old, cause)])
         }
         Transition::Schedule(route) => {
@@ -528,11 +528,11 @@ fn add_route(route: &RouteId) -> Document {
 }
 
 fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
-    let source = doc! { "$filter": { "input": "$deliveries", "cond": matches_route(from) } };
+    let source = filter_array("$deliveries", &matches_route(from));
     let copy = |route: &RouteId| {
         let is_in = |list: &str| doc! { "$in": [route_key(route), entry_keys(list)] };
         let append = |list: &str, entry: Document| {
-            doc! { "$concatArrays": [list, { "$map": { "input": &source, "in": entry } }] }
+            doc! { "$concatArrays": [list, map_array(&source, entry)] }
         };
         let mut key = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
         let deliveries = append("$deliveries", doc! { "$mergeObjects": ["$$this", &key] });
@@ -543,8 +543,7 @@ fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
             "reopened": { "$cond": [is_recorded, "$reopened", append("$reopened", key)] },
         }
     };
-    let is_sink = doc! { "$eq": ["$$this.sink", literal(&from.sink)] };
-    let is_same = doc! { "$and": [is_sink, is_pattern("$$this.label")] };
+    let is_same = doc! { "$and": [matches_sink(&from.sink), is_pattern("$$this.label")] };
     let mut removals =
         doc! { "dead": without("$dead", &is_same), "skipped": without("$skipped", &is_same) };
     if !to.contains(from) {
@@ -557,8 +556,7 @@ fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
 fn reopen(route: &RouteId) -> Document {
     let is_route = matches_route(route);
     let entries = doc! { "$concatArrays": LISTS.map(|list| format!("${list}")).to_vec() };
-    let entries = doc! { "$filter": { "input": entries, "cond": &is_route } };
-    let counts = doc! { "$map": { "input": entries, "in": "$$this.replays" } };
+    let counts = map_array(filter_array(entries, &is_route), "$$this.replays");
     let count = doc! { "$convert": {
         "input": { "$max": counts }, "to": "long", "onError": 0_i64, "onNull": 0_i64,
     } };
@@ -593,13 +591,13 @@ fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) ->
     };
     entry.extend(fields);
     let source = format!("${from}");
-    let matching = doc! { "$filter": { "input": &source, "cond": condition } };
+    let matching = filter_array(&source, condition);
     let is_replaced = doc! { "$in": [entry_key(), "$$keys"] };
     let target = doc! { "$let": {
         "vars": { "keys": entry_keys(&matching) },
         "in": { "$concatArrays": [
             without(&format!("${to}"), &is_replaced),
-            { "$map": { "input": &matching, "in": entry } },
+            map_array(&matching, entry),
         ] },
     } };
     doc! { from: without(&source, condition), to: target }
@@ -608,19 +606,17 @@ fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) ->
 fn update_deliveries(condition: &Document, fields: &Document) -> Document {
     let merged = doc! { "$mergeObjects": ["$$this", fields] };
     let entry = doc! { "$cond": [condition, merged, "$$this"] };
-    doc! { "deliveries": { "$map": { "input": "$deliveries", "in": entry } } }
+    doc! { "deliveries": map_array("$deliveries", entry) }
 }
 
 /// Turns every list into an array, and routes a new row: its `deliveries` become the registered
 /// routes for its event kind. Without a `registry`, the filter must exclude new rows.
 fn expand(registry: Option<&RegisteredRoutes>) -> Document {
     // Another writer may have stored a non-array such as `dead: false`. It must not fail the batch.
-    let array_or_empty = |list: &str| {
-        let field = format!("${list}");
-        let array = doc! { "$cond": [{ "$isArray": &field }, &field, []] };
-        (list.to_owned(), Bson::from(array))
-    };
-    let mut fields = Document::from_iter(LISTS.map(array_or_empty));
+    let mut fields = Document::new();
+    for list in LISTS {
+        fields.insert(list, array_or_empty(&format!("${list}")));
+    }
     fields.insert(FINISHED_ELSEWHERE_AT, finished_elsewhere_at());
     let Some(registry) = registry else {
         return fields;
@@ -638,7 +634,7 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
             { "case": { "$isArray": "$deliveries" }, "then": "$deliveries" },
             { "case": "$published", "then": [] },
             { "case": is_named(), "then": routes_for(EventKind::Named) },
-            { "case": { "$eq": [{ "$type": "$event.state" }, "object"] }, "then": routes_for(EventKind::Change) },
+            { "case": has_type("$event.state", "object"), "then": routes_for(EventKind::Change) },
         ],
         // A malformed row may turn out to be of either kind once it is repaired.
         "default": all_routes,
@@ -654,7 +650,7 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
 /// Returns the value of [`FINISHED_ELSEWHERE_AT`], which is missing if a relay routed the row.
 fn finished_elsewhere_at() -> Document {
     let stored = format!("${FINISHED_ELSEWHERE_AT}");
-    let is_date = doc! { "$eq": [{ "$type": "$publishedAt" }, "date"] };
+    let is_date = has_type("$publishedAt", "date");
     let millis = doc! { "$convert": { "input": "$pending", "to": "long", "onError": 0_i64, "onNull": 0_i64 } };
     let time = doc! { "$cond": [is_date, "$publishedAt", { "$toDate": millis }] };
     let is_foreign = doc! { "$and": ["$published", { "$not": [{ "$isArray": "$routed" }] }] };
@@ -697,7 +693,7 @@ fn is_fresh(read_at: i64) -> Document {
 /// Returns an expression that is true for a named event. Must agree with [`codec::decode`].
 fn is_named() -> Document {
     doc! { "$and": [
-        { "$eq": [{ "$type": "$event.name" }, "string"] },
+        has_type("$event.name", "string"),
         { "$ne": [{ "$type": "$event.state" }, "object"] },
     ] }
 }
@@ -748,7 +744,7 @@ fn new_entry(registered: &RegisteredRoute) -> Document {
     };
     let due = if registered.has_cursor {
         // The cursor skips scheduled rows, so the pump must find them.
-        doc! { "$cond": [{ "$eq": [{ "$type": "$notBefore" }, "date"] }, due, "$$REMOVE"] }
+        doc! { "$cond": [has_type("$notBefore", "date"), due, "$$REMOVE"] }
     } else {
         due
     };
@@ -756,7 +752,7 @@ fn new_entry(registered: &RegisteredRoute) -> Document {
 }
 
 fn without(list: &str, condition: &Document) -> Document {
-    doc! { "$filter": { "input": list, "cond": { "$not": [condition.clone()] } } }
+    filter_array(list, &doc! { "$not": [condition] })
 }
 
 fn matches_route(route: &RouteId) -> Document {
@@ -779,7 +775,7 @@ fn matches_any(routes: &[RouteId]) -> Document {
 }
 
 fn entry_keys(list: impl Into<Bson>) -> Document {
-    doc! { "$map": { "input": list.into(), "in": entry_key() } }
+    map_array(list, entry_key())
 }
 
 /// Returns `[sink, label]` of an entry. Unlike `$concat`, this cannot fail on a non-string.

@@ -13,7 +13,11 @@ use crate::{
         row::{MAX_KEY_LEN, MAX_NAME_LEN, NOT_IN_NAME},
         transition::SkipCause,
     },
-    store::{evidence::FINISHED_ELSEWHERE_AT, mongo::codec::REQUIRED_FIELDS, state::LISTS},
+    store::{
+        evidence::FINISHED_ELSEWHERE_AT,
+        mongo::{codec::REQUIRED_FIELDS, expr::has_type},
+        state::LISTS,
+    },
 };
 
 /// A MongoDB error code.
@@ -203,7 +207,7 @@ fn has_supported_id() -> Document {
 
 /// An expression rather than a schema, because `maxLength` counts characters instead of bytes.
 fn has_key_if_numbered() -> Document {
-    let key = doc! { "$cond": [{ "$eq": [{ "$type": "$key" }, "string"] }, "$key", ""] };
+    let key = doc! { "$cond": [has_type("$key", "string"), "$key", ""] };
     let length = doc! { "$strLenBytes": key };
     let is_valid = doc! {
         "$and": [{ "$gte": [&length, 1] }, { "$lte": [&length, MAX_KEY_LEN as i32] }],
@@ -212,7 +216,7 @@ fn has_key_if_numbered() -> Document {
 }
 
 fn is_not_due_early() -> Document {
-    let is_scheduled = doc! { "$eq": [{ "$type": "$notBefore" }, "date"] };
+    let is_scheduled = has_type("$notBefore", "date");
     let is_valid = doc! { "$gte": ["$pending", { "$toLong": "$notBefore" }] };
     doc! { "$cond": [is_scheduled, is_valid, true] }
 }
