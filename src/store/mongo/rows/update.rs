@@ -274,15 +274,12 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             "dead": { "$not": { "$type": "array" } },
         },
         Transition::Schedule(route) => {
-            let entry =
-                doc! { "sink": &*route.sink, "label": &*route.label, "nextAttemptAt": null };
-            doc! { "published": false, "deliveries": { "$elemMatch": entry } }
+            let unscheduled = doc! { "nextAttemptAt": null };
+            doc! { "published": false, "deliveries": has_entry_with(route, unscheduled) }
         }
         // Matches on `at`, so a delivery that was replayed and dead-lettered again does not match.
         Transition::Replay(dead) | Transition::Discard(dead) => {
-            let route = &dead.route;
-            let entry = doc! { "sink": &*route.sink, "label": &*route.label, "at": dead.at };
-            doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
+            doc! { "dead": has_entry_with(&dead.route, doc! { "at": dead.at }), "$or": is_routed() }
         }
         Transition::DiscardOutstanding { registry, route } => doc! {
             "published": false,
@@ -290,9 +287,8 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             "$expr": is_fresh(registry.read_at),
         },
         Transition::DiscardUnroutable(route) => {
-            let reason = SkipCause::Unroutable.as_str();
-            let entry = doc! { "sink": &*route.sink, "label": &*route.label, "reason": reason };
-            doc! { "skipped": { "$elemMatch": entry }, "$or": is_routed() }
+            let unroutable = doc! { "reason": SkipCause::Unroutable.as_str() };
+            doc! { "skipped": has_entry_with(route, unroutable), "$or": is_routed() }
         }
         Transition::DiscardRow(_) => {
             doc! { "$nor": [{ "published": true, "publishedAt": { "$type": "date" } }] }
@@ -306,12 +302,10 @@ fn to_filter(transition: &Transition<'_>) -> Document {
         }
         Transition::ClearBackoff(route) => {
             let failed = doc! {
-                "sink": &*route.sink,
-                "label": &*route.label,
                 "error": { "$exists": true },
                 "nextAttemptAt": { "$type": "number" },
             };
-            doc! { "published": false, "deliveries": { "$elemMatch": failed } }
+            doc! { "published": false, "deliveries": has_entry_with(route, failed) }
         }
     }
 }
@@ -516,7 +510,7 @@ fn add_route(route: &RouteId) -> Document {
     let is_in = |list: &str| doc! { "$in": [route_key(route), entry_keys(list)] };
     let is_other_kind = doc! { "$ne": [is_named(), route.kind() == EventKind::Named] };
     let is_unchanged = doc! { "$or": [is_other_kind, is_in("$deliveries"), is_in("$dead")] };
-    let entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
+    let entry = route_entry(route, doc! {});
     let append = |list: &str| doc! { "$concatArrays": [list, [&entry]] };
     let was_reopened = doc! { "$or": [&is_unchanged, is_in("$reopened")] };
     let skipped = without("$skipped", &matches_route(route));
@@ -534,7 +528,7 @@ fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
         let append = |list: &str, entry: Document| {
             doc! { "$concatArrays": [list, map_array(&source, entry)] }
         };
-        let mut key = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
+        let mut key = route_entry(route, doc! {});
         let deliveries = append("$deliveries", doc! { "$mergeObjects": ["$$this", &key] });
         key.insert("replays", "$$this.replays");
         let is_recorded = doc! { "$or": [is_in("$deliveries"), is_in("$reopened")] };
@@ -560,11 +554,7 @@ fn reopen(route: &RouteId) -> Document {
     let count = doc! { "$convert": {
         "input": { "$max": counts }, "to": "long", "onError": 0_i64, "onNull": 0_i64,
     } };
-    let reopened = doc! {
-        "sink": literal(&route.sink),
-        "label": literal(&route.label),
-        "replays": { "$add": [count, 1_i64] },
-    };
+    let reopened = route_entry(route, doc! { "replays": { "$add": [count, 1_i64] } });
     let mut delivery = reopened.clone();
     delivery.insert("nextAttemptAt", server_now());
     doc! {
@@ -682,7 +672,14 @@ fn is_routed() -> Bson {
 
 /// Returns the query condition that a list has an entry for `route`.
 pub(crate) fn has_entry(route: &RouteId) -> Document {
-    doc! { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } }
+    has_entry_with(route, doc! {})
+}
+
+/// Returns the query condition that a list has an entry for `route` that meets `conditions`.
+fn has_entry_with(route: &RouteId, conditions: Document) -> Document {
+    let mut entry = doc! { "sink": &*route.sink, "label": &*route.label };
+    entry.extend(conditions);
+    doc! { "$elemMatch": entry }
 }
 
 fn is_fresh(read_at: i64) -> Document {
@@ -698,19 +695,22 @@ fn is_named() -> Document {
     ] }
 }
 
+/// Returns an expression for the entry of `route` with `fields`.
+fn route_entry(route: &RouteId, fields: Document) -> Document {
+    let mut entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
+    entry.extend(fields);
+    entry
+}
+
 fn discarded_entry(route: &RouteId) -> Document {
-    doc! {
-        "sink": literal(&route.sink), "label": literal(&route.label),
-        "reason": SkipCause::Discarded.as_str(), "at": "$$NOW",
-    }
+    let reason = SkipCause::Discarded.as_str();
+    route_entry(route, doc! { "reason": reason, "at": "$$NOW" })
 }
 
 /// Returns the dead letter of a delivery that was never outstanding.
 fn orphan_entry(route: &RouteId) -> Document {
-    doc! {
-        "sink": literal(&route.sink), "label": literal(&route.label),
-        "attempts": 0_i64, "error": ORPHANED, "at": "$$NOW",
-    }
+    let fields = doc! { "attempts": 0_i64, "error": ORPHANED, "at": "$$NOW" };
+    route_entry(route, fields)
 }
 
 /// Returns an expression that is true if `label` starts with `*`. It cannot fail on a non-string.
@@ -732,7 +732,6 @@ pub(crate) fn distinct_deliveries(entries: Document) -> Document {
 }
 
 fn new_entry(registered: &RegisteredRoute) -> Document {
-    let route = &registered.route;
     // An invalid `pending` makes the delivery due now rather than failing the batch.
     let pending = doc! { "$convert": {
         "input": "$pending", "to": "long", "onError": server_now(), "onNull": server_now(),
@@ -748,7 +747,7 @@ fn new_entry(registered: &RegisteredRoute) -> Document {
     } else {
         due
     };
-    doc! { "sink": literal(&route.sink), "label": literal(&route.label), "nextAttemptAt": due }
+    route_entry(&registered.route, doc! { "nextAttemptAt": due })
 }
 
 fn without(list: &str, condition: &Document) -> Document {
