@@ -5,7 +5,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bson::{Document, RawDocument, doc};
 use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
-use mongodb::options::{FindOptions, ReadConcern};
+use mongodb::{
+    action::{Action, Find},
+    options::ReadConcern,
+};
 
 use super::{
     codec::{self, ref_projection},
@@ -180,8 +183,7 @@ impl Store for MongoStore {
         routed.insert("deliveries", has_delivery(sink, labels));
         let filter = doc! { "$or": [new, routed] };
         let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
-            let options = FindOptions::builder().hint(hint).build();
-            let rows = collection.find(filter.clone()).with_options(options);
+            let rows = collection.find(filter.clone()).optional(hint, Find::hint);
             let rows = rows.sort(doc! { "key": 1, "seq": 1 });
             let rows = rows.limit(limit.into()).batch_size(limit);
             rows.read_concern(ReadConcern::snapshot()).batch()
@@ -200,8 +202,7 @@ impl Store for MongoStore {
         let mut filter = self.exclude_toa_managed(is_sequenced(doc! { "$gt": after }, 0));
         filter.insert("deliveries", has_delivery(sink, labels));
         let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
-            let options = FindOptions::builder().hint(hint).build();
-            let rows = collection.find(filter.clone()).with_options(options);
+            let rows = collection.find(filter.clone()).optional(hint, Find::hint);
             let rows = rows.sort(doc! { "key": 1, "seq": 1 }).limit(KEY_PAGE_SIZE);
             rows.projection(doc! { "_id": 0, "key": 1, "seq": 1, "lane": 1 })
         });

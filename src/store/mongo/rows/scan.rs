@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bson::{Document, RawDocument, doc};
 use futures::TryStreamExt;
 use mongodb::{
+    action::{Action, Find},
     options::{FindOptions, ReadConcern},
     raw_batch_cursor::{RawBatch, RawBatchCursor},
 };
@@ -112,8 +113,7 @@ impl MongoStore {
         let is_unhinted = AtomicBool::new(false);
         let query = with_hint(Some(name.as_str()), |hint| {
             is_unhinted.fetch_or(hint.is_none(), Ordering::Relaxed);
-            let options = FindOptions::builder().hint(hint).build();
-            let rows = collection.find(filter.clone()).with_options(options);
+            let rows = collection.find(filter.clone()).optional(hint, Find::hint);
             let rows = rows.batch_size(batch_size);
             rows.read_concern(ReadConcern::majority()).batch()
         });

@@ -14,7 +14,8 @@ use bson::{RawDocumentBuf, doc};
 use futures::{StreamExt, TryStreamExt};
 use mongodb::{
     Collection, Cursor,
-    options::{FindOneOptions, WriteConcern},
+    action::{Action, FindOne},
+    options::WriteConcern,
 };
 
 use super::ddl::KEYS_INDEX;
@@ -130,10 +131,9 @@ impl MongoStore {
             let newest = fetch_all(collection, OPERATION, rows().limit(SAMPLE_SIZE)).await?;
             let outstanding = with_hint(Some(KEYS_INDEX), |hint| {
                 let filter = doc! { "published": false, "seq": { "$gt": 0 } };
-                let options = FindOneOptions::builder().hint(hint).build();
                 collection
                     .find_one(filter)
-                    .with_options(options)
+                    .optional(hint, FindOne::hint)
                     .projection(doc! { "_id": 1 })
             });
             let outstanding = timed(collection, OPERATION, outstanding).await?;

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bson::doc;
-use mongodb::{error::Error as DriverError, options::FindOneOptions};
+use mongodb::{
+    action::{Action, FindOne},
+    error::Error as DriverError,
+};
 
 use super::{
     ddl::{INDEX_NOT_FOUND, TTL_INDEX, ttl_index},
@@ -37,9 +40,10 @@ impl MongoStore {
             return Ok(FinishedRows::Expiring(retention));
         }
         let query = with_hint(None, |hint| {
-            let options = FindOneOptions::builder().hint(hint).build();
             let query = collection.find_one(doc! { "published": true });
-            let query = query.with_options(options).projection(doc! { "_id": 1 });
+            let query = query
+                .optional(hint, FindOne::hint)
+                .projection(doc! { "_id": 1 });
             query.max_time(SCAN_TIMEOUT)
         });
         match query
