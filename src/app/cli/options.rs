@@ -21,101 +21,102 @@ const GENERAL: &str = "General options";
 /// Global options. Each also has an environment variable and a configuration file key: --log-level
 /// is TOA_OUTBOX_LOG_LEVEL and log_level.
 #[derive(Args, Serialize)]
+#[command(mut_args(|option| option.global(true)))]
 pub(super) struct Options {
     /// URL of the database that holds the outboxes [TOA_OUTBOX_STORE]
-    #[arg(long, global = true, value_name = "URL", help_heading = CONNECTION)]
+    #[arg(long, value_name = "URL", help_heading = CONNECTION)]
     store: Option<String>,
     /// File that contains the database URL; changes take effect without a restart
     /// [TOA_OUTBOX_STORE_FILE]
-    #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION)]
+    #[arg(long, value_name = "PATH", help_heading = CONNECTION)]
     store_file: Option<String>,
     // These aliases are separate arguments, so that errors can name the flag that was used.
-    #[arg(long, global = true, value_name = "URL", hide = true)]
+    #[arg(long, value_name = "URL", hide = true)]
     mongodb: Option<String>,
-    #[arg(long, global = true, value_name = "PATH", hide = true)]
+    #[arg(long, value_name = "PATH", hide = true)]
     mongodb_file: Option<String>,
     /// Database name; defaults to the one in the connection string [TOA_OUTBOX_DATABASE]
-    #[arg(long, global = true, value_name = "NAME", help_heading = CONNECTION)]
+    #[arg(long, value_name = "NAME", help_heading = CONNECTION)]
     database: Option<String>,
     /// SQL schema of the outbox tables; defaults to the connection's [TOA_OUTBOX_SCHEMA]
-    #[arg(long, global = true, value_name = "NAME", help_heading = CONNECTION, hide_short_help = true)]
+    #[arg(long, value_name = "NAME", help_heading = CONNECTION, hide_short_help = true)]
     schema: Option<String>,
     /// Maximum connections to a SQL database, 2 to 100; default 4 [TOA_OUTBOX_MAX_CONNECTIONS]
-    #[arg(long, global = true, value_name = "COUNT", help_heading = CONNECTION, hide_short_help = true)]
+    #[arg(long, value_name = "COUNT", help_heading = CONNECTION, hide_short_help = true)]
     max_connections: Option<String>,
     /// RabbitMQ URI; give several for failover, tried in order [TOA_OUTBOX_AMQP]
-    #[arg(long, global = true, value_name = "URI", help_heading = CONNECTION)]
+    #[arg(long, value_name = "URI", help_heading = CONNECTION)]
     amqp: Option<Vec<String>>,
     /// File that contains the RabbitMQ URIs [TOA_OUTBOX_AMQP_FILE]
-    #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION)]
+    #[arg(long, value_name = "PATH", help_heading = CONNECTION)]
     amqp_file: Option<String>,
     /// PEM file with the CA certificates that verify RabbitMQ [TOA_OUTBOX_AMQP_CA]
-    #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION, hide_short_help = true)]
+    #[arg(long, value_name = "PATH", help_heading = CONNECTION, hide_short_help = true)]
     amqp_ca: Option<String>,
     /// PEM file with the client certificate for RabbitMQ [TOA_OUTBOX_AMQP_CERT]
-    #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION, hide_short_help = true)]
+    #[arg(long, value_name = "PATH", help_heading = CONNECTION, hide_short_help = true)]
     amqp_cert: Option<String>,
     /// PEM file with the private key of the client certificate [TOA_OUTBOX_AMQP_KEY]
-    #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION, hide_short_help = true)]
+    #[arg(long, value_name = "PATH", help_heading = CONNECTION, hide_short_help = true)]
     amqp_key: Option<String>,
 
     /// Keep messages that no queue is bound for, or with false skip them; by default they are kept
     /// if their exchange has had a consumer [TOA_OUTBOX_MANDATORY]
-    #[arg(long, global = true, value_name = "BOOL", help_heading = RELAY, hide_short_help = true,
+    #[arg(long, value_name = "BOOL", help_heading = RELAY, hide_short_help = true,
         num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     mandatory: Option<String>,
     /// How often to poll for due rows; default 5s [TOA_OUTBOX_INTERVAL]
-    #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
+    #[arg(long, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     interval: Option<String>,
     /// Maximum rows per query; default 2000 [TOA_OUTBOX_BATCH]
-    #[arg(long, global = true, value_name = "ROWS", help_heading = RELAY, hide_short_help = true)]
+    #[arg(long, value_name = "ROWS", help_heading = RELAY, hide_short_help = true)]
     batch: Option<String>,
     /// Maximum rows in flight per sink; default 1000 to 4000 [TOA_OUTBOX_MAX_IN_FLIGHT]
-    #[arg(long, global = true, value_name = "ROWS", help_heading = RELAY, hide_short_help = true)]
+    #[arg(long, value_name = "ROWS", help_heading = RELAY, hide_short_help = true)]
     max_in_flight: Option<String>,
     /// Memory budget per sink for rows in flight; default 16MiB [TOA_OUTBOX_MAX_IN_FLIGHT_BYTES]
-    #[arg(long, global = true, value_name = "SIZE", help_heading = RELAY, hide_short_help = true)]
+    #[arg(long, value_name = "SIZE", help_heading = RELAY, hide_short_help = true)]
     max_in_flight_bytes: Option<String>,
     /// Retention of published rows, or `forever`; default 1d if not yet set [TOA_OUTBOX_RETENTION]
-    #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
+    #[arg(long, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     retention: Option<String>,
     /// Deliver only by polling, not on commit; default false [TOA_OUTBOX_DEFER]
-    #[arg(long, global = true, value_name = "BOOL", help_heading = RELAY, hide_short_help = true,
+    #[arg(long, value_name = "BOOL", help_heading = RELAY, hide_short_help = true,
         num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     defer: Option<String>,
     /// Heartbeat interval; leases expire after three misses; default 2s [TOA_ATOMICITY_INTERVAL]
-    #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
+    #[arg(long, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     heartbeat: Option<String>,
     /// Create outboxes and indexes at startup; default true [TOA_OUTBOX_AUTO_MIGRATE]
-    #[arg(long, global = true, value_name = "BOOL", help_heading = RELAY, hide_short_help = true)]
+    #[arg(long, value_name = "BOOL", help_heading = RELAY, hide_short_help = true)]
     auto_migrate: Option<String>,
     /// Identity, version and deletion fields of entities; default "_id _version _deleted"
     /// [TOA_OUTBOX_ENTITY_FIELDS]
-    #[arg(long, global = true, value_name = "NAMES", help_heading = RELAY, hide_short_help = true)]
+    #[arg(long, value_name = "NAMES", help_heading = RELAY, hide_short_help = true)]
     entity_fields: Option<String>,
 
     /// Configuration file; default toa-outbox.toml, if it exists [TOA_OUTBOX_CONFIG]
-    #[arg(long, global = true, value_name = "PATH", help_heading = GENERAL)]
+    #[arg(long, value_name = "PATH", help_heading = GENERAL)]
     config: Option<String>,
     /// Address for the console, probes and metrics; a bare port uses loopback [TOA_OUTBOX_LISTEN]
-    #[arg(long, global = true, value_name = "ADDR:PORT", help_heading = GENERAL)]
+    #[arg(long, value_name = "ADDR:PORT", help_heading = GENERAL)]
     pub(super) listen: Option<String>,
     /// Console token file; each line is a name, `read` or `write`, and a token
     /// [TOA_OUTBOX_CONSOLE_TOKENS]
-    #[arg(long, global = true, value_name = "PATH", help_heading = GENERAL, hide_short_help = true)]
+    #[arg(long, value_name = "PATH", help_heading = GENERAL, hide_short_help = true)]
     console_tokens: Option<String>,
     /// Show event and message payloads in the console; default true [TOA_OUTBOX_CONSOLE_PAYLOADS]
-    #[arg(long, global = true, value_name = "BOOL", help_heading = GENERAL, hide_short_help = true)]
+    #[arg(long, value_name = "BOOL", help_heading = GENERAL, hide_short_help = true)]
     console_payloads: Option<String>,
     /// Print JSON, one document per line
-    #[arg(long, global = true, help_heading = GENERAL)]
+    #[arg(long, help_heading = GENERAL)]
     pub(super) json: bool,
     /// Log format, text or json; default text [TOA_OUTBOX_LOG_FORMAT]
-    #[arg(long, global = true, value_name = "FORMAT", help_heading = GENERAL)]
+    #[arg(long, value_name = "FORMAT", help_heading = GENERAL)]
     log_format: Option<String>,
     /// Log level (off, error, warn, info, debug, trace) or a filter such as warn,toa_outbox=debug;
     /// default info [TOA_OUTBOX_LOG_LEVEL]
-    #[arg(long, global = true, value_name = "FILTER", help_heading = GENERAL)]
+    #[arg(long, value_name = "FILTER", help_heading = GENERAL)]
     log_level: Option<String>,
 }
 
