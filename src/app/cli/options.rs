@@ -254,20 +254,10 @@ impl Config {
 
     fn connect_error(&self, error: ConnectError) -> Error {
         match error {
-            ConnectError::InvalidUrl(problem) => self.setting_error("store", "…", problem),
+            ConnectError::InvalidUrl(problem) => self.layer.error("store", "…", problem),
             ConnectError::NoDatabase { remedy } => missing("TOA_OUTBOX_DATABASE", remedy),
             ConnectError::Failed(error) => error,
         }
-    }
-
-    /// Builds an error that includes where `key` was set.
-    pub(super) fn setting_error(
-        &self,
-        key: &str,
-        value: impl AsRef<str>,
-        expected: impl Into<String>,
-    ) -> Error {
-        self.layer.error(key, value.as_ref(), expected)
     }
 }
 

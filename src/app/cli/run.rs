@@ -205,7 +205,7 @@ pub(super) async fn bind(config: &Config, address: SocketAddr) -> Result<TcpList
         )),
         _ => {
             let problem = format!("failed to listen: {error}; choose a local address");
-            config.setting_error("listen", address.to_string(), problem).into()
+            config.layer.error("listen", &address.to_string(), problem).into()
         }
     })
 }

@@ -43,7 +43,7 @@ impl Target {
         } else {
             "store"
         };
-        Err(config.setting_error(key, database.name(), expected))
+        Err(config.layer.error(key, database.name(), expected))
     }
 
     pub(super) fn is_filtered(&self) -> bool {
