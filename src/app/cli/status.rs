@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{
+    config::format_plain,
     failure::{CliError, CliResult},
     options::Options,
     output::{Column, Output, or_dash},
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::{
     admin::{
-        failures::{FailureSummary, LikelyCause},
+        failures::FailureSummary,
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
     health::{SinkHealth, UnboundSink, probe::Probe, sink::LAG_AGE},
@@ -183,15 +184,8 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
             }
         }
     }),
-    ("LIKELY CAUSE", |failure| match failure.likely_cause {
-        LikelyCause::Paused => "paused".into(),
-        LikelyCause::Database => "database".into(),
-        LikelyCause::Relay => "relay".into(),
-        LikelyCause::Row => "row".into(),
-        LikelyCause::Configuration => "configuration".into(),
-        LikelyCause::Destination => "destination".into(),
-        LikelyCause::Message => "message".into(),
-        LikelyCause::Unknown => "unknown".into(),
+    ("LIKELY CAUSE", |failure| {
+        format_plain(&json!(failure.likely_cause))
     }),
     ("ERROR", |failure| failure.reason.error.clone()),
 ];
