@@ -136,7 +136,7 @@ impl Redact {
                 "expected a path that starts with state, origin, input, trailers, payload, key or headers",
             ),
             ["state" | "origin"] => Some("it cannot be redacted as a whole; name its fields"),
-            ["headers"] if !matches!(self.method, Method::Remove) => {
+            ["headers"] if !self.is_removal() => {
                 Some("headers cannot be hashed as a whole; name a single header")
             }
             ["state" | "origin", name, ..] if fields.deleted == *name => {
@@ -180,11 +180,6 @@ impl Redact {
         (names.next() == Some("payload")).then(|| names.collect())
     }
 
-    /// Returns the hash of `value`, or null for a removal.
-    pub(crate) fn replacement(&self, value: &Bson) -> Result<Bson> {
-        self.method.replacement(value)
-    }
-
     pub(crate) fn apply(
         rules: &[Self],
         mut event: EventData,
@@ -206,14 +201,12 @@ impl Redact {
                 named.content_type = None;
             }
             for path in rule.paths() {
-                rule.method.redact(&mut event, &path)?;
+                rule.redact(&mut event, &path)?;
             }
         }
         Ok(event)
     }
-}
 
-impl Method {
     fn redact(&self, event: &mut EventData, path: &[&str]) -> Result<()> {
         let (part, path) = (path[0], &path[1..]);
         let value = match (event, part) {
@@ -242,7 +235,7 @@ impl Method {
         match path {
             // Validation allows only `headers` as a whole document, and only for removal.
             [] => document.clear(),
-            [name] if matches!(self, Self::Remove) => drop(document.remove(name)),
+            [name] if self.is_removal() => drop(document.remove(name)),
             [name, rest @ ..] => {
                 if let Some(value) = document.get_mut(name) {
                     self.redact_value(value, rest)?;
@@ -266,14 +259,15 @@ impl Method {
         Ok(())
     }
 
-    fn replacement(&self, value: &Bson) -> Result<Bson> {
-        Ok(match self {
-            Self::Remove => Bson::Null,
-            Self::Hash => {
+    /// Returns the hash of `value`, or null for a removal.
+    pub(crate) fn replacement(&self, value: &Bson) -> Result<Bson> {
+        Ok(match &self.method {
+            Method::Remove => Bson::Null,
+            Method::Hash => {
                 let digest = canonical::digest(&canonical::encode_value(value)?);
                 format!("sha256:{}", hex::encode(digest)).into()
             }
-            Self::Hmac { key, .. } => {
+            Method::Hmac { key, .. } => {
                 let digest = hmac::sign(key, &canonical::encode_value(value)?);
                 format!("hmac-sha256:{}", hex::encode(digest)).into()
             }
