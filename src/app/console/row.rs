@@ -123,29 +123,25 @@ impl Row {
 }
 
 fn render_summary(row: &RowDetails) -> Markup {
+    let key = row.row["key"].as_str();
+    let seq = row.row["seq"].as_i64();
+    let fields = [
+        ("Outbox", Some(html! { (row.outbox) })),
+        ("Created", row.written_at.map(relative_time)),
+        ("Finished", row.finished_at.map(relative_time)),
+        ("Lane", row.row.get("lane").map(|lane| html! { (lane) })),
+        ("Key", key.map(|key| row_key(Some(key)))),
+        ("Sequence number", seq.map(|seq| html! { (seq) })),
+        ("Not before", row.not_before.map(relative_time)),
+        ("Trace", row.trace_id().map(|id| html! { code { (id) } })),
+    ];
+
     html! {
         dl.metadata {
-            div { dt { "Outbox" } dd { (row.outbox) } }
-            @if let Some(written_at) = row.written_at {
-                div { dt { "Created" } dd { (relative_time(written_at)) } }
-            }
-            @if let Some(finished_at) = row.finished_at {
-                div { dt { "Finished" } dd { (relative_time(finished_at)) } }
-            }
-            @if let Some(lane) = row.row.get("lane") {
-                div { dt { "Lane" } dd { (lane) } }
-            }
-            @if let Some(key) = row.row.get("key").and_then(Value::as_str) {
-                div { dt { "Key" } dd { (row_key(Some(key))) } }
-            }
-            @if let Some(seq) = row.row.get("seq").and_then(Value::as_i64) {
-                div { dt { "Sequence number" } dd { (seq) } }
-            }
-            @if let Some(not_before) = row.not_before {
-                div { dt { "Not before" } dd { (relative_time(not_before)) } }
-            }
-            @if let Some(trace) = row.trace_id() {
-                div { dt { "Trace" } dd { code { (trace) } } }
+            @for (name, value) in fields {
+                @if let Some(value) = value {
+                    div { dt { (name) } dd { (value) } }
+                }
             }
         }
         @if let Some(problem) = &row.problem {
