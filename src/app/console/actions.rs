@@ -15,6 +15,7 @@ use axum::{
     response::{IntoResponse, Redirect, Response},
 };
 use bson::DateTime;
+use clap::ValueEnum;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -75,7 +76,7 @@ pub(super) struct Progress {
     stop: CancellationToken,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ActionKind {
     Replay,
     Discard,
@@ -102,14 +103,9 @@ impl ActionKind {
     }
 
     fn from_fields(fields: &Fields) -> Result<Self> {
-        let kind = fields.parse_field("action", |text| match text {
-            "replay" => Ok(Self::Replay),
-            "discard" => Ok(Self::Discard),
-            "pause" => Ok(Self::Pause),
-            "resume" => Ok(Self::Resume),
-            "retry" => Ok(Self::Retry),
-            _ => Err("expected replay, discard, pause, resume or retry".into()),
-        });
+        let expected = "expected replay, discard, pause, resume or retry";
+        let parse = |text: &str| Self::from_str(text, false).map_err(|_| expected.to_owned());
+        let kind = fields.parse_field("action", parse);
         kind?.ok_or_else(|| invalid_arg("action", "", "this parameter is required"))
     }
 }
