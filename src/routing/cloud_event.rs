@@ -32,7 +32,7 @@ pub(crate) fn message_id(message: &Message) -> String {
 
 /// Returns the CloudEvents attributes, except `data` and `datacontenttype`.
 pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Value)>, BoxError> {
-    let kind = format!("{}.{}", message.component(), message.label());
+    let kind = message.full_name();
     let mut attrs: Vec<(Cow<'static, str>, Value)> = vec![
         ("specversion".into(), "1.0".into()),
         ("id".into(), message_id(message).into()),

@@ -51,7 +51,7 @@ pub(super) fn wrap(message: &Message) -> Result<Bytes, BoxError> {
         );
         return Err(problem.into());
     }
-    let event = format!("{}.{}", message.component(), message.label());
+    let event = message.full_name();
     let id = message_id(message.row_id(), &event);
     let mut body = format!(r#"{{"id":"{}","payload":"#, id.simple()).into_bytes();
     body.extend_from_slice(message.body());
