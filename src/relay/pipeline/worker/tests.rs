@@ -22,7 +22,7 @@ use crate::{
         options::{AfterOutage, SinkOptions},
     },
 };
-use simulation::{Call, DAY, Response, Setup, Simulation};
+use simulation::{Call, DAY, REREAD_PAUSE, Response, Setup, Simulation};
 
 /// The default duration of a call.
 pub(super) const LATENCY: Duration = ms(200);
@@ -208,7 +208,9 @@ async fn batches_catch_up_after_outage() {
         assert_eq!(rewritten, 0);
         assert!(outbox.attempts() as usize <= max_attempts);
         assert!(outbox.calls().len() < 60, "{}", outbox.calls().len());
-        outbox.wait_delivered(6000, secs(24)).await;
+        // The probe is then a postponed row, so it may wait for the pause after a poll in vain.
+        let pause = REREAD_PAUSE * 6000 * postponements;
+        outbox.wait_delivered(6000, secs(24) + pause).await;
         assert_eq!(outbox.driver().health_issues(), []);
     }
 }

@@ -56,7 +56,7 @@ pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const TICK: Duration = Duration::from_millis(50);
 
 /// How long the pump pauses for each row that it has read in vain.
-const REREAD_PAUSE: Duration = Duration::from_micros(500);
+pub(super) const REREAD_PAUSE: Duration = Duration::from_micros(500);
 
 /// One call to the sink.
 #[derive(Clone, Debug)]
