@@ -53,7 +53,9 @@ function requireHeader(headers, name) {
 }
 
 /** Returns the HMAC key. Errors must not include the secret. */
-function decodeSecret(secret) {
+function decodeSecret(untrimmed) {
+  // A secret that is read from a file ends with a newline.
+  const secret = untrimmed?.trim()
   if (!secret || secret === SECRET_PREFIX) throw new TypeError('The webhook secret is empty')
   const text = secret.slice(SECRET_PREFIX.length)
   const key = Buffer.from(text, 'base64')

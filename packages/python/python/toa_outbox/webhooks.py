@@ -79,7 +79,8 @@ def _is_recent(timestamp: str) -> bool:
 
 
 def _decode_secret(secret: str) -> bytes:
-    secret = secret or ""  # an unset environment variable yields None
+    # An unset environment variable yields None, and a file ends with a newline.
+    secret = (secret or "").strip()
     malformed = ValueError("Invalid webhook secret: expected whsec_ followed by base64.")
     if secret and not secret.startswith(_SECRET_PREFIX):
         raise malformed
