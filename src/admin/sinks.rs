@@ -16,7 +16,7 @@ use super::{
 use crate::{
     error::{Error, Result},
     health::sink::{MAX_COUNT, is_truncated},
-    model::{pause::Pause, row::Row},
+    model::{pause::Pause, row::Row, sink::is_part_of},
     registry::{Registry, RegistrySnapshot, SinkRecord},
     store::{
         DatabaseRef, StoreOptions, StoreRef, StoredId,
@@ -76,26 +76,29 @@ pub(crate) async fn pause(
     Ok((pause, is_new))
 }
 
-/// Records that the consumers of some of a sink's partitions are gone for good.
-pub(crate) async fn forget(
-    database: &DatabaseRef,
-    name: &str,
-    partitions: &[String],
-) -> Result<()> {
+/// Records that the consumers of some of a sink's partitions are gone for good. An exchange stands
+/// for the partitions of all its routing keys.
+pub(crate) async fn forget(database: &DatabaseRef, name: &str, targets: &[String]) -> Result<()> {
     let registry = Registry::new(database);
     let snapshot = registry.load().await?;
     require_sink(name, &snapshot, database)?;
     let history = snapshot.consumers(name);
     let expected: Vec<_> = history.expected().cloned().collect();
-    let is_known = |it: &&String| expected.contains(it) || history.forgotten.contains(*it);
-    if let Some(unknown) = partitions.iter().find(|it| !is_known(it)) {
+    let known = expected.iter().chain(&history.forgotten);
+    let is_known = |target: &str| known.clone().any(|it| is_part_of(it, target));
+    if let Some(unknown) = targets.iter().find(|target| !is_known(target)) {
         let expected = match expected.join(", ") {
             known if known.is_empty() => format!("no exchange of {name} has had a consumer"),
             known => format!("it has never had a consumer; expected one of {known}"),
         };
         return Err(invalid_arg("EXCHANGE", unknown, expected));
     }
-    registry.forget_consumers(name, partitions).await
+
+    let partitions: Vec<_> = known
+        .filter(|it| targets.iter().any(|target| is_part_of(it, target)))
+        .cloned()
+        .collect();
+    registry.forget_consumers(name, &partitions).await
 }
 
 /// Resumes a sink that was paused with the id `circuit`. Returns `false` if it was not paused.

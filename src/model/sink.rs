@@ -43,6 +43,12 @@ impl Order {
     }
 }
 
+/// Returns `true` if `partition` is `destination`, or one of its routing keys.
+pub(crate) fn is_part_of(partition: &str, destination: &str) -> bool {
+    let key = partition.strip_prefix(destination);
+    key.is_some_and(|key| key.is_empty() || key.starts_with('/'))
+}
+
 /// A problem that `status`, the console and `/readyz` show for a sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthIssue {

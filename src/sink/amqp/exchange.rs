@@ -7,6 +7,7 @@ use lapin::{
 };
 
 use super::{ExchangeType, addressing::Addressing};
+use crate::telemetry::log::shell_word;
 
 /// What the last lookup of an exchange found. This only saves lookups.
 #[derive(Clone, Copy, PartialEq)]
@@ -39,6 +40,15 @@ pub(super) fn creation_hint(exchange_type: ExchangeType, error: &str) -> String 
     } else {
         "cannot create the exchange: declare it, or grant the configure permission on it".into()
     }
+}
+
+/// Returns what an operator should do about a missing `exchange` that has had a consumer.
+pub(super) fn restoration_hint(sink: &str, exchange: &str) -> String {
+    let exchange = shell_word(exchange);
+    format!(
+        "declare it and bind its queues, or run `toa-outbox sinks forget {sink} {exchange}` if its \
+         consumers are gone for good"
+    )
 }
 
 /// Succeeds if the exchange exists, whatever its type and arguments. Otherwise the broker closes

@@ -16,12 +16,15 @@ use lapin::{
 use super::{
     addressing::{Addressing, QUEUE_PREFIX},
     connection::Node,
-    exchange::{creation_type, find},
+    exchange::{creation_type, find, restoration_hint},
     session::Session,
 };
 use crate::{
     error::Result,
-    model::issue::{Issue, IssueKind, Severity},
+    model::{
+        issue::{Issue, IssueKind, Severity},
+        sink::is_part_of,
+    },
     settings::Settings,
     sink::{
         common::connect::ConnectFailure,
@@ -90,11 +93,8 @@ pub(super) async fn check_destinations(
             Err(failure) => Err(failure.to_string()),
         };
         let subject = format!("{noun} {name}");
-        let is_of_exchange = |partition: &String| {
-            let key = partition.strip_prefix(name);
-            key.is_some_and(|key| key.is_empty() || key.starts_with('/'))
-        };
-        let (severity, cause, remedy) = match presence {
+        let has_had_consumer = check.consumed.iter().any(|it| is_part_of(it, name));
+        let (severity, cause, remedy): (_, _, &str) = match presence {
             Ok(Presence::Exists) => {
                 found += 1;
                 continue;
@@ -104,11 +104,10 @@ pub(super) async fn check_destinations(
                 "it does not exist, so its messages are unroutable".into(),
                 "declare it",
             ),
-            Ok(Presence::Missing) if check.consumed.iter().any(is_of_exchange) => (
+            Ok(Presence::Missing) if has_had_consumer => (
                 Severity::Error,
                 "it has had a consumer, but no longer exists".into(),
-                "declare it and bind its queues, or run `toa-outbox sinks forget` if its \
-                 consumers are gone for good",
+                &restoration_hint(sink, name),
             ),
             Ok(Presence::Missing) => {
                 let Err(remedy) = creation_type(addressing, name) else {

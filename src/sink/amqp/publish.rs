@@ -25,7 +25,9 @@ use tokio::time::timeout;
 use super::{
     Shared,
     addressing::Addressing,
-    exchange::{Presence, create, creation_hint, creation_type, find, is_exchange_error},
+    exchange::{
+        Presence, create, creation_hint, creation_type, find, is_exchange_error, restoration_hint,
+    },
     properties::PublishArgs,
     session::Session,
 };
@@ -117,8 +119,7 @@ impl Shared {
             Err(PublishError::Missing(mut reason)) => {
                 lock(&self.exchanges).remove(exchange);
                 if batch[0].has_had_consumer {
-                    reason += "; declare it and bind its queues, or run `toa-outbox sinks forget` \
-                               if its consumers are gone for good";
+                    reason += &format!("; {}", restoration_hint("SINK", exchange));
                 }
                 return Err(BatchError::Unavailable(reason));
             }

@@ -52,6 +52,22 @@ async fn missing_queue_is_unroutable_under_its_own_name() {
 }
 
 #[store_test(mongodb)]
+async fn forgetting_an_exchange_covers_its_routing_keys() {
+    let (fixture, admin) = with_sink(SINK).await;
+    let queue = fixture.exchange("deleted");
+    admin.declare_queue(&queue, table(&[])).await;
+    let _sidecar = fixture.start();
+    fixture.emit("deleted", 1).await;
+    fixture.wait_listed("--state delivered", 1).await;
+    admin.delete_queue(&queue).await;
+    fixture.emit("deleted", 3).await;
+    wait_status(&fixture, &["sinks forget"]).await;
+
+    fixture.run("sinks forget amqp amq.default").await;
+    fixture.wait_listed("--state skipped", 3).await;
+}
+
+#[store_test(mongodb)]
 async fn missing_and_full_queues_delay_no_other() {
     let (fixture, admin) = with_sink(&format!("{SINK}mandatory = true")).await;
     let [good, missing, full] = ["good", "missing", "full"].map(|it| fixture.exchange(it));
