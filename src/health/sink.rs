@@ -202,14 +202,9 @@ impl SinkStatus {
 
     fn unroutable_issue(&self, partition: &str, rows: u64) -> Issue {
         let count = at_least(rows, is_truncated(self.unroutable.values().sum()));
+        let filter = unroutable_filter(&self.sink, partition);
         let partition = Some(partition).filter(|name| !name.is_empty());
-        let sink = &self.sink;
-        let mut filter = format!("--sink {sink} --state skipped --reason unroutable --limit 0");
-        let mut target = String::new();
-        if let Some(name) = partition {
-            filter += &format!(" --exchange {}", shell_word(name));
-            target = format!(" to {name}");
-        }
+        let target = partition.map_or(String::new(), |name| format!(" to {name}"));
         let approval = approval_option(rows);
         let issue = self.issue(
             IssueKind::Unroutable,
@@ -449,6 +444,16 @@ fn retry_now(sink: &str) -> String {
     format!("`toa-outbox replay --sink {sink} --state retrying` retries now")
 }
 
+/// Returns the options that select the messages of `partition` that were skipped as unroutable.
+fn unroutable_filter(sink: &str, partition: &str) -> String {
+    let filter = format!("--sink {sink} --state skipped --reason unroutable --limit 0");
+    if partition.is_empty() {
+        filter
+    } else {
+        format!("{filter} --exchange {}", shell_word(partition))
+    }
+}
+
 fn skip_row(sink: &str) -> String {
     format!("as a last resort, skip a blocking row: `toa-outbox discard ID --sink {sink}`")
 }
@@ -477,10 +482,11 @@ pub(super) fn reported(
         IssueScope::Unattached(_) => (IssueKind::Unattached, RESUMES),
         IssueScope::Partition(_) => (IssueKind::PartitionFailing, RESUMES),
         IssueScope::Sharding(_) => (IssueKind::Sharding, "see docs/stores/sharding.md"),
-        IssueScope::Dropping(_) => (
+        IssueScope::Dropping(partition) => (
             IssueKind::Dropping,
             &format!(
-                "bind a queue, then resend the dropped messages: `toa-outbox replay --sink {sink} --state skipped --reason unroutable`"
+                "bind a queue, then resend the dropped messages: `toa-outbox replay {}`",
+                unroutable_filter(sink, partition)
             ),
         ),
         IssueScope::Throughput => (

@@ -50,7 +50,7 @@ pub(super) struct FilterArgs {
     /// `status`
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// Only rows with a message that was unroutable on this exchange
+    /// Only rows with a message that was skipped as unroutable here, as `status` names it
     #[arg(long, visible_alias = "exchange", value_name = "NAME")]
     partition: Option<String>,
     /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such
@@ -107,7 +107,7 @@ impl ValueEnum for StateFilter {
         let help = match self {
             Self::Outstanding => "Not delivered yet, and not scheduled for later",
             Self::Scheduled => "Scheduled for later",
-            Self::Retrying => "Outstanding after a failed attempt",
+            Self::Retrying => "Outstanding after a failed attempt, or postponed",
             Self::Dead => "Dead-lettered",
             Self::Delivered => {
                 "Finished on every sink and not unroutable, or delivered to the one given with --sink"
@@ -118,6 +118,8 @@ impl ValueEnum for StateFilter {
             Self::Unreadable => "Malformed, altered or too large, so it cannot be delivered",
             Self::All => "Outstanding, scheduled, dead-lettered, delivered or skipped",
         };
-        Some(PossibleValue::new(self.as_str()).help(help))
+        // `status` uses that word for the failures that cost no attempt.
+        let alias = (*self == Self::Retrying).then_some("postponed");
+        Some(PossibleValue::new(self.as_str()).aliases(alias).help(help))
     }
 }

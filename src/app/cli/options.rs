@@ -44,7 +44,7 @@ pub(super) struct Options {
     /// Maximum connections to a SQL database, 2 to 100; default 4 [TOA_OUTBOX_MAX_CONNECTIONS]
     #[arg(long, value_name = "COUNT", help_heading = CONNECTION, hide_short_help = true)]
     max_connections: Option<String>,
-    /// RabbitMQ URI; give several for failover, tried in order [TOA_OUTBOX_AMQP]
+    /// RabbitMQ URI; give several for failover, separated by spaces [TOA_OUTBOX_AMQP]
     #[arg(long, value_name = "URI", help_heading = CONNECTION)]
     amqp: Option<Vec<String>>,
     /// File that contains the RabbitMQ URIs [TOA_OUTBOX_AMQP_FILE]

@@ -54,14 +54,15 @@ pub(super) enum SinksCommand {
     /// Declare that the consumers of an exchange are gone for good.
     ///
     /// An exchange that has had a consumer is never created again, and its unroutable messages are
-    /// kept. After this command, instances create it if it is missing, and skip those messages
-    /// unless the sink is mandatory. The next message that reaches a queue undoes this.
+    /// kept. After this command, instances treat it as one that never had a consumer, and skip
+    /// those messages unless the sink is mandatory. The next message that reaches a queue undoes
+    /// this.
     #[command(after_help = "Example:
   toa-outbox sinks forget amqp shop.orders.placed")]
     Forget {
         /// The sink name, as printed by `status`
         name: String,
-        /// The exchanges as printed by `status`, or the partitions of a custom sink
+        /// The partitions as printed by `status`; an exchange includes all its routing keys
         #[arg(value_name = "EXCHANGE", required = true)]
         partitions: Vec<String>,
     },

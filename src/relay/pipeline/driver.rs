@@ -492,12 +492,15 @@ impl Driver {
 
     /// Returns the outcome of an unroutable message that is kept, with every way out.
     fn kept_outcome(&self, message: &Message) -> Outcome {
-        let mut reason = NO_CONSUMER.to_owned();
-        if self.mandatory.is_none() {
+        let sink = self.name();
+        let way_out = if self.mandatory.is_none() {
             let partition = shell_word(message.partition());
-            reason += &format!(" run `toa-outbox sinks forget {} {partition}`,", self.name);
-        }
-        reason += " `discard` the rows or set `mandatory = false`";
+            format!("`toa-outbox sinks forget {sink} {partition}`, `discard` the rows")
+        } else {
+            let event = shell_word(message.label());
+            format!("`toa-outbox discard --sink {sink} --state retrying --event {event} --limit 0`")
+        };
+        let reason = format!("{NO_CONSUMER} run {way_out} or set `mandatory = false`");
 
         if self.limits.routes_by_content {
             // Counting an attempt keeps its retries apart from messages with other content.

@@ -70,7 +70,7 @@ pub enum StateFilter {
     Outstanding,
     /// Scheduled for later.
     Scheduled,
-    /// Outstanding after a failed attempt.
+    /// Outstanding after a failed attempt, or postponed.
     Retrying,
     /// Dead-lettered.
     Dead,
