@@ -54,11 +54,11 @@ pub(crate) async fn connect(
 /// Returns the TLS files of `url` that its driver reads only once. sqlx reads them for each
 /// connection.
 fn cached_tls_files(url: &str) -> Vec<PathBuf> {
-    #[cfg(feature = "mongodb")]
-    if url_kind(url) == MONGODB {
-        return mongo::connection::connector::tls_files(url);
+    match url_kind(url) {
+        #[cfg(feature = "mongodb")]
+        MONGODB => mongo::connection::connector::tls_files(url),
+        _ => Vec::new(),
     }
-    Vec::new()
 }
 
 async fn open(url: &str, options: &ConnectOptions) -> Result<DatabaseRef, ConnectError> {
