@@ -16,6 +16,7 @@ mod call;
 mod concurrency;
 mod consumers;
 mod events;
+mod flows;
 mod partition;
 mod partitions;
 #[cfg(all(feature = "cli", feature = "opentelemetry"))]
@@ -348,7 +349,7 @@ impl Driver {
         }
 
         let ceiling = self.limits.concurrency;
-        let capacity = partition.capacity(head);
+        let capacity = partition.capacity(head, now);
         let is_isolated = name != WHOLE_SINK || partition.failing_event(head).is_some();
         if capacity == 0 || partition.concurrency.in_flight() >= ceiling {
             return Err(Blocked::Busy(partition.stalled_since(head)));

@@ -6,7 +6,7 @@
 //! several URLs fail in a row, the host is the likely cause, and the shared partition handles that.
 
 use std::{
-    collections::HashSet,
+    collections::HashMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -18,8 +18,9 @@ use crate::{
     util::lock::lock,
 };
 
-/// The destination of the messages whose URL is not isolated.
-const SHARED: &str = "shared";
+/// Starts the destination of the messages whose URL is not isolated. Two digits of the URL's digest
+/// follow, so that the URLs take turns in a bounded number of queues.
+const SHARED: &str = "shared-";
 
 /// A URL may never get another message, so all are forgotten when there are this many.
 const MAX_ISOLATED: usize = 512;
@@ -31,6 +32,9 @@ const MAX_IN_A_ROW: usize = 5;
 /// longest delay for all URLs, in case the failing ones belong to one tenant.
 const PAUSE: Duration = Duration::from_secs(60);
 
+/// How long a message stays in the outbox on its way to the partition of its URL.
+const REQUEUE_DELAY: Duration = Duration::from_secs(1);
+
 #[derive(Clone)]
 pub(super) struct Destinations {
     templates: Arc<Templates>,
@@ -39,7 +43,8 @@ pub(super) struct Destinations {
 
 #[derive(Default)]
 struct Isolated {
-    names: HashSet<String>,
+    /// Each with `true` if its latest failure was a timeout.
+    names: HashMap<String, bool>,
     /// How many were added since the last delivery.
     in_a_row: usize,
 }
@@ -56,10 +61,11 @@ impl Destinations {
     pub(super) fn template(&self) -> Template {
         let this = self.clone();
         Template::from_fn(move |message| {
-            let has_any = !lock(&this.isolated).names.is_empty();
-            let name = has_any.then(|| this.name(message)).flatten();
-            let name = name.filter(|name| lock(&this.isolated).names.contains(name));
-            Ok(name.unwrap_or_else(|| SHARED.into()))
+            Ok(match this.name(message) {
+                Some(name) if lock(&this.isolated).names.contains_key(&name) => name,
+                Some(name) => format!("{SHARED}{}", &name[name.len() - 2..]),
+                None => SHARED.into(),
+            })
         })
     }
 
@@ -75,6 +81,12 @@ impl Destinations {
         message: &Message,
         request: impl Future<Output = Result<Vec<Outcome>, BatchError>>,
     ) -> Result<Vec<Outcome>, BatchError> {
+        // The message was queued before its URL was isolated, and would hold up the other URLs.
+        if partition(message).is_empty() && !message.is_ordered && self.has_timed_out(message) {
+            let reason = "not sent: another request to the URL has timed out";
+            return Ok(vec![Outcome::throttled(reason, Some(REQUEUE_DELAY))]);
+        }
+
         let mut unanswered = Unanswered(self, Some(message));
         let result = request.await;
         unanswered.1 = None;
@@ -101,14 +113,14 @@ impl Destinations {
                 retry_after,
             }) => (reason.clone(), retry_after.unwrap_or(PAUSE)),
             _ => {
-                self.isolate(message);
+                self.isolate(message, false);
                 return result;
             }
         };
 
         let delay = if !partition(message).is_empty() {
             delay
-        } else if self.isolate(message) {
+        } else if self.isolate(message, false) {
             // A delay would open the breaker of all URLs. The next response repeats it.
             return Ok(vec![Outcome::throttled(reason, None)]);
         } else {
@@ -120,23 +132,29 @@ impl Destinations {
         })
     }
 
+    fn has_timed_out(&self, message: &Message) -> bool {
+        let has_any = !lock(&self.isolated).names.is_empty();
+        let name = has_any.then(|| self.name(message)).flatten();
+        name.is_some_and(|name| lock(&self.isolated).names.get(&name) == Some(&true))
+    }
+
     /// Returns `false` if the URL stays in the shared partition, because the host seems to fail.
-    fn isolate(&self, message: &Message) -> bool {
+    fn isolate(&self, message: &Message, is_timeout: bool) -> bool {
         let Some(name) = self.name(message) else {
             return false;
         };
 
         let mut isolated = lock(&self.isolated);
-        if !isolated.names.contains(&name) {
+        if !isolated.names.contains_key(&name) {
             if isolated.in_a_row >= MAX_IN_A_ROW {
                 return false;
             }
             if isolated.names.len() >= MAX_ISOLATED {
                 isolated.names.clear();
             }
-            isolated.names.insert(name);
             isolated.in_a_row += 1;
         }
+        isolated.names.insert(name, is_timeout);
         true
     }
 }
@@ -147,7 +165,7 @@ struct Unanswered<'a>(&'a Destinations, Option<&'a Message>);
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
         if let Some(message) = self.1 {
-            self.0.isolate(message);
+            self.0.isolate(message, true);
         }
     }
 }
@@ -155,7 +173,7 @@ impl Drop for Unanswered<'_> {
 /// Returns the partition of a message, which is the whole sink unless its URL is isolated.
 pub(super) fn partition(message: &Message) -> &str {
     match message.destination() {
-        SHARED => "",
+        name if name.starts_with(SHARED) => "",
         name => name,
     }
 }
@@ -223,5 +241,9 @@ mod tests {
 
         assert_ne!(partition(&message(&destinations, 0)), "");
         assert_eq!(partition(&message(&destinations, 1)), "");
+
+        let queued = destinations.confine(&hanging, future::pending());
+        let outcomes = queued.now_or_never().unwrap().unwrap();
+        assert!(matches!(outcomes[..], [Outcome::Throttled { .. }]));
     }
 }

@@ -7,6 +7,7 @@
 //! | Is unavailable, or asks to slow down | The partition |
 //! | Fails, refuses or times out on most messages of an event | That [event](super::events) |
 //! | Fails, or names a delay, for one message | That message |
+//! | Is slow to answer the messages of a flow | That [flow](super::flows) |
 
 use std::{
     collections::HashMap,
@@ -21,6 +22,7 @@ use super::{
     breaker::Breaker,
     concurrency::{Concurrency, Request},
     events::{EventId, Events},
+    flows::{FlowId, Flows},
     suspects::{Cause, Suspects},
 };
 use crate::{
@@ -42,6 +44,8 @@ pub(super) struct Partition {
     /// failing.
     is_down: bool,
     pub(super) concurrency: Concurrency,
+    /// The requests in flight, except for the `event_probes`.
+    flows: Flows,
     /// The probes in flight for failing events. They may hang, so the limits do not count them.
     event_probes: usize,
     suspects: Suspects,
@@ -69,6 +73,7 @@ pub(super) struct Ticket {
     generation: u64,
     /// Set for the probe of a failing event, with the generation of its breaker.
     event: Option<(EventId, u64)>,
+    flow: FlowId,
     pub(super) request: Request,
     load: Load,
 }
@@ -88,7 +93,7 @@ pub(super) struct Ended {
 /// The messages of a partition that wait in one queue, so that they delay no others.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Group {
-    New,
+    New(FlowId),
     Postponed,
     /// These stay apart, so that a poison message does not fail new messages again.
     Retried,
@@ -150,6 +155,7 @@ impl Partition {
             events: Events::new(max_backoff),
             is_down: false,
             concurrency: Concurrency::new(limits, timeout),
+            flows: Flows::new(limits),
             event_probes: 0,
             suspects: Suspects::default(),
             batch_size: limits.batch_size,
@@ -195,7 +201,7 @@ impl Partition {
         } else if message.is_waiting {
             Group::Postponed
         } else {
-            Group::New
+            Group::New(self.flows.id(message))
         }
     }
 
@@ -228,14 +234,15 @@ impl Partition {
 
     /// Returns the most messages that a batch starting with `head` may have now, provided that its
     /// backoff has ended.
-    pub(super) fn capacity(&self, head: &Message) -> usize {
+    pub(super) fn capacity(&self, head: &Message, now: Instant) -> usize {
         if self.tripped(head).next().is_some() {
             let has_failed = self.has_failed(head);
             return usize::from(self.tripped(head).all(|it| it.admits_probe(has_failed)));
         }
 
         let window = self.breaker.capacity().saturating_add(self.event_probes);
-        if self.concurrency.in_flight() - self.event_probes >= self.concurrency.limit() {
+        let limit = self.concurrency.limit();
+        if !self.flows.admits(self.flows.id(head), limit, now) {
             0
         } else if self.is_suspect(head) {
             window.min(1)
@@ -263,9 +270,15 @@ impl Partition {
             let breaker = &mut self.events.entry(head).breaker;
             (id, breaker.admit(messages, has_failed, now))
         });
+        let flow = self.flows.id(head);
+        if event.is_none() {
+            self.flows.begin(flow, now);
+        }
+
         Ticket {
             generation: self.breaker.admit(messages, has_failed, now),
             event,
+            flow,
             request: self.concurrency.begin(now),
             load,
         }
@@ -291,6 +304,8 @@ impl Partition {
                 ended.is_current &= event.breaker.release(generation, messages);
                 ended.is_probe |= !event.breaker.is_closed();
             }
+        } else {
+            self.flows.end(ticket.flow, now);
         }
         ended
     }

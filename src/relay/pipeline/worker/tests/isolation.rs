@@ -1,7 +1,10 @@
 //! A failure delays only what shares its cause, and waiting is cheap. In virtual time.
 
 use std::{
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -287,4 +290,51 @@ async fn unroutable_message_is_kept_if_its_partition_has_had_a_consumer() {
         assert!(issue.contains(way_out), "{issue}");
     }
     outbox.wait_delivered(202, secs(10)).await;
+}
+
+/// Returns a webhook whose event "rare" has one row in ten, and always succeeds.
+fn with_rare_event(script: impl Fn(&Call) -> Response + Send + Sync + 'static) -> Arc<Simulation> {
+    let setup = single().event(|row| if is_rare(row) { "rare" } else { "busy" });
+    setup.start(move |call| {
+        if is_rare(call.rows[0]) {
+            accept(call)
+        } else {
+            script(call)
+        }
+    })
+}
+
+fn is_rare(row: usize) -> bool {
+    row % 10 == 9
+}
+
+#[tokio::test(start_paused = true)]
+async fn event_that_begins_to_hang_delays_no_other() {
+    // Without a healthy period, the concurrency limit is still low.
+    for healthy in [Duration::ZERO, secs(10)] {
+        let outbox = with_rare_event(move |call| {
+            if call.at < healthy {
+                accept(call)
+            } else {
+                hang(call)
+            }
+        });
+        outbox.commit(2000, ms(50)).await;
+        sleep(secs(1)).await;
+
+        let latency = max_latency(&outbox, is_rare);
+        assert!(latency < secs(2), "{latency:?} after {healthy:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_slow_event_delays_no_other() {
+    let outbox = with_rare_event(|call| (secs(5), accept(call).1));
+    outbox.commit(1000, ms(50)).await;
+    sleep(secs(5)).await;
+
+    let latency = max_latency(&outbox, is_rare);
+    assert!(latency < secs(6), "{latency:?}");
+    // The slow event still gets nearly all of the concurrency.
+    outbox.wait_delivered(1000, secs(115)).await;
 }
