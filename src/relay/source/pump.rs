@@ -48,6 +48,9 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How many times as long a pump pauses as it took to read rows that still have to wait.
 const REREAD_PAUSE_FACTOR: u32 = 9;
 
+/// Keeps one slow read from leaving a consumer idle for long.
+const MAX_REREAD_PAUSE: Duration = Duration::from_secs(1);
+
 /// The server limits a batch only to 16 MiB, and a pump holds it while it waits for capacity. Pumps
 /// therefore take turns to hold batches above this size, one at a time per sink.
 const LARGE_BATCH_BYTES: usize = 1 << 20;
@@ -358,7 +361,8 @@ impl Pump {
 
         let rereads = sink.rereads.swap(0, Relaxed).min(rows);
         if rereads > 0 {
-            sleep(read_time.mul_f64(rereads as f64 / rows as f64) * REREAD_PAUSE_FACTOR).await;
+            let in_vain = read_time.mul_f64(rereads as f64 / rows as f64);
+            sleep(MAX_REREAD_PAUSE.min(in_vain * REREAD_PAUSE_FACTOR)).await;
         }
     }
 
