@@ -16,8 +16,8 @@ pub(crate) use mongo::{
 pub(crate) use sql::{ConnectionError, IgnoredUpdate, SqlFailure};
 
 /// The remedy for an encrypted private key.
-pub(crate) const DECRYPT_KEY: &str =
-    "decrypt the key with `openssl pkey -in OLD -out NEW`, and use that without a password";
+pub(crate) const DECRYPT_KEY: &str = "decrypt the key with `openssl pkey -in OLD -out NEW`, copy any certificates from OLD to NEW, \
+     and use that without a password";
 
 /// A boxed error returned by handlers and sinks.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

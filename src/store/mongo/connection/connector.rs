@@ -105,7 +105,8 @@ fn remedy_for(error: &mongodb::error::Error) -> &'static str {
         }
         ErrorKind::InvalidTlsConfig { .. } => {
             "; check that tlsCAFile and tlsCertificateKeyFile in TOA_OUTBOX_STORE are readable PEM \
-             files, and decrypt an encrypted key with `openssl pkey`"
+             files, and decrypt an encrypted key with `openssl pkey`, keeping its \
+             certificate in the file"
         }
         _ => "",
     }
