@@ -340,16 +340,14 @@ impl InFlight {
     ///
     /// Rows that are claimed later are not awaited, so this also completes under constant load.
     pub(crate) async fn flush(&self) {
-        let ids: Vec<RowRef> = lock(&self.state).rows.keys().cloned().collect();
-        for id in &ids {
-            let is_claimed = || {
-                lock(&self.state)
-                    .rows
-                    .get(id)
-                    .is_some_and(InFlightEntry::is_claimed)
-            };
-            self.wait_until(|_| !is_claimed()).await;
-        }
+        let mut ids: Vec<RowRef> = lock(&self.state).rows.keys().cloned().collect();
+        // Watch all rows at once, because a postponed row is soon claimed again.
+        self.wait_until(|_| {
+            let rows = &lock(&self.state).rows;
+            ids.retain(|id| rows.get(id).is_some_and(InFlightEntry::is_claimed));
+            ids.is_empty()
+        })
+        .await;
     }
 
     pub(crate) fn counts(&self) -> Counts {
@@ -357,7 +355,7 @@ impl InFlight {
     }
 
     /// Waits until `condition` holds. Cancel safe.
-    pub(crate) async fn wait_until(&self, condition: impl Fn(Counts) -> bool) {
+    pub(crate) async fn wait_until(&self, mut condition: impl FnMut(Counts) -> bool) {
         loop {
             // Create the future before checking, so that no notification is missed.
             let changed = self.changed.notified();
