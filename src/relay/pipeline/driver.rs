@@ -71,6 +71,9 @@ pub(crate) use partition::{Group, Load};
 /// breaker is open, no rows are read. Its concurrency limit covers the other partitions too.
 const WHOLE_SINK: &str = "";
 
+/// One probe in this many prefers a message that has failed once.
+const RETRY_PROBE_PERIOD: u64 = 3;
+
 /// The start of the error of an unroutable message that is kept.
 const NO_CONSUMER: &str =
     "no queue is bound (returned by the broker); bind one or, if its consumers are gone for good,";
@@ -90,6 +93,7 @@ pub(crate) struct Driver {
     /// The poll interval, which is also the longest backoff.
     interval: Duration,
     after_outage: AfterOutage,
+    attempt_limit: Option<u32>,
     mandatory: Option<bool>,
     is_ordered: bool,
     readiness: Option<watch::Receiver<bool>>,
@@ -195,6 +199,7 @@ impl Driver {
             },
             interval: settings.interval,
             after_outage: options.after_outage,
+            attempt_limit: options.retry.attempt_limit(),
             mandatory: options.mandatory,
             is_ordered: options.order.has_cursor(),
             readiness: sink.readiness(),
@@ -294,6 +299,13 @@ impl Driver {
     /// Returns `true` if `message` will be sent as a probe, unless a better one goes first.
     pub(super) fn needs_probe(&self, message: &Message) -> bool {
         self.read_partition(message, |it| it.needs_probe(message, Instant::now()))
+    }
+
+    /// Returns the attempt that the next probe should be. That is never a message's last.
+    pub(super) fn attempt_for_probe(&self) -> u32 {
+        let is_turn = self.openings() % RETRY_PROBE_PERIOD == RETRY_PROBE_PERIOD - 1;
+        let has_third_attempt = self.attempt_limit.is_none_or(|limit| limit > 2);
+        if is_turn && has_third_attempt { 2 } else { 1 }
     }
 
     /// Returns `true` if `message` has recently failed alone, without using an attempt.

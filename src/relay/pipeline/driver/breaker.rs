@@ -19,6 +19,9 @@ pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// The number of messages that may be in flight right after the breaker has closed.
 const INITIAL_WINDOW: usize = 2;
 
+/// How long a probe that had failed before is the only one.
+const SLOW_PROBE: Duration = Duration::from_millis(500);
+
 /// The most backoffs that a breaker waits for its turn among others.
 const MAX_TURNS: u32 = 6;
 
@@ -73,9 +76,10 @@ impl Breaker {
     }
 
     /// Returns `true` if a half-open breaker admits a message that has or has not failed before.
-    pub(super) fn admits_probe(&self, has_failed: bool) -> bool {
+    pub(super) fn admits_probe(&self, has_failed: bool, now: Instant) -> bool {
         // A slow poison message that serves as the probe must not hold up a new message.
-        let may_overtake = !has_failed && self.outage.is_some_and(|it| it.is_probe_doubtful);
+        let is_slow = |it: Outage| it.is_probe_doubtful && now >= it.probe_at + SLOW_PROBE;
+        let may_overtake = !has_failed && self.outage.is_some_and(is_slow);
         may_overtake || self.capacity() > 0
     }
 

@@ -222,7 +222,7 @@ impl Partition {
     pub(super) fn needs_probe(&self, message: &Message, now: Instant) -> bool {
         self.tripped(message).next().is_some()
             && self.open_until(message, now).is_none()
-            && self.tripped(message).all(|it| it.admits_probe(false))
+            && self.tripped(message).all(|it| it.admits_probe(false, now))
     }
 
     /// Returns since when the batches that `message` has to wait for have made no progress.
@@ -237,7 +237,8 @@ impl Partition {
     pub(super) fn capacity(&self, head: &Message, now: Instant) -> usize {
         if self.tripped(head).next().is_some() {
             let has_failed = self.has_failed(head);
-            return usize::from(self.tripped(head).all(|it| it.admits_probe(has_failed)));
+            let mut breakers = self.tripped(head);
+            return usize::from(breakers.all(|it| it.admits_probe(has_failed, now)));
         }
 
         let window = self.breaker.capacity().saturating_add(self.event_probes);

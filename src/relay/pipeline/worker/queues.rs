@@ -56,6 +56,8 @@ struct Entry {
     /// Of the message and its followers.
     load: Load,
     queued_at: Instant,
+    /// The end of the backoff for which it has stayed in the queue, as a candidate for the probe.
+    kept_until: Option<Instant>,
 }
 
 pub(super) struct Batch<'a> {
@@ -292,6 +294,7 @@ impl Entry {
             len: 1 + followers.len(),
             load: Load::of(once(&message).chain(followers.iter().map(|it| &it.0))),
             queued_at: Instant::now(),
+            kept_until: None,
             message,
             reply,
             followers,
@@ -387,17 +390,27 @@ impl Queue {
                     }
                     SLOW
                 }
-                Err(Blocked::Open(until)) if until <= now + MIN_BACKOFF => {
+                Err(Blocked::Open(until)) if self.awaits_probe(until, now) => {
                     let kept = self.entries.len().min(MAX_PROBE_CANDIDATES);
                     let mut surplus = Self::from(self.entries.split_off(kept));
                     surplus.postpone(driver, jobs, UNAVAILABLE);
-                    self.entries.iter_mut().for_each(|it| it.queued_at = now);
+                    for entry in &mut self.entries {
+                        entry.queued_at = now;
+                        entry.kept_until = Some(until);
+                    }
                     return Some(until);
                 }
                 Err(Blocked::Suspended | Blocked::Open(_)) => UNAVAILABLE,
             };
             self.postpone(driver, jobs, fallback);
         }
+    }
+
+    /// Returns `true` if the messages stay during a backoff that ends at `until`. They do so only
+    /// once, or a series of short backoffs would keep them in flight for good.
+    fn awaits_probe(&self, until: Instant, now: Instant) -> bool {
+        let is_first = |entry: &Entry| entry.kept_until.is_none_or(|it| it == until);
+        until <= now + MIN_BACKOFF && self.entries.iter().all(is_first)
     }
 
     /// Defers all messages for as long as the driver expects the first to be held up.
@@ -433,9 +446,11 @@ impl Queue {
     /// messages that follow it.
     ///
     /// Those with the fewest failures come first. Ties are broken either at random or in favor of
-    /// the newest, which is least likely to belong to a run of poison messages.
+    /// the newest, which is least likely to belong to a run of poison messages. Some probes prefer
+    /// a second attempt instead, in case the destination fails every first one.
     fn sort_for_probe(&mut self, driver: &Driver) {
         let prefers_newest: bool = rand::random();
+        let preferred_attempt = driver.attempt_for_probe();
         self.entries.make_contiguous().sort_by_cached_key(|entry| {
             let tiebreak = if prefers_newest {
                 entry.message.row.created_at()
@@ -445,6 +460,7 @@ impl Queue {
             let is_suspect = driver.is_suspect(&entry.message);
             let message = &entry.message;
             (
+                message.attempt != preferred_attempt,
                 message.attempt,
                 is_suspect,
                 message.is_waiting,

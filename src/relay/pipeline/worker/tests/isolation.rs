@@ -1,8 +1,9 @@
 //! A failure delays only what shares its cause, and waiting is cheap. In virtual time.
 
 use std::{
+    collections::HashSet,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -20,6 +21,7 @@ use super::{
 use crate::{
     model::{retry::RetryPolicy, sink::IssueScope},
     sink::{BatchError, Outcome},
+    util::lock::lock,
 };
 
 const NAMES: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
@@ -290,6 +292,20 @@ async fn unroutable_message_is_kept_if_its_partition_has_had_a_consumer() {
         assert!(issue.contains(way_out), "{issue}");
     }
     outbox.wait_delivered(202, secs(10)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn event_whose_first_attempts_all_fail_is_delivered() {
+    let seen = Mutex::new(HashSet::new());
+    let outbox = single().start(move |call| {
+        if lock(&seen).insert(call.rows[0]) {
+            fail(call)
+        } else {
+            accept(call)
+        }
+    });
+    outbox.seed(100);
+    outbox.wait_delivered(100, secs(120)).await;
 }
 
 /// Returns a webhook whose event "rare" has one row in ten, and always succeeds.
