@@ -160,7 +160,8 @@ impl Amqp {
     /// Sets the routing key, of at most 255 bytes. Fanout exchanges ignore it. Defaults to empty.
     ///
     /// If it depends only on the event's name, each key fails independently. Otherwise, as with a
-    /// [function](Template::from_fn), the sink must set [`SinkOptions::mandatory`].
+    /// [function](Template::from_fn), the sink must set
+    /// [`SinkOptions::mandatory`](crate::SinkOptions::mandatory).
     #[must_use]
     pub fn routing_key(mut self, template: Template) -> Self {
         self.addressing.set_routing_key(template);
