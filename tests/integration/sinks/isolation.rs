@@ -22,7 +22,7 @@ async fn with_webhook(options: &str) -> Fixture {
 /// Makes a SQL outbox number its rows. On MongoDB, the writer does.
 pub(super) async fn number_rows(fixture: &Fixture) {
     if !fixture.store.is_mongo() {
-        fixture.run("init --ordered").await;
+        fixture.run(&["init", "--ordered", &fixture.outbox]).await;
     }
 }
 
