@@ -143,6 +143,8 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
         if pending.is_empty() {
             break;
         }
+        // Without the count, nothing makes the two producers agree on a key's partition.
+        let has_count = producer.partition_count(batch[0].destination()).is_some();
         pin_partitions(kafka, &producer, &mut pending);
         // A large record is the likeliest to be refused, which is fatal for the gapless producer.
         let max_size = gapless.as_ref().map(|it| it.batch_bytes());
@@ -153,7 +155,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             _ => sort_heads_first(&mut pending),
         };
         let are_small = pending[..eligible].iter().all(is_small);
-        let gapless_now = gapless.as_deref().filter(|_| are_small);
+        let gapless_now = gapless.as_deref().filter(|_| are_small && has_count);
         let mut len = match &since_refusal {
             _ if is_ordered => lock(&producer.limits).round_len(&pending),
             Some(limits) => limits.round_len(&pending[..eligible]),

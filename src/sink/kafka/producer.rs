@@ -195,9 +195,13 @@ impl Producer {
     /// know, or `None` if librdkafka's choice cannot differ between them.
     pub(super) fn shared_partition_count(&self, topic: &str) -> Option<u32> {
         let gapless = self.running_gapless()?;
-        let count =
-            |producer: &Self| lock(&producer.client.context().progress).partition_count(topic);
-        count(self).into_iter().chain(count(&gapless)).min()
+        let counts = [self, &gapless].map(|producer| producer.partition_count(topic));
+        counts.into_iter().flatten().min()
+    }
+
+    /// Returns the number of partitions of `topic`, once this producer has reported it.
+    pub(super) fn partition_count(&self, topic: &str) -> Option<u32> {
+        lock(&self.client.context().progress).partition_count(topic)
     }
 
     /// Returns the size in bytes above which a record gets a request of its own.
