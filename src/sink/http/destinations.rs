@@ -18,8 +18,8 @@ use crate::{
     util::lock::lock,
 };
 
-/// Starts the destination of the messages whose URL is not isolated. Two digits of the URL's digest
-/// follow, so that the URLs take turns in a bounded number of queues.
+/// The destination prefix of a URL that is not isolated. Two hex digits of its digest follow, which
+/// spreads the URLs over at most 256 flows, as in stochastic fair queueing.
 const SHARED: &str = "shared-";
 
 /// A URL may never get another message, so all are forgotten when there are this many.
@@ -32,7 +32,7 @@ const MAX_IN_A_ROW: usize = 5;
 /// longest delay for all URLs, in case the failing ones belong to one tenant.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// How long a message stays in the outbox on its way to the partition of its URL.
+/// The retry delay of a message that was queued before its URL timed out.
 const REQUEUE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -43,7 +43,7 @@ pub(super) struct Destinations {
 
 #[derive(Default)]
 struct Isolated {
-    /// Each with `true` if its latest failure was a timeout.
+    /// Maps each URL's name to whether its latest failure was a timeout.
     names: HashMap<String, bool>,
     /// How many were added since the last delivery.
     in_a_row: usize,

@@ -143,7 +143,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
         if pending.is_empty() {
             break;
         }
-        // Without the count, nothing makes the two producers agree on a key's partition.
+        // Until the count is known, the two producers could put a key on different partitions.
         let has_count = producer.partition_count(batch[0].destination()).is_some();
         pin_partitions(kafka, &producer, &mut pending);
         // A large record is the likeliest to be refused, which is fatal for the gapless producer.

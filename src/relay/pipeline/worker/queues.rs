@@ -406,8 +406,8 @@ impl Queue {
         }
     }
 
-    /// Returns `true` if the messages stay during a backoff that ends at `until`. They do so only
-    /// once, or a series of short backoffs would keep them in flight for good.
+    /// Returns `true` if the messages stay queued until the backoff ends at `until`. They stay for
+    /// one backoff only, or a series of short ones would hold their permits indefinitely.
     fn awaits_probe(&self, until: Instant, now: Instant) -> bool {
         let is_first = |entry: &Entry| entry.kept_until.is_none_or(|it| it == until);
         until <= now + MIN_BACKOFF && self.entries.iter().all(is_first)
