@@ -301,7 +301,8 @@ impl Driver {
         self.read_partition(message, |it| it.needs_probe(message, Instant::now()))
     }
 
-    /// Returns the attempt that the next probe should be. That is never a message's last.
+    /// Returns the attempt number that the next probe prefers: 2 periodically, unless that would
+    /// be a message's last attempt, and otherwise 1.
     pub(super) fn attempt_for_probe(&self) -> u32 {
         let is_turn = self.openings() % RETRY_PROBE_PERIOD == RETRY_PROBE_PERIOD - 1;
         let has_third_attempt = self.attempt_limit.is_none_or(|limit| limit > 2);
@@ -510,8 +511,8 @@ impl Driver {
             let partition = shell_word(message.partition());
             format!("`toa-outbox sinks forget {sink} {partition}`, `discard` the rows")
         } else {
-            let event = shell_word(message.label());
-            format!("`toa-outbox discard --sink {sink} --state retrying --event {event} --limit 0`")
+            // A filter by event would also discard messages that wait for another reason.
+            format!("`toa-outbox discard ID --sink {sink}` for their rows")
         };
         let reason = format!("{NO_CONSUMER} run {way_out} or set `mandatory = false`");
 

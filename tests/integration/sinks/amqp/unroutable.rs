@@ -1,6 +1,6 @@
 //! Messages that reach no queue, and exchanges that the broker has lost.
 
-use test_support::{BrokerAdmin, CliOutput, EVENT, Fixture, Sidecar, event, store_test};
+use test_support::{BrokerAdmin, EVENT, Fixture, Sidecar, event, store_test};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -119,23 +119,25 @@ async fn move_to_an_exchange_without_consumer_is_an_issue_across_restarts() {
     assert_no_issue(&fixture).await;
 }
 
-/// Runs the command that follows `text` in the output of `status`.
-async fn run_advice(fixture: &Fixture, text: &str) -> CliOutput {
+/// Returns the arguments of the command that follows `text` in the output of `status`.
+async fn advice(fixture: &Fixture, text: &str) -> String {
     let status = wait_output(fixture, "status", &[&[text]]).await;
     let (_, advice) = status.split_once(text).unwrap();
     let command = advice.split('`').nth(1).unwrap().replace('\'', "");
-    fixture.run(command.trim_start_matches("toa-outbox ")).await
+    command.trim_start_matches("toa-outbox ").to_owned()
 }
 
 #[store_test(mongodb, sql)]
-async fn advice_discards_the_kept_messages_of_a_mandatory_sink() {
+async fn advice_for_a_mandatory_sink_discards_only_the_named_row() {
     let (fixture, _admin) = with_sink("mandatory = true").await;
     let _sidecar = fixture.start();
-    fixture.write(3).await;
+    let ids = fixture.write(3).await;
     fixture.wait_listed("--state postponed", 3).await;
 
-    let discard = run_advice(&fixture, "gone for good").await;
-    discard.line("discarded 3 rows");
+    let command = advice(&fixture, "gone for good").await;
+    let discard = fixture.run(&*command.replace("ID", &ids[0])).await;
+    discard.line("discarded 1 row");
+    fixture.wait_listed("--state postponed", 2).await;
 }
 
 #[store_test(mongodb, sql)]
@@ -147,12 +149,9 @@ async fn advice_replays_only_the_skipped_messages_of_its_exchange() {
     fixture.wait_listed(UNROUTABLE, 4).await;
 
     let note = format!("exchange {}: it has no queue", fixture.exchange(EVENT));
-    let replay = run_advice(
-        &fixture,
-        &format!("{note} (or only some that need a `routing_key`)"),
-    )
-    .await;
-    replay.line("replayed 3 rows");
+    let note = format!("{note} (or only some that need a `routing_key`)");
+    let command = advice(&fixture, &note).await;
+    fixture.run(&*command).await.line("replayed 3 rows");
 }
 
 /// Deleting the exchanges has the effect of a broker that restarts empty.
