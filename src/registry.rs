@@ -10,7 +10,8 @@
 //! - `{ cursor }` and `{ watermark }`: the positions of an ordered sink
 //! - `{ approval, .. }`: an operator's approval
 //!
-//! Every instance polls the registry, and checks it again before it completes rows.
+//! Registering only adds, and nothing expires: only an operator [removes](removal) a route. Every
+//! instance polls the registry, and checks it again before it completes rows.
 
 mod admin;
 mod backfill;
@@ -19,7 +20,6 @@ mod consumers;
 pub(crate) mod cursors;
 pub(crate) mod discovery;
 mod edit;
-mod gaps;
 mod health;
 mod manifest;
 mod outboxes;
@@ -34,7 +34,7 @@ mod tests;
 
 use std::{fmt::Display, time::Duration};
 
-use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
+use bson::{Bson, DateTime, Document, doc};
 
 use crate::{
     error::{Error, Result},
@@ -42,23 +42,16 @@ use crate::{
     store::{
         DatabaseRef,
         documents::{Query, REGISTRY_COLLECTION, outbox_id},
-        feed::ordered::Phase,
     },
     util::clock::{BootInstant, millis},
 };
-use edit::{EditResult, array, entries_for, remove_entries, set_default};
+use edit::{EditResult, array, entries_for, remove_entries, set_default, set_optional};
 
 pub(crate) use consumers::ConsumerHistory;
-pub(crate) use gaps::Gap;
 pub(crate) use health::{HealthIssue, ISSUE_TTL};
 pub(crate) use manifest::Author;
 pub(crate) use records::RegistrationId;
 pub(crate) use snapshot::{Registration, RegistrySnapshot, RemovedRegistration, SinkRecord};
-
-/// How long a route stays registered without renewal, by default.
-pub(crate) const DEFAULT_GRACE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-
-pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// The time after which a route's removal has taken effect everywhere: older registry snapshots
 /// are stale, and updates based on them have finished.
@@ -75,8 +68,8 @@ pub(crate) struct RegistrationRequest {
     pub(crate) id: RegistrationId,
     pub(crate) kind: &'static str,
     pub(crate) order: Order,
-    /// How long the routes stay registered without renewal.
-    pub(crate) grace: Duration,
+    /// Set for a handler: how long rows wait for it while no instance runs it.
+    pub(crate) grace: Option<Duration>,
     /// The declared routes, or one [selector](crate::routing::selector::Selector).
     pub(crate) routes: Vec<RouteId>,
     pub(crate) starts_now: bool,
@@ -107,40 +100,31 @@ impl RegistrationRequest {
         (has_routes && registered.has_cursor() != self.order.has_cursor()).then_some(registered)
     }
 
-    /// Adds or renews the routes in the stored `sink`. If that has no routes, it also gets the
-    /// `displaced` ones and is attributed to `creator`.
-    fn apply(
-        &self,
-        sink: &mut Document,
-        displaced: &[RouteId],
-        creator: ObjectId,
-        now: DateTime,
-    ) -> EditResult {
-        let entry = |route: &RouteId, grace: i64, since: DateTime| {
-            let route = route.to_string();
-            Bson::from(doc! { "route": route, "at": now, "grace": grace, "since": since })
-        };
+    /// Adds the routes to the stored `sink`. If that has none, it also gets the `inherited` ones.
+    fn apply(&self, sink: &mut Document, inherited: &[RouteId], now: DateTime) -> EditResult {
         sink.insert("kind", self.kind);
         sink.insert("order", self.order.name());
-        match self.mandatory {
-            Some(mandatory) => sink.insert("mandatory", mandatory),
-            None => sink.remove("mandatory"),
-        };
-        let mut entries = Vec::new();
+        set_optional(sink, "mandatory", self.mandatory);
+        set_optional(sink, "grace", self.grace.map(millis));
+        sink.remove("abandoned");
+        set_default(sink, "activeAt", now);
+
+        let mut routes = self.routes.clone();
         if array(sink, "routes")?.is_empty() {
             sink.insert("since", now);
-            sink.insert("creator", creator);
-            entries.extend(displaced.iter().map(|route| entry(route, 0, now)));
-            remove_entries(sink, "removed", displaced)?;
+            routes.extend_from_slice(inherited);
         }
-        for route in &self.routes {
-            let previous = entries_for(sink, "routes", route)?;
-            let since = previous.filter_map(|it| get_datetime(it, "since")).min();
-            entries.push(entry(route, millis(self.grace), since.unwrap_or(now)));
+
+        let mut entries = Vec::new();
+        for route in &routes {
+            let since = entries_for(sink, "routes", route)?
+                .filter_map(|entry| get_datetime(entry, "since"))
+                .min()
+                .unwrap_or(now);
+            entries.push(doc! { "route": route.to_string(), "at": now, "since": since }.into());
         }
-        remove_entries(sink, "routes", &self.routes)?.extend(entries);
-        remove_entries(sink, "removed", &self.routes)?;
-        set_default(sink, "activeAt", now);
+        remove_entries(sink, "routes", &routes)?.extend::<Vec<Bson>>(entries);
+        remove_entries(sink, "removed", &routes)?;
         Ok(())
     }
 }
@@ -182,9 +166,6 @@ impl RegistrySnapshot {
             self.issues.extend(issues);
             let toa_row = document.get("toaRow").cloned();
             self.toa_rows.extend(id.cloned().zip(toa_row));
-            if Phase::of(&document) == Phase::Snapshot {
-                self.snapshot_cursors.extend(id.cloned());
-            }
         }
         Ok(())
     }
@@ -201,14 +182,13 @@ impl Registry {
         &self.database
     }
 
-    /// Registers or renews the routes of `request`, keeping those that other instances registered.
-    /// Returns `true` if this call created the registration.
+    /// Registers the routes of `request`, keeping those that other instances registered.
     ///
     /// If the request adds routes to `snapshot`, the sink becomes active only after the longest
     /// time for which a writer may trust an older one. [`activate`](Self::activate) shortens that.
     ///
-    /// A first declaration also registers the discovered routes that it displaces, without a grace
-    /// period. Rows that are outstanding on them are then dead-lettered rather than dropped.
+    /// A first declaration also keeps the routes that the sink had by discovery, so that their rows
+    /// wait until an operator narrows it.
     ///
     /// # Errors
     ///
@@ -217,7 +197,7 @@ impl Registry {
         &self,
         request: &RegistrationRequest,
         snapshot: &RegistrySnapshot,
-    ) -> Result<bool> {
+    ) -> Result<()> {
         if let Some(setting) = snapshot.unknown.get(&request.id) {
             let sink = &request.id.sink;
             let problem = format!(
@@ -226,18 +206,19 @@ impl Registry {
             );
             return Err(Error::unsupported(self.database.name(), problem));
         }
-        let (id, token) = (request.id.encode(), ObjectId::new());
-        let displaced = snapshot.displaced_by(request);
+
+        let id = request.id.encode();
+        let inherited = snapshot.inherited_by(request);
         let adds_routes = snapshot.adds_routes(request);
         let upsert = self.upsert("registering a sink", &id, |sink, now| {
             if let Some(order) = request.conflict(sink) {
                 return Ok(Err(order));
             }
-            request.apply(sink, &displaced, token, now)?;
+            request.apply(sink, &inherited, now)?;
             if adds_routes {
                 sink.insert("activeAt", now.saturating_add_duration(REGISTRY_MAX_AGE));
             }
-            Ok(Ok(sink.get("creator") == Some(&token.into())))
+            Ok(Ok(()))
         });
         upsert.await?.map_err(|order| request.order_error(order))
     }
@@ -248,6 +229,22 @@ impl Registry {
             let active_at = now.saturating_add_duration(delay);
             if get_datetime(sink, "activeAt").is_none_or(|stored| active_at < stored) {
                 sink.insert("activeAt", active_at);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Marks a handler as abandoned, unless an instance has registered it since `handler` was read.
+    pub(crate) async fn abandon(&self, handler: &SinkRecord) -> Result<()> {
+        let id = handler.source().encode();
+        self.update("abandoning a handler", &id, |sink, _| {
+            let registered_at = array(sink, "routes")?
+                .iter()
+                .filter_map(|entry| get_date(entry.as_document()?, "at"))
+                .max();
+            if registered_at == Some(handler.registered_at) {
+                sink.insert("abandoned", true);
             }
             Ok(())
         })

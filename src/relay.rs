@@ -54,6 +54,7 @@ use crate::{
     settings::Settings,
     store::{DatabaseRef, NewRows, RelayGuard, RelayRole, StoreRef},
     telemetry::metrics,
+    util::lock::lock,
 };
 use attach::{Attacher, PlannedOutbox};
 use pipeline::{
@@ -72,13 +73,12 @@ use source::{
 };
 use supervisor::{Supervisor, Task};
 use upkeep::{
-    gaps::GapKeeper,
+    abandonment::HandlerMonitor,
     gauges::Gauges,
     handover::Handover,
+    maintainer::{self, RegistryMaintainer},
     rebalance::Rebalance,
-    renamed,
-    renewal::{self, RegistryMaintainer},
-    repair,
+    renamed, repair,
     reporter::Reporter,
     retention, sharding, watchdog,
 };
@@ -143,7 +143,7 @@ impl Relay {
             stats,
         } = workers;
         // Delivery can start before the registry maintainer's first refresh completes.
-        renewal::update_drivers(&workers, &registry.snapshot());
+        maintainer::update_drivers(&workers, &registry.snapshot());
         let dispatchers = Dispatchers::new(workers);
         let (drained, crashed) = (CancellationToken::new(), CancellationToken::new());
         let (flush_tx, flush_rx) = watch::channel(false);
@@ -213,7 +213,7 @@ impl Relay {
         relay
     }
 
-    /// Starts refreshing the registry, renewing registrations, storing health reports and looking
+    /// Starts refreshing the registry, storing health reports and looking
     /// for renamed outboxes.
     fn start_registry(&self, attacher: &Attacher) {
         let maintainer = RegistryMaintainer::new(
@@ -226,7 +226,13 @@ impl Relay {
         self.spawn(Task::Completion(
             maintainer.run(self.drained.clone()).boxed(),
         ));
+        let selectors = lock(&attacher.requests)
+            .iter()
+            .filter(|request| request.id.outbox.is_none())
+            .flat_map(|request| request.routes.clone())
+            .collect();
         let reporter = Reporter {
+            selectors,
             cache: self.registry.clone(),
             instance: self.leases.instance.clone(),
             workers: self.dispatchers.workers.clone(),
@@ -381,18 +387,13 @@ impl Relay {
             operation: self.maintenance(store, "expiring finished rows"),
         };
         self.spawn_cancellable(cleaner.run(self.settings.interval));
-        let gaps = GapKeeper {
+        let handlers = HandlerMonitor {
             store: store.clone(),
             routes: routes.clone(),
             cache: self.registry.clone(),
-            sinks: sinks.to_vec(),
-            operation: self.operations.add_for(
-                format!("updating the missed rows of {}", store.name()),
-                names_of(sinks),
-                IssueScope::Results(store.outbox().to_owned()),
-            ),
+            operation: self.maintenance(store, "looking after absent handlers"),
         };
-        self.spawn_cancellable(gaps.run());
+        self.spawn_cancellable(handlers.run(self.settings.interval));
     }
 
     fn maintenance(&self, store: &StoreRef, action: &str) -> Operation {

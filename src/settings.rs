@@ -136,9 +136,9 @@ pub struct Settings {
     /// Defaults to 30 s.
     #[serde(skip)]
     pub sink_timeout: Duration,
-    /// How long a [handler](crate::Builder::consume) stays registered for a label while no instance
-    /// serves it. Must cover a rolling deploy plus clock skew. Defaults to 15 minutes; the
-    /// effective minimum is 4 to 16 s, depending on the interval.
+    /// How long rows wait for a [handler](crate::Builder::consume) that no instance runs, before it
+    /// is abandoned. Only time in which another instance runs counts. Must cover a deploy. Defaults
+    /// to 15 minutes; the effective minimum is 4 to 16 s, depending on the interval.
     #[serde(skip)]
     pub consumer_grace: Duration,
     /// How long a graceful shutdown waits for in-flight deliveries. Defaults to 10 s.

@@ -57,15 +57,15 @@ pub(crate) use fetched::{
     Defect, Fetched, Malformed, ReadLimit, RowBatch, RowCursor, fetched_ref, is_toa_managed,
     row_problem,
 };
-pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
-pub(crate) use scan::{RoutedRows, RowClass};
+pub(crate) use id::{StoredId, any_rows};
+pub(crate) use scan::RowClass;
 pub(crate) use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema, try_set_retention};
 pub(crate) use state::{
     Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
 };
 
 /// The maximum number of rows that a lookup returns for a subsequent update.
-const BATCH_SIZE: i64 = 1000;
+pub(crate) const BATCH_SIZE: i64 = 1000;
 
 /// The retention of a new outbox, unless one is configured.
 pub(crate) const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
@@ -133,7 +133,7 @@ pub(crate) trait Store: Backlog + Inspector + Schema {
     /// Returns the rows of one class, in any order.
     async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>>;
 
-    /// Like [`scan`](Self::scan), but does not read the events.
+    /// Like [`scan`](Self::scan), but does not read the events, and may end after one batch.
     async fn scan_refs<'a>(
         &'a self,
         class: RowClass<'_>,

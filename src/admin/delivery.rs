@@ -8,7 +8,7 @@ use super::{Date, preview::Rendered};
 use crate::{
     model::{
         route::RouteId,
-        transition::{PARKED, SkipCause, SkippedDelivery},
+        transition::{ORPHANED, PARKED, SkipCause, SkippedDelivery},
     },
     store::{
         Attempt, DeadDelivery, PendingDelivery,
@@ -47,9 +47,9 @@ pub struct Delivery {
     /// The last error, or the reason why the delivery was skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
-    /// Time until the delivery is dead-lettered, if no instance serves its label.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) dead_in_seconds: Option<u64>,
+    /// Whether it is outstanding, and no instance serves its route.
+    #[serde(rename = "orphaned", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_orphaned: bool,
     /// A health issue of the partition or, while the delivery is outstanding, of the sink.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) issue: Option<String>,
@@ -165,7 +165,7 @@ impl Delivery {
             skip_reason: None,
             skipped_at: None,
             error: error.map(str::to_owned),
-            dead_in_seconds: None,
+            is_orphaned: false,
             issue: None,
         }
     }
@@ -192,7 +192,8 @@ impl Delivery {
         let details = match skipped.cause {
             SkipCause::Discarded => "an operator discarded it",
             SkipCause::Expired => "the dead letter outlived its retention",
-            SkipCause::Cancelled => "an operator removed the sink or route",
+            SkipCause::Cancelled => "an operator removed or narrowed the sink",
+            SkipCause::Abandoned => ORPHANED,
             SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
             SkipCause::BeforeStart => "the row predates the sink or its current `events`",
             SkipCause::Filtered => FILTER_UNMET,
@@ -219,11 +220,12 @@ impl Delivery {
         }
     }
 
-    /// Returns the last error, followed by the health issue if it differs.
-    pub(crate) fn reasons(&self) -> impl Iterator<Item = &String> {
-        let issue = self.issue.iter();
-        let issue = issue.filter(|&issue| Some(issue) != self.error.as_ref());
-        self.error.iter().chain(issue)
+    /// Returns the last error, followed by what else keeps it from being delivered.
+    pub(crate) fn reasons(&self) -> impl Iterator<Item = &str> {
+        let error = self.error.as_deref();
+        let issue = self.issue.as_deref().filter(|&issue| Some(issue) != error);
+        let orphaned = self.is_orphaned.then_some("no instance serves this event");
+        [error, issue, orphaned].into_iter().flatten()
     }
 }
 

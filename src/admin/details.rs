@@ -13,7 +13,6 @@ use super::{
 };
 use crate::{
     error::Result,
-    health::sink::OrphanedRoute,
     lease::group::snapshot::MembershipSnapshot,
     model::{route::RouteId, sink::IssueScope, transition::SkipCause},
     registry::RegistrySnapshot,
@@ -155,12 +154,9 @@ fn describe_row(
             summary.skip_unless_sent(&route, since);
             let mut delivery = delivery_status(&summary, &route, &rendered);
             delivery.issue = find_issue(&delivery, &rendered, registry, membership, name);
-            if delivery.state == DeliveryState::Outstanding
-                && let Some(registration) = registration
-            {
-                let orphan = OrphanedRoute::detect(registration, name, membership);
-                delivery.dead_in_seconds = orphan.map(|orphan| orphan.dead_in_seconds);
-            }
+            delivery.is_orphaned = delivery.state == DeliveryState::Outstanding
+                && registration.is_some()
+                && !membership.is_covered(name, &route);
             delivery.route = summary.display_route(&route);
             delivery.route_label = (delivery.route != route).then(|| route.label.to_string());
             add_delivery(&mut deliveries, (delivery, rendered));
@@ -193,7 +189,7 @@ fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rend
             DeliveryState::Delivered => 3,
         };
         let is_unknown = matches!(rendered, Rendered::Unknown);
-        (state, delivery.dead_in_seconds.is_some(), is_unknown)
+        (state, delivery.is_orphaned, is_unknown)
     };
     match deliveries.iter_mut().find(|it| it.0.route == new.0.route) {
         Some(known) if rank(&new) < rank(known) => *known = new,
@@ -254,6 +250,9 @@ fn candidate_routes(
     let mut others = registered;
     others.extend(row.unfinished().map(|(_, route, _)| route));
     others.extend(row.skipped.iter().map(|skipped| &skipped.route));
+    let sinks = registry.sinks_for(outbox.name());
+    let former = sinks.flat_map(|sink| &sink.former_patterns);
+    others.extend(former.filter(|route| row.is_delivered_on(route)));
     others.retain(|route| !configured.contains(route));
     configured.into_iter().chain(others).cloned().collect()
 }

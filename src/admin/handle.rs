@@ -184,7 +184,7 @@ impl Admin {
     /// Returns [`Error::Setting`] for an unknown sink, and [`Error::ActionFailed`] if someone else
     /// resumed it at once.
     pub async fn pause(&self, sink: &str, reason: &str) -> Result<Pause> {
-        let (pause, _) = sinks::pause(&self.database, sink, reason).await?;
+        let (pause, _) = sinks::pause(&self.database, sink, reason, false).await?;
         Ok(pause)
     }
 

@@ -10,7 +10,9 @@ use crate::{
     error::{Error, Result},
     model::route::RouteId,
     registry::RegistrySnapshot,
-    store::inspect::{Coverage, Filter, MergedStream, RowMatch, SCAN_WINDOW, StateFilter},
+    store::inspect::{
+        Coverage, Filter, KnownRoute, MergedStream, RowMatch, SCAN_WINDOW, StateFilter,
+    },
 };
 
 /// The rows that match a filter, in the order of [`search`].
@@ -109,20 +111,33 @@ pub(super) async fn scan<'a: 'f, 'f>(
     MergedStream::new(streams, |(_, row)| filter.sort_key(&row.row), limit).await
 }
 
-/// Returns the routes of `outbox`, each with the time of its registration.
+/// Returns the routes of `outbox`, including the former patterns of its sinks.
 fn known_routes(
     outbox: &OutboxHandle,
     registry: &RegistrySnapshot,
     filter: &Filter,
-) -> Vec<(RouteId, Date)> {
-    let registered = registry
-        .sinks_for(outbox.name())
-        .flat_map(|sink| &sink.routes);
-    let mut routes = Vec::from_iter(registered.map(|entry| (entry.route.clone(), entry.since)));
+) -> Vec<KnownRoute> {
+    let mut routes = Vec::new();
+    let mut add = |route: &RouteId, since| {
+        let route = route.clone();
+        routes.push(KnownRoute { route, since });
+    };
+
+    for sink in registry.sinks_for(outbox.name()) {
+        sink.routes
+            .iter()
+            .for_each(|it| add(&it.route, Some(it.since)));
+        sink.former_patterns
+            .iter()
+            .for_each(|route| add(route, None));
+    }
     // Until a relay registers, the configuration is the only source of labels.
-    if routes.is_empty() && filter.sink.is_none() {
-        let configured = outbox.routes.list.iter();
-        routes.extend(configured.map(|route| (route.id.clone(), Date(i64::MIN))));
+    if registry.route_ids(outbox.name()).next().is_none() && filter.sink.is_none() {
+        outbox
+            .routes
+            .list
+            .iter()
+            .for_each(|route| add(&route.id, Some(Date(i64::MIN))));
     }
     routes
 }

@@ -56,14 +56,17 @@ pub(crate) fn require_sink(
 }
 
 /// Pauses a sink on all instances. Returns the pause in effect and whether this call created it;
-/// an existing pause is left unchanged.
+/// an existing pause is left unchanged. The sink must be registered, unless it `may_be_new`.
 pub(crate) async fn pause(
     database: &DatabaseRef,
     name: &str,
     reason: &str,
+    may_be_new: bool,
 ) -> Result<(Pause, bool)> {
     let registry = Registry::new(database);
-    require_sink(name, &registry.load().await?, database)?;
+    if !may_be_new {
+        require_sink(name, &registry.load().await?, database)?;
+    }
     let reason = reason.chars().filter(|c| !c.is_control());
     let requested = Pause::new(None, reason.take(MAX_REASON_LEN).collect(), None);
     registry.pause(name, &requested).await?;

@@ -228,7 +228,6 @@ async fn observe_outbox(
     let name = outbox.name();
     let mut observed = ObservedOutbox {
         name: title.clone(),
-        expired: registry.expired_sinks(name),
         is_unadopted: outbox.retention(registry).await.is_none(),
         ..ObservedOutbox::default()
     };

@@ -125,20 +125,12 @@ impl Config {
     }
 
     /// Returns the routes of `component`.
-    ///
-    /// Patterns also match a discovered component under the names that others declared for it.
-    pub(crate) fn routes(
-        &self,
-        component: &Component,
-        registry: &RegistrySnapshot,
-    ) -> Result<Routes> {
+    pub(crate) fn routes(&self, component: &Component) -> Result<Routes> {
         let mut component = component.clone();
-        let mut aliases = Vec::new();
         if matches!(component.origin, Origin::Discovered) {
-            aliases = registry.aliases(&component.outbox_name());
             component = component.entity_fields(self.process.entity_fields.clone());
         }
-        build_routes(&component, &aliases, self.selectors())
+        build_routes(&component, self.selectors())
     }
 
     /// Fails if an event of a component that was taken over from Toa would not reach Toa's
@@ -148,8 +140,8 @@ impl Config {
         let sinks = sinks.filter(|sink| sink.target.format().reaches_toa());
         let sinks = Vec::from_iter(sinks.map(|sink| (&*sink.name, &sink.selector)));
         for component in self.components.iter().filter(|it| it.was_taken_over) {
-            let sent = build_routes(component, &[], sinks.iter().copied())?.list;
-            let consumed = self.labels.routes(DEFAULT_SINK, component, &[]);
+            let sent = build_routes(component, sinks.iter().copied())?.list;
+            let consumed = self.labels.routes(DEFAULT_SINK, component);
             let labels = consumed.iter().filter(|it| it.kind() == EventKind::Change);
             let unsent = labels.filter(|it| sent.iter().all(|route| route.id.label != it.label));
             let unsent = Vec::from_iter(unsent.map(|it| &*it.label));
@@ -172,7 +164,7 @@ impl Config {
         component: &Component,
         registry: &RegistrySnapshot,
     ) -> Result<Option<String>> {
-        let routes = self.routes(component, registry)?;
+        let routes = self.routes(component)?;
         let records = registry.records(&component.outbox_name());
         let registered = records.iter();
         let registered = registered.filter(|it| it.has_cursor() && !it.is_removed());

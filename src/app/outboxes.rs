@@ -112,7 +112,7 @@ impl Outboxes {
         let open = |component: Component| -> Result<OutboxHandle> {
             Ok(OutboxHandle {
                 previews: config.previews()?,
-                routes: Arc::new(config.routes(&component, &registry)?),
+                routes: Arc::new(config.routes(&component)?),
                 has_assumed_routes: config.components.is_empty() && config.sinks.is_empty(),
                 store: open_store(database, &component),
                 component,
@@ -253,10 +253,7 @@ fn configured_sinks(
     let mut sinks: BTreeMap<String, Selector> = BTreeMap::new();
     // With declared components, `outboxes` lacks some that a discovering sink may match.
     if config.components.is_empty() {
-        let mut selectors = Vec::from_iter(registry.open_selectors());
-        // The selector that was renewed last replaces those of earlier configurations.
-        selectors.sort_by_key(|selector| std::cmp::Reverse(selector.age));
-        for route in selectors.iter().map(|selector| &selector.route) {
+        for route in registry.latest_selectors() {
             sinks.insert(route.sink.to_string(), Selector::from_route(route));
         }
     }
@@ -265,10 +262,9 @@ fn configured_sinks(
     }
     let compare = |sink: &str, text: String| {
         let matches = |outbox: &OutboxHandle| {
-            let (patterns, aliases) = (slice::from_ref(&text), registry.aliases(outbox.name()));
             let routes = outbox
                 .component
-                .aliased_routes(&sink.into(), patterns, &aliases);
+                .sink_routes(&sink.into(), slice::from_ref(&text));
             !routes.is_empty()
         };
         let suggestion = outboxes.iter().find_map(|outbox| {

@@ -105,7 +105,7 @@ impl Sidecar {
         let claim = async || attach::claim(database, settings, role).await;
         let (guard, cache) = outlast_outage(report, claim).await?;
         let membership = Membership::new(settings, connections.membership.clone());
-        let mut attacher = Attacher::new(settings, role, cache.clone(), &workers, &membership);
+        let mut attacher = Attacher::new(settings, role, cache.clone(), &workers);
         let discovery = Discovery::default();
         let register = async || {
             let snapshot = cache.refresh().await?;
@@ -118,7 +118,7 @@ impl Sidecar {
                 return Ok((activation, Initial::Discovered(found)));
             }
             let components = locate_all(database, &config.components, &snapshot).await?;
-            let declared = prepare_declared(&attacher, &config, &components, &snapshot).await?;
+            let declared = prepare_declared(&attacher, &config, &components).await?;
             let activation = declared.activation.clone();
             Ok((activation, Initial::Declared(components, declared)))
         };
@@ -239,8 +239,7 @@ impl Sidecar {
         let (mut deferred, mut log_throttle) = (self.deferred.clone(), LogThrottle::default());
         while !deferred.is_empty() {
             sleep(self.config.settings.interval.max(MIN_DISCOVERY_INTERVAL)).await;
-            let snapshot = self.relay.registry.snapshot();
-            let result = prepare_declared(&self.attacher, &self.config, &deferred, &snapshot).await;
+            let result = prepare_declared(&self.attacher, &self.config, &deferred).await;
             match result.map_err(|error| self.config.locate_error(error)) {
                 Ok(declared) => {
                     deferred = self.attach_declared(declared.outboxes, declared.deferred);
@@ -277,7 +276,7 @@ impl Sidecar {
 
     /// Attaches what it can of `found`, and reports and returns the failures.
     async fn attach_discovered(&self, found: Found) -> Vec<AttachFailure> {
-        let routes = |it: &Component, snapshot: &RegistrySnapshot| self.config.routes(it, snapshot);
+        let routes = |component: &Component| self.config.routes(component);
         let (outboxes, failures) = self.discovery.prepare(&self.attacher, found, routes).await;
         self.attach(outboxes);
         self.report(&failures);
@@ -332,11 +331,10 @@ async fn prepare_declared(
     attacher: &Attacher,
     config: &Config,
     components: &[Component],
-    snapshot: &RegistrySnapshot,
 ) -> Result<PreparedOutboxes> {
     let mut planned = Vec::new();
     for component in components {
-        let routes = config.routes(component, snapshot)?;
+        let routes = config.routes(component)?;
         planned.extend(attacher.plan_if_routed(component, routes)?);
     }
     attacher.prepare_declared(planned).await

@@ -26,7 +26,8 @@ use crate::{
     settings::Settings,
     sink::{
         Consumer, DEFAULT_SINK, DynSink, Handler, MANDATORY_REQUIRED, Sink, default_selector,
-        name_error, options::SinkOptions,
+        name_error,
+        options::{START_NEEDS_CURSOR, SinkOptions},
     },
     store::{DatabaseRef, RelayRole, StoreRef},
 };
@@ -163,9 +164,9 @@ impl<D> Builder<D> {
     /// [`consume_once`](Self::consume_once) to deduplicate them. To change the order or the retry
     /// policy, use [`handler_options`](Self::handler_options).
     ///
-    /// If no instance runs the handler for [`Settings::consumer_grace`], it expires and its
-    /// outstanding messages are dead-lettered. When it returns, so are the retained ones that it
-    /// has missed since, and the health report shows how to replay them.
+    /// If no instance runs the handler for [`Settings::consumer_grace`], it is abandoned: its
+    /// backlog becomes dead letters, and later rows are skipped as `abandoned` until it returns.
+    /// The health report shows how to replay both; skipped rows last only for the retention.
     ///
     /// ```no_run
     /// # use toa_outbox::{Component, Outbox, Result, Settings};
@@ -230,7 +231,7 @@ impl<D> Builder<D> {
         self.validate()?;
         let selectors = self.selectors();
         let sinks = selectors.iter().map(|(name, selector)| (*name, selector));
-        let routes = build_routes(&self.component, &[], sinks)?;
+        let routes = build_routes(&self.component, sinks)?;
         routes.check_limit(self.component.id())?;
         Ok(routes)
     }
@@ -373,6 +374,14 @@ impl<D> Builder<D> {
         }
 
         for worker in &workers.workers {
+            if worker.options.starts_now && !worker.options.order.has_cursor() {
+                return Err(Error::setting(
+                    "sink",
+                    "builder",
+                    &*worker.name,
+                    START_NEEDS_CURSOR,
+                ));
+            }
             if worker.driver.limits.routes_by_content && worker.options.mandatory.is_none() {
                 let setting = format!("sink.{}.mandatory", worker.name);
                 return Err(Error::setting(setting, "builder", "", MANDATORY_REQUIRED));
@@ -382,12 +391,14 @@ impl<D> Builder<D> {
     }
 
     /// Points the component at its outbox, and returns the registry as far as the user can read it.
-    /// Fails if the outbox has the format of a newer release.
+    /// Fails if the outbox has another name, or the format of a newer release.
     pub(super) async fn locate(&mut self, database: &DatabaseRef) -> Result<RegistrySnapshot> {
         let registry = Registry::new(database);
         let snapshot = registry.load_optional().await?;
         self.component = registry.locate(self.component.clone(), &snapshot).await?;
-        snapshot.check_format(&self.component.outbox_name())?;
+        let outbox = self.component.outbox_name();
+        snapshot.check_format(&outbox)?;
+        snapshot.check_name(&outbox, &self.component.id())?;
         Ok(snapshot)
     }
 
@@ -404,7 +415,7 @@ impl<D> Builder<D> {
         let (guard, cache) = attach::claim(database, &self.settings, role).await?;
         let workers = self.build_workers(&routes)?;
         let membership = Membership::new(&self.settings, database.clone());
-        let attacher = Attacher::new(&self.settings, role, cache, &workers, &membership);
+        let attacher = Attacher::new(&self.settings, role, cache, &workers);
         let outbox = attacher.plan(&self.component, store, routes)?;
         let routes = outbox.routes.clone();
         let prepared = attacher.prepare_declared(vec![outbox]).await?;

@@ -35,8 +35,6 @@ pub(crate) struct ObservedOutbox {
     pub(crate) unregistered_routes: Vec<RouteId>,
     /// The routes of default entity labels, if there are rows and the sampled ones are all named.
     pub(crate) unused_labels: Vec<RouteId>,
-    /// The sinks that have expired, and were neither removed nor started again.
-    pub(crate) expired: Vec<String>,
     /// See [`OutboxCounts::unregistered_dead`](super::sink::OutboxCounts::unregistered_dead).
     pub(crate) unregistered_dead: BTreeMap<String, u64>,
     /// Whether it had finished rows before it had a manifest, and no retention was chosen since.
@@ -111,21 +109,6 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 "it had finished rows but no manifest, like a copy, so none of its rows expire",
                 format!(
                     "choose a retention, or `forever`: `toa-outbox init {table} --retention DURATION`"
-                ),
-            ));
-        }
-        for sink in &outbox.expired {
-            report.add(Issue::new(
-                IssueKind::Expired,
-                Severity::Note,
-                name,
-                format!(
-                    "sink {sink} has expired, so rows are kept for it only for their retention"
-                ),
-                format!(
-                    "start it and replay what it missed or, if it is retired, run \
-                     `toa-outbox sinks remove {sink} {}`",
-                    outbox.name.option()
                 ),
             ));
         }

@@ -342,7 +342,7 @@ impl OutboxProbe {
                 format!("{rows} outstanding for unknown route {route}"),
                 format!(
                     "run a relay that serves this route, or drop the deliveries with \
-                     `toa-outbox sinks remove {sink} {} --route {label}`",
+                     `toa-outbox discard --state outstanding --sink {sink} --event {label} {} --limit 0`",
                     self.name.option()
                 ),
             ));

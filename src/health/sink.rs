@@ -13,7 +13,7 @@ use crate::{
         retry::APPROVAL_THRESHOLD,
         route::{NAMED_PREFIX, events_of},
         sink::IssueScope,
-        transition::ORPHANED,
+        transition::SkipCause,
     },
     routing::outbox_name::OutboxName,
     telemetry::log::shell_word,
@@ -23,13 +23,14 @@ use crate::{
     },
 };
 use status::ToaRows;
-pub(crate) use status::{
-    MAX_COUNT, OrphanedRoute, OutboxCounts, Scope, SinkCounts, SinkStatus, is_truncated,
-};
+pub(crate) use status::{MAX_COUNT, OutboxCounts, Scope, SinkCounts, SinkStatus, is_truncated};
 
 /// A sink lags once its oldest row has been due for longer. Well above the default gap, for which
 /// a row may wait in normal operation.
 pub(crate) const LAG_AGE: Duration = Duration::from_secs(60);
+
+/// Rows that no instance serves are an error once the oldest has been due for this long.
+const ORPHAN_ERROR_AGE: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl SinkStatus {
     pub(super) fn assess(&self, observed: &Observations, report: &mut Report) {
@@ -68,8 +69,18 @@ impl SinkStatus {
                 "unless it has just started or stopped, read its log; its database requests may be hanging or denied",
             ));
         }
-        if let Some(remaining) = self.dead_in_seconds() {
-            report.add(self.orphan_issue(remaining, observed));
+        let age = self.oldest.as_ref().map_or(0, |oldest| oldest.age.max(0));
+        if !self.orphaned.is_empty() {
+            let mut issue = if self.is_served {
+                self.orphaned_issue()
+            } else {
+                self.unserved_issue(observed)
+            };
+            if Duration::from_millis(age.unsigned_abs()) >= ORPHAN_ERROR_AGE {
+                issue.severity = Severity::Error;
+                issue.cause += &format!("; the oldest row has waited for {}", format_millis(age));
+            }
+            report.add(issue);
         }
         if self.declarations > 1 {
             let effect = if self.order.has_cursor() {
@@ -98,11 +109,11 @@ impl SinkStatus {
                 ),
             ));
         }
-        if self.missed > 0 {
-            report.add(self.missed_issue());
+        if self.abandoned > 0 {
+            report.add(self.abandoned_issue());
         }
-        if self.dead > self.missed {
-            let count = at_least(self.dead - self.missed, self.dead_more);
+        if self.dead > 0 {
+            let count = at_least(self.dead, self.dead_more);
             report.add(self.issue(
                 IssueKind::DeadLetters,
                 counted(count, "delivery is", "deliveries are") + " dead-lettered",
@@ -117,7 +128,6 @@ impl SinkStatus {
         if self.unconfirmed > 0 {
             report.add(self.unconfirmed_issue());
         }
-        let age = self.oldest.as_ref().map_or(0, |oldest| oldest.age.max(0));
         self.assess_toa(Duration::from_millis(age.unsigned_abs()), report);
         if Duration::from_millis(age.unsigned_abs()) > LAG_AGE || self.outstanding_more {
             self.assess_lag(age, observed, report);
@@ -183,20 +193,28 @@ impl SinkStatus {
         }
     }
 
-    fn missed_issue(&self) -> Issue {
-        let (name, outbox) = (&self.sink, self.title.option());
-        let count = at_least(self.missed, self.dead_more);
-        let count = counted(count, "delivery was", "deliveries were");
-        let approval = approval_option(self.missed);
+    fn abandoned_issue(&self) -> Issue {
+        let count = at_least(self.abandoned, is_truncated(self.abandoned));
+        let count = counted(count, "row was", "rows were");
+        let filter = self.skipped_filter(SkipCause::Abandoned);
+        let approval = approval_option(self.abandoned);
         self.issue(
-            IssueKind::Missed,
+            IssueKind::Abandoned,
+            format!("{count} skipped as abandoned, because no instance ran the handler"),
             format!(
-                "{count} missed and dead-lettered, because no instance ran the sink for too long"
+                "once it runs, and before they expire, run `toa-outbox replay {filter}{approval}`; \
+                 or `discard` them with that filter"
             ),
-            format!(
-                "send them with `toa-outbox replay --sink {name} {outbox} --state dead \
-                 --reason '{ORPHANED}' --limit 0{approval}`, or `discard` them with that filter"
-            ),
+        )
+    }
+
+    /// Returns the options that select the deliveries that were skipped for `cause`.
+    fn skipped_filter(&self, cause: SkipCause) -> String {
+        format!(
+            "{} --sink {} --state skipped --reason {} --limit 0",
+            self.title.option(),
+            self.sink,
+            cause.as_str()
         )
     }
 
@@ -227,11 +245,7 @@ impl SinkStatus {
     fn unconfirmed_issue(&self) -> Issue {
         let count = at_least(self.unconfirmed, is_truncated(self.unconfirmed));
         let count = counted(count, "row was", "rows were");
-        let filter = format!(
-            "{} --sink {} --state skipped --reason unconfirmed --limit 0",
-            self.title.option(),
-            self.sink
-        );
+        let filter = self.skipped_filter(SkipCause::Unconfirmed);
         let approval = approval_option(self.unconfirmed);
         self.issue(
             IssueKind::Unconfirmed,
@@ -245,65 +259,73 @@ impl SinkStatus {
         )
     }
 
-    fn orphan_issue(&self, remaining: u64, observed: &Observations) -> Issue {
-        let (name, remaining) = (&self.sink, format_secs(remaining));
-        // Limit the command to this outbox. Others may still use a sink with this name.
-        let remove = format!("toa-outbox sinks remove {name} {}", self.title.option());
-        let alternative = match (self.scope, &self.former_pattern) {
-            (Scope::Declared, _) if !self.is_served => {
-                "; a discovering sidecar with this sink then takes over its deliveries".into()
+    fn unserved_issue(&self, observed: &Observations) -> Issue {
+        let name = &self.sink;
+        let rows = match self.outstanding {
+            0 => "new rows are".to_owned(),
+            count => {
+                let count = at_least(count, self.outstanding_more);
+                counted(count, "outstanding row is", "outstanding rows are")
             }
-            (Scope::Discovered, Some(pattern)) => format!(
-                "; to remove the earlier `events` from all outboxes, run `toa-outbox sinks remove {name} --events '{pattern}' --yes` instead"
-            ),
-            _ => String::new(),
         };
-        if !self.is_served {
-            let count = at_least(self.outstanding, self.outstanding_more);
-            let rows = match self.outstanding {
-                0 => "new rows".to_owned(),
-                _ => plural(count, "outstanding row"),
+        let outcome = match (self.toa, self.grace) {
+            (ToaRows::Expiring(_), _) => format!("{rows} kept only for Toa's retention"),
+            (_, Some(_)) if self.is_abandoned => "it is abandoned, so new rows are skipped".into(),
+            (_, Some(grace)) => {
+                let grace = format_secs(grace.as_secs());
+                format!("{rows} kept for it, and dead-lettered once it has been absent for {grace}")
+            }
+            (_, None) => format!("{rows} kept for it"),
+        };
+
+        let start = "start a relay that serves this sink";
+        let remedy = if self.is_deselected {
+            format!(
+                "add this outbox to its `events` or, to drop the rows, run `toa-outbox sinks narrow {name}`"
+            )
+        } else if observed.is_running() {
+            let takeover = match self.scope {
+                Scope::Declared if self.grace.is_none() => {
+                    "; a discovering sidecar with this sink then takes over its deliveries"
+                }
+                _ => "",
             };
-            let outcome = match self.toa {
-                ToaRows::Expiring(_) => "will expire with Toa's retention".to_owned(),
-                _ => format!("will be dead-lettered in {remaining}"),
-            };
+            // Limit the command to this outbox. Others may still use a sink with this name.
+            let option = self.title.option();
+            format!(
+                "{start} or, if it is retired, run `toa-outbox sinks remove {name} {option} --yes`{takeover}"
+            )
+        } else {
             // Without any live instance, nothing suggests that the sink was retired.
-            let start = "start a relay that serves this sink";
-            let remedy = if observed.is_running() {
-                &format!(
-                    "{start} or, to cancel those deliveries, run `{remove} --yes`{alternative}"
-                )
-            } else {
-                observed.unless_stalled(start)
-            };
-            let cause = format!("no instance serves this sink; {rows} {outcome}");
-            return self.issue(IssueKind::Unserved, cause, remedy);
-        }
-        let labels = Vec::from_iter(self.orphaned.iter().map(|orphan| &*orphan.label));
-        let list = |labels: &[&str]| {
-            let events = BTreeSet::from_iter(labels.iter().map(|label| events_of(label)));
+            observed.unless_stalled(start).to_owned()
+        };
+        let cause = format!("no instance serves this sink; {outcome}");
+        self.issue(IssueKind::Unserved, cause, remedy)
+    }
+
+    fn orphaned_issue(&self) -> Issue {
+        let list = |labels: &[&String]| {
+            let events: BTreeSet<_> = labels.iter().map(|label| events_of(label)).collect();
             Vec::from_iter(events).join(", ")
         };
-        // An orphaned pattern may overlap with those that are served.
-        let is_pattern = |label: &&str| label.starts_with(NAMED_PREFIX);
-        let served = self.served_routes.iter().map(String::as_str);
-        let served = Vec::from_iter(served.filter(is_pattern));
+        let labels: Vec<_> = self.orphaned.iter().collect();
         let mut used = labels.clone();
         used.retain(|label| self.events.contains(events_of(label)));
         let mut events = list(if used.is_empty() { &labels } else { &used });
+
+        // An orphaned pattern may overlap with those that are served.
+        let is_pattern = |label: &&String| label.starts_with(NAMED_PREFIX);
+        let served: Vec<_> = self.served_routes.iter().filter(is_pattern).collect();
         if labels.iter().any(is_pattern) && !served.is_empty() {
             events += &format!(" (other than {})", list(&served));
         }
-        let command = |label: &&str| format!("{remove} --route {} --yes", shell_word(label));
-        let commands = Vec::from_iter(labels.iter().map(command)).join(" && ");
+
         self.issue(
             IssueKind::Orphaned,
+            format!("no instance serves events {events}; any such events are kept"),
             format!(
-                "no instance serves events {events}; any such events are kept, and will be dead-lettered in {remaining}"
-            ),
-            format!(
-                "the events that are served need no action; start a relay that serves the rest or, to drop only the rest, run `{commands}`{alternative}"
+                "start a relay that selects them or, to drop only those, run `toa-outbox sinks narrow {}`",
+                self.sink
             ),
         )
     }

@@ -63,10 +63,8 @@ pub(crate) enum IssueKind {
     OrderLost,
     Retrying,
     DeadLetters,
-    /// Deliveries were dead-lettered without an attempt, because their sink had expired.
-    Missed,
-    /// A sink has expired, and was neither removed nor started again.
-    Expired,
+    /// Rows were skipped for a handler that no instance ran, and can still be replayed.
+    Abandoned,
     Lagging,
     /// No instance serves any route of a registered sink.
     Unserved,
@@ -218,7 +216,7 @@ impl Issue {
         use IssueKind::*;
         let is_about_past = matches!(
             self.kind,
-            DeadLetters | Missed | Unroutable | Unconfirmed | OrderLost | Unnumbered
+            DeadLetters | Abandoned | Unroutable | Unconfirmed | OrderLost | Unnumbered
         );
         let is_only_risk = matches!(self.kind, RowsAtRisk | SourceDetached | Privileges);
         self.state() >= SinkState::Degraded && !is_about_past && !is_only_risk

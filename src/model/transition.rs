@@ -15,7 +15,7 @@
 //! apart by its own clock.
 //!
 //! No transition routes a row before its `notBefore`, by the server's clock. Until then it has no
-//! delivery that could be made due, and a dead letter of it cannot be replayed.
+//! delivery that could be made due.
 
 pub(crate) mod apply;
 
@@ -36,8 +36,8 @@ pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
     Duration::from_secs(10)
 };
 
-/// The error of an orphaned delivery that was never attempted.
-pub(crate) const ORPHANED: &str = "no instance serves this sink and label";
+/// The error of a dead letter of an abandoned handler, if it was never attempted.
+pub(crate) const ORPHANED: &str = "no instance ran the handler for its grace period";
 
 /// The error of a delivery that an ordered sink's cursor has left to the pump. It lasts only if the
 /// pump cannot read the row either.
@@ -58,20 +58,10 @@ pub(crate) enum Transition<'a> {
         registry: &'a RegisteredRoutes,
         updates: &'a [(RouteId, DeliveryUpdate)],
     },
-    /// Dead-letters the deliveries on an orphaned route, attempted or not.
+    /// Dead-letters the deliveries on a route of an abandoned handler, attempted or not.
     DeadLetterOrphans {
         registry: &'a RegisteredRoutes,
         route: &'a RouteId,
-    },
-    /// Adds a dead letter for an orphaned route to a scheduled row, without routing the row.
-    DeadLetterScheduled(&'a RouteId),
-    /// Adds a dead letter for a route that a row was routed without, because it had expired. Does
-    /// not match a row that has an entry for that message, so no replay or discard is undone.
-    DeadLetterMissed(&'a RouteId),
-    /// Skips `routes` as [`SkipCause::BeforeStart`]. Matches only rows that are not routed yet.
-    SkipBacklog {
-        routes: &'a [RouteId],
-        registry: &'a RegisteredRoutes,
     },
     /// Makes rows outstanding on `routes`, even if they are published. Backfills an ordered sink.
     AddRoutes {
@@ -102,15 +92,16 @@ pub(crate) enum Transition<'a> {
     Replay(&'a DeadDelivery),
     /// Skips a dead letter, unless it has changed since it was read.
     Discard(&'a DeadDelivery),
-    /// Changes the cause of a delivery that was skipped as unroutable to discarded.
-    DiscardUnroutable(&'a RouteId),
+    /// Changes the cause of a [dropped](SkipCause::DROPPED) delivery to discarded.
+    DiscardDropped(&'a RouteId),
     /// Finishes a row, whatever its delivery state is, and lists these routes as discarded. If the
     /// row has no room for that, the store removes its event.
     DiscardRow(&'a [RouteId]),
     /// Skips an outstanding delivery.
-    DiscardOutstanding {
+    SkipOutstanding {
         registry: &'a RegisteredRoutes,
         route: &'a RouteId,
+        cause: SkipCause,
     },
     /// Makes a delivered or skipped delivery outstanding again.
     Reopen(&'a RouteId),
@@ -183,7 +174,8 @@ pub(crate) struct SkippedDelivery {
     pub(crate) replays: u32,
     #[serde(rename = "reason")]
     pub(crate) cause: SkipCause,
-    /// The partition, such as an exchange, that had no consumer for an unroutable message.
+    /// Set on exactly the [dropped](SkipCause::DROPPED) deliveries, which the stores index by it.
+    /// It names what had no consumer, such as an exchange, and is empty for the whole sink.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) partition: Option<String>,
     #[serde(rename = "skippedAt")]
@@ -200,11 +192,13 @@ pub(crate) enum SkipCause {
     Cancelled,
     /// The message had no consumer, and `mandatory` is off.
     Unroutable,
-    /// The row predates the route.
-    BeforeStart,
+    /// No instance had run the handler for its grace period.
+    Abandoned,
     /// The sink's filter was false.
     Filtered,
-    /// Someone else finished the row. This is derived from the row, and never stored.
+    /// The row predates the route. This is derived from the row, and never stored.
+    BeforeStart,
+    /// Someone else finished the row. Never stored either.
     Unconfirmed,
     /// Toa finished the row, which therefore records no delivery. Never stored either.
     ToaManaged,
@@ -217,9 +211,12 @@ impl SkipCause {
         Self::Expired,
         Self::Cancelled,
         Self::Unroutable,
-        Self::BeforeStart,
+        Self::Abandoned,
         Self::Filtered,
     ];
+
+    /// The causes that nobody has chosen, so that the health report counts their deliveries.
+    pub(crate) const DROPPED: [Self; 2] = [Self::Unroutable, Self::Abandoned];
 
     pub(crate) fn as_str(self) -> &'static str {
         match self {
@@ -227,6 +224,7 @@ impl SkipCause {
             Self::Expired => "expired",
             Self::Cancelled => "cancelled",
             Self::Unroutable => "unroutable",
+            Self::Abandoned => "abandoned",
             Self::BeforeStart => "before start",
             Self::Filtered => "filtered",
             Self::Unconfirmed => "unconfirmed",
@@ -289,22 +287,13 @@ pub(crate) struct RegisteredRoutes {
     pub(crate) routes: Vec<RegisteredRoute>,
     /// Routes that are no longer registered, but that rows may still list.
     pub(crate) removed: Vec<RouteId>,
-    /// The sinks with expired routes, which miss the rows that are routed now.
-    pub(crate) expired: Vec<String>,
     pub(crate) read_at: i64,
-}
-
-/// Returns the fingerprint by which a row records that it was routed during a gap of `sink`.
-pub(crate) fn missed_fingerprint(sink: &str) -> i32 {
-    // No route has an empty label.
-    RouteId::new(sink, "").fingerprint()
 }
 
 impl RegisteredRoutes {
     pub(crate) fn fingerprints(&self) -> Vec<i32> {
-        let routes = self.routes.iter().map(|entry| entry.route.fingerprint());
-        let missed = self.expired.iter().map(|sink| missed_fingerprint(sink));
-        routes.chain(missed).collect()
+        let routes = self.routes.iter();
+        routes.map(|entry| entry.route.fingerprint()).collect()
     }
 
     pub(crate) fn routes_to(&self, sink: &str) -> Vec<RouteId> {

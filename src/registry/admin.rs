@@ -4,15 +4,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bson::doc;
 
-use super::{
-    Registration, RegistrationId, Registry, RegistrySnapshot, RouteId, SinkRecord, get_datetime,
-    pause_id,
-};
-use crate::{
-    error::Result,
-    model::row::Date,
-    routing::{routes::matches_name, selector::Selector},
-};
+use super::{RegistrationId, Registry, RegistrySnapshot, RouteId, get_datetime, pause_id};
+use crate::{error::Result, routing::routes::matches_name};
 
 impl RegistrySnapshot {
     /// Returns the names of the registered sinks, including those that match no outbox yet.
@@ -23,17 +16,13 @@ impl RegistrySnapshot {
         names.chain(in_effect.map(|sink| &*sink.sink)).collect()
     }
 
-    /// Returns the selectors of `sink`, or only those that list `pattern`. A missing `events`
-    /// setting counts as `*`.
-    pub(crate) fn selectors(&self, sink: &str, pattern: Option<&str>) -> Vec<RouteId> {
-        let is_selected = |route: &RouteId| {
-            let patterns = Selector::from_route(route).patterns();
-            pattern.is_none_or(|pattern| patterns.iter().any(|it| it == pattern))
-        };
-        let stored = self.stored_sink(None, sink).into_iter();
-        let routes = stored.flat_map(|sink| &sink.routes);
-        let routes = routes.map(|entry| entry.route.clone());
-        routes.filter(is_selected).collect()
+    /// Returns the selectors that discovering instances have registered for `sink`.
+    pub(crate) fn selectors(&self, sink: &str) -> Vec<RouteId> {
+        let entries = self
+            .stored_sink(None, sink)
+            .into_iter()
+            .flat_map(|it| &it.routes);
+        entries.map(|entry| entry.route.clone()).collect()
     }
 
     /// Returns the registered routes that carry the delivery that a row lists under `route`. For an
@@ -61,32 +50,6 @@ impl RegistrySnapshot {
             snapshot.resolved.insert(name.clone(), records);
         }
         snapshot
-    }
-
-    /// Adds a route that rows list but that is not registered. Changes only this snapshot.
-    pub(crate) fn add_orphan(&mut self, outbox: &str, route: RouteId) {
-        let orphan = Registration {
-            age: Duration::MAX,
-            grace: Duration::ZERO,
-            since: Date(i64::MIN),
-            route: route.clone(),
-        };
-        let sinks = self.resolved.entry(outbox.to_owned()).or_default();
-        match sinks.iter_mut().find(|sink| sink.sink == *route.sink) {
-            Some(sink) => sink.routes.push(orphan),
-            None => sinks.push(SinkRecord {
-                outbox: outbox.to_owned(),
-                sink: route.sink.to_string(),
-                kind: Default::default(),
-                order: Default::default(),
-                mandatory: None,
-                routes: vec![orphan],
-                removed: Vec::new(),
-                since: Date(i64::MIN),
-                active_at: Date(i64::MIN),
-                selectors: None,
-            }),
-        }
     }
 }
 
@@ -128,15 +91,5 @@ impl Registry {
             pause.is_ok_and(|pause| pause.get_str("circuit").ok() == Some(circuit))
         })
         .await
-    }
-
-    /// Unregisters `routes`. A relay cancels their remaining deliveries about a minute later.
-    pub(crate) async fn remove(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
-        self.remove_routes(sink, routes, true).await
-    }
-
-    pub(crate) async fn remove_selectors(&self, sink: &str, selectors: &[RouteId]) -> Result<()> {
-        let id = RegistrationId::new(None, sink);
-        self.replace_with_tombstones(&id, selectors, true).await
     }
 }

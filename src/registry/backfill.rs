@@ -195,7 +195,7 @@ mod tests {
         let client = shared_mongo().await.client().await;
         let database = client.database(&unique("origin"));
         let pots = Component::new("tea", "pots").labels([Label::created()]);
-        let routes = build_routes(&pots, &[], [("new", &Selector::all())]).unwrap();
+        let routes = build_routes(&pots, [("new", &Selector::all())]).unwrap();
         let cursors = cursor(&database);
         let rows = database.collection::<Document>(OUTBOX);
         let delivery = doc! { "sink": "other", "label": "created", "nextAttemptAt": 0_i64 };

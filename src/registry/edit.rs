@@ -127,6 +127,14 @@ pub(super) fn set_default<'a>(
     value
 }
 
+/// Sets `field`, or removes it if there is no `value`.
+pub(super) fn set_optional(document: &mut Document, field: &str, value: Option<impl Into<Bson>>) {
+    match value {
+        Some(value) => document.insert(field, value),
+        None => document.remove(field),
+    };
+}
+
 /// Returns the array `field`, creating it if it is missing or null.
 pub(super) fn array<'a>(
     document: &'a mut Document,

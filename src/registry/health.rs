@@ -2,15 +2,15 @@
 //!
 //! An instance renews its report even while it has no issue, so a missing report is itself one.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
 
-use super::{Registry, RegistrySnapshot, get_date, get_datetime};
+use super::{Registry, RegistrySnapshot, edit::set_optional, get_date, get_datetime};
 use crate::{
     error::Result,
-    lease::group::snapshot::MembershipSnapshot,
-    model::{failure::Fault, row::Date, sink::IssueScope},
+    lease::group::{instance_of, snapshot::MembershipSnapshot},
+    model::{failure::Fault, route::RouteId, row::Date, sink::IssueScope},
     store::documents::Query,
 };
 
@@ -66,7 +66,24 @@ impl RegistrySnapshot {
 
     /// Returns `true` if `instance` has reported on `sink` within [`ISSUE_TTL`].
     pub(crate) fn has_report(&self, sink: &str, instance: &str) -> bool {
-        self.reports.contains(&(sink.into(), instance.into()))
+        self.reports.contains_key(&(sink.into(), instance.into()))
+    }
+
+    /// Returns the distinct selectors with which live instances discover outboxes for `sink`.
+    pub(crate) fn live_selectors(
+        &self,
+        sink: &str,
+        membership: &MembershipSnapshot,
+    ) -> BTreeSet<&RouteId> {
+        let is_alive = |instance: &str| {
+            let mut members = membership.live_members();
+            members.any(|member| instance_of(&member.id) == instance)
+        };
+        self.reports
+            .iter()
+            .filter(|((name, instance), _)| name == sink && is_alive(instance))
+            .filter_map(|(_, selector)| selector.as_ref())
+            .collect()
     }
 
     /// Adds `document` if it is a current report. An issue that several instances report is listed
@@ -75,7 +92,8 @@ impl RegistrySnapshot {
         let Some((author, issues)) = parse_report(document) else {
             return;
         };
-        self.reports.insert(author);
+        let selector = document.get_str("selector").ok().and_then(RouteId::parse);
+        self.reports.insert(author, selector);
         for new in issues {
             let same = self.issues.iter_mut().find(|known| {
                 known.sink == new.sink && known.scope == new.scope && known.reason == new.reason
@@ -92,11 +110,13 @@ impl RegistrySnapshot {
 }
 
 impl Registry {
-    /// Stores the health issues that `instance` observes, which may be none.
+    /// Stores the health issues that `instance` observes, which may be none, and the `selector`
+    /// with which it discovers outboxes.
     pub(crate) async fn report_issues(
         &self,
         sink: &str,
         instance: &str,
+        selector: Option<&RouteId>,
         reasons: &[(IssueScope, Arc<str>)],
     ) -> Result<()> {
         let (operation, id) = ("recording sink health", report_id(sink, instance));
@@ -110,6 +130,7 @@ impl Registry {
             let since = same.and_then(|it| get_datetime(it, "since")).unwrap_or(now);
             let health = doc! { "reasons": &reasons, "since": since, "at": now };
             report.insert("health", health);
+            set_optional(report, "selector", selector.map(RouteId::to_string));
             Ok(())
         })
         .await?;
@@ -183,7 +204,7 @@ mod tests {
         let report = async |instance, reasons: &[&str]| {
             let issues = Vec::from_iter(reasons.iter().map(|&it| (IssueScope::Sink, it.into())));
             registry
-                .report_issues("hook", instance, &issues)
+                .report_issues("hook", instance, None, &issues)
                 .await
                 .unwrap();
             let issues = registry.load().await.unwrap().issues;

@@ -4,26 +4,29 @@
 //! writes it, and running relays [restore](super::recovery) it.
 //!
 //! - The name is derived once, or declared, and then stored. Only `init --name` changes it.
-//!   Patterns also match under former and declared names.
+//!   An outbox has no other name, so a declaration under another one is refused.
 //! - An outbox that has finished rows but no manifest may be someone's history. It is relayed, but
 //!   relays expire nothing in it until it is *adopted*: by `init --retention`, or by a relay that
 //!   declares it and has a `retention`.
 
 use std::collections::{BTreeSet, HashMap};
 
-use bson::{Bson, Document};
+use bson::Document;
 use serde::{Deserialize, Deserializer, de};
 
 use super::{
     Registry, RegistrySnapshot,
-    edit::{EditResult, get_number, set_default},
+    edit::{get_number, set_default},
     outbox_id,
     outboxes::add_names,
 };
 use crate::{
     error::{Error, Result},
     model::retention::Retention,
-    routing::{component::Component, naming::Naming, outbox_name::OutboxNames},
+    routing::{
+        component::Component, naming::Naming, outbox_name::OutboxNames, routes::covers,
+        selector::Selector,
+    },
     settings::Settings,
     store::{
         DEFAULT_RETENTION, FinishedRows, SampledContents, Store,
@@ -37,6 +40,8 @@ use crate::{
 pub(crate) struct Manifest {
     /// The component name. Printed DDL leaves it to the first relay, unless one was chosen.
     pub(crate) name: Option<String>,
+    /// Counts the changes of `name`, which tells a new name from one that replaces a lost manifest.
+    renames: i64,
     /// The namespace that the discovery rule used when the manifest was written. It outlives a
     /// change of the database's name.
     namespace: Option<String>,
@@ -79,28 +84,26 @@ impl Manifest {
         self.min_version > LATEST.version
     }
 
-    /// Returns `true` if `new` lacks something that no command removes. A renamed outbox has its
-    /// former name among the `aliases`.
-    pub(super) fn is_lost_in(&self, new: &Self, aliases: &[String]) -> bool {
-        self.is_name_lost(new.name.as_deref(), aliases)
+    /// Returns `true` if `new` lacks something that no command removes.
+    pub(super) fn is_lost_in(&self, new: &Self) -> bool {
+        self.is_name_lost(new.name.as_deref(), new.renames)
             || self.adopted > new.adopted
             || (self.retention.is_some() && new.retention.is_none())
             || (self.version != 0 && new.version == 0)
     }
 
-    fn is_name_lost(&self, new: Option<&str>, aliases: &[String]) -> bool {
-        self.name.as_ref().is_some_and(|old| match new {
-            Some(new) => new != old && !aliases.contains(old),
-            None => true,
-        })
+    fn is_name_lost(&self, new: Option<&str>, renames: i64) -> bool {
+        let is_renamed = new.is_some() && renames > self.renames;
+        self.name.is_some() && new != self.name.as_deref() && !is_renamed
     }
 
-    /// Writes back what `record` [has lost](Self::is_lost_in). `aliases` are its component names.
-    pub(super) fn restore(&self, record: &mut Document, aliases: &[String]) -> EditResult {
-        if let Some(name) = &self.name
-            && self.is_name_lost(record.get_str("name").ok(), aliases)
-        {
-            rename(record, name)?;
+    /// Writes back what `record` [has lost](Self::is_lost_in).
+    pub(super) fn restore(&self, record: &mut Document) {
+        let renames = get_number(record, "renames").unwrap_or(0);
+        if self.is_name_lost(record.get_str("name").ok(), renames) {
+            // A relay that has seen the other name takes this for a rename, and leaves it.
+            record.insert("name", &self.name);
+            record.insert("renames", self.renames + 1);
         }
         if let Some(namespace) = &self.namespace {
             record.insert("namespace", namespace);
@@ -115,7 +118,6 @@ impl Manifest {
             set_default(record, "version", self.version);
             set_default(record, "minVersion", self.min_version);
         }
-        Ok(())
     }
 }
 
@@ -123,14 +125,6 @@ fn parse_retention<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Retenti
     let text = Option::<String>::deserialize(input)?;
     let retention = text.map(|text| text.parse().map_err(de::Error::custom));
     retention.transpose()
-}
-
-/// Sets the name. The former one becomes an alias, so that registered patterns go on matching.
-fn rename(record: &mut Document, name: &str) -> EditResult {
-    match record.insert("name", name) {
-        Some(Bson::String(former)) if former != name => add_names(record, "components", &[former]),
-        _ => Ok(()),
-    }
 }
 
 /// Who writes a manifest.
@@ -154,20 +148,18 @@ struct Update<'a> {
     author: Author<'a>,
     /// The author's retention setting.
     retention: Option<Retention>,
-    /// The name that the discovery rule gives, and then its aliases.
-    derived_names: Vec<String>,
+    /// The name that the discovery rule gives.
+    derived_name: Option<String>,
     namespace: String,
     /// `None` if the outbox had a settled manifest, so that its rows were not looked at.
     finished_rows: Option<FinishedRows>,
-    /// `false` if no sink can have rows outstanding under the derived name.
-    is_in_use: bool,
     /// The latest format of the author's release.
     format: Migration,
 }
 
 impl Update<'_> {
-    fn apply(&self, record: &mut Document) -> EditResult {
-        self.apply_name(record)?;
+    fn apply(&self, record: &mut Document) {
+        self.apply_name(record);
         self.apply_retention(record);
         // Only `init` applies migrations.
         let is_init = matches!(self.author, Author::Init { .. });
@@ -175,30 +167,26 @@ impl Update<'_> {
             record.insert("version", self.format.version);
             record.insert("minVersion", self.format.min_version);
         }
-        Ok(())
     }
 
-    fn apply_name(&self, record: &mut Document) -> EditResult {
-        let is_named = record.get_str("name").is_ok();
-        let chosen = match self.author {
-            Author::Discovery => None,
-            Author::Declaration(name) => {
-                add_names(record, "components", &[name])?;
-                (!is_named).then_some(name)
+    fn apply_name(&self, record: &mut Document) {
+        match self.author {
+            Author::Init {
+                name: Some(name), ..
+            } => {
+                if record.insert("name", name) != Some(name.into()) {
+                    record.insert("renames", get_number(record, "renames").unwrap_or(0) + 1);
+                }
             }
-            Author::Init { name, .. } => name,
-        };
-        if let [derived, aliases @ ..] = &self.derived_names[..]
-            && !is_named
-            && (chosen.is_none_or(|name| name == derived) || self.is_in_use)
-        {
-            record.insert("name", derived);
-            if !aliases.is_empty() {
-                add_names(record, "components", aliases)?;
+            Author::Declaration(name) => {
+                set_default(record, "name", name);
+                record.insert("declared", true);
+            }
+            Author::Init { name: None, .. } | Author::Discovery => {
+                set_default(record, "name", &self.derived_name);
             }
         }
         set_default(record, "namespace", &self.namespace);
-        chosen.map_or(Ok(()), |name| rename(record, name))
     }
 
     fn apply_retention(&self, record: &mut Document) {
@@ -257,12 +245,9 @@ impl RegistrySnapshot {
         })
     }
 
-    /// Returns the name that the discovery rule gives `outbox`, and then its aliases: a sink's
-    /// pattern may have been written for any name of the database.
-    fn derived_names(&self, outbox: &str) -> Vec<String> {
-        let mut names = Vec::from_iter(self.namings().filter_map(|it| it.derive(outbox)));
-        names.dedup();
-        names
+    /// Returns the name that the discovery rule gives `outbox`.
+    fn derived_name(&self, outbox: &str) -> Option<String> {
+        self.namings().next()?.derive(outbox)
     }
 
     pub(crate) fn stored_name(&self, outbox: &str) -> Option<&String> {
@@ -274,11 +259,8 @@ impl RegistrySnapshot {
     pub(crate) fn names(&self, known: impl IntoIterator<Item = (String, String)>) -> OutboxNames {
         let mut names = OutboxNames::default();
         for (table, record) in &self.outboxes {
-            let derived = || self.derived_names(table).into_iter().next();
-            let name = record.manifest.name.clone().or_else(derived);
-            let aliases = name.iter().chain(&record.components);
-            let aliases = aliases.map(|alias| (alias.clone(), table.clone()));
-            names.aliases.extend(aliases);
+            let name = record.manifest.name.clone();
+            let name = name.or_else(|| self.derived_name(table));
             names.current.extend(name.map(|it| (table.clone(), it)));
         }
         names.current.extend(known);
@@ -292,37 +274,54 @@ impl RegistrySnapshot {
         ids.collect()
     }
 
-    /// Returns the other names under which patterns match `outbox`: the declared and the former
-    /// ones.
-    pub(crate) fn aliases(&self, outbox: &str) -> Vec<String> {
-        let stored = self.outbox(outbox).map(|it| it.components.clone());
-        let mut aliases = stored.unwrap_or_default();
-        if self.stored_name(outbox).is_none() {
-            aliases.extend(self.derived_names(outbox).into_iter().skip(1));
-        }
-        aliases
+    /// Fails if `outbox` has another name than the `declared` one.
+    pub(crate) fn check_name(&self, outbox: &str, declared: &str) -> Result<()> {
+        let Some(name) = self.stored_name(outbox).filter(|name| *name != declared) else {
+            return Ok(());
+        };
+        Err(Error::Component {
+            component: declared.to_owned(),
+            problem: format!(
+                "its outbox {outbox} is named {name}; declare it under that name, or rename it \
+                 with `toa-outbox init {outbox} --name {declared}`"
+            ),
+        })
     }
 
-    /// Returns the outboxes that share a component name with `outbox`, as they do after a
-    /// rotation. `declared` is a name that it is about to get.
-    pub(crate) fn component_outboxes(&self, outbox: &str, declared: Option<&str>) -> Vec<&str> {
-        let names = |outbox: &str| {
-            let stored = self.stored_name(outbox).cloned();
-            self.aliases(outbox).into_iter().chain(stored)
+    /// Fails if a discovering sink would lose events of `outbox` once that is called `name`.
+    fn check_rename(&self, outbox: &str, name: &str) -> Result<()> {
+        let (Some(former), Some(renamed)) =
+            (self.component(outbox), Component::discovered(name, outbox))
+        else {
+            return Ok(());
         };
-        let own = Vec::from_iter(names(outbox).chain(declared.map(str::to_owned)));
-        let outboxes = self.outboxes.keys().map(String::as_str);
-        let shares_name = |other: &&str| names(other).any(|name| own.contains(&name));
-        outboxes.filter(shares_name).collect()
+
+        for record in self.records(outbox).iter().filter(|it| !it.is_declared()) {
+            let sink = &record.sink;
+            let kept: Vec<_> = self
+                .selectors(sink)
+                .iter()
+                .flat_map(|selector| Selector::from_route(selector).routes(sink, &renamed))
+                .collect();
+            let is_kept = |route| kept.iter().any(|it| it == route || covers(it, route));
+            if !record.routes.iter().all(|entry| is_kept(&entry.route)) {
+                let problem = format!(
+                    "sink {sink} selects the events of {outbox} as {}, and would lose them under \
+                     this name; first deploy it with `events` that select both names",
+                    former.id()
+                );
+                let component = name.to_owned();
+                return Err(Error::Component { component, problem });
+            }
+        }
+        Ok(())
     }
 
     /// Returns the component that discovery sees in `outbox`, under its stored name if it has
     /// one. Returns `None` if it is not named like an outbox.
     pub(crate) fn component(&self, outbox: &str) -> Option<Component> {
-        self.naming.derive(outbox)?;
-        let derived = || self.derived_names(outbox).into_iter().next();
-        let name = self.stored_name(outbox).cloned().or_else(derived)?;
-        Component::discovered(&name, outbox)
+        let derived = self.derived_name(outbox)?;
+        Component::discovered(self.stored_name(outbox).unwrap_or(&derived), outbox)
     }
 
     /// Returns `true` if `outbox` is missing from the `listed` outbox names, although it would
@@ -339,7 +338,7 @@ impl RegistrySnapshot {
             if self.is_gone(outbox, listed) {
                 vacant.extend(record.manifest.name.clone());
             } else {
-                taken.extend(record.manifest.name.iter().chain(&record.components));
+                taken.extend(&record.manifest.name);
             }
         }
         vacant.retain(|name| !taken.contains(&name));
@@ -404,18 +403,12 @@ impl Registry {
             result => Some(result?),
         };
         let is_present = |name: &str| listed.as_ref().is_none_or(|it| !snapshot.is_gone(name, it));
-        let outboxes = || {
-            snapshot
-                .outboxes
-                .iter()
-                .filter(|(name, _)| is_present(name))
-        };
-        let named = outboxes().filter(|(_, it)| it.manifest.name.as_ref() == Some(&id));
-        let mut found: Vec<&str> = named.map(|(name, _)| name.as_str()).collect();
-        if found.is_empty() {
-            let aliased = outboxes().filter(|(_, it)| it.components.contains(&id));
-            found.extend(aliased.map(|(name, _)| name.as_str()));
-        }
+        let found: Vec<&str> = snapshot
+            .outboxes
+            .keys()
+            .map(String::as_str)
+            .filter(|outbox| is_present(outbox) && snapshot.stored_name(outbox) == Some(&id))
+            .collect();
         match found[..] {
             [] => {}
             _ if found.contains(&&*default) => return Ok(component),
@@ -490,6 +483,11 @@ impl Registry {
     }
 
     /// Creates or updates a manifest, and returns it. `retention` is the author's setting.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Component`] if the author declares another name than the outbox has, or if a sink
+    /// would no longer select its events under a new name.
     pub(crate) async fn write_manifest(
         &self,
         store: &dyn Store,
@@ -498,6 +496,20 @@ impl Registry {
         retention: Option<Retention>,
     ) -> Result<Manifest> {
         let outbox = store.outbox();
+        if let Author::Declaration(name) = author {
+            snapshot.check_name(outbox, name)?;
+        }
+        // No event was ever written under the derived name of an empty outbox.
+        if let Author::Declaration(name)
+        | Author::Init {
+            name: Some(name), ..
+        } = author
+            && let Err(error) = snapshot.check_rename(outbox, name)
+            && (snapshot.outbox(outbox).is_some_and(|it| it.is_used()) || store.has_rows().await?)
+        {
+            return Err(error);
+        }
+
         let finished_rows = match snapshot.manifest(outbox) {
             Some(manifest) if manifest.is_settled() => None,
             _ => Some(store.finished_rows().await?),
@@ -505,17 +517,16 @@ impl Registry {
         let update = Update {
             author,
             retention,
-            derived_names: snapshot.derived_names(outbox),
+            derived_name: snapshot.derived_name(outbox),
             namespace: snapshot.namespaces()[0].to_owned(),
             finished_rows,
-            is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
             format: LATEST,
         };
         let ids = self.database.outbox_uuids(&[outbox]).await?;
         let (operation, id) = ("writing the manifest of an outbox", outbox_id(outbox));
         let written = self.upsert(operation, &id, |record, _| {
             if Manifest::parse_newer(record).is_none() {
-                update.apply(record)?;
+                update.apply(record);
                 for (_, id) in &ids {
                     add_names(record, "ids", &[id])?;
                 }
@@ -526,6 +537,10 @@ impl Registry {
         let result = current.insert(written.await?);
         result.map_err(|error| self.damaged(operation, &id, error))?;
         current.check_format(outbox)?;
+        // Someone else may have named it first.
+        if let Author::Declaration(name) = author {
+            current.check_name(outbox, name)?;
+        }
         Ok(current.manifest(outbox).cloned().unwrap_or_default())
     }
 }
@@ -553,10 +568,9 @@ mod tests {
         Update {
             author,
             retention,
-            derived_names: vec!["tea.pots".into()],
+            derived_name: Some("tea.pots".into()),
             namespace: "tea".into(),
             finished_rows: Some(finished_rows),
-            is_in_use: true,
             format: LATEST,
         }
     }
@@ -564,7 +578,7 @@ mod tests {
     fn written(updates: &[Update<'_>]) -> Document {
         let mut record = doc! {};
         for update in updates {
-            update.apply(&mut record).unwrap();
+            update.apply(&mut record);
         }
         record
     }
@@ -627,10 +641,10 @@ mod tests {
         let (name, is_chosen) = (Some("a.b"), true);
         let record = written(&[by(Author::Discovery), by(Author::Init { name, is_chosen })]);
         assert_eq!(parse(&record).name.unwrap(), "a.b");
-        assert_eq!(
-            record.get_array("components").unwrap(),
-            &["tea.pots".into()]
-        );
+
+        let former = parse(&written(&[by(Author::Discovery)]));
+        assert!(!former.is_lost_in(&parse(&record)));
+        assert!(parse(&record).is_lost_in(&former));
     }
 
     #[test]
@@ -640,8 +654,8 @@ mod tests {
             parse(&written(&[chosen])),
             written(&[update(INIT, None, FinishedRows::Retained)]),
         );
-        assert!(old.is_lost_in(&parse(&record), &[]));
-        old.restore(&mut record, &[]).unwrap();
-        assert_eq!(parse(&record), old);
+        assert!(old.is_lost_in(&parse(&record)));
+        old.restore(&mut record);
+        assert_eq!(parse(&record), Manifest { renames: 1, ..old });
     }
 }

@@ -2,14 +2,14 @@
 //!
 //! ```js
 //! { _id: { collection, sink },  // `collection` is null for a sink of all discovered outboxes
-//!   kind, order, mandatory, since, activeAt, creator,
-//!   routes: [{ route, at, grace, since, outboxes }],
-//!   removed: [{ route, at, byOperator, masks, cleaned }],
-//!   gap: { since, at, expired, settled } }  // only with a `collection`
+//!   kind, order, mandatory, since, activeAt,
+//!   grace, abandoned,           // only for a handler
+//!   routes: [{ route, at, since }],
+//!   removed: [{ route, at, masks, cleaned }] }
 //!
 //! { _id: { outbox },
-//!   name, namespace, adopted, retention, version, minVersion,  // the manifest
-//!   ids, components, embedded, discoveredBy, omitWindow }
+//!   name, renames, namespace, adopted, retention, version, minVersion,  // the manifest
+//!   ids, declared, embedded, discoveredBy, omitWindow }
 //! ```
 //!
 //! For discovered outboxes, the label of each `route` is a [`Selector`] instead.
@@ -24,7 +24,7 @@ use serde::{
     de::{DeserializeOwned, Error},
 };
 
-use super::{DEFAULT_GRACE, Gap, manifest::Manifest, millis};
+use super::manifest::Manifest;
 use crate::model::{route::RouteId, sink::Order};
 
 /// Identifies a registration.
@@ -73,7 +73,10 @@ pub(super) struct StoredSink {
     pub(super) routes: Vec<StoredRoute>,
     #[serde(default)]
     pub(super) removed: Vec<Tombstone>,
-    pub(super) gap: Option<Gap>,
+    /// The grace period of a handler, in milliseconds.
+    pub(super) grace: Option<i64>,
+    #[serde(default)]
+    pub(super) abandoned: bool,
 }
 
 impl StoredSink {
@@ -86,29 +89,21 @@ impl StoredSink {
 pub(super) struct StoredRoute {
     #[serde(deserialize_with = "parse_route", serialize_with = "format_route")]
     pub(super) route: RouteId,
-    /// The time of the last renewal.
+    /// When an instance last registered it, as each does at startup.
     pub(super) at: DateTime,
-    /// In milliseconds.
-    #[serde(default = "default_grace")]
-    pub(super) grace: i64,
     #[serde(default = "earliest")]
     pub(super) since: DateTime,
-    /// Set on an expired selector, which covers only the outboxes that existed when it expired.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) outboxes: Option<Vec<String>>,
 }
 
-/// Records that a route was removed or has expired. Only registering the route again deletes it.
+/// Records that a route was removed. Only registering the route again deletes it.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Tombstone {
     #[serde(deserialize_with = "parse_route")]
     pub(super) route: RouteId,
     pub(super) at: DateTime,
-    #[serde(default)]
-    pub(super) by_operator: bool,
-    /// The renewal times of the selectors that no longer yield this route for this outbox. A
-    /// renewal therefore brings the route back.
+    /// The [`at`](StoredRoute::at) of each selector that no longer yields this route for this
+    /// outbox. Registering the selector again therefore brings the route back.
     #[serde(default)]
     pub(super) masks: Vec<DateTime>,
     /// Set once no row lists the route as outstanding.
@@ -116,7 +111,7 @@ pub(super) struct Tombstone {
     pub(super) cleaned: bool,
 }
 
-/// The manifest, aliases and discovery state of an outbox.
+/// The manifest and discovery state of an outbox.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct OutboxRecord {
@@ -124,8 +119,8 @@ pub(crate) struct OutboxRecord {
     pub(super) manifest: Manifest,
     /// The [ids](crate::store::Database::outbox_uuids) of the collections that have had its name.
     pub(super) ids: Vec<String>,
-    /// The component names under which it was declared, and its former names.
-    pub(crate) components: Vec<String>,
+    /// Whether a relay or a writer has declared it.
+    pub(super) declared: bool,
     /// Whether a service relays it itself, which excludes it from discovery.
     pub(crate) embedded: bool,
     /// The discovering sinks that were active on it while it was not embedded. They keep it.
@@ -151,7 +146,7 @@ impl OutboxRecord {
 
     /// Returns `true` if a relay or a writer has used the outbox, rather than only `init`.
     pub(crate) fn is_used(&self) -> bool {
-        self.embedded || !self.components.is_empty() || !self.discovered_by.is_empty()
+        self.embedded || self.declared || !self.discovered_by.is_empty()
     }
 
     /// Returns `true` if the outbox is in the scope of the discovering `sink`.
@@ -176,10 +171,6 @@ pub(super) fn duration(millis: i64) -> Duration {
 
 fn earliest() -> DateTime {
     DateTime::from_millis(0)
-}
-
-fn default_grace() -> i64 {
-    millis(DEFAULT_GRACE)
 }
 
 fn parse_route<'de, D: Deserializer<'de>>(input: D) -> Result<RouteId, D::Error> {

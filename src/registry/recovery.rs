@@ -41,9 +41,9 @@ impl RegistrySnapshot {
         let is_subset = |old: &[String], new: &[String]| old.iter().all(|name| new.contains(name));
         self.outbox(name).is_none_or(|new| {
             !new.manifest.is_too_new()
-                && (old.manifest.is_lost_in(&new.manifest, &new.components)
+                && (old.manifest.is_lost_in(&new.manifest)
                     || !is_subset(&old.ids, &new.ids)
-                    || !is_subset(&old.components, &new.components)
+                    || old.declared && !new.declared
                     || !is_subset(&old.discovered_by, &new.discovered_by)
                     || new.omit_window < old.omit_window)
         })
@@ -64,9 +64,11 @@ impl Registry {
         for (name, outbox) in &outboxes {
             let operation = "restoring the record of an outbox";
             self.upsert(operation, &outbox_id(name), |stored, _| {
-                outbox.manifest.restore(stored, &current.aliases(name))?;
+                outbox.manifest.restore(stored);
                 add_names(stored, "ids", &outbox.ids)?;
-                add_names(stored, "components", &outbox.components)?;
+                if outbox.declared {
+                    stored.insert("declared", true);
+                }
                 add_names(stored, "discoveredBy", &outbox.discovered_by)?;
                 set_default(stored, "embedded", outbox.embedded);
                 widen_omit_window(stored, outbox.omit_window);
@@ -83,11 +85,10 @@ impl Registry {
             );
             self.restore_sink(sink).await?;
         }
-        let has_lost_gaps = self.restore_gaps(previous, current).await?;
-        Ok(!sinks.is_empty() || !outboxes.is_empty() || has_lost_gaps)
+        Ok(!sinks.is_empty() || !outboxes.is_empty())
     }
 
-    /// Adds the routes of `sink` that are not registered, with their old renewal times. Idempotent.
+    /// Adds the routes of `sink` that are not registered, with their old times. Idempotent.
     async fn restore_sink(&self, sink: &StoredSink) -> Result<()> {
         let operation = "restoring a sink registration";
         let entries: Result<Vec<_>, _> = sink.routes.iter().map(bson::serialize_to_bson).collect();
@@ -98,6 +99,9 @@ impl Registry {
             set_default(stored, "order", sink.order.name());
             if let Some(mandatory) = sink.mandatory {
                 set_default(stored, "mandatory", mandatory);
+            }
+            if let Some(grace) = sink.grace {
+                set_default(stored, "grace", grace);
             }
             set_default(stored, "since", sink.since);
             set_default(stored, "activeAt", sink.active_at);

@@ -15,7 +15,7 @@ use std::{
 use bson::{Bson, Document};
 
 use super::{
-    ConsumerHistory, HealthIssue, RENEW_INTERVAL, RegistrationRequest, millis,
+    ConsumerHistory, HealthIssue, RegistrationRequest, millis,
     records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
 };
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
         failure::Streak,
         pause::Pause,
         route::RouteId,
-        row::Date,
+        row::{Date, EventKind},
         sink::Order,
         transition::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
     },
@@ -32,7 +32,6 @@ use crate::{
         routes::{RouteSet, Routes},
         selector::Selector,
     },
-    store::feed::ordered::cursor_id,
     util::clock::BootInstant,
 };
 
@@ -53,9 +52,17 @@ pub(crate) struct SinkRecord {
     pub(crate) routes: Vec<Registration>,
     /// Removed routes that rows may still list in `deliveries`.
     pub(crate) removed: Vec<RemovedRegistration>,
+    /// The patterns that were removed. Rows may record that they were delivered through those.
+    pub(crate) former_patterns: Vec<RouteId>,
     pub(crate) since: Date,
     pub(crate) active_at: Date,
-    /// The renewal times of the sink's selectors, or `None` if the routes are declared.
+    /// When an instance last registered the sink.
+    pub(crate) registered_at: Date,
+    /// Set for a handler: how long rows wait for it while no instance runs it.
+    pub(crate) grace: Option<Duration>,
+    /// Whether the grace period has passed, so that new rows are skipped.
+    pub(crate) is_abandoned: bool,
+    /// When each of the sink's selectors was last registered, or `None` if the routes are declared.
     pub(super) selectors: Option<Vec<Date>>,
 }
 
@@ -65,8 +72,7 @@ impl SinkRecord {
         self.routes.iter().map(|entry| &entry.route).chain(removed)
     }
 
-    /// Returns `true` if all routes were removed or have expired. The record remains until no row
-    /// lists them.
+    /// Returns `true` if all routes were removed. The record remains until no row lists them.
     pub(crate) fn is_removed(&self) -> bool {
         self.routes.is_empty()
     }
@@ -89,36 +95,24 @@ impl SinkRecord {
 #[derive(Clone, Debug)]
 pub(crate) struct Registration {
     pub(crate) route: RouteId,
-    /// The time since the last renewal.
-    pub(crate) age: Duration,
-    /// How long the route stays registered without renewal. Set by the last instance to renew it.
-    pub(crate) grace: Duration,
     pub(crate) since: Date,
 }
 
-impl Registration {
-    pub(crate) fn is_expired(&self) -> bool {
-        self.age >= self.grace
-    }
-
-    pub(crate) fn needs_renewal(&self) -> bool {
-        self.age >= self.renew_interval()
-    }
-
-    /// Uses the stored grace period, which another instance may have set shorter than ours.
-    pub(crate) fn renew_interval(&self) -> Duration {
-        RENEW_INTERVAL.min(self.grace / 3)
+impl From<&StoredRoute> for Registration {
+    fn from(entry: &StoredRoute) -> Self {
+        Self {
+            route: entry.route.clone(),
+            since: entry.since.into(),
+        }
     }
 }
 
-/// A removed or expired route.
+/// A route that an operator has removed.
 #[derive(Clone, Debug)]
 pub(crate) struct RemovedRegistration {
     pub(crate) route: RouteId,
     pub(super) at: Date,
     pub(crate) age: Duration,
-    /// If `true`, the route's outstanding deliveries are cancelled rather than dead-lettered.
-    pub(crate) by_operator: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -142,12 +136,11 @@ pub(crate) struct RegistrySnapshot {
     pub(crate) retry_requests: BTreeMap<String, Date>,
     pub(crate) issues: Vec<HealthIssue>,
     pub(super) streaks: BTreeMap<String, Streak>,
-    /// The ids of the cursors that are in the `snapshot` phase.
-    pub(super) snapshot_cursors: Vec<Document>,
     /// The id and the `toaRow` of each cursor that has one.
     pub(super) toa_rows: Vec<(Document, Bson)>,
-    /// The sink and the instance of each current health report.
-    pub(super) reports: BTreeSet<(String, String)>,
+    /// The sink and the instance of each current health report, with the selector of an instance
+    /// that discovers.
+    pub(super) reports: BTreeMap<(String, String), Option<RouteId>>,
     /// The server's time at the read, in Unix milliseconds.
     pub(crate) read_at: i64,
     /// The local time at which the read began.
@@ -228,26 +221,11 @@ impl RegistrySnapshot {
         self.outboxes.get(outbox)
     }
 
-    /// Returns the selectors that still cover future outboxes.
-    pub(crate) fn open_selectors(&self) -> impl Iterator<Item = Registration> {
-        let selectors = self.stored_in(None).flat_map(|sink| &sink.routes);
-        let open = selectors.filter(|entry| entry.outboxes.is_none());
-        open.map(|entry| self.to_registration(&entry.route, entry))
-    }
-
-    /// Returns a pattern that gives a discovering `sink` a route with one of `labels`, and that its
-    /// most recently renewed selector does not list.
-    pub(crate) fn former_pattern(&self, sink: &SinkRecord, labels: &[&str]) -> Option<String> {
-        let patterns = |entry: &StoredRoute| Selector::from_route(&entry.route).patterns();
-        let stored = self.stored_sink(None, &sink.sink)?;
-        let current = patterns(stored.routes.iter().max_by_key(|entry| entry.at)?);
-        let component = self.component(&sink.outbox)?;
-        let aliases = self.aliases(&sink.outbox);
-        stored.routes.iter().flat_map(patterns).find(|pattern| {
-            let selector = Selector::Patterns(vec![pattern.clone()]);
-            let routes = selector.routes(&sink.sink, &component, &aliases);
-            !current.contains(pattern) && routes.iter().any(|it| labels.contains(&&*it.label))
-        })
+    /// Returns the selector that each discovering sink has registered last.
+    pub(crate) fn latest_selectors(&self) -> impl Iterator<Item = &RouteId> {
+        self.stored_in(None)
+            .filter_map(|sink| sink.routes.iter().max_by_key(|entry| entry.at))
+            .map(|entry| &entry.route)
     }
 
     /// Returns `true` if any outbox is recorded.
@@ -257,8 +235,7 @@ impl RegistrySnapshot {
 
     /// Returns `false` only if `outbox` never had a sink, or an operator removed them all.
     pub(crate) fn needs_rows(&self, outbox: &str) -> bool {
-        let records = self.records(outbox);
-        records.iter().any(|sink| !sink.is_removed()) || !self.expired_sinks(outbox).is_empty()
+        self.records(outbox).iter().any(|sink| !sink.is_removed())
     }
 
     /// Returns `true` if `sink` is registered for `outbox`, and no other sink is.
@@ -267,11 +244,6 @@ impl RegistrySnapshot {
     /// for it. Otherwise, an update that was prepared before the registration may still arrive.
     pub(crate) fn is_only_sink(&self, outbox: &str, sink: &str) -> bool {
         matches!(&*self.records(outbox), [only] if only.sink == sink && only.removed.is_empty())
-    }
-
-    /// Returns `true` if the ordered `sink` has yet to make the retained rows outstanding.
-    pub(crate) fn is_taking_snapshot(&self, outbox: &str, sink: &str) -> bool {
-        self.snapshot_cursors.contains(&cursor_id(outbox, sink))
     }
 
     /// Returns those of the local `routes` that this instance may send and complete.
@@ -319,7 +291,6 @@ impl RegistrySnapshot {
         RegisteredRoutes {
             routes,
             removed: removed.map(|entry| entry.route.clone()).collect(),
-            expired: self.sinks_with_gaps(outbox),
             read_at: self.read_at,
         }
     }
@@ -337,18 +308,33 @@ impl RegistrySnapshot {
         routes(self) == routes(other) && self.newer_format(outbox) == other.newer_format(outbox)
     }
 
-    /// Returns `true` if a route of `request` is missing or due for renewal.
-    pub(crate) fn needs_renewal(&self, request: &RegistrationRequest) -> bool {
-        let stored = self.stored.get(&request.id);
-        let is_due = |route| {
-            let entry = stored.and_then(|stored| stored.route(route));
-            entry.is_none_or(|entry| self.to_registration(route, entry).needs_renewal())
-        };
-        !self.unknown.contains_key(&request.id) && request.routes.iter().any(is_due)
+    /// Returns `true` if a running instance must register `request` again, because it was lost,
+    /// removed by force or abandoned.
+    pub(crate) fn lacks(&self, request: &RegistrationRequest) -> bool {
+        let is_abandoned = self.stored.get(&request.id).is_some_and(|it| it.abandoned);
+        !self.unknown.contains_key(&request.id) && (is_abandoned || self.adds_routes(request))
     }
 
-    /// Returns the discovered routes that a first declaration takes out of effect.
-    pub(super) fn displaced_by(&self, request: &RegistrationRequest) -> Vec<RouteId> {
+    /// Returns `true` if `request` would give `outbox` a route.
+    pub(crate) fn would_route(&self, request: &RegistrationRequest, outbox: &str) -> bool {
+        if let Some(declared) = &request.id.outbox {
+            return declared == outbox;
+        }
+
+        self.is_discoverable(outbox, &request.id.sink)
+            && request.routes.iter().any(|it| self.selects(it, outbox))
+    }
+
+    /// Returns `true` if a registered `selector` matches some event of `outbox`.
+    pub(crate) fn selects(&self, selector: &RouteId, outbox: &str) -> bool {
+        self.component(outbox).is_some_and(|component| {
+            let routes = Selector::from_route(selector).routes(&selector.sink, &component);
+            !routes.is_empty()
+        })
+    }
+
+    /// Returns the discovered routes that a first declaration lacks.
+    pub(super) fn inherited_by(&self, request: &RegistrationRequest) -> Vec<RouteId> {
         let Some(outbox) = &request.id.outbox else {
             return Vec::new();
         };
@@ -364,7 +350,7 @@ impl RegistrySnapshot {
         let stored = self.stored.get(&request.id);
         let is_masked = |entry: &StoredRoute| {
             let mut tombstones = self.stored.values().flat_map(|sink| &sink.removed);
-            entry.outboxes.is_some() || tombstones.any(|removed| removed.masks.contains(&entry.at))
+            tombstones.any(|it| it.route.sink == entry.route.sink && it.masks.contains(&entry.at))
         };
         let mut routes = request.routes.iter();
         routes.any(|route| {
@@ -374,21 +360,6 @@ impl RegistrySnapshot {
         })
     }
 
-    /// Returns `true` if the sink was never registered in the scope of `id`, nor in any scope for
-    /// one of `outboxes`, or if an operator removed it.
-    pub(crate) fn is_first(&self, id: &RegistrationId, outboxes: &[&str]) -> bool {
-        let is_unused = self.stored.get(id).is_none_or(|sink| {
-            sink.routes.is_empty() && sink.removed.iter().all(|removed| removed.by_operator)
-        });
-        is_unused && !outboxes.iter().any(|it| self.has_sink(it, &id.sink))
-    }
-
-    /// Returns `true` if `sink` is registered for `outbox`, or has expired there.
-    fn has_sink(&self, outbox: &str, sink: &str) -> bool {
-        !self.routes_to(outbox, sink).is_empty()
-            || self.sinks_with_gaps(outbox).iter().any(|it| it == sink)
-    }
-
     /// Returns the order that `request` conflicts with, if any. Ordered and unordered sinks track
     /// their progress differently, so one cannot turn into the other.
     pub(crate) fn conflicting_order(&self, request: &RegistrationRequest) -> Option<Order> {
@@ -396,7 +367,7 @@ impl RegistrySnapshot {
         let scopes = [id.outbox.as_deref(), None].into_iter();
         let mut scopes = scopes.filter_map(|scope| self.stored_sink(scope, &id.sink));
         let registered = scopes.find(|sink| !sink.routes.is_empty())?;
-        let is_covered = |outbox: &str| self.has_sink(outbox, &id.sink);
+        let is_covered = |outbox: &str| !self.routes_to(outbox, &id.sink).is_empty();
         let is_in_effect = registered.id == *id || id.outbox.as_deref().is_some_and(is_covered);
         let differs = registered.order.has_cursor() != request.order.has_cursor();
         (is_in_effect && differs).then_some(registered.order)
@@ -443,21 +414,30 @@ impl RegistrySnapshot {
         let routes = if discovered.is_some() {
             self.selected_routes(outbox, source, declared)
         } else {
-            let entries = source.routes.iter();
-            let routes = entries.map(|entry| self.to_registration(&entry.route, entry));
-            routes.collect()
+            source.routes.iter().map(Registration::from).collect()
         };
-        let tombstones = declared.into_iter().flat_map(|declared| &declared.removed);
-        let removed: Vec<_> = tombstones
-            .filter(|removed| !removed.cleaned)
+
+        let tombstones: Vec<_> = declared
+            .into_iter()
+            .flat_map(|declared| &declared.removed)
             .filter(|removed| routes.iter().all(|entry| entry.route != removed.route))
+            .collect();
+        let former_patterns = tombstones
+            .iter()
+            .map(|removed| removed.route.clone())
+            .filter(|route| route.kind() == EventKind::Named)
+            .collect();
+        let removed: Vec<_> = tombstones
+            .iter()
+            .filter(|removed| !removed.cleaned)
             .map(|removed| RemovedRegistration {
                 route: removed.route.clone(),
                 at: removed.at.into(),
                 age: Date(self.read_at).duration_since(removed.at.into()),
-                by_operator: removed.by_operator,
             })
             .collect();
+
+        let registered_at = source.routes.iter().map(|entry| entry.at).max();
         (!routes.is_empty() || !removed.is_empty()).then(|| SinkRecord {
             outbox: outbox.to_owned(),
             sink: sink.to_owned(),
@@ -466,6 +446,10 @@ impl RegistrySnapshot {
             mandatory: source.mandatory,
             routes,
             removed,
+            former_patterns,
+            registered_at: registered_at.unwrap_or(source.since).into(),
+            grace: source.grace.map(duration),
+            is_abandoned: source.abandoned,
             since: source.since.into(),
             active_at: source.active_at.into(),
             selectors: discovered.map(|sink| sink.routes.iter().map(|it| it.at.into()).collect()),
@@ -483,38 +467,22 @@ impl RegistrySnapshot {
         let Some(component) = self.component(outbox) else {
             return Vec::new();
         };
-        let covers = |entry: &&StoredRoute| {
-            let outboxes = entry.outboxes.as_ref();
-            outboxes.is_none_or(|names| names.iter().any(|name| name == outbox))
-        };
-        let (aliases, mut routes) = (self.aliases(outbox), Vec::<Registration>::new());
-        for entry in sink.routes.iter().filter(covers) {
-            let selector = Selector::from_route(&entry.route);
-            for route in selector.routes(&sink.id.sink, &component, &aliases) {
+
+        let mut routes = Vec::<Registration>::new();
+        for entry in &sink.routes {
+            let since = Date::from(entry.since);
+            for route in Selector::from_route(&entry.route).routes(&sink.id.sink, &component) {
                 let mut tombstones = own.into_iter().flat_map(|own| &own.removed);
                 if tombstones.any(|mask| mask.route == route && mask.masks.contains(&entry.at)) {
                     continue;
                 }
-                let new = self.to_registration(&route, entry);
                 match routes.iter_mut().find(|known| known.route == route) {
-                    Some(known) => {
-                        known.age = known.age.min(new.age);
-                        known.since = known.since.min(new.since);
-                    }
-                    None => routes.push(new),
+                    Some(known) => known.since = known.since.min(since),
+                    None => routes.push(Registration { route, since }),
                 }
             }
         }
         routes
-    }
-
-    fn to_registration(&self, route: &RouteId, entry: &StoredRoute) -> Registration {
-        Registration {
-            route: route.clone(),
-            age: Date(self.read_at).duration_since(entry.at.into()),
-            grace: duration(entry.grace),
-            since: entry.since.into(),
-        }
     }
 }
 

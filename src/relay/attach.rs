@@ -11,14 +11,11 @@
 pub(crate) mod check;
 pub(crate) mod discovery;
 pub(crate) mod registration;
-mod spool;
 
 use std::sync::{Arc, Mutex};
 
 use crate::{
     error::{Error, Result},
-    lease::Membership,
-    operations::Operations,
     registry::{
         Author, RegistrationRequest, Registry, RegistrySnapshot,
         cache::{RegistryCache, omit_window},
@@ -30,7 +27,7 @@ use crate::{
     store::{DatabaseRef, RelayGuard, RelayRole, StoreRef, open_store},
     util::lock::lock,
 };
-use registration::{Activation, BacklogSkips};
+use registration::{Activation, starting_now};
 
 /// Fails if a relay could not run on `database`, and otherwise reads its registry.
 ///
@@ -67,10 +64,9 @@ pub(crate) struct Attacher {
     pub(super) settings: Settings,
     pub(super) role: RelayRole,
     pub(super) cache: Arc<RegistryCache>,
-    /// Every registration so far. The relay keeps renewing them.
+    /// Every registration so far. The relay repeats those that the registry loses.
     pub(super) requests: Arc<Mutex<Vec<RegistrationRequest>>>,
     workers: Vec<Arc<Worker>>,
-    operations: Operations,
     /// Set by discovery, if it has an ordered sink and the database needs them.
     watermarks: Option<Watermarks>,
 }
@@ -82,7 +78,6 @@ impl Attacher {
         role: RelayRole,
         cache: Arc<RegistryCache>,
         workers: &Workers,
-        membership: &Membership,
     ) -> Self {
         Self {
             settings: settings.clone(),
@@ -90,7 +85,6 @@ impl Attacher {
             cache,
             requests: Arc::default(),
             workers: workers.workers.clone(),
-            operations: membership.operations.clone(),
             watermarks: None,
         }
     }
@@ -148,15 +142,14 @@ impl Attacher {
         planned: Vec<PlannedOutbox>,
     ) -> Result<PreparedOutboxes> {
         let snapshot = self.cache.snapshot();
-        let components = Vec::from_iter(planned.iter().map(|it| it.component.clone()));
         let mut requests = self.requests_for(&planned);
         check::orders(&requests, &snapshot)?;
-        let skips = BacklogSkips::find(self.database(), &components, &requests, &snapshot).await?;
+        let starting = starting_now(&requests, &snapshot);
         // Register only what is prepared. A registration makes writers store rows, which need the
         // schema, and an ordered sink would miss those that commit before its cursor exists.
         let (mut outboxes, mut stores, mut deferred) = (Vec::new(), Vec::new(), Vec::new());
         for outbox in planned {
-            match self.prepare(&outbox, &snapshot, &skips).await {
+            match self.prepare(&outbox, &snapshot, &starting).await {
                 Ok(()) => {
                     stores.push(outbox.store.clone());
                     outboxes.push(outbox);
@@ -172,7 +165,7 @@ impl Attacher {
             return Err(deferred.swap_remove(0).1);
         }
         Ok(PreparedOutboxes {
-            activation: self.register(requests, &stores, &skips).await?,
+            activation: self.register(requests, &stores, &starting).await?,
             outboxes,
             deferred,
         })
@@ -192,7 +185,7 @@ impl Attacher {
         &self,
         outbox: &PlannedOutbox,
         snapshot: &RegistrySnapshot,
-        skips: &BacklogSkips,
+        starting: &[String],
     ) -> Result<()> {
         let (store, routes) = (&outbox.store, &outbox.routes);
         let (registry, name) = (&self.cache.registry, store.outbox());
@@ -219,7 +212,7 @@ impl Attacher {
             }
         }
         for sink in ordered_sinks(routes, &workers) {
-            let starts_now = skips.contains(name, sink);
+            let starts_now = starting.iter().any(|it| it == sink);
             let start = match &self.watermarks {
                 Some(watermarks) => watermarks.start(name, sink, starts_now).await?,
                 None if starts_now => Start::Now,
@@ -264,16 +257,14 @@ impl Attacher {
         Ok(())
     }
 
-    /// [Registers](registration::register) `requests`, and has the relay renew them.
+    /// [Registers](registration::register) `requests`, and has the relay keep them registered.
     async fn register(
         &self,
         requests: Vec<RegistrationRequest>,
         outboxes: &[StoreRef],
-        skips: &BacklogSkips,
+        starting: &[String],
     ) -> Result<Activation> {
-        let (cache, operations) = (&self.cache, &self.operations);
-        let activation =
-            registration::register(cache, &requests, outboxes, skips, operations).await?;
+        let activation = registration::register(&self.cache, &requests, outboxes, starting).await?;
         lock(&self.requests).extend(requests);
         Ok(activation)
     }

@@ -295,28 +295,6 @@ impl Component {
         Some(short_digest(&text))
     }
 
-    /// Returns the [routes](Self::sink_routes) that match under this component's name or one of its
-    /// `aliases`. A message carries the first name under which its route matched.
-    pub(crate) fn aliased_routes(
-        &self,
-        sink: &Arc<str>,
-        patterns: &[String],
-        aliases: &[String],
-    ) -> Vec<Route> {
-        let mut routes = self.sink_routes(sink, patterns);
-        for (namespace, name) in aliases.iter().filter_map(|alias| alias.split_once('.')) {
-            let alias = Self {
-                namespace: namespace.to_owned(),
-                name: name.to_owned(),
-                ..self.clone()
-            };
-            let mut added = alias.sink_routes(sink, patterns);
-            added.retain(|route| routes.iter().all(|known| known.id != route.id));
-            routes.extend(added);
-        }
-        routes
-    }
-
     /// Returns the routes that match the sink's `patterns`.
     pub(crate) fn sink_routes(&self, sink: &Arc<str>, patterns: &[String]) -> Vec<Route> {
         let prefix = format!("{}.", self.id());
@@ -479,7 +457,7 @@ mod tests {
     fn label_routes(component: &Component, names: Option<&[String]>) -> Result<Routes> {
         let list = names.map(|names| (labels_var(&component.id()), names.to_vec()));
         let selector = Selector::Labels(list.into_iter().collect());
-        build_routes(component, &[], [("amqp", &selector)])
+        build_routes(component, [("amqp", &selector)])
     }
 
     fn error(component: &Component, consumed: Option<&[String]>) -> String {

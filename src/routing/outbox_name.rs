@@ -55,8 +55,6 @@ impl fmt::Display for OutboxName {
 pub(crate) struct OutboxNames {
     /// By table.
     pub(crate) current: BTreeMap<String, String>,
-    /// The names that an outbox has had, or has in another configuration, each with its table.
-    pub(crate) aliases: Vec<(String, String)>,
 }
 
 impl OutboxNames {
@@ -70,19 +68,13 @@ impl OutboxNames {
         }
     }
 
-    /// Returns the tables that `text` selects: as a table, or else as a name, or else as an alias.
+    /// Returns the tables that `text` selects: as a table, or else as a name.
     pub(crate) fn select(&self, text: &str) -> Vec<&str> {
         if let Some((table, _)) = self.current.get_key_value(text) {
             return vec![table];
         }
         let named = self.current.iter().filter(|(_, name)| *name == text);
-        let mut tables = Vec::from_iter(named.map(|(table, _)| table.as_str()));
-        if tables.is_empty() {
-            let aliased = self.aliases.iter().filter(|(alias, _)| alias == text);
-            tables.extend(aliased.map(|(_, table)| table.as_str()));
-            tables.dedup();
-        }
-        tables
+        named.map(|(table, _)| table.as_str()).collect()
     }
 
     /// Returns the table that `text` selects, or `text` if it selects none.

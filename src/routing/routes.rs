@@ -76,6 +76,15 @@ pub(crate) fn matches_name(route: &RouteId, name: &str) -> bool {
     }
 }
 
+/// Returns `true` if `route` can carry the event called `name`, or else an entity change. Does not
+/// evaluate the condition of a label.
+pub(crate) fn carries(route: &RouteId, name: Option<&Arc<str>>) -> bool {
+    match name {
+        Some(name) => matches_name(route, name),
+        None => route.kind() == EventKind::Change,
+    }
+}
+
 /// Returns `true` if `route` carries every named event that `other` carries to the same sink.
 pub(crate) fn covers(route: &RouteId, other: &RouteId) -> bool {
     let pattern = other.label.strip_prefix(NAMED_PREFIX);

@@ -28,12 +28,11 @@ pub(crate) enum Selector {
     Labels(BTreeMap<String, Vec<String>>),
 }
 
-/// Validates `component`, which is also known as `aliases`, and returns its routes to `sinks`.
+/// Validates `component`, and returns its routes to `sinks`.
 ///
 /// Routes from a list of labels come first, and the others in the order of their sinks.
 pub(crate) fn build_routes<'a>(
     component: &Component,
-    aliases: &[String],
     sinks: impl IntoIterator<Item = (&'a str, &'a Selector)>,
 ) -> Result<Routes> {
     component.validate()?;
@@ -41,7 +40,7 @@ pub(crate) fn build_routes<'a>(
     sinks.sort_by_key(|(_, selector)| matches!(selector, Selector::Patterns(_)));
     for (sink, selector) in sinks {
         selector.check_labels(component)?;
-        list.extend(selector.select(sink, component, aliases));
+        list.extend(selector.select(sink, component));
     }
     Ok(Routes {
         list,
@@ -55,7 +54,7 @@ impl Selector {
         Self::Patterns(vec!["*".into()])
     }
 
-    /// Encodes the selector as a route, under which it is registered, renewed and removed.
+    /// Encodes the selector as a route, under which it is registered and removed.
     pub(crate) fn to_route(&self, sink: &str) -> RouteId {
         RouteId::new(sink, &serde_json::json!(self).to_string())
     }
@@ -112,20 +111,15 @@ impl Selector {
         }
     }
 
-    /// Returns the routes of `sink` for a discovered component that is also known as `aliases`.
-    pub(crate) fn routes(
-        &self,
-        sink: &str,
-        component: &Component,
-        aliases: &[String],
-    ) -> Vec<RouteId> {
-        let routes = self.select(sink, component, aliases);
+    /// Returns the routes of `sink` for a discovered component.
+    pub(crate) fn routes(&self, sink: &str, component: &Component) -> Vec<RouteId> {
+        let routes = self.select(sink, component);
         routes.into_iter().map(|route| route.id).collect()
     }
 
-    fn select(&self, sink: &str, component: &Component, aliases: &[String]) -> Vec<Route> {
+    fn select(&self, sink: &str, component: &Component) -> Vec<Route> {
         match self {
-            Self::Patterns(patterns) => component.aliased_routes(&sink.into(), patterns, aliases),
+            Self::Patterns(patterns) => component.sink_routes(&sink.into(), patterns),
             Self::Labels(lists) => {
                 let names = lists.get(&labels_var(&component.id()));
                 component.listed_routes(&sink.into(), names.map(Vec::as_slice))

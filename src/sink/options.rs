@@ -10,6 +10,11 @@ use crate::{
     routing::{format::Filter, message::Message},
 };
 
+/// Why a sink without a cursor cannot start now.
+pub(crate) const START_NEEDS_CURSOR: &str = "only a sink with commit or audit order can start \
+    now; to drop the backlog of this one, run `toa-outbox sinks pause`, start it, and `discard` \
+    its outstanding rows";
+
 /// Failures after which a commit-order sink tests whether the row is a poison message.
 const ORDERED_MAX_ATTEMPTS: u32 = 5;
 
@@ -20,7 +25,7 @@ const HANDLER_MAX_ATTEMPTS: u32 = 10;
 /// ```
 /// use toa_outbox::{RetryPolicy, SinkOptions};
 ///
-/// let options = SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(20)).start_now();
+/// let options = SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(20));
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct SinkOptions {
@@ -254,11 +259,12 @@ impl SinkOptions {
         self
     }
 
-    /// Skips the rows that are due when the sink is first registered for an outbox.
+    /// Starts a sink with [commit](Self::commit_order) or [audit](Self::audit) order at the end of
+    /// the outbox instead of at its oldest retained row.
     ///
-    /// The instance that creates the registration lists those rows and marks them as skipped, so
-    /// they can still be replayed. No clock or id is compared. The sink may receive part of the
-    /// backlog if that instance crashes, or if other instances are delivering the same rows.
+    /// When the sink is first registered in a database, it passes over the rows that exist, which
+    /// can still be replayed. It gets the unsent rows of an outbox that it is added to later.
+    /// Opening the outbox fails if the sink has another order.
     pub fn start_now(mut self) -> Self {
         self.starts_now = true;
         self

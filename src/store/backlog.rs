@@ -30,17 +30,16 @@ pub(crate) trait Backlog: Send + Sync {
     /// Counts unpublished rows by lane, scanning up to `max` rows of each class.
     async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog>;
 
-    /// Counts the dead letters of `sink` in up to `max` rows. With `missed`, counts only those
-    /// under these labels that were never attempted, because no instance served them.
-    async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64>;
+    /// Counts the dead letters of `sink` in up to `max` rows.
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64>;
 
     /// Returns the sinks other than `registered` that may have a dead letter, from up to `max` of
     /// their rows. Reads only the index ranges [between](ranges_between) the registered names.
     async fn unregistered_dead_sinks(&self, registered: &[&str], max: u64) -> Result<Vec<String>>;
 
-    /// Counts the rows that `sink` skipped as unroutable in each of `partitions`, up to `max` rows
-    /// in total. Leaves out the partitions that have none.
-    async fn count_unroutable(
+    /// Counts the rows that `sink` has dropped, as unroutable or abandoned, in each of `partitions`,
+    /// up to `max` rows in total. Leaves out the partitions that have none.
+    async fn count_dropped(
         &self,
         sink: &str,
         partitions: &[&str],

@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use bson::{Bson, Document, doc, spec::BinarySubtype};
+use bson::{Bson, spec::BinarySubtype};
 
 use crate::model::{
     extended_json,
-    row::{RowId, RowRef, Stamp},
+    row::{RowId, RowRef},
 };
 
 /// Marks the BSON stand-in for an [opaque](StoredId::Opaque) id.
@@ -97,18 +97,6 @@ pub(super) fn stored_refs(rows: &[RowRef]) -> Vec<RowRef<StoredId>> {
 /// Refers to whichever rows have these ids; see [`RowRef::any`].
 pub(crate) fn any_rows(ids: impl IntoIterator<Item = StoredId>) -> Vec<RowRef<StoredId>> {
     ids.into_iter().map(RowRef::any).collect()
-}
-
-/// Serializes a reference, for [`decode_ref`].
-pub(crate) fn encode_ref(row: &RowRef) -> Document {
-    doc! { "id": to_bson(&row.id), "stamp": row.stamp.map(|it| it.0) }
-}
-
-pub(crate) fn decode_ref(mut document: Document) -> Option<RowRef> {
-    Some(RowRef {
-        id: StoredId::from_bson(document.remove("id")?).into_valid()?,
-        stamp: document.get_i64("stamp").ok().map(Stamp),
-    })
 }
 
 /// Returns every BSON value that `text` may denote as an `_id` or a key.

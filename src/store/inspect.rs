@@ -28,7 +28,7 @@ pub(super) use malformed::{Diagnosis, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, SAMPLE_ROWS, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;
 pub use query::StateFilter;
-pub(crate) use query::{Coverage, Filter, RowMatch, SCAN_WINDOW};
+pub(crate) use query::{Coverage, Filter, KnownRoute, RowMatch, SCAN_WINDOW};
 
 /// The read-only queries that operators run on one outbox.
 #[async_trait]
@@ -54,16 +54,16 @@ pub(crate) trait Inspector: Send + Sync {
     async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>>;
 
     /// Returns the rows that match `filter`, as streams that are each sorted by
-    /// [`Filter::sort_key`]. `routes` are those of the outbox, with their registration times.
+    /// [`Filter::sort_key`]. `routes` are those of the outbox.
     async fn query<'a>(
         &'a self,
         component: &str,
         filter: &Filter,
-        routes: &[(RouteId, Date)],
+        routes: &[KnownRoute],
     ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>>;
 
     /// Returns which rows [`query`](Self::query) examines, given that `filter` may be bounded.
-    async fn coverage(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<Coverage>;
+    async fn coverage(&self, filter: &Filter, routes: &[KnownRoute]) -> Result<Coverage>;
 }
 
 pub(crate) struct RowDescription {
@@ -197,7 +197,7 @@ impl RowSummary {
     }
 
     /// Returns `true` if a relay took `route` on, and it is not outstanding, dead or skipped.
-    fn is_delivered_on(&self, route: &RouteId) -> bool {
+    pub(crate) fn is_delivered_on(&self, route: &RouteId) -> bool {
         let mut routed = self.evidence.routed.iter().flatten();
         matches!(self.state(route), RouteState::Delivered)
             && (routed.any(|it| *it == route.fingerprint()) || self.replays(route).is_some())

@@ -17,8 +17,7 @@
 //! Empty arrays are removed. `published` is `true` once nothing is outstanding.
 //!
 //! A delivered route has no entry. `routed` and `reopened` are the [evidence](super::evidence) that
-//! tells it from a route that never had the row. `routed` also marks the sinks that had expired,
-//! which get a dead letter if they return.
+//! tells it from a route that never had the row.
 //!
 //! `nextAttemptAt` is the earliest time at which any instance may attempt the delivery, in Unix
 //! milliseconds of server time. It starts as the row's `pending`. It is absent for deliveries that
@@ -59,6 +58,12 @@ impl RemainingRoutes {
             Self::All => true,
             Self::Only(pending) => pending.iter().any(|pending| pending.route == *route),
         }
+    }
+
+    /// Returns `true` if `route` is outstanding because an operator has replayed it.
+    pub(crate) fn is_replayed(&self, route: &RouteId) -> bool {
+        let is_replay = |it: &PendingDelivery| it.route == *route && it.attempt.replays > 0;
+        matches!(self, Self::Only(pending) if pending.iter().any(is_replay))
     }
 }
 

@@ -306,7 +306,6 @@ pub(crate) struct SinkBacklogMetrics {
     pub(crate) dead: Gauge,
     states: Vec<(String, Gauge)>,
     orphaned: Gauge,
-    expires_in: Gauge,
 }
 
 impl SinkBacklogMetrics {
@@ -324,7 +323,6 @@ impl SinkBacklogMetrics {
             dead: gauge!(DEAD, &tags),
             states: states.iter().cloned().map(state_gauge).collect(),
             orphaned: gauge!(ORPHANED, &tags),
-            expires_in: gauge!(EXPIRES_IN, &tags),
         }
     }
 
@@ -335,11 +333,8 @@ impl SinkBacklogMetrics {
         }
     }
 
-    /// Sets the time until the sink's first orphaned route expires, or `None` if it has none.
-    pub(crate) fn set_orphaned(&self, expires_in: Option<Duration>) {
-        self.orphaned.set(u8::from(expires_in.is_some()));
-        self.expires_in
-            .set(expires_in.map_or(f64::INFINITY, |remaining| remaining.as_secs_f64()));
+    pub(crate) fn set_orphaned(&self, has_orphaned_route: bool) {
+        self.orphaned.set(u8::from(has_orphaned_route));
     }
 
     /// Clears the gauges of a sink that is no longer registered, except for its `dead` letters.
@@ -349,7 +344,7 @@ impl SinkBacklogMetrics {
         self.retrying.set(0);
         self.dead.set(dead as f64);
         self.set_state(None);
-        self.set_orphaned(None);
+        self.set_orphaned(false);
     }
 }
 

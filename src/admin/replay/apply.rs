@@ -20,7 +20,7 @@ use crate::{
     error::Result,
     model::{
         route::RouteId,
-        transition::{RegisteredRoutes, Transition},
+        transition::{RegisteredRoutes, SkipCause, Transition},
     },
     registry::Registry,
     routing::routes::Routes,
@@ -213,10 +213,12 @@ impl Step {
             Self::Unconfirmed if is_replay => Some(Transition::ReopenUnconfirmed(route)),
             Self::Unconfirmed => Some(Transition::DiscardUnconfirmed(route)),
             Self::ClearBackoff => Some(Transition::ClearBackoff(route)),
-            Self::DiscardOutstanding { .. } => {
-                Some(Transition::DiscardOutstanding { registry, route })
-            }
-            Self::DiscardUnroutable => Some(Transition::DiscardUnroutable(route)),
+            Self::DiscardOutstanding { .. } => Some(Transition::SkipOutstanding {
+                registry,
+                route,
+                cause: SkipCause::Discarded,
+            }),
+            Self::DiscardDropped => Some(Transition::DiscardDropped(route)),
             Self::DiscardRow => Some(Transition::DiscardRow(routes)),
         }
     }

@@ -34,7 +34,7 @@ pub(super) enum Step {
         /// When the backoff of a failed delivery ends, in Unix milliseconds.
         retry_at: Option<i64>,
     },
-    DiscardUnroutable,
+    DiscardDropped,
     /// Discard all unfinished deliveries in one update. Every step of the row is of this kind.
     DiscardRow,
     Skip(SkipReason),
@@ -191,7 +191,7 @@ fn discard_steps(
         }
         RouteState::Skipped(skipped) => {
             let step = match skipped.cause {
-                SkipCause::Unroutable => Step::DiscardUnroutable,
+                SkipCause::Unroutable | SkipCause::Abandoned => Step::DiscardDropped,
                 SkipCause::Unconfirmed | SkipCause::ToaManaged => Step::Unconfirmed,
                 _ => return None,
             };
@@ -311,7 +311,7 @@ fn replay_steps(
 
 /// Removes the resends whose label condition the event does not meet. The relay would complete
 /// them without sending anything, which would also pass for a successful canary. An unconfirmed
-/// delivery is kept, because it would otherwise remain an issue.
+/// or abandoned delivery is kept, because it would otherwise remain an issue.
 async fn drop_empty_resends(
     steps: &mut Vec<(RouteId, Step)>,
     outbox: &OutboxHandle,
@@ -321,11 +321,12 @@ async fn drop_empty_resends(
     if !steps.iter().any(|(_, step)| is_resend(step)) {
         return Ok(());
     }
+    let is_abandoned = |route: &RouteId| matches!(stored.row.state(route), RouteState::Skipped(it) if it.cause == SkipCause::Abandoned);
     let (store, id) = (&outbox.store, std::slice::from_ref(&stored.stored.id));
     let stored = store.describe(id).await?.pop();
     if let Some(Ok((row, _))) = stored.map(|it| it.fetched) {
         let is_empty = |route: &RouteId| render(outbox, &row, route).is_empty();
-        steps.retain(|(route, step)| !(is_resend(step) && is_empty(route)));
+        steps.retain(|(route, step)| !is_resend(step) || is_abandoned(route) || !is_empty(route));
     }
     Ok(())
 }

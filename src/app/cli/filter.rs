@@ -110,10 +110,10 @@ impl ValueEnum for StateFilter {
             Self::Retrying => "Outstanding after a failed attempt, or postponed",
             Self::Dead => "Dead-lettered",
             Self::Delivered => {
-                "Finished on every sink and not unroutable, or delivered to the one given with --sink"
+                "Finished on every sink and neither unroutable nor abandoned, or delivered to the one given with --sink"
             }
             Self::Skipped => {
-                "Discarded, expired, cancelled, unroutable, unconfirmed, or from before the sink's start"
+                "Discarded, expired, cancelled, unroutable, abandoned, unconfirmed, or from before the sink's start"
             }
             Self::Unreadable => "Malformed, altered or too large, so it cannot be delivered",
             Self::All => "Outstanding, scheduled, dead-lettered, delivered or skipped",

@@ -172,6 +172,9 @@ impl Init {
             }
             snapshot.check_format(&outbox.component.outbox_name())?;
             self.check_renamed(outbox, &database, &snapshot).await?;
+            if self.name.is_none() && !matches!(outbox.component.origin, Origin::Discovered) {
+                snapshot.check_name(&outbox.component.outbox_name(), &outbox.component.id())?;
+            }
         }
         let mut output = Output::best_effort(options.json);
         for outbox in &outboxes {

@@ -14,7 +14,6 @@ use crate::{
         Date,
         delivery::{Delivery, WAITING_FOR_KEY},
         details::{RowDetails, row_details},
-        format_secs,
         preview::{Rendered, body_json},
         rows::Listing,
     },
@@ -70,13 +69,7 @@ const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
         }
     }),
     ("REASON", |delivery| {
-        let orphaned = delivery.dead_in_seconds.map(format_secs);
-        let orphaned = orphaned.map(|remaining| {
-            format!(
-                "no instance serves this event; the delivery will be dead-lettered in {remaining}"
-            )
-        });
-        Vec::from_iter(delivery.reasons().cloned().chain(orphaned)).join("; ")
+        delivery.reasons().collect::<Vec<_>>().join("; ")
     }),
 ];
 

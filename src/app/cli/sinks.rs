@@ -1,5 +1,7 @@
-//! The `sinks pause`, `sinks resume`, `sinks forget` and `sinks remove` commands.
+//! The `sinks pause`, `sinks resume`, `sinks forget`, `sinks narrow` and `sinks remove` commands.
 
+mod narrow;
+mod removal;
 mod remove;
 
 use clap::Subcommand;
@@ -11,7 +13,7 @@ use super::{
 };
 use crate::admin::{limits::Limits, sinks};
 
-/// Pause, resume or remove a sink, or forget its consumers.
+/// Pause, resume, narrow or remove a sink, or forget its consumers.
 ///
 /// Changes are stored in the database. Every instance applies them within TOA_OUTBOX_INTERVAL.
 #[derive(Subcommand)]
@@ -21,7 +23,8 @@ pub(super) enum SinksCommand {
     /// Pause delivery to a sink.
     ///
     /// Instances stop within TOA_OUTBOX_INTERVAL. Outstanding rows are kept until the sink is
-    /// resumed. Pausing an already paused sink has no effect.
+    /// resumed. Pausing an already paused sink has no effect. A sink of the configuration can be
+    /// paused before its first start.
     #[command(after_help = "Example:
   toa-outbox sinks pause billing --reason 'the ledger is being migrated'")]
     Pause {
@@ -30,6 +33,9 @@ pub(super) enum SinksCommand {
         /// The reason, shown by `status` and the console
         #[arg(long, value_name = "TEXT", default_value = "by an operator")]
         reason: String,
+        /// Accept a sink that is neither registered nor in this configuration
+        #[arg(long)]
+        new: bool,
     },
     /// Resume delivery to a paused sink.
     ///
@@ -66,7 +72,15 @@ pub(super) enum SinksCommand {
         #[arg(value_name = "EXCHANGE", required = true)]
         partitions: Vec<String>,
     },
-    /// Remove an unused sink or route, and drop its outstanding deliveries.
+    /// Stop keeping the events that no running instance of a sink selects.
+    ///
+    /// Run this after you have rolled out narrower `events`. It prints what would be dropped, and
+    /// drops it with --yes. It refuses unless instances of the sink are running, and all of them
+    /// select the same events. Dead letters are kept.
+    #[command(after_help = "Example:
+  toa-outbox sinks narrow billing --yes")]
+    Narrow(narrow::NarrowArgs),
+    /// Remove an unused sink, and drop its outstanding deliveries.
     ///
     /// Rows with no other outstanding delivery are marked as published. Dead letters are kept. A
     /// relay that is still configured with the sink registers it again.
@@ -78,13 +92,14 @@ pub(super) enum SinksCommand {
 impl SinksCommand {
     pub(super) async fn run(self, options: &Options) -> CliResult {
         match self {
-            Self::Pause { name, reason } => pause(&name, &reason, options).await,
+            Self::Pause { name, reason, new } => pause(&name, &reason, new, options).await,
             Self::Resume {
                 name,
                 circuit,
                 limits,
             } => resume(&name, &circuit, &limits.into(), options).await,
             Self::Forget { name, partitions } => forget(&name, &partitions, options).await,
+            Self::Narrow(args) => narrow::run(&args, options).await,
             Self::Remove(args) => remove::run(&args, options).await,
         }
     }
@@ -95,9 +110,10 @@ pub(super) fn format_count(count: u64, truncated: bool) -> String {
     format!("{count}{suffix}")
 }
 
-async fn pause(name: &str, reason: &str, options: &Options) -> CliResult {
-    let database = options.load_config()?.connect().await?;
-    let (pause, is_new) = sinks::pause(&database, name, reason).await?;
+async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) -> CliResult {
+    let config = options.load_config()?;
+    let may_be_new = may_be_new || config.selectors().any(|(sink, _)| sink == name);
+    let (pause, is_new) = sinks::pause(&config.connect().await?, name, reason, may_be_new).await?;
     let (circuit, reason) = (&pause.circuit, &pause.reason);
     let document = json!({ "sink": name, "circuit": circuit, "reason": reason, "done": is_new });
     let status = if is_new {

@@ -33,7 +33,7 @@ fn assumed_sink() -> Result<Option<SinkConfig>> {
 
 impl Config {
     /// Returns the name and the events of each sink, or of the default sink if there is none.
-    pub(super) fn selectors(&self) -> impl Iterator<Item = (&str, &Selector)> {
+    pub(crate) fn selectors(&self) -> impl Iterator<Item = (&str, &Selector)> {
         let assumed = self
             .sinks
             .is_empty()

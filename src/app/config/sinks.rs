@@ -27,7 +27,7 @@ use crate::{
         DEFAULT_SINK,
         config::{Context, KINDS, Kind, OPTIONAL_KINDS, Target},
         default_selector, name_error,
-        options::{AfterOutage, SinkOptions},
+        options::{AfterOutage, START_NEEDS_CURSOR, SinkOptions},
     },
     util::clock::format_duration,
 };
@@ -333,9 +333,12 @@ impl SinkTable {
         };
         let start = self.start.unwrap_or(default_start);
         options.starts_now = start == Start::Now;
+        if options.starts_now && !order.has_cursor() {
+            return Err(section.error("start", START_NEEDS_CURSOR));
+        }
         if start != default_start && start != Start::Now {
             let (default, order) = (json!(default_start), json!(order));
-            let problem = format!("expected {default} or \"now\" with order = {order}");
+            let problem = format!("expected {default}, the default with order = {order}");
             return Err(section.error("start", problem));
         }
         let retry = self.retry.unwrap_or(default_retry);

@@ -372,7 +372,7 @@ async fn apply(
 async fn pause_sink(console: &Console, fields: &Fields) -> Result<String> {
     let sink = fields.get("sink").unwrap_or_default();
     let reason = fields.get("reason").unwrap_or("paused by an operator");
-    let (pause, is_new) = pause(&console.database, sink, reason).await?;
+    let (pause, is_new) = pause(&console.database, sink, reason, false).await?;
     Ok(if is_new {
         "sink paused; instances stop delivering within a few seconds".into()
     } else {

@@ -99,7 +99,7 @@ fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
     }
     issue.sink.as_ref() == Some(&stats.sink)
         && match issue.kind {
-            DeadLetters | Missed => stats.is_dead,
+            DeadLetters => stats.is_dead,
             _ if stats.is_dead => false,
             Paused => is_paused,
             SinkFailing | PollFailing | RecordingFailing => failure.is_blocked && !is_paused,
@@ -292,9 +292,10 @@ fn remedy(issue: &Issue, alike: &[&Issue], session: &Session) -> Markup {
     };
     match (issue.kind, &issue.sink) {
         (IssueKind::Unroutable, _) => skipped("unroutable"),
+        (IssueKind::Abandoned, _) => skipped("abandoned"),
         (IssueKind::Unconfirmed, _) => skipped("unconfirmed"),
         (IssueKind::UnreadableRows, _) => rows("unreadable"),
-        (IssueKind::DeadLetters | IssueKind::Missed, _) => rows("dead"),
+        (IssueKind::DeadLetters, _) => rows("dead"),
         (
             IssueKind::Lagging | IssueKind::NoRelay | IssueKind::NoSink | IssueKind::UnknownRoute,
             _,

@@ -121,7 +121,7 @@ fn stat_tiles(status: &Status) -> Markup {
             (tile("/rows", "Unpublished rows", format_sum(unpublished), false))
             (tile("/rows", "Oldest unpublished", oldest.map_or_else(|| "-".into(), format_secs), has_issue(IssueKind::Lagging)))
             (tile("/failures", "Retrying", retrying, has_issue(IssueKind::Retrying)))
-            (tile("/rows?state=dead", "Dead letters", dead, has_issue(IssueKind::DeadLetters) || has_issue(IssueKind::Missed)))
+            (tile("/rows?state=dead", "Dead letters", dead, has_issue(IssueKind::DeadLetters)))
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::{
         delivery::{Delivery, DeliveryState, WAITING_FOR_KEY},
         details::{RowDetails, row_details},
         diff::FieldChange,
-        format_secs, invalid_arg,
+        invalid_arg,
         preview::{Rendered, body_json},
     },
     error::Result,
@@ -112,7 +112,7 @@ impl Row {
             DeliveryState::Dead => html! { (replay("dead")) (discard("dead")) },
             DeliveryState::Skipped if delivery.skipped_at.is_some() => html! {
                 (replay("skipped"))
-                @if delivery.skip_reason == Some(SkipCause::Unroutable.as_str()) { (discard("skipped")) }
+                @if SkipCause::DROPPED.iter().any(|it| delivery.skip_reason == Some(it.as_str())) { (discard("skipped")) }
             },
             DeliveryState::Outstanding => discard("outstanding"),
             DeliveryState::Delivered => review("Resend", "replay", "delivered"),
@@ -175,9 +175,6 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
         },
         html! {
             @for reason in delivery.reasons() { p { (reason) } }
-            @if let Some(remaining) = delivery.dead_in_seconds {
-                p { "No instance serves this route. The delivery will be dead-lettered in " (format_secs(remaining)) "." }
-            }
         },
         actions,
     ]

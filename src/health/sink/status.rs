@@ -67,12 +67,16 @@ pub(crate) struct SinkStatus {
     pub(crate) silent: Vec<String>,
     /// The number of distinct declarations among them. Above 1 during a rolling deploy.
     pub(crate) declarations: usize,
-    /// Time since the registration was last renewed.
-    pub(crate) last_served_seconds: u64,
-    pub(crate) orphaned: Vec<OrphanedRoute>,
-    /// A pattern from an earlier `events` setting that an orphaned route comes from.
+    /// The labels of the registered routes that no instance serves.
+    pub(crate) orphaned: Vec<String>,
+    /// Whether live instances discover outboxes for the sink, but no longer select this one.
     #[serde(skip)]
-    pub(crate) former_pattern: Option<String>,
+    pub(crate) is_deselected: bool,
+    /// The grace period of a handler.
+    #[serde(skip)]
+    pub(crate) grace: Option<Duration>,
+    /// Whether it is a handler whose grace period has passed.
+    pub(crate) is_abandoned: bool,
     pub(crate) paused: Option<Pause>,
     /// Outstanding rows. New and partially delivered rows are each counted up to [`MAX_COUNT`].
     pub(crate) outstanding: u64,
@@ -91,8 +95,8 @@ pub(crate) struct SinkStatus {
     pub(crate) reported: Vec<HealthIssue>,
     pub(crate) dead: u64,
     pub(crate) dead_more: bool,
-    /// Those of the dead letters that no instance was running for, and that can be replayed now.
-    pub(crate) missed: u64,
+    /// The retained rows that were skipped while the handler was abandoned.
+    pub(crate) abandoned: u64,
     /// The rows with a dropped message, for each partition that has had a consumer.
     pub(crate) unroutable: BTreeMap<String, u64>,
     /// The rows that someone else finished, although the sink should have had them.
@@ -122,23 +126,12 @@ pub(crate) enum Scope {
     Discovered,
 }
 
-/// A registered route that no instance serves.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct OrphanedRoute {
-    #[serde(rename = "route")]
-    pub(crate) label: String,
-    pub(crate) last_seen_seconds: u64,
-    /// Time until the route's outstanding deliveries are dead-lettered.
-    pub(crate) dead_in_seconds: u64,
-}
-
 /// The rows of one outbox that concern one sink.
 #[derive(Default)]
 pub(crate) struct SinkCounts {
     pub(crate) outstanding: BacklogStats,
     pub(crate) dead: u64,
-    pub(crate) missed: u64,
+    pub(crate) abandoned: u64,
     pub(crate) unroutable: BTreeMap<String, u64>,
     pub(crate) unconfirmed: u64,
     pub(crate) toa: ToaRows,
@@ -228,14 +221,13 @@ impl SinkCounts {
             let filter = RowFilter::OutstandingFor(&sink.sink);
             counts.outstanding = store.stats(filter, MAX_COUNT).await?;
         }
-        counts.dead = store.count_dead(&sink.sink, None, MAX_COUNT).await?;
-        if counts.dead > 0 && !sink.is_removed() {
-            let labels = Vec::from_iter(sink.routes.iter().map(|it| &*it.route.label));
-            counts.missed = store
-                .count_dead(&sink.sink, Some(&labels), MAX_COUNT)
-                .await?;
+        counts.dead = store.count_dead(&sink.sink, MAX_COUNT).await?;
+        if sink.grace.is_some() {
+            let dropped = store.count_dropped(&sink.sink, &[""], MAX_COUNT).await?;
+            counts.abandoned = dropped.iter().map(|(_, rows)| rows).sum();
+        } else {
+            counts.unroutable = count_unroutable(store, registry, sink).await?;
         }
-        counts.unroutable = count_unroutable(store, registry, sink).await?;
         Ok(counts)
     }
 }
@@ -251,7 +243,7 @@ async fn count_unregistered_dead(
         .unregistered_dead_sinks(&registered, MAX_COUNT)
         .await?
     {
-        let count = store.count_dead(&sink, None, MAX_COUNT).await?;
+        let count = store.count_dead(&sink, MAX_COUNT).await?;
         counts.extend((count > 0).then_some((sink, count)));
     }
     Ok(counts)
@@ -286,7 +278,7 @@ async fn count_unroutable(
     let expected = registry.consumers(&sink.sink).expected();
     let expected: Vec<_> = expected.map(|name| sanitize_error(name)).collect();
     let partitions: Vec<_> = expected.iter().map(|name| &**name).chain([""]).collect();
-    let counts = store.count_unroutable(&sink.sink, &partitions, MAX_COUNT);
+    let counts = store.count_dropped(&sink.sink, &partitions, MAX_COUNT);
     Ok(BTreeMap::from_iter(counts.await?))
 }
 
@@ -306,13 +298,15 @@ impl SinkStatus {
             routes.retain(is_named);
         }
         routes.sort_by(|a, b| a.route.cmp(&b.route));
-        let orphaned = |registration| OrphanedRoute::detect(registration, &sink.outbox, membership);
-        let mut orphaned: Vec<OrphanedRoute> = routes.iter().filter_map(orphaned).collect();
+        let mut orphaned: Vec<String> = routes
+            .iter()
+            .filter(|entry| !membership.is_covered(&sink.outbox, &entry.route))
+            .map(|entry| entry.route.label.to_string())
+            .collect();
         let serving = routes
             .iter()
             .flat_map(|registration| membership.served_by(&sink.outbox, &registration.route));
         let mut serving: BTreeSet<&str> = serving.collect();
-        let last_seen = routes.iter().map(|registration| registration.age).min();
         // A discovering sidecar claims the routes of a new outbox only once it has a row.
         let record = snapshot.outbox(&sink.outbox);
         let is_unused = outstanding.rows == 0 && record.is_none_or(|it| !it.is_used());
@@ -331,13 +325,13 @@ impl SinkStatus {
             let route = RouteId::new(&sink.sink, label);
             let is_replaced = membership.served_by(&sink.outbox, &route).is_empty()
                 && membership.is_covered(&sink.outbox, &route);
-            !is_replaced && orphaned.iter().all(|it| it.label != *label)
+            !is_replaced && orphaned.iter().all(|it| it != label)
         };
-        let orphaned_labels = Vec::from_iter(orphaned.iter().map(|it| &*it.label));
         let reported = snapshot.issues(&sink.outbox, &sink.sink, membership);
         let mut used = Vec::from_iter(routes.iter().map(|it| it.route.clone()));
         retain_used(&mut used, &counts.unused);
-        let former_pattern = snapshot.former_pattern(sink, &orphaned_labels);
+        let selectors = snapshot.live_selectors(&sink.sink, membership);
+        let is_selected = |selector: &&RouteId| snapshot.selects(selector, &sink.outbox);
         Self {
             sink: sink.sink.clone(),
             outbox: sink.outbox.clone(),
@@ -358,9 +352,12 @@ impl SinkStatus {
             silent: silent.map(str::to_owned).collect(),
             served_by: serving.into_iter().map(str::to_owned).collect(),
             declarations: membership.declarations(&sink.outbox, &sink.sink),
-            last_served_seconds: last_seen.unwrap_or_default().as_secs(),
             orphaned,
-            former_pattern,
+            is_deselected: !sink.is_declared()
+                && !selectors.is_empty()
+                && !selectors.iter().any(is_selected),
+            grace: sink.grace,
+            is_abandoned: sink.is_abandoned,
             paused: snapshot.paused.get(&sink.sink).cloned(),
             outstanding: outstanding.rows,
             outstanding_more: is_truncated(outstanding.rows),
@@ -373,35 +370,10 @@ impl SinkStatus {
             reported: reported.cloned().collect(),
             dead: counts.dead,
             dead_more: is_truncated(counts.dead),
-            missed: counts.missed,
+            abandoned: counts.abandoned,
             unroutable: counts.unroutable,
             unconfirmed: counts.unconfirmed,
             toa: counts.toa,
         }
-    }
-
-    /// Returns the time until the first orphaned route expires.
-    pub(crate) fn dead_in_seconds(&self) -> Option<u64> {
-        let orphaned = self.orphaned.iter();
-        orphaned.map(|orphan| orphan.dead_in_seconds).min()
-    }
-}
-
-impl OrphanedRoute {
-    /// Returns `None` if a live member serves the route, or a pattern that covers it.
-    pub(crate) fn detect(
-        registration: &Registration,
-        outbox: &str,
-        membership: &MembershipSnapshot,
-    ) -> Option<Self> {
-        let is_covered = membership.is_covered(outbox, &registration.route);
-        (!is_covered).then(|| Self {
-            label: registration.route.label.to_string(),
-            last_seen_seconds: registration.age.as_secs(),
-            dead_in_seconds: registration
-                .grace
-                .saturating_sub(registration.age)
-                .as_secs(),
-        })
     }
 }

@@ -101,6 +101,16 @@ impl MembershipSnapshot {
         served.any(|served| covers_route(served, &name))
     }
 
+    /// Returns `false` if it is certain that no live instance runs `sink` for the outbox. A member
+    /// has no routes while it starts, or while its sink keeps failing.
+    pub(crate) fn may_run(&self, outbox: &str, sink: &str) -> bool {
+        let Some(group) = self.groups.get(sink) else {
+            return self.parse_errors.contains_key(sink);
+        };
+        group.live().any(|member| member.routes.is_empty())
+            || group.serving(outbox).any(|member| group.is_alive(member))
+    }
+
     /// Counts the distinct combinations of declaration and routes with which live members serve
     /// `sink` for the outbox.
     pub(crate) fn declarations(&self, outbox: &str, sink: &str) -> usize {

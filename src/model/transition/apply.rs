@@ -58,19 +58,6 @@ impl Transition<'_> {
                     row.dead_letter(route, entry.attempt, error, now);
                 }
             }
-            Self::DeadLetterScheduled(route) => {
-                row.dead_letter(route, Attempt::default(), ORPHANED, now);
-                (row.has_malformed_dead, row.published_at) = (false, None);
-                return Some(row);
-            }
-            Self::DeadLetterMissed(route) => {
-                row.dead_letter(route, Attempt::default(), ORPHANED, now);
-            }
-            Self::SkipBacklog { routes, .. } => {
-                for route in routes {
-                    row.skip_delivery(route, SkipCause::BeforeStart, now);
-                }
-            }
             Self::AddRoutes { routes, .. } => routes.iter().for_each(|route| row.add_route(route)),
             Self::Reassign { from, to } => row.reassign(from, to),
             Self::Cancel { route, .. } => row.skip_delivery(route, SkipCause::Cancelled, now),
@@ -104,8 +91,8 @@ impl Transition<'_> {
             Self::Discard(letter) => {
                 row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
             }
-            Self::DiscardUnroutable(route) => {
-                let replays = row.unroutable(route).map_or(0, |entry| entry.replays);
+            Self::DiscardDropped(route) => {
+                let replays = row.dropped(route).map_or(0, |entry| entry.replays);
                 row.skip(route.clone(), replays, SkipCause::Discarded, now);
             }
             Self::DiscardRow(routes) => {
@@ -114,9 +101,7 @@ impl Transition<'_> {
                     row.skip(route.clone(), 0, SkipCause::Discarded, now);
                 }
             }
-            Self::DiscardOutstanding { route, .. } => {
-                row.skip_delivery(route, SkipCause::Discarded, now);
-            }
+            Self::SkipOutstanding { route, cause, .. } => row.skip_delivery(route, cause, now),
             Self::ClearBackoff(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
                     entry.next_attempt_at = entry.next_attempt_at.min(Some(now.0));
@@ -132,9 +117,8 @@ impl Transition<'_> {
             Self::Publish { registry }
             | Self::Complete { registry, .. }
             | Self::DeadLetterOrphans { registry, .. }
-            | Self::SkipBacklog { registry, .. }
             | Self::AddRoutes { registry, .. }
-            | Self::DiscardOutstanding { registry, .. } => Some(registry),
+            | Self::SkipOutstanding { registry, .. } => Some(registry),
             _ => None,
         }
     }
@@ -150,20 +134,12 @@ impl Transition<'_> {
         let has_ended_any = !row.dead.is_empty() || !row.skipped.is_empty();
         let is_early = !row.is_routed() && row.not_before.is_some_and(|due| due > now);
         match *self {
-            Self::DeadLetterScheduled(route) => {
-                !row.is_routed() && row.not_before.is_some() && !row.is_unfinished(route)
-            }
             Self::DiscardRow(_) => !row.is_published || row.published_at.is_none(),
             _ if is_early => false,
             Self::Publish { .. } => !row.is_routed() && !has_ended_any && !row.has_malformed_dead,
             Self::Complete { .. } | Self::DeadLetterOrphans { .. } => {
                 !row.is_published || has_ended_any
             }
-            Self::DeadLetterMissed(route) => {
-                let mut routed = row.routed.iter().flatten();
-                row.is_routed() && !routed.any(|it| *it == route.fingerprint()) && !row.names(route)
-            }
-            Self::SkipBacklog { .. } => !row.is_routed(),
             Self::AddRoutes { .. } => true,
             Self::Reassign { from, .. } => row.delivery(from).is_some(),
             Self::Cancel { route, read_at } => is_fresh(read_at) && row.delivery(route).is_some(),
@@ -184,10 +160,10 @@ impl Transition<'_> {
                     |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
                 row.is_routed() && row.dead.iter().any(is_same)
             }
-            Self::DiscardOutstanding { route, .. } => {
+            Self::SkipOutstanding { route, .. } => {
                 !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
             }
-            Self::DiscardUnroutable(route) => row.is_routed() && row.unroutable(route).is_some(),
+            Self::DiscardDropped(route) => row.is_routed() && row.dropped(route).is_some(),
             Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
             Self::ReopenUnconfirmed(route) | Self::DiscardUnconfirmed(route) => {
                 row.is_routed() && row.dead.iter().all(|dead| dead.route != *route)
@@ -207,26 +183,13 @@ impl RowState {
         self.is_published || self.deliveries.is_some()
     }
 
-    /// Returns `true` if any list has an entry for the message of `route`. All patterns of a sink
-    /// share one message. Routing and backfills also list patterns that do not select the event, so
-    /// another pattern counts only if it is dead, skipped or replayed.
-    fn names(&self, route: &RouteId) -> bool {
-        let is_same =
-            |it: &RouteId| it == route || it.sink == route.sink && route.kind() == EventKind::Named;
-        let mut reopened = self.reopened.iter();
-        self.delivery(route).is_some()
-            || self.dead.iter().any(|it| is_same(&it.route))
-            || self.skipped.iter().any(|it| is_same(&it.route))
-            || reopened.any(|(it, replays)| it == route || *replays > 0 && is_same(it))
-    }
-
     pub(crate) fn is_unfinished(&self, route: &RouteId) -> bool {
         self.delivery(route).is_some() || self.dead.iter().any(|dead| dead.route == *route)
     }
 
-    fn unroutable(&self, route: &RouteId) -> Option<&SkippedDelivery> {
+    fn dropped(&self, route: &RouteId) -> Option<&SkippedDelivery> {
         let mut skipped = self.skipped.iter();
-        skipped.find(|entry| entry.route == *route && entry.cause == SkipCause::Unroutable)
+        skipped.find(|entry| entry.route == *route && SkipCause::DROPPED.contains(&entry.cause))
     }
 
     fn delivery(&self, route: &RouteId) -> Option<&PendingDelivery> {
@@ -361,7 +324,7 @@ impl RowState {
             route,
             replays,
             cause,
-            partition: None,
+            partition: SkipCause::DROPPED.contains(&cause).then(String::new),
             at,
         });
     }

@@ -109,7 +109,7 @@ fn only_an_unroutable_delivery_is_discarded_as_one() {
         (route("log"), DeliveryUpdate::Filtered { attempt }),
     ];
     let row = complete(&registry(), &updates);
-    let discard = |sink| Transition::DiscardUnroutable(&route(sink)).apply(&row, Date(2000));
+    let discard = |sink| Transition::DiscardDropped(&route(sink)).apply(&row, Date(2000));
     let causes = Vec::from_iter(discard("hook").unwrap().skipped.iter().map(|it| it.cause));
     assert_eq!(causes, [SkipCause::Filtered, SkipCause::Discarded]);
     assert_eq!(discard("log"), None);

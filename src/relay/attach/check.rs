@@ -40,13 +40,18 @@ pub(super) fn orders(requests: &[RegistrationRequest], snapshot: &RegistrySnapsh
     })
 }
 
-/// Fails if only a newer release can route the rows of `component`, or if it has too many routes.
+/// Fails if only a newer release can route the rows of `component`, if it is declared under another
+/// name than its outbox has, or if it has too many routes.
 pub(super) fn routes(
     component: &Component,
     routes: &Routes,
     snapshot: &RegistrySnapshot,
 ) -> Result<()> {
-    snapshot.check_format(&component.outbox_name())?;
+    let outbox = component.outbox_name();
+    snapshot.check_format(&outbox)?;
+    if routes.is_declared() {
+        snapshot.check_name(&outbox, &component.id())?;
+    }
     routes.check_limit(component.id())
 }
 

@@ -11,13 +11,13 @@ use futures::{StreamExt, stream};
 
 use super::{
     Attacher, PlannedOutbox, check,
-    registration::{self, Activation, BacklogSkips},
+    registration::{self, Activation, starting_now},
 };
 use crate::{
     error::{Error, Result},
     model::sink::IssueScope,
     registry::{
-        RegistrySnapshot,
+        Author,
         cursors::Watermarks,
         discovery::{SkipReason, discover},
     },
@@ -63,17 +63,16 @@ pub(crate) struct Found {
     components: Vec<Component>,
     /// Those that are unreadable, or were renamed with a backlog.
     failures: Vec<AttachFailure>,
-    /// Empty after the first round, because a sink skips its backlog only when it is registered.
-    skips: BacklogSkips,
+    /// The sinks that are [`starting_now`]. Empty after the first round.
+    starting: Vec<String>,
 }
 
 /// What earlier rounds have found.
 #[derive(Default)]
 pub(crate) struct Discovery {
     prepared: Mutex<HashSet<String>>,
-    /// The outboxes that no local sink matches, each with the number of its component names. A new
-    /// name may make it match.
-    unmatched: Mutex<HashMap<String, usize>>,
+    /// The outboxes that no local sink matches, each with its name. A new name may make it match.
+    unmatched: Mutex<HashMap<String, String>>,
     /// The last logged skip reason of each skipped outbox.
     skipped: Mutex<HashMap<String, Discriminant<SkipReason>>>,
     /// The renamed outboxes that were found to have only finished rows.
@@ -105,16 +104,30 @@ impl Discovery {
             check::streams(&database, sink).await?;
         }
         attacher.watermarks = Watermarks::open(&database, ordered).await?;
+
         // An unreadable outbox keeps its backlog, even for a sink that starts now.
         let mut found = self.find(attacher).await?;
-        let components = found.components.iter();
-        let stores: Vec<StoreRef> = components
-            .filter(|it| snapshot.newer_format(&it.outbox_name()).is_none())
-            .map(|it| open_store(&database, it))
-            .collect();
-        found.skips =
-            BacklogSkips::find(&database, &found.components, &requests, &snapshot).await?;
-        let activation = attacher.register(requests, &stores, &found.skips).await?;
+        found.starting = starting_now(&requests, &snapshot);
+        let mut stores: Vec<StoreRef> = Vec::new();
+        for component in &found.components {
+            let outbox = component.outbox_name();
+            let is_passed_over = requests.iter().any(|request| {
+                found.starting.contains(&request.id.sink) && snapshot.would_route(request, &outbox)
+            });
+            if is_passed_over && snapshot.newer_format(&outbox).is_none() {
+                // Without a manifest, the rows that this finishes would pass for someone's history.
+                let store = open_store(&database, component);
+                let (registry, retention) = (&attacher.cache.registry, attacher.settings.retention);
+                registry
+                    .write_manifest(&*store, &snapshot, Author::Discovery, retention)
+                    .await?;
+                stores.push(store);
+            }
+        }
+
+        let activation = attacher
+            .register(requests, &stores, &found.starting)
+            .await?;
         Ok((activation, found))
     }
 
@@ -123,7 +136,11 @@ impl Discovery {
         let (database, snapshot) = (attacher.database(), attacher.cache.snapshot());
         let is_known = |name: &str| {
             lock(&self.prepared).contains(name)
-                || lock(&self.unmatched).get(name) == Some(&snapshot.aliases(name).len())
+                || lock(&self.unmatched).get(name).is_some_and(|known| {
+                    snapshot
+                        .stored_name(name)
+                        .is_none_or(|stored| stored == known)
+                })
         };
         let is_local = |sink: &String| attacher.workers.iter().any(|it| *it.name == **sink);
         let mut found = Found::default();
@@ -167,7 +184,7 @@ impl Discovery {
         &self,
         attacher: &Attacher,
         found: Found,
-        routes: impl Fn(&Component, &RegistrySnapshot) -> Result<Routes>,
+        routes: impl Fn(&Component) -> Result<Routes>,
     ) -> (Vec<PlannedOutbox>, Vec<AttachFailure>) {
         let (mut outboxes, mut failures) = (Vec::new(), found.failures);
         // The cached snapshot may lack the component name that a new outbox's writer declared.
@@ -177,14 +194,14 @@ impl Discovery {
             failures.push(error.into());
             return (outboxes, failures);
         }
-        let (snapshot, skips) = (&attacher.cache.snapshot(), &found.skips);
+        let (snapshot, starting) = (&attacher.cache.snapshot(), &found.starting);
         let prepare = |component| {
-            let planned = routes(component, snapshot)
-                .and_then(|routes| attacher.plan_if_routed(component, routes));
+            let planned =
+                routes(component).and_then(|routes| attacher.plan_if_routed(component, routes));
             async move {
                 let planned = planned?;
                 if let Some(outbox) = &planned {
-                    attacher.prepare(outbox, snapshot, skips).await?;
+                    attacher.prepare(outbox, snapshot, starting).await?;
                 }
                 Ok::<_, Error>(planned)
             }
@@ -199,8 +216,7 @@ impl Discovery {
                     outboxes.push(outbox);
                 }
                 Ok(None) => {
-                    let names = snapshot.aliases(&name).len();
-                    lock(&self.unmatched).insert(name, names);
+                    lock(&self.unmatched).insert(name, component.id());
                 }
                 Err(error) => failures.push(AttachFailure::new(component, error)),
             }

@@ -4,40 +4,28 @@
 //! before every update. Only a writer that omits rows while it knows of no sink needs time to
 //! notice, which delays the sink's [`Activation`].
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
-use super::spool::{SpoolReader, SpoolWriter};
 use crate::{
-    error::{BoxError, Error, Result},
-    model::{
-        route::RouteId,
-        row::{Date, RowRef},
-        sink::IssueScope,
-    },
-    operations::Operations,
+    error::Result,
+    model::{route::RouteId, row::Date},
     registry::{
-        DEFAULT_GRACE, RegistrationId, RegistrationRequest, RegistrySnapshot,
+        RegistrationId, RegistrationRequest, RegistrySnapshot,
         cache::{RegistryCache, refresh_interval},
     },
-    relay::{
-        pipeline::completer::BATCH_SIZE,
-        upkeep::cleanup::{expire_if_orphaned, reassign_route, skip_rows},
-    },
-    routing::{component::Component, routes::Routes},
+    relay::upkeep::cleanup::route_backlog,
+    routing::routes::Routes,
     settings::Settings,
     sink::options::SinkOptions,
-    store::{DatabaseRef, RowClass, StoreRef},
-    util::{clock::format_duration, task::spawn},
+    store::StoreRef,
+    util::clock::format_duration,
 };
 
 /// The number of concurrent registrations.
 const CONCURRENCY: usize = 16;
-
-/// How long a backlog that could not be skipped is reported. Skipping is never repeated.
-const UNSKIPPED_NOTICE: Duration = Duration::from_secs(60 * 60);
 
 /// Returns the registration of a sink for one declared outbox, or for all discovered ones.
 pub(super) fn request(
@@ -47,9 +35,9 @@ pub(super) fn request(
     routes: Vec<RouteId>,
     settings: &Settings,
 ) -> RegistrationRequest {
-    // Leave time for several renewals.
+    // Leave time for a handler that has registered to join its group.
     let min_grace = refresh_interval(settings.interval) * 4;
-    let grace = options.grace.map_or(DEFAULT_GRACE, |it| it.max(min_grace));
+    let grace = options.grace.map(|grace| grace.max(min_grace));
     RegistrationRequest {
         id: RegistrationId::new(outbox, sink),
         kind: options.kind,
@@ -75,45 +63,20 @@ pub(super) fn declared_requests(
     requests.filter(|it| !it.routes.is_empty()).collect()
 }
 
-/// For each outbox, the sinks that skip its backlog if this instance is the first to register them.
+/// Returns the sinks that start at the end of their outboxes.
 ///
-/// A sink must not skip rows that have waited for it. So it has to be new to the outbox, to its
-/// former name if the database reveals that, and to the other outboxes of its component.
-#[derive(Default)]
-pub(super) struct BacklogSkips(BTreeMap<String, Vec<String>>);
-
-impl BacklogSkips {
-    /// Call this before modifying the outboxes, which may remove the traces of a rename.
-    pub(super) async fn find(
-        database: &DatabaseRef,
-        components: &[Component],
-        requests: &[RegistrationRequest],
-        snapshot: &RegistrySnapshot,
-    ) -> Result<Self> {
-        let starting = requests.iter().filter(|it| it.starts_now).map(|it| &it.id);
-        let starting = Vec::from_iter(starting.filter(|id| snapshot.is_first(id, &[])));
-        if starting.is_empty() {
-            return Ok(Self::default());
-        }
-        let renames = database.former_names(&snapshot.outboxes_by_id()).await?;
-        let sinks = components.iter().map(|component| {
-            let outbox = component.outbox_name();
-            let former = renames.iter().filter(|(name, _)| *name == outbox);
-            let mut outboxes = snapshot.component_outboxes(&outbox, Some(&component.id()));
-            outboxes.extend(former.map(|(_, former)| &**former));
-            outboxes.push(&outbox);
-            let is_new =
-                |id: &&&RegistrationId| id.covers(&outbox) && snapshot.is_first(id, &outboxes);
-            let sinks = starting.iter().filter(is_new).map(|id| id.sink.clone());
-            (outbox.clone(), sinks.collect())
-        });
-        Ok(Self(sinks.collect()))
-    }
-
-    pub(super) fn contains(&self, outbox: &str, sink: &str) -> bool {
-        let sinks = self.0.get(outbox);
-        sinks.is_some_and(|sinks| sinks.iter().any(|it| it == sink))
-    }
+/// A sink must not pass over rows that have waited for it, perhaps in a table with another name. So
+/// it starts now only if it is new to the whole database.
+pub(super) fn starting_now(
+    requests: &[RegistrationRequest],
+    snapshot: &RegistrySnapshot,
+) -> Vec<String> {
+    let registered = snapshot.sink_names();
+    requests
+        .iter()
+        .filter(|request| request.starts_now && !registered.contains(&*request.id.sink))
+        .map(|request| request.id.sink.clone())
+        .collect()
 }
 
 /// The times at which this instance's sinks become active.
@@ -159,68 +122,69 @@ impl Activation {
 }
 
 /// Registers `requests`. From then on, rows stay outstanding for these sinks even while no instance
-/// runs. The cache's snapshot must predate all of these registrations.
+/// runs.
 ///
-/// `outboxes` are the existing outboxes in their scopes. If this call creates the registration of a
-/// `starting` sink, it skips the rows that were due there beforehand.
+/// `outboxes` are the existing outboxes in their scopes. Their rows are first routed without the
+/// sinks that are [`starting_now`], but with all others.
 ///
 /// # Errors
 ///
-/// [`Error::Setting`] if a sink is registered with a conflicting order, and [`Error::Store`] or
-/// [`Error::File`] if the registry cannot be written or a backlog cannot be listed.
+/// [`Error::Setting`](crate::Error::Setting) if a sink is registered with a conflicting order, and
+/// [`Error::Store`](crate::Error::Store) if the registry or such an outbox cannot be written.
 pub(super) async fn register(
     cache: &RegistryCache,
     requests: &[RegistrationRequest],
     outboxes: &[StoreRef],
-    starting: &BacklogSkips,
-    operations: &Operations,
+    starting: &[String],
 ) -> Result<Activation> {
-    let (registry, before) = (&cache.registry, cache.snapshot());
-    let mut backlogs = Vec::new();
+    // Preparing an outbox may have taken it out of discovery.
+    let before = cache.refresh().await?;
+    let (late, early): (Vec<_>, Vec<_>) = requests
+        .iter()
+        .partition(|it| starting.contains(&it.id.sink));
+
+    register_all(cache, &early, &before).await?;
     for store in outboxes {
-        // A registration replaces the expired selector that implies such a gap.
-        registry.record_gaps(store.outbox(), &before).await?;
-        let mut sinks = requests.iter().map(|request| &request.id.sink);
-        if sinks.any(|sink| starting.contains(store.outbox(), sink)) {
-            backlogs.extend(list_backlog(store).await?.map(|ids| (store, ids)));
+        if late.iter().any(|it| before.would_route(it, store.outbox())) {
+            route_backlog(store, starting, &cache.registry).await?;
         }
     }
-    let register = |request| registry.register(request, &before);
-    let registered = stream::iter(requests.iter().map(register).collect::<Vec<_>>());
-    let created: Vec<bool> = registered.buffered(CONCURRENCY).try_collect().await?;
+    register_all(cache, &late, &before).await?;
     let activation = activate(cache, requests).await?;
-    // Skipping fixes a row's routes, so it must follow the registration of all sinks.
-    let created = requests.iter().zip(created).filter(|(_, is_new)| *is_new);
-    let created: Vec<&RegistrationId> = created.map(|(request, _)| &request.id).collect();
-    for (store, ids) in backlogs {
-        let outbox = store.name();
-        let mut sinks = created.clone();
-        sinks.retain(|id| starting.contains(store.outbox(), &id.sink));
-        if let Err(error) = skip(cache, store, &sinks, ids).await {
-            tracing::warn!(outbox, %error, "cannot skip the backlog, delivering the rest of it");
-            let cause = format!(
-                "the sink starts now, but gets the backlog of {outbox}, which could not be \
-                 skipped: {error}"
-            );
-            let sinks = sinks.iter().map(|id| Arc::from(&*id.sink)).collect();
-            let notice = operations.add_failure(cause, IssueScope::Auxiliary, Some(sinks));
-            spawn(async move {
-                sleep(UNSKIPPED_NOTICE).await;
-                drop(notice);
-            });
-        }
-    }
-    for store in outboxes {
-        expire_displaced(cache, store).await?;
-    }
+
     // A removed sink that returns unordered may have left a cursor behind.
-    for sink in cache.snapshot().sinks().filter(|sink| !sink.has_cursor()) {
-        let id = sink.source();
-        if created.contains(&&id) && before.active_at(&id).is_some() {
-            registry.delete_cursor(sink).await?;
+    for sink in before
+        .sinks()
+        .filter(|it| it.is_removed() && it.has_cursor())
+    {
+        let returns_unordered = |request: &RegistrationRequest| {
+            request.id.sink == sink.sink
+                && request.id.covers(&sink.outbox)
+                && !request.order.has_cursor()
+        };
+        if requests.iter().any(returns_unordered) {
+            cache
+                .registry
+                .delete_cursor(&sink.outbox, &sink.sink)
+                .await?;
         }
     }
     Ok(activation)
+}
+
+async fn register_all(
+    cache: &RegistryCache,
+    requests: &[&RegistrationRequest],
+    snapshot: &RegistrySnapshot,
+) -> Result<()> {
+    let registrations: Vec<_> = requests
+        .iter()
+        .map(|request| cache.registry.register(request, snapshot))
+        .collect();
+    stream::iter(registrations)
+        .buffered(CONCURRENCY)
+        .try_collect()
+        .await
 }
 
 /// Brings the activation of each sink forward to when the writers in its scope will have seen it.
@@ -241,93 +205,4 @@ async fn activate(cache: &RegistryCache, requests: &[RegistrationRequest]) -> Re
         snapshot = cache.refresh().await?;
     }
     Ok(Activation::new(requests, &snapshot))
-}
-
-/// Removes the routes that a declaration has displaced, and dead-letters those of their deliveries
-/// that it does not select. The registry maintainer would do so only after new rows have arrived.
-async fn expire_displaced(cache: &RegistryCache, store: &StoreRef) -> Result<()> {
-    let outbox = store.outbox();
-    for sink in cache.snapshot().sinks_for(outbox) {
-        let displaced = sink.routes.iter().filter(|entry| entry.grace.is_zero());
-        let displaced: Vec<RouteId> = displaced.map(|entry| entry.route.clone()).collect();
-        if displaced.is_empty() {
-            continue;
-        }
-        let routes = sink.routes.iter().map(|entry| entry.route.clone());
-        let declared = Vec::from_iter(routes.filter(|route| !displaced.contains(route)));
-        for route in &displaced {
-            reassign_route(store, route, &declared).await?;
-            while expire_if_orphaned(cache, store, &Routes::default(), route).await? {}
-        }
-        cache.registry.expire_routes(sink, &displaced).await?;
-        let labels: Vec<&str> = displaced.iter().map(|route| &*route.label).collect();
-        tracing::warn!(
-            outbox = store.name(),
-            sink = sink.sink,
-            ?labels,
-            "the declaration leaves out labels that were discovered; any outstanding deliveries that \
-             it does not select were dead-lettered"
-        );
-        cache.refresh().await?;
-    }
-    Ok(())
-}
-
-/// Returns `None` if the outbox may not be read. Attaching it reports that.
-async fn list_backlog(store: &StoreRef) -> Result<Option<SpoolReader>> {
-    let to_error = |source: io::Error| Error::File {
-        path: std::env::temp_dir(),
-        source,
-    };
-    let list = async {
-        let (mut rows, mut spool) = (store.scan_refs(RowClass::Due).await?, SpoolWriter::new());
-        while let Some(RowRef { id, stamp }) = rows.try_next().await? {
-            if let Some(id) = id.into_valid() {
-                spool.push(&RowRef { id, stamp }).map_err(to_error)?;
-            }
-        }
-        spool.finish().map_err(to_error)
-    };
-    match list.await {
-        Ok(rows) => Ok(Some(rows)),
-        Err(error) if error.is_unauthorized() => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-/// Skips the listed rows for those of `sinks` whose registration is in effect for the outbox.
-async fn skip(
-    cache: &RegistryCache,
-    store: &StoreRef,
-    sinks: &[&RegistrationId],
-    mut ids: SpoolReader,
-) -> Result<(), BoxError> {
-    let outbox = store.outbox();
-    let mut records = cache.snapshot().records(outbox).into_owned();
-    records.retain(|record| sinks.contains(&&record.source()));
-    let routes = records.iter().flat_map(|record| &record.routes);
-    let routes: Vec<RouteId> = routes.map(|entry| entry.route.clone()).collect();
-    if routes.is_empty() {
-        return Ok(());
-    }
-    let mut rows = 0;
-    loop {
-        let batch = ids.take(BATCH_SIZE)?;
-        if batch.is_empty() {
-            break;
-        }
-        // Every snapshot from here on was read after the rows were listed.
-        let snapshot = cache.fresh_snapshot().await?;
-        rows += skip_rows(store, &batch, &routes, &snapshot).await?;
-    }
-    for record in &records {
-        let sink = &record.sink;
-        tracing::info!(
-            outbox = store.name(),
-            sink,
-            rows,
-            "skipped the backlog of a sink that starts now"
-        );
-    }
-    Ok(())
 }

@@ -482,8 +482,8 @@ impl Dispatcher {
         sinks.any(|sink| sink.worker.driver.is_available())
     }
 
-    /// Returns `false` if this outbox is known to have no sink, not even an expired one, so that a
-    /// new row would stay unpublished forever.
+    /// Returns `false` if this outbox is known to have no sink, not even an abandoned one, so that
+    /// a new row would stay unpublished forever.
     pub(crate) fn has_consumers(&self) -> bool {
         if !self.routes.list.is_empty() {
             return true;

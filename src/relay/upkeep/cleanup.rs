@@ -1,4 +1,4 @@
-//! Updates the rows of routes that are new, changed, expired or removed.
+//! Updates the rows of routes that are new, changed, abandoned or removed.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -6,101 +6,108 @@ use crate::{
     error::Result,
     model::{
         route::RouteId,
-        row::{Date, EventKind, Row, RowRef},
+        row::{Date, EventKind, RowRef},
         transition::{SkipCause, Transition},
     },
-    registry::{Registration, Registry, RegistrySnapshot, cache::RegistryCache},
-    routing::routes::{Routes, matches_name},
-    store::{DeliveryUpdate, RemainingRoutes, RowClass, StoreRef, any_rows},
+    registry::{Registry, SinkRecord},
+    routing::routes::{Routes, carries, matches_name},
+    store::{BATCH_SIZE, DeliveryUpdate, RowClass, StoreRef, any_rows, fetched_ref},
 };
 
-/// Like [`expire_route`], but does nothing if a new snapshot shows that the route is served again.
-pub(crate) async fn expire_if_orphaned(
-    cache: &RegistryCache,
+/// Routes the unrouted rows, so that the `starting` sinks do not get them once they are registered.
+/// Stops if another instance registers one of those first.
+pub(crate) async fn route_backlog(
     store: &StoreRef,
-    local: &Routes,
-    route: &RouteId,
-) -> Result<bool> {
-    let (outbox, snapshot) = (store.outbox(), cache.refresh().await?);
-    let mut removals = snapshot.sinks_for(outbox).flat_map(|sink| &sink.removed);
-    let is_orphaned = removals.any(|removed| removed.route == *route)
-        || snapshot
-            .registration(outbox, route)
-            .is_some_and(Registration::is_expired);
-    Ok(is_orphaned && expire_route(store, local, route, &snapshot, &cache.registry).await?)
+    starting: &[String],
+    registry: &Registry,
+) -> Result<()> {
+    let outbox = store.outbox();
+    loop {
+        let rows = any_rows(store.first_ids(RowClass::Unrouted).await?);
+        // Read after the rows, so that it has every sink that was active when they were committed.
+        let snapshot = registry.load_routes(outbox).await?;
+        let is_registered = |sink: &String| !snapshot.routes_to(outbox, sink).is_empty();
+        if rows.is_empty() || starting.iter().any(is_registered) {
+            return Ok(());
+        }
+
+        let transition = Transition::Complete {
+            registry: &snapshot.registered_routes(outbox, &Routes::default()),
+            updates: &[],
+        };
+        store.apply_stored(&rows, &transition).await?;
+        // A busy outbox always has a few new rows.
+        if rows.len() < BATCH_SIZE as usize {
+            return Ok(());
+        }
+    }
 }
 
-/// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
+/// Ends the deliveries on a `route` of `handler` in one `class` of rows. They become dead letters
+/// until the handler is abandoned, and are skipped from then on.
 ///
-/// A delivery is completed instead if its route cannot carry the event, or if the same message is
-/// outstanding for the sink through another pattern. Label conditions are not evaluated, because
-/// the orphan's declaration may differ from ours.
-pub(crate) async fn expire_route(
+/// Returns `false` if some may remain, because the handler's registration has changed or an update
+/// came too late. Label conditions are not evaluated, because only the handler's instances know
+/// them.
+pub(super) async fn abandon_route(
     store: &StoreRef,
-    routes: &Routes,
+    handler: &SinkRecord,
     route: &RouteId,
-    snapshot: &RegistrySnapshot,
+    class: RowClass<'_>,
     registry: &Registry,
 ) -> Result<bool> {
-    let registrations = &snapshot.registered_routes(store.outbox(), routes);
-    let registered = || registrations.routes.iter().map(|entry| &entry.route);
-    let is_registered = registered().any(|known| known == route);
-    let is_skippable = |row: &Row, remaining: &RemainingRoutes| {
-        let has_other = |name: &str| {
-            registered().any(|other| {
-                let is_other = other != route && other.sink == route.sink;
-                is_other && matches_name(other, name) && remaining.contains(other)
-            })
-        };
-        match row.event.name() {
-            None => route.kind() != EventKind::Change,
-            Some(name) => !matches_name(route, name) || has_other(name),
+    let outbox = store.outbox();
+    let mut batches = store.scan(class).await?;
+    while let Some(mut batch) = batches.next_batch().await? {
+        let (mut unselected, mut skipped, mut dead) = (Vec::new(), Vec::new(), Vec::new());
+        for fetched in batch.rows() {
+            let rows = match &fetched {
+                Ok((row, _)) if !carries(route, row.event.name()) => &mut unselected,
+                // Retention must not delete a row that an operator has just replayed.
+                Ok((_, remaining)) if handler.is_abandoned && !remaining.is_replayed(route) => {
+                    &mut skipped
+                }
+                _ => &mut dead,
+            };
+            rows.extend(fetched_ref(&fetched));
         }
-    };
-    let (rows, mut has_more) = store
-        .find_outstanding(route, is_registered, &is_skippable)
-        .await?;
-    // A route registered since `registrations` was read may need these rows, so start over.
-    let current = registry.load_routes(store.outbox()).await?;
-    if !current.has_same_routes(snapshot, store.outbox()) {
-        return Ok(true);
-    }
-    // While the route is registered, every new row matches it, so a busy outbox would never finish.
-    // Rows completed in the meantime list the route, and are found once it is marked as removed.
-    has_more |= !is_registered && !rows.is_empty();
-    let (skippable, outstanding): (Vec<_>, Vec<_>) = rows
-        .into_iter()
-        .partition(|(_, is_skippable)| *is_skippable);
-    let ids = |rows: Vec<(RowRef, bool)>| Vec::from_iter(rows.into_iter().map(|it| it.0));
-    if !skippable.is_empty() {
-        let transition = Transition::Complete {
-            registry: registrations,
-            updates: &[(route.clone(), DeliveryUpdate::Delivered)],
-        };
-        store.apply(&ids(skippable), &transition).await?;
-    }
-    if !outstanding.is_empty() {
-        let transition = Transition::DeadLetterOrphans {
-            registry: registrations,
-            route,
-        };
-        // No match may mean that the server refused the update for a stale snapshot.
-        has_more |= store.apply(&ids(outstanding), &transition).await? == 0;
-    }
-    // Scheduled rows are routed once they are due, and the route will be gone by then.
-    if is_registered && !has_more {
-        let mut batches = store.scan(RowClass::ScheduledFor(route)).await?;
-        while let Some(mut batch) = batches.next_batch().await? {
-            let rows = Vec::from_iter(batch.rows().filter_map(|fetched| match fetched {
-                Ok((row, remaining)) => (!is_skippable(&row, &remaining)).then(|| row.to_ref()),
-                Err(malformed) => malformed.row,
-            }));
-            store
-                .apply(&rows, &Transition::DeadLetterScheduled(route))
-                .await?;
+        drop(batch);
+
+        // Read after the rows, so that none of them was committed after the handler returned.
+        let snapshot = registry.load_routes(outbox).await?;
+        let is_unchanged = snapshot.records(outbox).iter().any(|current| {
+            current.sink == handler.sink
+                && current.registered_at == handler.registered_at
+                && current.is_abandoned == handler.is_abandoned
+        });
+        if !is_unchanged {
+            return Ok(false);
+        }
+
+        let registry = &snapshot.registered_routes(outbox, &Routes::default());
+        let updates = &[(route.clone(), DeliveryUpdate::Delivered)];
+        let cause = SkipCause::Abandoned;
+        for (rows, transition) in [
+            (unselected, Transition::Complete { registry, updates }),
+            (
+                skipped,
+                Transition::SkipOutstanding {
+                    registry,
+                    route,
+                    cause,
+                },
+            ),
+            (dead, Transition::DeadLetterOrphans { registry, route }),
+        ] {
+            if !rows.is_empty() {
+                store.apply(&rows, &transition).await?;
+            }
+        }
+        if !snapshot.is_fresh() {
+            return Ok(false);
         }
     }
-    Ok(has_more)
+    Ok(true)
 }
 
 /// Lists each delivery that is outstanding under the pattern `from` under those of its sink's
@@ -132,28 +139,6 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
         }
     }
     Ok(())
-}
-
-/// Skips the `routes` of a sink that starts now. `snapshot` must be read after `rows` were listed.
-pub(crate) async fn skip_rows(
-    store: &StoreRef,
-    rows: &[RowRef],
-    routes: &[RouteId],
-    snapshot: &RegistrySnapshot,
-) -> Result<u64> {
-    let registry = &snapshot.registered_routes(store.outbox(), &Routes::default());
-    let transition = Transition::SkipBacklog { routes, registry };
-    store.apply(rows, &transition).await
-}
-
-/// Gives `route` a dead letter in those of `rows` that finished without it while it was expired.
-pub(super) async fn dead_letter_missed(
-    store: &StoreRef,
-    rows: &[RowRef],
-    route: &RouteId,
-) -> Result<u64> {
-    let transition = Transition::DeadLetterMissed(route);
-    store.apply(rows, &transition).await
 }
 
 /// Deletes a removed route from one batch of rows. Hands each delivery to those of the sink's

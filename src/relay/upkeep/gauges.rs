@@ -86,7 +86,6 @@ fn observe(outbox: &str, names: &OutboxNames, snapshot: &RegistrySnapshot) -> Ob
     ObservedOutbox {
         name: names.get(outbox),
         newer_format: snapshot.newer_format(outbox),
-        expired: snapshot.expired_sinks(outbox),
         ..ObservedOutbox::default()
     }
 }
@@ -344,7 +343,7 @@ impl Gauges {
             metrics.oldest.set(*age);
             metrics.retrying.set(status.retrying as f64);
             metrics.dead.set(status.dead as f64);
-            metrics.set_orphaned(status.dead_in_seconds().map(Duration::from_secs));
+            metrics.set_orphaned(!status.orphaned.is_empty());
             if sink.is_removed() {
                 metrics.set_state(None);
             } else {

@@ -85,7 +85,6 @@ impl Handover {
             .filter(|it| *it.sink == *self.sink.worker.name);
         let mut registered = Registered::default();
         let removed = records.clone().flat_map(|record| &record.removed);
-        let removed = removed.filter(|entry| entry.by_operator);
         registered.removed = removed.map(|entry| entry.route.clone()).collect();
         for entry in records.flat_map(|record| &record.routes) {
             let is_named = entry.route.kind() == EventKind::Named;
@@ -109,7 +108,7 @@ impl Handover {
                 sink = &*self.sink.worker.name,
                 ?events,
                 "the sink is also registered for other events; those that no instance selects are \
-                 kept and later dead-lettered, see `toa-outbox status`"
+                 kept until you run `toa-outbox sinks narrow`"
             );
         }
     }

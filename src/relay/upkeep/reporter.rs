@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    model::{failure::Streak, sink::IssueScope},
+    model::{failure::Streak, route::RouteId, sink::IssueScope},
     operations::Operations,
     registry::{ISSUE_TTL, cache::RegistryCache},
     relay::pipeline::worker::Worker,
@@ -28,6 +28,8 @@ pub(crate) struct Reporter {
     pub(crate) instance: String,
     pub(crate) workers: Arc<[Arc<Worker>]>,
     pub(crate) operations: Operations,
+    /// The selectors of a discovering instance. `sinks narrow` keeps those that are reported.
+    pub(crate) selectors: Vec<RouteId>,
 }
 
 impl Reporter {
@@ -76,6 +78,7 @@ impl Reporter {
         let operation = self
             .operations
             .add_for_sink(name, sink, IssueScope::Maintenance(None));
+        let selector = self.selectors.iter().find(|it| it.sink == *sink);
         loop {
             tick.tick().await;
             let mut issues = worker.health_issues();
@@ -87,7 +90,7 @@ impl Reporter {
             let report = self
                 .cache
                 .registry
-                .report_issues(sink, &self.instance, &issues);
+                .report_issues(sink, &self.instance, selector, &issues);
             let result = report.await;
             operation.set_error(result.as_ref().err());
             if result.is_ok() {

@@ -17,7 +17,7 @@ pub(crate) fn routes(sinks: &[(&str, &[&str])]) -> Routes {
     let selectors = Vec::from_iter(sinks.iter().map(|(_, patterns)| {
         Selector::Patterns(patterns.iter().map(|it| format!("tea.pots.{it}")).collect())
     }));
-    build_routes(&pots, &[], sinks.iter().map(|it| it.0).zip(&selectors)).unwrap()
+    build_routes(&pots, sinks.iter().map(|it| it.0).zip(&selectors)).unwrap()
 }
 
 fn named(name: &str) -> RawEvent {
@@ -143,8 +143,8 @@ fn label_lists_must_name_known_components_and_labels() {
         let lists = ["POTS", "CUPS"].map(|it| (format!("TOA_EVENTS_TEA_{it}"), vec![label.into()]));
         Selector::Labels(lists.into())
     };
-    assert!(build_routes(&pots, &[], [("amqp", &listing("created"))]).is_ok());
-    assert!(build_routes(&pots, &[], [("amqp", &listing("boiled"))]).is_err());
+    assert!(build_routes(&pots, [("amqp", &listing("created"))]).is_ok());
+    assert!(build_routes(&pots, [("amqp", &listing("boiled"))]).is_err());
     let unused = listing("created").unused_variables([&pots].into_iter());
     assert_eq!(unused, ["TOA_EVENTS_TEA_CUPS"]);
     assert_eq!(listing("created").as_patterns(), None);

@@ -168,7 +168,7 @@ async fn scans_page_through_equal_times() {
         ..Filter::default()
     };
     assert_eq!(fixture.query(&filter).await, ids);
-    assert_eq!(store.count_dead("a", None, 7).await.unwrap(), 7);
+    assert_eq!(store.count_dead("a", 7).await.unwrap(), 7);
     assert_eq!(store.size(BacklogLimit::Rows(7)).await.unwrap(), 7);
 
     let (route, mut cancelled) = (&route("b"), 0);

@@ -153,8 +153,12 @@ impl Arguments {
             Transition::Schedule(route),
             Transition::Replay(dead),
             Transition::Discard(dead),
-            Transition::DiscardOutstanding { registry, route },
-            Transition::DiscardUnroutable(route),
+            Transition::SkipOutstanding {
+                registry,
+                route,
+                cause: SkipCause::Abandoned,
+            },
+            Transition::DiscardDropped(route),
             Transition::DiscardRow(std::slice::from_ref(route)),
             Transition::Reopen(route),
             Transition::ClearBackoff(route),
@@ -416,7 +420,7 @@ impl Model {
         assert_eq!(stats.failed, self.count(|it| has_delivery(it, has_failed)));
 
         assert_eq!(
-            store.count_dead(sink, None, 100).await.unwrap(),
+            store.count_dead(sink, 100).await.unwrap(),
             self.count(|it| it.dead.iter().any(|dead| *dead.route.sink == *sink))
         );
         for known in [&[][..], &[sink]] {
@@ -552,7 +556,11 @@ async fn stale_snapshot_matches_nothing() {
         Transition::SkipBacklog { routes, registry },
         Transition::AddRoutes { routes, registry },
         Transition::Cancel { route, read_at },
-        Transition::DiscardOutstanding { registry, route },
+        Transition::SkipOutstanding {
+            registry,
+            route,
+            cause: SkipCause::Abandoned,
+        },
     ] {
         assert!(
             !model.step(&fixture, &sorted(ids), transition).await,
@@ -694,7 +702,7 @@ async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
         .await;
         fixture.complete(id, "a", dead("400")).await;
     }
-    assert_eq!(fixture.store.count_dead("a", None, 100).await.unwrap(), 12);
+    assert_eq!(fixture.store.count_dead("a", 100).await.unwrap(), 12);
     assert_eq!(
         from_ids(
             fixture

@@ -74,9 +74,9 @@ pub enum StateFilter {
     Retrying,
     /// Dead-lettered.
     Dead,
-    /// Finished on every sink and not unroutable, or delivered to the sink that the filter names.
+    /// Finished on every sink and neither unroutable nor abandoned, or delivered to the sink that the filter names.
     Delivered,
-    /// Discarded, expired, cancelled, unroutable, unconfirmed, or from before the sink's start.
+    /// Discarded, expired, cancelled, unroutable, abandoned, unconfirmed, or from before the sink's start.
     Skipped,
     /// Malformed, altered or too large, so it cannot be delivered.
     Unreadable,
@@ -172,6 +172,14 @@ pub(crate) struct RowMatch {
     pub(crate) has_sink: bool,
 }
 
+/// A route by which a query interprets the rows, which do not list the routes that delivered them.
+#[derive(Clone)]
+pub(crate) struct KnownRoute {
+    pub(crate) route: RouteId,
+    /// When it was registered, or `None` for a pattern that its sink no longer has.
+    pub(crate) since: Option<Date>,
+}
+
 /// How a finished row is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FinalState {
@@ -185,21 +193,29 @@ pub(crate) enum FinalState {
 impl RowMatch {
     /// Shows the row as skipped on those of `routes` that never had it. They are as for
     /// [`Inspector::query`](super::Inspector::query).
-    pub(crate) fn with_routes(mut self, routes: &[(RouteId, Date)]) -> Self {
-        let carriers = Vec::from_iter(routes.iter().filter(|it| self.is_carried_by(&it.0)));
+    pub(crate) fn with_routes(mut self, routes: &[KnownRoute]) -> Self {
+        let carriers: Vec<_> = routes.iter().filter(|it| self.had_route(it)).collect();
         self.has_sink = !carriers.is_empty();
-        for (route, since) in carriers.iter().copied() {
+
+        for &KnownRoute { route, since } in &carriers {
+            let Some(since) = *since else { continue };
             // All patterns of a sink share one message, so an earlier one may have delivered it.
             let was_delivered = self.kind == EventKind::Named
-                && self.row.evidence.skip_cause(route, *since) == Some(SkipCause::BeforeStart)
-                && carriers
-                    .iter()
-                    .any(|(other, _)| other.sink == route.sink && self.row.is_delivered_on(other));
+                && self.row.evidence.skip_cause(route, since) == Some(SkipCause::BeforeStart)
+                && carriers.iter().any(|other| {
+                    other.route.sink == route.sink && self.row.is_delivered_on(&other.route)
+                });
             if !was_delivered {
-                self.row.skip_unless_sent(route, *since);
+                self.row.skip_unless_sent(route, since);
             }
         }
         self
+    }
+
+    /// Returns `true` if `known` carries the row's event or, if it was removed, has delivered it.
+    fn had_route(&self, known: &KnownRoute) -> bool {
+        self.is_carried_by(&known.route)
+            && (known.since.is_some() || self.row.is_delivered_on(&known.route))
     }
 
     /// Returns how the row ended, given that it has a `publishedAt`.
@@ -253,7 +269,7 @@ impl Filter {
     ///
     /// Every row of a query passes through here. The store has evaluated `ids`, `key` and
     /// `condition`, whose meaning depends on its value types.
-    pub(crate) fn select(&self, matched: RowMatch, routes: &[(RouteId, Date)]) -> Option<RowMatch> {
+    pub(crate) fn select(&self, matched: RowMatch, routes: &[KnownRoute]) -> Option<RowMatch> {
         let matched = matched.with_routes(routes);
         let row = &matched.row;
         // `publishedAt` may remain after an operator resets `published` by hand.
@@ -273,12 +289,13 @@ impl Filter {
     }
 
     /// Returns `true` if a selected delivery of the row is in the selected state.
-    fn has_state(&self, matched: &RowMatch, routes: &[(RouteId, Date)]) -> bool {
+    fn has_state(&self, matched: &RowMatch, routes: &[KnownRoute]) -> bool {
         let row = &matched.row;
         // New and delivered rows do not list their routes.
-        let routes = routes.iter().map(|(route, _)| route);
-        let mut implied =
-            routes.filter(|it| matched.is_carried_by(it) && self.matches(row, it, None));
+        let mut implied = routes
+            .iter()
+            .filter(|known| matched.had_route(known) && self.matches(row, &known.route, None))
+            .map(|known| &known.route);
         let is_implied = !self.restricts_routes() || implied.clone().next().is_some();
         let unfinished = row.unfinished();
         let mut unfinished =
@@ -299,17 +316,16 @@ impl Filter {
             StateFilter::Dead => self.dead_deliveries(matched).next().is_some(),
             StateFilter::Delivered if self.restricts_routes() => {
                 // A route that was registered after the row was routed does not count against it.
-                let counts = |it: &SkippedDelivery| {
-                    it.cause != SkipCause::BeforeStart || row.evidence.listed.contains(&it.route)
-                };
+                let counts = |it: &SkippedDelivery| it.cause != SkipCause::BeforeStart;
                 implied.any(|route| matches!(row.state(route), RouteState::Delivered))
                     && unfinished.next().is_none()
                     && (self.allows_skipped || !skipped.any(counts))
             }
             StateFilter::Delivered => {
-                let mut causes = row.skipped.iter().map(|it| it.cause);
-                let is_lost =
-                    causes.any(|it| matches!(it, SkipCause::Unroutable | SkipCause::Unconfirmed));
+                let is_lost = row.skipped.iter().any(|skipped| {
+                    SkipCause::DROPPED.contains(&skipped.cause)
+                        || skipped.cause == SkipCause::Unconfirmed
+                });
                 row.published_at.is_some() && row.was_relayed() && (self.allows_skipped || !is_lost)
             }
             StateFilter::Skipped => skipped.next().is_some(),

@@ -21,17 +21,13 @@ use super::{
 };
 use crate::{
     error::{MAX_TIME_EXPIRED, Result},
-    model::{
-        extended_json,
-        route::RouteId,
-        row::{Date, EventKind},
-    },
+    model::{extended_json, route::RouteId, row::EventKind},
     store::{
         StoredId,
         backlog::RowFilter,
         inspect::{
-            Coverage, FailureStats, Filter, Inspector, RowDescription, RowMatch, RowSummary,
-            SCAN_TIMEOUT, ScanDepth, UnreadableReport,
+            Coverage, FailureStats, Filter, Inspector, KnownRoute, RowDescription, RowMatch,
+            RowSummary, SCAN_TIMEOUT, ScanDepth, UnreadableReport,
         },
     },
 };
@@ -134,12 +130,12 @@ impl Inspector for MongoStore {
         &'a self,
         component: &str,
         filter: &Filter,
-        routes: &[(RouteId, Date)],
+        routes: &[KnownRoute],
     ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
         Self::query(self, component, filter, routes).await
     }
 
-    async fn coverage(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<Coverage> {
+    async fn coverage(&self, filter: &Filter, routes: &[KnownRoute]) -> Result<Coverage> {
         Self::coverage(self, filter, routes).await
     }
 }

@@ -26,8 +26,8 @@ use crate::{
     store::{
         ReadLimit, StoredId, any_rows,
         inspect::{
-            Coverage, FailureStats, Filter, Inspector, MAX_UNREADABLE, RowDescription, RowMatch,
-            RowSummary, SAMPLE_ROWS, ScanDepth, StateFilter, UnreadableReport, cause,
+            Coverage, FailureStats, Filter, Inspector, KnownRoute, MAX_UNREADABLE, RowDescription,
+            RowMatch, RowSummary, SAMPLE_ROWS, ScanDepth, StateFilter, UnreadableReport, cause,
             group_by_cause,
         },
     },
@@ -149,7 +149,7 @@ impl Inspector for Table {
         &'a self,
         component: &str,
         filter: &Filter,
-        routes: &[(RouteId, Date)],
+        routes: &[KnownRoute],
     ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
         if filter.condition.is_some() {
             let problem =
@@ -190,7 +190,7 @@ impl Inspector for Table {
         Ok(streams.collect())
     }
 
-    async fn coverage(&self, filter: &Filter, _: &[(RouteId, Date)]) -> Result<Coverage> {
+    async fn coverage(&self, filter: &Filter, _: &[KnownRoute]) -> Result<Coverage> {
         let mut coverage = Coverage::Complete;
         if filter.window().is_some() {
             for search in self.searches(filter).await? {

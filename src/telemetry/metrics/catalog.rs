@@ -63,8 +63,6 @@ catalog! {
         "Issues in the health report";
     describe_gauge ORPHANED = "toa_outbox_sink_orphaned",
         "1 if the sink has a route that no instance serves";
-    describe_gauge EXPIRES_IN = "toa_outbox_sink_orphan_expiry_seconds",
-        "Time until an orphaned route is dead-lettered";
     describe_gauge FAILED_OUTBOXES = "toa_outbox_failed_outboxes",
         "Outboxes that the sidecar cannot relay";
     describe_gauge MEMBERS = "toa_outbox_members",

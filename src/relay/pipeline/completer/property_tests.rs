@@ -178,7 +178,7 @@ async fn register(registry: &Registry, sink: &str, routes: Vec<RouteId>) {
 fn routes(sinks: &[&str]) -> Routes {
     let pots = Component::new("storm", "pots").labels([Label::created(), Label::sync()]);
     let all = Selector::all();
-    build_routes(&pots, &[], sinks.iter().map(|&sink| (sink, &all))).unwrap()
+    build_routes(&pots, sinks.iter().map(|&sink| (sink, &all))).unwrap()
 }
 
 /// Simulates the workers of one instance, feeding a real completer.

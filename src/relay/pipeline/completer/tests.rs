@@ -60,7 +60,7 @@ async fn completer(
         .await
         .database(&unique("completer"));
     let pots = Component::new("tea", "pots").labels([Label::created()]);
-    let routes = build_routes(&pots, &[], [("hook", &Selector::all())]).unwrap();
+    let routes = build_routes(&pots, [("hook", &Selector::all())]).unwrap();
     let in_flight = InFlight::new(10 * BATCH_SIZE);
     let completer = Completer {
         store: Arc::new(wrap_store(MongoStore::new(&database, "pots_outbox"))),

@@ -22,7 +22,7 @@ use crate::{
     model::{
         lane::LANES,
         route::{NAMED_PREFIX, RouteId},
-        row::{Date, EventKind, RowRef, Stamp, now_millis},
+        row::{EventKind, RowRef, Stamp, now_millis},
         transition::SkipCause,
     },
     routing::routes::matches_name,
@@ -31,7 +31,7 @@ use crate::{
         backlog::RowFilter,
         evidence::FINISHED_ELSEWHERE_AT,
         id::value_candidates,
-        inspect::{Coverage, Filter, RowMatch, StateFilter, cause},
+        inspect::{Coverage, Filter, KnownRoute, RowMatch, StateFilter, cause},
         mongo::{
             codec,
             collection::MongoStore,
@@ -107,14 +107,14 @@ impl Filter {
 
     /// Returns the condition that a selected route carries the row's event, or `None` if no row can
     /// match. New and delivered rows do not store their routes, so they are matched by this.
-    fn implied(&self, routes: &[(RouteId, Date)]) -> Option<Document> {
+    fn implied(&self, routes: &[KnownRoute]) -> Option<Document> {
         if self.reason.is_some() {
             return None;
         }
         if self.sink.is_none() && self.labels.is_empty() {
             return Some(doc! {});
         }
-        let branches = Vec::from_iter(routes.iter().filter_map(|(route, _)| self.carries(route)));
+        let branches = Vec::from_iter(routes.iter().filter_map(|it| self.carries(&it.route)));
         (!branches.is_empty()).then(|| doc! { "$or": branches })
     }
 
@@ -167,12 +167,12 @@ impl Filter {
     }
 
     /// Matches the rows that list a selected skip, or lack the evidence for a selected route.
-    fn may_be_skipped(&self, routes: &[(RouteId, Date)]) -> Document {
+    fn may_be_skipped(&self, routes: &[KnownRoute]) -> Document {
         let reason = self.reason.as_ref();
         let entry = reason.map(|it| doc! { "reason": it }).unwrap_or_default();
         let is_array = doc! { "skipped": { "$type": "array" } };
         let mut branches = vec![doc! { "$and": [is_array, self.lists("skipped", entry)] }];
-        for (route, _) in routes {
+        for KnownRoute { route, .. } in routes.iter().filter(|it| it.since.is_some()) {
             let unsent = [
                 (
                     SkipCause::BeforeStart,
@@ -198,13 +198,13 @@ impl Filter {
     }
 
     /// Matches the rows that a relay took on, for the selected sink if there is one.
-    fn may_be_delivered(&self, routes: &[(RouteId, Date)]) -> Document {
+    fn may_be_delivered(&self, routes: &[KnownRoute]) -> Document {
         let routed = self
             .sink
             .as_ref()
             .map_or(doc! { "$type": "array" }, |sink| {
-                let routes = routes.iter().filter(|(route, _)| *route.sink == **sink);
-                doc! { "$in": Vec::from_iter(routes.map(|(route, _)| route.fingerprint())) }
+                let routes = routes.iter().filter(|it| *it.route.sink == **sink);
+                doc! { "$in": Vec::from_iter(routes.map(|it| it.route.fingerprint())) }
             });
         let mut condition =
             doc! { "$or": [{ "routed": routed }, { "reopened": { "$type": "array" } }] };
@@ -237,7 +237,7 @@ impl Filter {
     }
 
     /// Returns the scans that cover the selected state.
-    fn state_scans(&self, routes: &[(RouteId, Date)]) -> Vec<Scan> {
+    fn state_scans(&self, routes: &[KnownRoute]) -> Vec<Scan> {
         let implied = self.implied(routes);
         let new = implied.as_ref().map(|implied| self.scan_new(implied));
         let stored = ["deliveries", "dead"].map(|list| self.lists(list, self.has_error()));
@@ -309,7 +309,7 @@ impl Filter {
     }
 
     /// Returns the scans that answer this filter, given the outbox's routes.
-    fn scans(&self, routes: &[(RouteId, Date)]) -> Vec<Scan> {
+    fn scans(&self, routes: &[KnownRoute]) -> Vec<Scan> {
         let scans = self.state_scans(routes);
         if self.ids.is_empty() || scans.is_empty() {
             return scans;
@@ -447,7 +447,7 @@ fn is_carried_by(route: &RouteId) -> Document {
 struct Query {
     component: String,
     filter: Filter,
-    routes: Vec<(RouteId, Date)>,
+    routes: Vec<KnownRoute>,
 }
 
 /// The selected rows of one scan.
@@ -532,7 +532,7 @@ impl MongoStore {
         &self,
         component: &str,
         filter: &Filter,
-        routes: &[(RouteId, Date)],
+        routes: &[KnownRoute],
     ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
         let query = &Arc::new(Query {
             component: component.to_owned(),
@@ -563,7 +563,7 @@ impl MongoStore {
     }
 
     /// Returns the scans of `filter`, with the key index for the finished rows if that is possible.
-    async fn plan_scans(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<Vec<Scan>> {
+    async fn plan_scans(&self, filter: &Filter, routes: &[KnownRoute]) -> Result<Vec<Scan>> {
         let mut scans = filter.scans(routes);
         if let Some(key) = &filter.key
             && let Some(scan) = scans.iter_mut().find(|it| it.index == TTL_INDEX)
@@ -632,7 +632,7 @@ impl MongoStore {
     pub(crate) async fn coverage(
         &self,
         filter: &Filter,
-        routes: &[(RouteId, Date)],
+        routes: &[KnownRoute],
     ) -> Result<Coverage> {
         let options = AggregateOptions::builder().max_time(filter.timeout).build();
         let mut coverage = Coverage::Complete;

@@ -21,7 +21,6 @@ use crate::{
         backlog_limit::BacklogLimit,
         lane::LANES,
         row::{Date, now_millis},
-        transition::{ORPHANED, SkipCause},
     },
     store::{
         StoredId,
@@ -193,13 +192,8 @@ impl Backlog for MongoStore {
         result.map_err(|error| self.error("counting unpublished rows", error))
     }
 
-    async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64> {
-        let mut conditions = vec![matches_sink(sink)];
-        if let Some(labels) = missed {
-            conditions.push(doc! { "$eq": ["$$this.error", ORPHANED] });
-            conditions.push(doc! { "$in": ["$$this.label", { "$literal": labels }] });
-        }
-        let entries = filter_array("$dead", &doc! { "$and": conditions });
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
+        let entries = filter_array("$dead", &matches_sink(sink));
         let group =
             doc! { "_id": null, "dead": { "$sum": { "$size": distinct_deliveries(entries) } } };
         let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
@@ -227,25 +221,24 @@ impl Backlog for MongoStore {
         Ok(names.map(str::to_owned).collect())
     }
 
-    async fn count_unroutable(
+    async fn count_dropped(
         &self,
         sink: &str,
         partitions: &[&str],
         max: u64,
     ) -> Result<Vec<(String, u64)>> {
         let entry = doc! { "sink": sink, "partition": { "$in": partitions } };
-        let reason = SkipCause::Unroutable.as_str();
         let own = filter_array("$skipped", &matches_sink(sink));
         let names = map_array(own, "$$this.partition");
         let stages = [
-            doc! { "$match": { "skipped.reason": reason, "skipped": { "$elemMatch": entry } } },
+            doc! { "$match": { "skipped.partition": { "$exists": true }, "skipped": { "$elemMatch": entry } } },
             limit_stage(max),
             doc! { "$project": { "names": { "$setIntersection": [names, { "$literal": partitions }] } } },
             doc! { "$unwind": "$names" },
             doc! { "$group": { "_id": "$names", "rows": { "$sum": 1_i64 } } },
         ];
-        let query = self.aggregate(&stages, ddl::UNROUTABLE_INDEX, Default::default());
-        let groups = fetch_all(&self.rows(), "counting unroutable messages", query).await?;
+        let query = self.aggregate(&stages, ddl::DROPPED_INDEX, Default::default());
+        let groups = fetch_all(&self.rows(), "counting dropped messages", query).await?;
         let count =
             |it: &RawDocumentBuf| Some((it.get_str("_id").ok()?.into(), get_u64(it, "rows")));
         Ok(groups.iter().filter_map(count).collect())

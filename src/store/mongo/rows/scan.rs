@@ -14,18 +14,14 @@ use mongodb::{
 use super::update;
 use crate::{
     error::Result,
-    model::{
-        lane::LANES,
-        row::{Date, RowRef},
-    },
+    model::{lane::LANES, row::RowRef},
     store::{
-        BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowClass, RowCursor, StoredId,
-        backlog::RowFilter,
+        BATCH_SIZE, Fetched, RowBatch, RowClass, RowCursor, StoredId,
         mongo::{
             codec,
             collection::MongoStore,
-            connection::request::{server_now, timed, with_hint},
-            schema::{ddl, drift},
+            connection::request::{timed, with_hint},
+            schema::drift,
         },
     },
     util::lock::lock,
@@ -42,20 +38,10 @@ impl MongoStore {
         let unrouted = || doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
         let updatable = |filter| update::exclude_full(self.exclude_toa_managed(filter));
         let is_refs = projection.is_some();
-        let mut options = FindOptions::builder().projection(projection).build();
-        let (filter, index, operation) = match class {
-            RowClass::Due => {
-                let mut filter = unrouted();
-                filter.insert("$expr", doc! { "$lte": ["$pending", server_now()] });
-                (filter, None, "listing due rows")
-            }
+        let (filter, operation) = match class {
             RowClass::Unrouted => {
                 let filter = update::exclude_early(unrouted());
-                (updatable(filter), None, "querying outstanding rows")
-            }
-            RowClass::ScheduledFor(route) => {
-                let index = Some(self.index_name(ddl::DUE_INDEX));
-                (update::is_scheduled_for(route), index, "querying due rows")
+                (updatable(filter), "querying outstanding rows")
             }
             RowClass::OutstandingOn(route) => {
                 let filter = doc! { "published": false, "deliveries": update::has_entry(route) };
@@ -64,41 +50,23 @@ impl MongoStore {
                 } else {
                     "querying outstanding rows"
                 };
-                (updatable(filter), None, operation)
+                (updatable(filter), operation)
             }
             RowClass::DeadBefore(sink, before) => {
                 let entry = doc! { "sink": sink, "at": { "$lt": before } };
                 let filter = doc! { "dead": { "$elemMatch": entry } };
-                (updatable(filter), None, "querying row ids")
-            }
-            RowClass::RoutedWith(fingerprint, rows) => {
-                let (mut filter, index) = routed_filter(rows);
-                filter.insert("routed", fingerprint);
-                (filter, Some(index.into()), "querying routed rows")
+                (updatable(filter), "querying row ids")
             }
         };
-        // Every due row is read, so the server may fill each batch.
-        options.batch_size = (!matches!(class, RowClass::Due)).then_some(BATCH_SIZE as u32);
+
         // Cleanup ends when no row is left, so it must also see the writes that lack a majority.
-        let is_cleanup = matches!(
-            class,
-            RowClass::Unrouted | RowClass::OutstandingOn(_) | RowClass::DeadBefore(..)
-        );
-        if is_cleanup && is_refs {
-            // With room for one more, the first reply closes the cursor.
-            (options.limit, options.batch_size) = (Some(BATCH_SIZE), Some(BATCH_SIZE as u32 + 1));
-        }
-        options.read_concern = (!is_cleanup).then(ReadConcern::majority);
+        let mut options = FindOptions::builder().projection(projection).build();
+        // With room for one more, the first reply closes the cursor of a limited query.
+        options.batch_size = Some(BATCH_SIZE as u32 + 1);
+        options.limit = is_refs.then_some(BATCH_SIZE);
+
         let collection = &self.rows();
-        // An outbox that keeps its rows forever has no TTL index, which is not worth a warning.
-        let query = with_hint(index.as_deref(), |hint| {
-            let mut options = options.clone();
-            options.hint = hint;
-            collection
-                .find(filter.clone())
-                .with_options(options)
-                .batch()
-        });
+        let query = collection.find(filter).with_options(options).batch();
         timed(collection, operation, query).await
     }
 
@@ -201,17 +169,6 @@ pub(crate) fn read_refs(batch: &RawBatch) -> Vec<RowRef<StoredId>> {
         Some(RowRef { id, stamp })
     };
     documents(batch).filter_map(read).collect()
-}
-
-fn routed_filter(rows: RoutedRows) -> (Document, &'static str) {
-    match rows {
-        RoutedRows::Outstanding => (RowFilter::Partial.filter(), RowFilter::Partial.index()),
-        RoutedRows::Dead => (RowFilter::Dead.filter(), RowFilter::Dead.index()),
-        RoutedRows::FinishedSince(since) => {
-            let filter = doc! { "published": true, "publishedAt": { "$gte": Date(since) } };
-            (filter, ddl::TTL_INDEX)
-        }
-    }
 }
 
 /// Matches `lanes`, as one range if it contains all of them. With `$in`, every lane's seek passes

@@ -54,18 +54,12 @@ impl RowUpdate {
     pub(crate) fn new(rows: &[RowRef<StoredId>], transition: &Transition<'_>) -> Self {
         let mut filter = is_one_of(rows);
         filter.extend(to_filter(transition));
-        if !matches!(
-            transition,
-            Transition::DeadLetterScheduled(_) | Transition::DiscardRow(_)
-        ) {
+        if !matches!(transition, Transition::DiscardRow(_)) {
             filter = exclude_early(filter);
         }
         // The callers of these do not bisect, so one full row would fail the others every time.
         if let Transition::Complete { updates: [], .. }
         | Transition::DeadLetterOrphans { .. }
-        | Transition::DeadLetterScheduled(_)
-        | Transition::DeadLetterMissed(_)
-        | Transition::SkipBacklog { .. }
         | Transition::AddRoutes { .. }
         | Transition::Reassign { .. }
         | Transition::Cancel { .. }
@@ -201,38 +195,6 @@ pub(super) fn exclude_early(mut filter: Document) -> Document {
     filter
 }
 
-/// Matches the scheduled rows that are not routed yet and have no dead letter on `route`.
-pub(super) fn is_scheduled_for(route: &RouteId) -> Document {
-    doc! {
-        "published": false,
-        "deliveries": null,
-        "notBefore": { "$type": "date" },
-        "dead": { "$not": has_entry(route) },
-    }
-}
-
-/// Matches the rows that were routed without `route`, and have no entry for it since.
-fn has_missed(route: &RouteId) -> Document {
-    let (sink, label) = (&*route.sink, &*route.label);
-    let (ended, reopened) = match route.kind() {
-        EventKind::Named => (
-            doc! { "$elemMatch": { "sink": sink } },
-            doc! { "$elemMatch": {
-                "sink": sink, "$or": [{ "label": label }, { "replays": { "$gt": 0 } }],
-            } },
-        ),
-        EventKind::Change => (has_entry(route), has_entry(route)),
-    };
-    doc! {
-        "$or": is_routed(),
-        "routed": { "$ne": route.fingerprint() },
-        "deliveries": { "$not": has_entry(route) },
-        "dead": { "$not": &ended },
-        "skipped": { "$not": &ended },
-        "reopened": { "$not": reopened },
-    }
-}
-
 fn to_filter(transition: &Transition<'_>) -> Document {
     match *transition {
         Transition::Publish { registry } => doc! {
@@ -252,11 +214,6 @@ fn to_filter(transition: &Transition<'_>) -> Document {
                 ],
                 "$expr": is_fresh(registry.read_at),
             }
-        }
-        Transition::DeadLetterScheduled(route) => is_scheduled_for(route),
-        Transition::DeadLetterMissed(route) => has_missed(route),
-        Transition::SkipBacklog { registry, .. } => {
-            doc! { "published": false, "deliveries": null, "$expr": is_fresh(registry.read_at) }
         }
         Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.read_at) },
         Transition::Reassign { from, .. } => doc! { "deliveries": has_entry(from) },
@@ -281,14 +238,17 @@ fn to_filter(transition: &Transition<'_>) -> Document {
         Transition::Replay(dead) | Transition::Discard(dead) => {
             doc! { "dead": has_entry_with(&dead.route, doc! { "at": dead.at }), "$or": is_routed() }
         }
-        Transition::DiscardOutstanding { registry, route } => doc! {
+        Transition::SkipOutstanding {
+            registry, route, ..
+        } => doc! {
             "published": false,
             "$or": [{ "deliveries": null }, { "deliveries": has_entry(route) }],
             "$expr": is_fresh(registry.read_at),
         },
-        Transition::DiscardUnroutable(route) => {
-            let unroutable = doc! { "reason": SkipCause::Unroutable.as_str() };
-            doc! { "skipped": has_entry_with(route, unroutable), "$or": is_routed() }
+        Transition::DiscardDropped(route) => {
+            let causes = SkipCause::DROPPED.map(SkipCause::as_str);
+            let dropped = doc! { "reason": { "$in": causes.as_slice() } };
+            doc! { "skipped": has_entry_with(route, dropped), "$or": is_routed() }
         }
         Transition::DiscardRow(_) => {
             doc! { "$nor": [{ "published": true, "publishedAt": { "$type": "date" } }] }
@@ -330,18 +290,6 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             let change = move_entries("deliveries", "dead", &matches_route(route), fields);
             (Some(registry), vec![change])
         }
-        Transition::DeadLetterScheduled(route) => {
-            let dead = doc! { "$concatArrays": [array_or_empty("$dead"), [orphan_entry(route)]] };
-            return vec![doc! { "$set": { "dead": dead, "publishedAt": "$$REMOVE" } }].into();
-        }
-        Transition::DeadLetterMissed(route) => {
-            let change = doc! { "dead": { "$concatArrays": ["$dead", [orphan_entry(route)]] } };
-            (None, vec![change])
-        }
-        Transition::SkipBacklog { routes, registry } => {
-            let change = skip("deliveries", &matches_any(routes), SkipCause::BeforeStart);
-            (Some(registry), vec![change])
-        }
         Transition::AddRoutes { routes, registry } => {
             (Some(registry), routes.iter().map(add_route).collect())
         }
@@ -369,7 +317,7 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             let change = skip("dead", &matches_route(&dead.route), SkipCause::Discarded);
             (None, vec![change])
         }
-        Transition::DiscardUnroutable(route) => {
+        Transition::DiscardDropped(route) => {
             let change = skip("skipped", &matches_route(route), SkipCause::Discarded);
             (None, vec![change])
         }
@@ -382,8 +330,12 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             (None, vec![change])
         }
         Transition::DiscardRow(routes) => return vec![discard_row(routes)].into(),
-        Transition::DiscardOutstanding { registry, route } => {
-            let change = skip("deliveries", &matches_route(route), SkipCause::Discarded);
+        Transition::SkipOutstanding {
+            registry,
+            route,
+            cause,
+        } => {
+            let change = skip("deliveries", &matches_route(route), cause);
             (Some(registry), vec![change])
         }
         Transition::ClearBackoff(route) => {
@@ -566,12 +518,11 @@ fn reopen(route: &RouteId) -> Document {
 }
 
 fn skip(from: &str, condition: &Document, cause: SkipCause) -> Document {
-    move_entries(
-        from,
-        "skipped",
-        condition,
-        doc! { "reason": cause.as_str() },
-    )
+    let mut fields = doc! { "reason": cause.as_str() };
+    if SkipCause::DROPPED.contains(&cause) {
+        fields.insert("partition", "");
+    }
+    move_entries(from, "skipped", condition, fields)
 }
 
 /// Moves the matching entries to the end of a list, where they replace those of the same route.
@@ -705,12 +656,6 @@ fn route_entry(route: &RouteId, fields: Document) -> Document {
 fn discarded_entry(route: &RouteId) -> Document {
     let reason = SkipCause::Discarded.as_str();
     route_entry(route, doc! { "reason": reason, "at": "$$NOW" })
-}
-
-/// Returns the dead letter of a delivery that was never outstanding.
-fn orphan_entry(route: &RouteId) -> Document {
-    let fields = doc! { "attempts": 0_i64, "error": ORPHANED, "at": "$$NOW" };
-    route_entry(route, fields)
 }
 
 /// Returns an expression that is true if `label` starts with `*`. It cannot fail on a non-string.

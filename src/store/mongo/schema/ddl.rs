@@ -11,7 +11,6 @@ use crate::{
     model::{
         lane::LANES,
         row::{MAX_KEY_LEN, MAX_NAME_LEN, NOT_IN_NAME},
-        transition::SkipCause,
     },
     store::{
         evidence::FINISHED_ELSEWHERE_AT,
@@ -29,7 +28,7 @@ pub(crate) const DUE_INDEX: &str = "toa_outbox_due";
 pub(crate) const DELIVERIES_INDEX: &str = "toa_outbox_deliveries";
 pub(crate) const KEYS_INDEX: &str = "toa_outbox_keys";
 pub(crate) const DEAD_INDEX: &str = "toa_outbox_dead";
-pub(crate) const UNROUTABLE_INDEX: &str = "toa_outbox_unroutable";
+pub(crate) const DROPPED_INDEX: &str = "toa_outbox_dropped";
 pub(crate) const UNCONFIRMED_INDEX: &str = "toa_outbox_unconfirmed";
 pub(crate) const TTL_INDEX: &str = "toa_outbox_ttl";
 pub(crate) const HISTORY_INDEX: &str = "toa_outbox_history";
@@ -69,9 +68,9 @@ pub(super) fn query_indexes() -> [IndexModel; 6] {
             doc! { "dead": { "$exists": true } },
         ),
         partial(
-            UNROUTABLE_INDEX,
+            DROPPED_INDEX,
             doc! { "skipped.sink": 1, "skipped.partition": 1 },
-            doc! { "skipped.reason": SkipCause::Unroutable.as_str() },
+            doc! { "skipped.partition": { "$exists": true } },
         ),
         partial(
             UNCONFIRMED_INDEX,

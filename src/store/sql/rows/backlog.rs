@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{backlog_limit::BacklogLimit, row::Date, transition::ORPHANED},
+    model::{backlog_limit::BacklogLimit, row::Date},
     store::{
         BATCH_SIZE, StoredId,
         backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter, ranges_between},
@@ -246,7 +246,7 @@ impl Backlog for Table {
         Ok(backlog)
     }
 
-    async fn count_unroutable(
+    async fn count_dropped(
         &self,
         sink: &str,
         partitions: &[&str],
@@ -265,7 +265,7 @@ impl Backlog for Table {
             self.is_live(),
         );
         let groups = self
-            .poll("counting unroutable messages", &sql, &params)
+            .poll("counting dropped messages", &sql, &params)
             .await?;
         let groups = groups.iter();
         Ok(groups
@@ -291,24 +291,16 @@ impl Backlog for Table {
         Ok(rows)
     }
 
-    async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64> {
-        let mut scan = self.marked(self.scan_dead(Some(sink))).await?;
-        let sql = if let Some(labels) = missed {
-            let (error, labels) = (scan.params.bind(ORPHANED), scan.params.bind_all(labels));
-            // Filter after the limit, which bounds the cost.
-            format!(
-                "SELECT count(*) FROM ({}) entries WHERE error = {error} AND label IN ({labels})",
-                scan.select("label, error", max),
-            )
-        } else {
-            let (entries, _) = self.measure(std::slice::from_ref(&scan), max).await?;
-            if !(2..max).contains(&entries) {
-                return Ok(entries);
-            }
-            // A row has an entry for each of the sink's patterns that selects it.
-            let entries = scan.select("row_id", max);
-            format!("SELECT count(DISTINCT row_id) FROM ({entries}) entries")
-        };
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
+        let scan = self.marked(self.scan_dead(Some(sink))).await?;
+        let (entries, _) = self.measure(std::slice::from_ref(&scan), max).await?;
+        if !(2..max).contains(&entries) {
+            return Ok(entries);
+        }
+
+        // A row has an entry for each of the sink's patterns that selects it.
+        let entries = scan.select("row_id", max);
+        let sql = format!("SELECT count(DISTINCT row_id) FROM ({entries}) entries");
         let count = self.fetch_one(OPERATION, &sql, &scan.params).await?;
         Ok(count.count(0))
     }

@@ -19,16 +19,16 @@ use super::{
 use crate::{
     error::Result,
     store::{
-        BATCH_SIZE, Fetched, ReadLimit, RoutedRows, RowBatch, RowClass, RowCursor,
+        BATCH_SIZE, Fetched, ReadLimit, RowBatch, RowClass, RowCursor,
         sql::{
             connection::driver::{NO_PARAMS, Params, Record, list},
             dialect::Dialect,
-            schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
+            schema::columns::{FINISHED, NEW, PARTIAL},
         },
     },
 };
 
-/// The condition that a row has entries. A finished one does only if a message was unroutable.
+/// The condition that a row has entries. A finished one does only if a message was dropped.
 pub(super) const HAS_ENTRIES: &str =
     "delivery IS NOT NULL AND (state + 0 < 3 OR delivery LIKE '%partition%')";
 
@@ -278,38 +278,14 @@ impl Table {
     ) -> Result<Rows> {
         let read = |scan: Scan| self.read([scan], projection);
         Ok(match class {
-            RowClass::Due => {
-                let now = self.database.now().await?;
-                read(self.scan_state(NEW).and_time("<=", now))
-            }
             RowClass::Unrouted => {
                 // Not by `pending`, which is in the future for a new row if the clock was set back.
                 let is_due = format!("coalesce(not_before, 0) <= {}", self.dialect().now());
                 read(self.scan_state(NEW).and(is_due))
             }
-            RowClass::ScheduledFor(route) => {
-                let route = route.clone();
-                read(self.scan_new().and("not_before IS NOT NULL")).filter(move |record| {
-                    let dead = codec::parse_state(record).dead;
-                    dead.iter().all(|dead| dead.route != route)
-                })
-            }
             RowClass::OutstandingOn(route) => read(self.scan_route(&route.sink, &route.label)),
             RowClass::DeadBefore(sink, before) => {
                 read(self.scan_dead(Some(sink)).and_time("<", before.0))
-            }
-            RowClass::RoutedWith(fingerprint, rows) => {
-                let scan = match rows {
-                    RoutedRows::Outstanding => self.scan_state(PARTIAL),
-                    RoutedRows::Dead => self.scan_state(DEAD),
-                    RoutedRows::FinishedSince(since) => {
-                        self.scan_state(FINISHED).starting_at(since)
-                    }
-                };
-                read(scan).filter(move |record| {
-                    let routed = codec::parse_state(record).routed;
-                    routed.is_some_and(|routed| routed.contains(&fingerprint))
-                })
             }
         })
     }

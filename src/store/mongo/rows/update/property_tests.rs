@@ -308,7 +308,11 @@ async fn transitions_match_their_definition() {
                 Transition::Schedule(route),
                 Transition::Replay(dead),
                 Transition::Discard(dead),
-                Transition::DiscardOutstanding { registry, route },
+                Transition::SkipOutstanding {
+                    registry,
+                    route,
+                    cause: SkipCause::Abandoned,
+                },
                 Transition::Reopen(route),
                 Transition::ReopenUnconfirmed(route),
                 Transition::DiscardUnconfirmed(route),

@@ -3,16 +3,10 @@
 use bson::{Bson, Document};
 
 /// Returns `kept` with everything that only `other` has. A route that either has registered stays
-/// registered, and a name that either has goes on matching.
+/// registered.
 pub(super) fn merge_copies(mut kept: Document, mut other: Document) -> Document {
     drop_tombstones(&mut kept, &other);
     drop_tombstones(&mut other, &kept);
-    if let (Ok(name), Ok(alias)) = (kept.get_str("name"), other.get_str("name"))
-        && name != alias
-    {
-        let aliases = bson::doc! { "components": [alias] };
-        merge_fields(&mut kept, aliases);
-    }
     merge_fields(&mut kept, other);
     kept
 }
@@ -91,12 +85,5 @@ mod tests {
             "kind": "http",
         };
         assert_eq!(merge_copies(kept, other), expected);
-    }
-
-    #[test]
-    fn other_name_becomes_an_alias() {
-        let other = doc! { "name": "a.b", "components": ["a.c"] };
-        let expected = doc! { "name": "a.a", "components": ["a.b", "a.c"] };
-        assert_eq!(merge_copies(doc! { "name": "a.a" }, other), expected);
     }
 }

@@ -1,7 +1,5 @@
-//! Registers and renews this instance's routes, refreshes the registry, and expires orphaned
-//! routes.
-
-mod expiry;
+//! Refreshes the registry, applies its pauses, keeps this instance's sinks registered, and cleans
+//! up after removals.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -13,14 +11,13 @@ use futures::future::select_all;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::cleanup::{expire_if_orphaned, prune_dead, release_route};
+use super::cleanup::{prune_dead, release_route};
 use crate::{
     error::Result,
     model::{pause::Pause, row::Date, sink::IssueScope, transition::SkipCause},
     operations::{Operation, Operations},
     registry::{
-        ConsumerHistory, PROPAGATION_DELAY, Registration, RegistrationRequest, RegistrySnapshot,
-        SinkRecord,
+        ConsumerHistory, PROPAGATION_DELAY, RegistrationRequest, RegistrySnapshot, SinkRecord,
         cache::{RegistryCache, refresh_interval},
     },
     relay::pipeline::{
@@ -30,12 +27,11 @@ use crate::{
     settings::Settings,
     util::{backoff::retry_delays, clock::ticker, lock::lock},
 };
-use expiry::ExpiryTracker;
 
 /// Time allowed for the final registry write at shutdown.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time per refresh for expiring routes, so a large backlog cannot delay pauses and renewals.
+/// Time per refresh for removed routes, so that a large backlog cannot delay pauses.
 const CLEANUP_BUDGET: Duration = Duration::from_secs(1);
 
 /// The least time between writes of newly found consumers, so that many exchanges share one.
@@ -58,13 +54,11 @@ pub(crate) struct RegistryMaintainer {
     progress: Operation,
     refreshes: Operation,
     consumers: Operation,
-    selectors: Operation,
     /// By outbox.
     cleanups: HashMap<String, Operation>,
     pauses: Operation,
     formats: Operation,
     pruned_at: Instant,
-    expiry: ExpiryTracker,
 }
 
 impl RegistryMaintainer {
@@ -87,12 +81,10 @@ impl RegistryMaintainer {
             progress: operations.add("maintaining the registry".into()),
             refreshes: add("refreshing the registry", IssueScope::Coordination),
             consumers: add("storing consumers", IssueScope::Maintenance(None)),
-            selectors: add("expiring a discovering sink", IssueScope::Maintenance(None)),
             cleanups: HashMap::new(),
             formats: operations.add("checking formats".into()),
             pauses: add("storing a pause", IssueScope::Coordination),
             pruned_at: Instant::now(),
-            expiry: ExpiryTracker::default(),
         }
     }
 
@@ -147,7 +139,6 @@ impl RegistryMaintainer {
 
     async fn run_once(&mut self) -> Result<()> {
         let snapshot = self.cache.refresh().await?;
-        self.expiry.observe(&snapshot, Instant::now());
         // A hold has ended, and rows that were read before may have been discarded.
         if !self.held.is_subset(&snapshot.held) {
             let dispatchers = self.dispatchers.list();
@@ -155,15 +146,14 @@ impl RegistryMaintainer {
         }
         self.held.clone_from(&snapshot.held);
         update_drivers(&self.dispatchers.workers, &snapshot);
-        let mut due = lock(&self.requests).clone();
-        due.retain(|request| snapshot.needs_renewal(request));
-        for request in &due {
+
+        let mut lost = lock(&self.requests).clone();
+        lost.retain(|request| snapshot.lacks(request));
+        for request in &lost {
             self.cache.registry.register(request, &snapshot).await?;
         }
         self.store_consumers().await;
         self.clean_up_outboxes(&snapshot).await;
-        let result = self.close_selectors(&snapshot).await;
-        self.selectors.set_error(result.as_ref().err());
         Ok(())
     }
 
@@ -195,19 +185,6 @@ impl RegistryMaintainer {
         if is_prune_due {
             self.pruned_at = Instant::now();
         }
-    }
-
-    async fn close_selectors(&self, snapshot: &RegistrySnapshot) -> Result<()> {
-        for selector in snapshot.open_selectors() {
-            if self.expiry.is_expired(None, &selector, Instant::now())
-                && let Err(error) = self.cache.registry.close_selector(&selector.route).await
-                // A service may lack the privilege to list collections. A sidecar has it.
-                && !error.is_unauthorized()
-            {
-                return Err(error);
-            }
-        }
-        Ok(())
     }
 
     /// Returns the attached outboxes whose format this release supports, and reports the others.
@@ -265,58 +242,20 @@ impl RegistryMaintainer {
         Ok(())
     }
 
-    /// Cleans up a sink's orphaned and removed routes. Outstanding deliveries are dead-lettered,
-    /// unless an operator removed the route.
+    /// Cancels the deliveries that were still recorded on a sink's removed routes. Does what it can
+    /// until `deadline`.
     async fn clean_up(
         &self,
         dispatcher: &Dispatcher,
         sink: &SinkRecord,
         deadline: Instant,
     ) -> Result<()> {
-        let (registry, now) = (&self.cache.registry, Instant::now());
-        let (store, routes) = (&dispatcher.store, &*dispatcher.routes);
-        let snapshot = self.cache.snapshot();
-        let served = snapshot.served(&sink.outbox, routes);
-        let is_stale = |registration: &&Registration| {
-            let index = routes.index_of(&registration.route);
-            self.expiry
-                .is_expired(Some(&sink.outbox), registration, now)
-                && !index.is_some_and(|index| served.contains(index))
-        };
-        let stale = sink.routes.iter().filter(is_stale);
-        let stale = Vec::from_iter(stale.map(|registration| registration.route.clone()));
-        for route in &stale {
-            let expire = || expire_if_orphaned(&self.cache, store, routes, route);
-            if !repeat_until(deadline, expire).await? {
-                return Ok(());
-            }
-        }
-        if !stale.is_empty() {
-            tracing::warn!(
-                outbox = store.name(),
-                sink = sink.sink,
-                ?stale,
-                "orphaned routes expired, outstanding deliveries were dead-lettered and new rows will skip them"
-            );
-            registry.expire_routes(sink, &stale).await?;
-        }
-        for removed in sink
-            .removed
-            .iter()
-            .filter(|removed| removed.age > PROPAGATION_DELAY)
-        {
-            let release = || release_route(store, &removed.route, registry);
-            let is_done = if removed.by_operator {
-                repeat_until(deadline, release).await
-            } else {
-                let expire = || expire_if_orphaned(&self.cache, store, routes, &removed.route);
-                repeat_until(deadline, expire).await
-            };
-            if !is_done? {
-                return Ok(());
-            }
-            if removed.by_operator {
-                registry.reset_sink(&sink.sink).await?;
+        let registry = &self.cache.registry;
+        for removed in sink.removed.iter().filter(|it| it.age > PROPAGATION_DELAY) {
+            while release_route(&dispatcher.store, &removed.route, registry).await? {
+                if Instant::now() >= deadline {
+                    return Ok(());
+                }
             }
             registry.mark_cleaned(sink, removed).await?;
         }
@@ -337,19 +276,6 @@ impl RegistryMaintainer {
         }
         Ok(())
     }
-}
-
-/// Calls `step` until it returns `false`. Returns `false` if `deadline` passes first.
-async fn repeat_until<F: Future<Output = Result<bool>>>(
-    deadline: Instant,
-    step: impl Fn() -> F,
-) -> Result<bool> {
-    while Instant::now() < deadline {
-        if !step().await? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// Applies the pauses, holds, retry requests and consumer histories of `snapshot`.

@@ -1,0 +1,183 @@
+//! The `sinks narrow` command.
+
+use std::collections::BTreeSet;
+
+use clap::Args;
+use serde_json::json;
+
+use super::removal::{self, Removal};
+use crate::{
+    admin::{invalid_arg, load_registry, sinks::require_sink},
+    app::{
+        cli::{failure::CliResult, options::Options, output::Output},
+        outboxes::Outboxes,
+    },
+    error::{Error, Result},
+    lease::{
+        group::{
+            instance_of,
+            snapshot::{Group, MembershipSnapshot},
+        },
+        protocol::Member,
+    },
+    model::{
+        route::{RouteId, events_of},
+        row::EventKind,
+    },
+    registry::{RegistrationId, RegistrySnapshot},
+};
+
+#[derive(Args)]
+pub(in crate::app::cli) struct NarrowArgs {
+    /// The sink name, as printed by `status`
+    name: String,
+    /// Print what would be dropped, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Confirm that the deliveries of the events that no instance selects are cancelled
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
+    let name = &args.name;
+    let config = options.load_config()?;
+    let outboxes = Outboxes::find(&config.connect().await?, &config, &[]).await?;
+    let database = &outboxes.database;
+
+    let snapshot = load_registry(database, &outboxes.handles).await?;
+    require_sink(name, &snapshot, database)?;
+    let membership = MembershipSnapshot::load(database).await?;
+    let (mut removals, selectors) = plan(name, &outboxes, &snapshot, &membership).await?;
+
+    let has_changes = !removals.is_empty() || !selectors.is_empty();
+    let is_done = args.yes && !args.dry_run;
+    if is_done {
+        removal::apply(database, name, &mut removals, &selectors).await?;
+    }
+
+    let mut output = Output::best_effort(options.json);
+    for removal in &removals {
+        let events: BTreeSet<_> = removal
+            .routes
+            .iter()
+            .filter(|route| snapshot.has_entities || route.kind() == EventKind::Named)
+            .map(|route| events_of(&route.label))
+            .collect();
+        let change = format!("unregistered for [{}]", Vec::from_iter(events).join(", "));
+        output.print(removal, removal.describe(&change, "kept"))?;
+    }
+    if removals.is_empty() {
+        let text = match (has_changes, is_done) {
+            (false, _) => "nothing to narrow, its instances select all that is registered",
+            (true, false) => "its earlier `events` would be unregistered, no outbox is affected",
+            (true, true) => "its earlier `events` are unregistered, no outbox is affected",
+        };
+        output.print(
+            &json!({ "sink": name, "done": is_done }),
+            format!("{name}: {text}"),
+        )?;
+    }
+
+    if has_changes && !args.yes && !args.dry_run {
+        return Err(invalid_arg("sink", name, "nothing was changed; pass --yes to confirm").into());
+    }
+    Ok(())
+}
+
+/// Returns the routes and the selectors of sink `name` that no live instance has.
+///
+/// A declared outbox without a live instance is left alone. Its service may only be stopped, and
+/// have a sink of the same name as another.
+async fn plan(
+    name: &str,
+    outboxes: &Outboxes,
+    snapshot: &RegistrySnapshot,
+    membership: &MembershipSnapshot,
+) -> Result<(Vec<Removal>, Vec<RouteId>)> {
+    let live = live_selector(name, snapshot, membership)?;
+    let mut selectors = snapshot.selectors(name);
+    selectors.retain(|selector| live.is_some_and(|live| live != selector));
+
+    let discovering = RegistrationId::new(None, name);
+    let narrowed = snapshot.without(&discovering, &selectors);
+    // The tombstones must not mask the selector that stays.
+    let former = snapshot.without(&discovering, live.cloned().as_slice());
+
+    let mut removals = Vec::new();
+    for record in former.sinks_named(name) {
+        let outbox = &record.outbox;
+        let mut kept = narrowed.routes_to(outbox, name);
+        if record.is_declared() {
+            if membership.declarations(outbox, name) > 1 {
+                return Err(disagreement(name));
+            }
+            kept.retain(|route| !membership.served_by(outbox, route).is_empty());
+            if kept.is_empty() {
+                continue;
+            }
+        }
+
+        let routes: Vec<_> = record
+            .routes
+            .iter()
+            .map(|entry| entry.route.clone())
+            .filter(|route| !kept.contains(route))
+            .collect();
+        if !routes.is_empty() {
+            removals.push(Removal::plan(outboxes, record, routes, &kept).await?);
+        }
+    }
+    Ok((removals, selectors))
+}
+
+/// Returns the selector of the live instances that discover outboxes for the sink, if any do.
+///
+/// # Errors
+///
+/// [`Error::ActionFailed`] unless the sink has live instances, and they are known to agree.
+fn live_selector<'a>(
+    name: &str,
+    snapshot: &'a RegistrySnapshot,
+    membership: &MembershipSnapshot,
+) -> Result<Option<&'a RouteId>> {
+    let selectors = snapshot.live_selectors(name, membership);
+    if membership.live_instances(name).is_empty() && selectors.is_empty() {
+        let problem = "no instance runs it; start one with the new `events` or, if the sink is \
+                       retired, use `toa-outbox sinks remove`";
+        return Err(refusal(name, problem));
+    }
+
+    // A discovering instance reports its selector, and any other has routes once it can deliver.
+    let mut members = membership
+        .groups
+        .get(name)
+        .into_iter()
+        .flat_map(Group::live);
+    let is_unknown = |member: &Member| {
+        !snapshot.has_report(name, instance_of(&member.id))
+            || selectors.is_empty() && member.routes.is_empty()
+    };
+    if let Some(member) = members.find(|member| is_unknown(member)) {
+        let problem = format!(
+            "{} is not ready; try again once `toa-outbox status` shows the sink as served",
+            member.id
+        );
+        return Err(refusal(name, &problem));
+    }
+    if selectors.len() > 1 {
+        return Err(disagreement(name));
+    }
+    Ok(selectors.first().copied())
+}
+
+fn disagreement(name: &str) -> Error {
+    refusal(
+        name,
+        "its running instances have different `events` or declarations; finish the rollout first",
+    )
+}
+
+fn refusal(name: &str, problem: &str) -> Error {
+    Error::ActionFailed(format!("cannot narrow {name}: {problem}"))
+}

@@ -1,0 +1,160 @@
+//! What `sinks remove` and `sinks narrow` share: counting, unregistering and cancelling deliveries.
+
+use std::collections::HashSet;
+
+use serde::Serialize;
+
+use super::format_count;
+use crate::{
+    admin::sinks::{sink_backlog, store_with_rows},
+    app::outboxes::Outboxes,
+    error::Result,
+    health::sink::{MAX_COUNT, is_truncated},
+    model::route::RouteId,
+    registry::{Registry, SinkRecord},
+    relay::upkeep::cleanup::release_route,
+    routing::{outbox_name::OutboxName, routes::carries},
+    store::{DatabaseRef, RowClass, StoreRef, fetched_ref},
+    util::text::plural,
+};
+
+/// The routes that one sink loses in one outbox. Counts are capped as in `status`.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Removal {
+    #[serde(skip)]
+    pub(super) record: SinkRecord,
+    #[serde(skip)]
+    pub(super) routes: Vec<RouteId>,
+    /// `None` if the outbox has no rows.
+    #[serde(skip)]
+    pub(super) store: Option<StoreRef>,
+    #[serde(skip)]
+    pub(super) title: OutboxName,
+    sink: String,
+    outbox: String,
+    component: String,
+    /// The rows with a delivery that is dropped.
+    pub(super) outstanding: u64,
+    outstanding_more: bool,
+    dead: u64,
+    dead_more: bool,
+    done: bool,
+}
+
+impl Removal {
+    /// Counts what the sink loses if it is left with the `kept` routes. Changes nothing.
+    pub(super) async fn plan(
+        outboxes: &Outboxes,
+        record: &SinkRecord,
+        routes: Vec<RouteId>,
+        kept: &[RouteId],
+    ) -> Result<Self> {
+        let store = store_with_rows(&outboxes.database, record).await?;
+        let (mut outstanding, mut dead) = (0, 0);
+        if let Some(store) = &store {
+            dead = store.count_dead(&record.sink, MAX_COUNT).await?;
+            outstanding = if kept.is_empty() {
+                sink_backlog(store, record).await?.rows
+            } else {
+                count_dropped(store, &routes, kept).await?
+            };
+        }
+
+        let title = outboxes.names.get(&record.outbox);
+        Ok(Self {
+            record: record.clone(),
+            routes,
+            store,
+            sink: record.sink.clone(),
+            outbox: title.table.clone(),
+            component: title.name.clone(),
+            title,
+            outstanding,
+            outstanding_more: is_truncated(outstanding),
+            dead,
+            dead_more: is_truncated(dead),
+            done: false,
+        })
+    }
+
+    /// Describes the removal in one line. `change` and `dead_action` end in a participle.
+    pub(super) fn describe(&self, change: &str, dead_action: &str) -> String {
+        let outstanding = format_count(self.outstanding, self.outstanding_more);
+        let outstanding = plural(outstanding, "outstanding row");
+        let dead = plural(format_count(self.dead, self.dead_more), "dead letter");
+        // A relay cancels the last deliveries once the removal has taken effect everywhere.
+        let (would, will) = if self.done {
+            ("", "will be ")
+        } else {
+            ("would be ", "would be ")
+        };
+        format!(
+            "{} of {}: {would}{change}, deliveries of {outstanding} {will}dropped, {dead} {would}{dead_action}",
+            self.sink, self.title
+        )
+    }
+}
+
+/// Unregisters the routes of `removals` and the `selectors` of `sink`. Hands each of their
+/// deliveries to the sink's remaining patterns, and cancels it if none selects it.
+///
+/// Instances with a stale registry snapshot may still record deliveries for a removed route. They
+/// cancel those within a minute.
+pub(super) async fn apply(
+    database: &DatabaseRef,
+    sink: &str,
+    removals: &mut [Removal],
+    selectors: &[RouteId],
+) -> Result<()> {
+    // Mark all routes as removed before updating rows, so that no instance adds them back. A
+    // discovered route would vanish with its selector, so its tombstone comes first. A declaration
+    // comes last, because the selectors would take its place.
+    let registry = Registry::new(database);
+    let (declared, discovered): (Vec<_>, Vec<_>) =
+        removals.iter().partition(|it| it.record.is_declared());
+    for removal in discovered {
+        registry.remove(&removal.record, &removal.routes).await?;
+    }
+    registry.remove_selectors(sink, selectors).await?;
+    for removal in declared {
+        registry.remove(&removal.record, &removal.routes).await?;
+    }
+
+    for removal in removals {
+        if let Some(store) = &removal.store {
+            for route in &removal.routes {
+                while release_route(store, route, &registry).await? {}
+            }
+        }
+        removal.done = true;
+    }
+    Ok(())
+}
+
+/// Counts the rows with a delivery on the `removed` routes that none of the `kept` ones takes over.
+async fn count_dropped(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]) -> Result<u64> {
+    let removed: Vec<_> = removed.iter().filter(|it| !kept.contains(it)).collect();
+    let listed = removed.iter().map(|route| RowClass::OutstandingOn(route));
+
+    let mut dropped = HashSet::new();
+    for class in [RowClass::Unrouted].into_iter().chain(listed) {
+        let mut batches = store.scan(class).await?;
+        while (dropped.len() as u64) < MAX_COUNT
+            && let Some(mut batch) = batches.next_batch().await?
+        {
+            for fetched in batch.rows() {
+                let is_dropped = fetched.as_ref().map_or(true, |(row, remaining)| {
+                    let name = row.event.name();
+                    let is_kept = name.is_some() && kept.iter().any(|it| carries(it, name));
+                    !is_kept
+                        && removed
+                            .iter()
+                            .any(|it| carries(it, name) && remaining.contains(it))
+                });
+                dropped.extend(fetched_ref(&fetched).filter(|_| is_dropped));
+            }
+        }
+    }
+    Ok(MAX_COUNT.min(dropped.len() as u64))
+}

@@ -1,0 +1,108 @@
+//! Ends the wait for a handler that no instance has run for its grace period.
+//!
+//! Handlers come and go with the code of a service, and one that was deleted must not fill the
+//! outbox. Its backlog becomes dead letters, and later rows are skipped as `abandoned`, so that
+//! retention applies to them. It stays registered, so those rows are still written, reported and
+//! open to a replay.
+
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep};
+
+use super::cleanup::abandon_route;
+use crate::{
+    error::Result,
+    lease::group::snapshot::MembershipSnapshot,
+    model::row::Date,
+    operations::Operation,
+    registry::{
+        SinkRecord,
+        cache::{RegistryCache, refresh_interval},
+    },
+    routing::routes::Routes,
+    store::{RowClass, StoreRef},
+};
+
+/// Since when this instance has seen no other run a handler, by its name and its last registration.
+///
+/// An age in the registry would also count the time in which the database was down or in a backup.
+type Absences = BTreeMap<(String, Date), Instant>;
+
+/// The task for one outbox. Sends no request unless that has a handler which this instance lacks.
+pub(crate) struct HandlerMonitor {
+    pub(crate) store: StoreRef,
+    pub(crate) routes: Arc<Routes>,
+    pub(crate) cache: Arc<RegistryCache>,
+    pub(crate) operation: Operation,
+}
+
+impl HandlerMonitor {
+    pub(crate) async fn run(self, interval: Duration) {
+        let mut absences = Absences::new();
+        loop {
+            sleep(refresh_interval(interval)).await;
+            let result = self.run_once(mem::take(&mut absences)).await;
+            self.operation.set_error(result.as_ref().err());
+            absences = result.unwrap_or_default();
+        }
+    }
+
+    async fn run_once(&self, previous: Absences) -> Result<Absences> {
+        let outbox = self.store.outbox();
+        let snapshot = self.cache.snapshot();
+        let mut absences = Absences::new();
+        if snapshot.newer_format(outbox).is_some() {
+            return Ok(absences);
+        }
+
+        for handler in snapshot.sinks_for(outbox).filter(|it| !it.is_removed()) {
+            let is_local = !self.routes.for_sink(&handler.sink).is_empty();
+            let Some(grace) = handler.grace.filter(|_| !is_local) else {
+                continue;
+            };
+
+            if handler.is_abandoned {
+                // The completer of any other sink routes the new rows.
+                let is_alone = snapshot
+                    .sinks_for(outbox)
+                    .all(|it| it.is_abandoned || it.is_removed());
+                self.end_deliveries(handler, is_alone).await?;
+                continue;
+            }
+
+            let membership = MembershipSnapshot::load(self.cache.registry.database()).await?;
+            if membership.may_run(outbox, &handler.sink) {
+                continue;
+            }
+            let key = (handler.sink.clone(), handler.registered_at);
+            let since = previous.get(&key).copied().unwrap_or_else(Instant::now);
+            absences.insert(key, since);
+
+            if since.elapsed() >= grace && self.end_deliveries(handler, true).await? {
+                self.cache.registry.abandon(handler).await?;
+                self.cache.refresh().await?;
+                tracing::warn!(
+                    outbox = self.store.name(),
+                    sink = handler.sink,
+                    "handler is abandoned; its backlog was dead-lettered, and new rows are skipped"
+                );
+            }
+        }
+        Ok(absences)
+    }
+
+    /// Returns `false` if some deliveries may remain.
+    async fn end_deliveries(&self, handler: &SinkRecord, with_unrouted: bool) -> Result<bool> {
+        let registry = &self.cache.registry;
+        for route in handler.routes.iter().map(|entry| &entry.route) {
+            // Rows move through the classes in this order, so none slips past.
+            let unrouted = with_unrouted.then_some(RowClass::Unrouted);
+            for class in unrouted.into_iter().chain([RowClass::OutstandingOn(route)]) {
+                if !abandon_route(&self.store, handler, route, class, registry).await? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+}
