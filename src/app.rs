@@ -10,6 +10,5 @@ mod parse;
 mod privacy;
 mod server;
 mod sidecar;
-mod tail;
 
 pub use cli::main;

@@ -23,7 +23,7 @@ use crate::{
     store::{Db, Store},
 };
 
-const PAGES: [&str; 20] = [
+const PAGES: [&str; 19] = [
     "/",
     "/failures",
     "/rows",
@@ -42,7 +42,6 @@ const PAGES: [&str; 20] = [
     "/row?id=example",
     "/review?action=replay&state=dead&all=1",
     "/sinks",
-    "/live",
     "/actions",
 ];
 

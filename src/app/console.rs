@@ -1,6 +1,6 @@
 //! The web console: an HTML interface to [`admin`](crate::admin), mirrored as JSON under `/api`.
 //!
-//! Pages are rendered on the server and, except for the Live page, work without JavaScript.
+//! Pages are rendered on the server and work without JavaScript.
 
 mod actions;
 mod auth;
@@ -9,7 +9,6 @@ mod causes;
 mod chart;
 mod failures;
 mod form;
-mod live;
 mod overview;
 mod row;
 mod rows;
@@ -36,7 +35,6 @@ use crate::{
 use actions::RunningActions;
 use auth::Authenticator;
 use cache::Cached;
-use live::Subscribers;
 use view::{page_handler, view_routes};
 
 /// State shared by all request handlers.
@@ -48,7 +46,6 @@ pub(crate) struct Console {
     privacy: Privacy,
     audit_log: AuditLog,
     running: RunningActions,
-    subscribers: Subscribers,
     last_hour: Cached<LastHour>,
     outboxes: Cached<Outboxes>,
     status: Cached<Status>,
@@ -65,7 +62,6 @@ impl Console {
             auth: Authenticator::new(tokens, address.ip().is_loopback()),
             audit_log: AuditLog::new(database),
             running: RunningActions::default(),
-            subscribers: Subscribers::default(),
             last_hour: Cached::default(),
             outboxes: Cached::default(),
             status: Cached::default(),
@@ -83,12 +79,10 @@ impl Console {
             .merge(view_routes::<rows::Rows>("/rows", "/api/rows"))
             .merge(view_routes::<row::Row>("/row", "/api/row"))
             .merge(view_routes::<sinks::Sinks>("/sinks", "/api/sinks"))
-            .merge(view_routes::<live::Live>("/live", "/api/live"))
             .merge(view_routes::<actions::Actions>("/actions", "/api/actions"))
             .merge(view_routes::<actions::Review>("/review", "/api/review"))
             .route("/review", post(page_handler::<actions::Review>))
             .route("/search", get(search::find_row_or_key))
-            .route("/live/rows", get(live::stream_rows))
             .route("/actions", post(actions::handle_action))
             .route("/api/actions", post(actions::handle_action))
             .route("/login", get(auth::login_form).post(auth::login))

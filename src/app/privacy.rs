@@ -9,7 +9,6 @@ use std::sync::LazyLock;
 use aws_lc_rs::hmac;
 use serde_json::Value;
 
-use super::tail::CommittedRow;
 use crate::{
     admin::{
         OutboxHandle, audit_log::AuditEntry, details::RowDetails, failures::failure_groups,
@@ -173,12 +172,6 @@ impl Conceal for SelectedDeadLetter {
     fn conceal(&mut self) {
         self.key = None;
         self.dead.error.conceal();
-    }
-}
-
-impl Conceal for CommittedRow {
-    fn conceal(&mut self) {
-        (self.key, self.state) = (None, None);
     }
 }
 

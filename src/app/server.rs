@@ -1,18 +1,9 @@
 //! The HTTP server behind every listener. It limits what a client can make the process hold.
 //!
-//! At the connection limit, a new connection replaces an old one instead of waiting, so that no
+//! At the connection limit, a new connection replaces the oldest instead of waiting, so that no
 //! client can keep a probe out. That also ends responses that a client never reads.
 
-use std::{
-    convert::Infallible,
-    net::SocketAddr,
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{collections::VecDeque, convert::Infallible, net::SocketAddr, pin::pin, time::Duration};
 
 use axum::{
     Router,
@@ -54,58 +45,39 @@ const MAX_REQUEST_BYTES: usize = 256 * 1024;
 /// How long in-flight requests may delay shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-struct Connection {
-    task: JoinHandle<()>,
-    /// Whether the client has sent the headers of any request.
-    is_used: Arc<AtomicBool>,
-}
-
 /// Serves `router` until `stop` is cancelled. Handlers can extract `ConnectInfo<SocketAddr>`.
 pub(crate) async fn serve(mut listener: TcpListener, router: Router, stop: CancellationToken) {
     // Oldest first.
-    let mut connections: Vec<Connection> = Vec::new();
+    let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     // Unlike the inherent method, this one retries after an error.
     while let Some((stream, peer)) = stop
         .run_until_cancelled(Listener::accept(&mut listener))
         .await
     {
-        connections.retain(|connection| !connection.task.is_finished());
-        if connections.len() >= MAX_CONNECTIONS {
-            evict(&mut connections).await;
+        connections.retain(|connection| !connection.is_finished());
+        if connections.len() >= MAX_CONNECTIONS
+            && let Some(oldest) = connections.pop_front()
+        {
+            oldest.abort();
+            // The socket is open until the task has ended.
+            let _ = oldest.await;
         }
-        let is_used = Arc::<AtomicBool>::default();
-        let task = serve_connection(stream, peer, router.clone(), is_used.clone(), stop.clone());
-        let task = spawn(task);
-        connections.push(Connection { task, is_used });
-    }
-    drop(listener);
-    let tasks = connections.into_iter().map(|connection| connection.task);
-    let _ = timeout(SHUTDOWN_TIMEOUT, join_all(tasks)).await;
-}
 
-/// Closes the oldest of the used connections or of the unused ones, whichever are more. Silent
-/// clients thus cannot end a live stream, nor slow ones displace a probe that has just connected.
-async fn evict(connections: &mut Vec<Connection>) {
-    let is_used = |connection: &Connection| connection.is_used.load(Relaxed);
-    let most_are_used = connections.iter().filter(|it| is_used(it)).count() > connections.len() / 2;
-    let oldest = connections
-        .iter()
-        .position(|it| is_used(it) == most_are_used);
-    let task = connections.remove(oldest.unwrap_or(0)).task;
-    task.abort();
-    // The socket is open until the task has ended.
-    let _ = task.await;
+        let connection = serve_connection(stream, peer, router.clone(), stop.clone());
+        connections.push_back(spawn(connection));
+    }
+
+    drop(listener);
+    let _ = timeout(SHUTDOWN_TIMEOUT, join_all(connections)).await;
 }
 
 async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
     router: Router,
-    is_used: Arc<AtomicBool>,
     stop: CancellationToken,
 ) {
     let service = service_fn(move |mut request: Request<Incoming>| {
-        is_used.store(true, Relaxed);
         request.extensions_mut().insert(ConnectInfo(peer));
         respond(router.clone(), request)
     });
@@ -184,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn streams_make_room_for_a_probe() {
+    async fn unfinished_responses_make_room_for_a_probe() {
         let (address, mut streams) = (start().await, Vec::new());
         for _ in 0..MAX_CONNECTIONS {
             streams.push(send(address, STREAM).await);
@@ -195,18 +167,5 @@ mod tests {
         probe.write_all(GET.as_bytes()).await.unwrap();
         assert_ok(&mut probe).await;
         assert_eq!(streams[0].read(&mut [0]).await.unwrap(), 0);
-    }
-
-    #[tokio::test]
-    async fn silent_clients_do_not_end_a_stream() {
-        let (address, mut silent) = (start().await, Vec::new());
-        let mut stream = send(address, STREAM).await;
-        assert_ok(&mut stream).await;
-        for _ in 0..MAX_CONNECTIONS {
-            silent.push(send(address, "").await);
-        }
-        assert_eq!(silent[0].read(&mut [0]).await.unwrap(), 0);
-        let error = stream.try_read(&mut [0]).unwrap_err();
-        assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
     }
 }

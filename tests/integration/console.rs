@@ -7,7 +7,6 @@ mod consistency;
 mod dead_letters;
 mod demo;
 mod http;
-mod live;
 mod logins;
 mod overview;
 mod pages;

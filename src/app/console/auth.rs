@@ -114,14 +114,6 @@ impl Session {
         }
     }
 
-    /// Waits until the user signs out or the login expires. Never returns without a login.
-    pub(super) async fn ended(self) {
-        match self.login {
-            Some(login) => login.ended().await,
-            None => std::future::pending().await,
-        }
-    }
-
     /// Renders the hidden inputs of a form that starts an action: the CSRF token and `fields`.
     pub(super) fn action_inputs<'a>(
         &self,
@@ -211,7 +203,7 @@ impl Authenticator {
     /// Ends the login that the request's cookie identifies, if any.
     fn end_login(&self, headers: &HeaderMap) {
         if let Some(login) = self.find_login(headers) {
-            login.end();
+            self.logins.end(&login);
             tracing::info!(user = login.name, "console user signed out");
         }
     }

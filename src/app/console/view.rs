@@ -32,12 +32,11 @@ const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Navigation entries, as path and title.
-const PAGES: [(&str, &str); 6] = [
+const PAGES: [(&str, &str); 5] = [
     ("/", "Overview"),
     ("/failures", "Failures"),
     ("/rows", "Rows"),
     ("/sinks", "Sinks"),
-    ("/live", "Live"),
     ("/actions", "Actions"),
 ];
 

@@ -77,7 +77,7 @@ impl Client {
     }
 
     /// Sends a request and returns the connection. HTTP/1.0 avoids chunked encoding.
-    pub async fn send(&self, method: &str, path: &str, body: &str) -> TcpStream {
+    async fn send(&self, method: &str, path: &str, body: &str) -> TcpStream {
         let (credentials, length) = (&self.credentials, body.len());
         let request = format!(
             "{method} {path} HTTP/1.0\r\nHost: localhost\r\nVia: test\r\n{credentials}\

@@ -1,12 +1,8 @@
 //! Signing in and out: redirects, the rate limit and the end of a login.
 
 use test_support::store_test;
-use tokio::{
-    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
-    time::timeout,
-};
 
-use super::{Console, READ_TOKEN, TIMEOUT, WRITE_TOKEN, http::Client};
+use super::{Console, READ_TOKEN, WRITE_TOKEN, http::Client};
 
 #[store_test(mongodb, sql)]
 async fn sign_in_never_redirects_off_site() {
@@ -41,22 +37,16 @@ async fn sign_in_never_redirects_off_site() {
 }
 
 #[store_test(mongodb, sql)]
-async fn sign_out_ends_copied_cookie_and_live_stream() {
+async fn sign_out_ends_copied_cookie() {
     let console = Console::new().await;
     let client = Client::sign_in(&console, WRITE_TOKEN).await;
     let other_login = Client::sign_in(&console, WRITE_TOKEN).await;
-    let mut live = BufReader::new(client.send("GET", "/live/rows", "").await);
-    let mut text = String::new();
-    live.read_line(&mut text).await.unwrap();
-    assert!(text.contains("200"), "{text}");
     let forged = "action=pause&sink=shop&csrf_token=wrong";
     assert_eq!(client.post("/api/actions", forged).await.status, 403);
 
     assert_eq!(client.post("/logout", "").await.status, 303);
-    assert_eq!(client.get("/api/live").await.status, 401);
-    let end = timeout(TIMEOUT, live.read_to_string(&mut text)).await;
-    end.expect("the live stream ends").unwrap();
-    assert_eq!(other_login.get("/api/live").await.status, 200);
+    assert_eq!(client.get("/api/actions").await.status, 401);
+    assert_eq!(other_login.get("/api/actions").await.status, 200);
 }
 
 #[store_test(mongodb, sql)]
@@ -64,7 +54,7 @@ async fn failed_sign_ins_are_logged_and_limited() {
     let console = Console::new().await;
     let operator = Client::sign_in(&console, WRITE_TOKEN).await;
     let script = Client::bearer(&console, READ_TOKEN);
-    assert_eq!(script.get("/api/live").await.status, 200);
+    assert_eq!(script.get("/api/actions").await.status, 200);
 
     // The form and bearer tokens share one limit.
     let attacker = Client::anonymous(&console);
@@ -72,7 +62,7 @@ async fn failed_sign_ins_are_logged_and_limited() {
         let form = format!("token=guess-form-{attempt}");
         assert_eq!(attacker.post("/login", &form).await.status, 403);
         let bearer = Client::bearer(&console, &format!("guess-bearer-{attempt}"));
-        assert_eq!(bearer.get("/api/live").await.status, 401);
+        assert_eq!(bearer.get("/api/actions").await.status, 401);
     }
     // A correct guess must look like a wrong one.
     for token in ["guess-again", WRITE_TOKEN, READ_TOKEN] {
@@ -80,9 +70,9 @@ async fn failed_sign_ins_are_logged_and_limited() {
         assert_eq!(response.status, 429);
         assert_eq!(response.header("retry-after"), Some("60"));
         let bearer = Client::bearer(&console, token);
-        assert_eq!(bearer.get("/api/live").await.status, 429);
+        assert_eq!(bearer.get("/api/actions").await.status, 429);
     }
-    assert_eq!(operator.get("/api/live").await.status, 200);
+    assert_eq!(operator.get("/api/actions").await.status, 200);
 
     console.sidecar.wait_for_log("blocked=true").await;
     let lines = console.sidecar.logs("console sign-in failed");

@@ -1,10 +1,6 @@
 //! Every page and its JSON, with rows in every state.
 
 use test_support::{TIMEOUT, eventually, store_test};
-use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-    net::TcpStream,
-};
 
 use crate::common::seeded::rows_in_every_state;
 
@@ -25,7 +21,6 @@ async fn console_serves_every_page() {
     for (path, text) in [
         ("/", "hook"),
         ("/api/status", "hook"),
-        ("/live", "Live"),
         ("/readyz", "hook"),
         ("/metrics", "toa_outbox_sink_dead_deliveries"),
     ] {
@@ -47,25 +42,4 @@ async fn console_serves_every_page() {
             assert_page(&path, &format!("row-{state}")).await;
         }
     }
-
-    let mut stream = TcpStream::connect(sidecar.address().await).await.unwrap();
-    let request = b"GET /live/rows HTTP/1.0\r\nHost: localhost\r\n\r\n";
-    stream.write_all(request).await.unwrap();
-    let reader = tokio::spawn(async {
-        let mut lines = BufReader::new(stream).lines();
-        while !lines
-            .next_line()
-            .await
-            .unwrap()
-            .unwrap()
-            .contains("streamed")
-        {}
-    });
-    // The stream does not signal when it starts following, so keep writing.
-    eventually(TIMEOUT, "the live page gets a row", async || {
-        fixture.emit("streamed", 1).await;
-        reader.is_finished()
-    })
-    .await;
-    reader.await.unwrap();
 }

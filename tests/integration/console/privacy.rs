@@ -1,15 +1,11 @@
 //! With `console_payloads = false`, no response contains any part of an event.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use bson::{Document, doc};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use test_support::{Fixture, Reply, event, eventually, row, store_test, with};
-use tokio::{
-    io::{AsyncBufReadExt, BufReader},
-    time::timeout,
-};
 
 use super::{Console, TIMEOUT, WRITE_TOKEN, http::Client};
 use crate::common::seeded::keyed;
@@ -133,26 +129,4 @@ async fn no_response_contains_event_data() {
     let mask = masks.find(|mask| mask.contains("HTTP 400")).unwrap();
     assert_eq!(discard(&client, mask).await, 1);
     crawl(&client).await;
-
-    // The stream opens in the background, so write until it shows a row.
-    let mut live = BufReader::new(client.send("GET", "/live/rows", "").await).lines();
-    let write = async {
-        loop {
-            console.insert(canary_row(&console)).await;
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    };
-    let read = async {
-        loop {
-            let line = live.next_line().await.unwrap().unwrap();
-            if line.starts_with("data:") {
-                return line;
-            }
-        }
-    };
-    let line: String = tokio::select! {
-        never = write => never,
-        line = timeout(TIMEOUT, read) => line.unwrap(),
-    };
-    assert!(!line.contains(CANARY), "{line}");
 }

@@ -37,7 +37,6 @@ async fn every_page_is_usable() {
         ("key", "rows?state=all&key=order-1004"),
         ("sinks", "sinks"),
         ("review", "review?action=replay&sink=warehouse"),
-        ("live", "live"),
         ("actions", "actions"),
         ("error", "rows?state=unknown"),
         ("login", "login"),

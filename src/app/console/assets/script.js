@@ -1,4 +1,4 @@
-// Progressive enhancement: auto-refresh, live rows, keyboard shortcuts and sign-in links.
+// Progressive enhancement: auto-refresh, keyboard shortcuts and sign-in links.
 'use strict'
 
 // Skip the refresh in a hidden tab, or if it would discard the user's input, selection or focus.
@@ -39,16 +39,6 @@ const scheduleRefresh = () => {
   if (current) setTimeout(refresh, current.dataset.refresh * 1000)
 }
 
-const streamRows = (table) => {
-  const source = new EventSource(table.dataset.live)
-  source.onmessage = ({ data }) => {
-    table.insertAdjacentHTML('afterbegin', data)
-    while (table.rows.length > 200) table.deleteRow(-1)
-  }
-  source.onopen = () => document.body.classList.remove('stale')
-  source.onerror = () => document.body.classList.add('stale')
-}
-
 // "/" focuses the row search, and "x" toggles the selection of all listed rows.
 const handleShortcut = (event) => {
   if (event.target.closest('input, select, textarea') || event.ctrlKey || event.metaKey || event.altKey) return
@@ -77,4 +67,3 @@ signInFromLink()
 window.addEventListener('hashchange', signInFromLink)
 scheduleRefresh()
 document.addEventListener('keydown', handleShortcut)
-document.querySelectorAll('[data-live]').forEach(streamRows)

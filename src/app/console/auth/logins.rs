@@ -8,8 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, timeout_at};
-use tokio_util::sync::CancellationToken;
+use tokio::time::Instant;
 
 use super::secret::Secret;
 use crate::{app::config::Token, util::lock::lock};
@@ -26,21 +25,11 @@ pub(super) struct Login {
     pub(super) cookie: Secret,
     pub(super) csrf_token: Secret,
     expires_at: Instant,
-    end: CancellationToken,
 }
 
 impl Login {
-    pub(super) fn end(&self) {
-        self.end.cancel();
-    }
-
-    /// Waits until the login is ended or expires.
-    pub(super) async fn ended(&self) {
-        let _ = timeout_at(self.expires_at, self.end.cancelled()).await;
-    }
-
     fn is_active(&self) -> bool {
-        !self.end.is_cancelled() && Instant::now() < self.expires_at
+        Instant::now() < self.expires_at
     }
 }
 
@@ -56,14 +45,22 @@ impl Logins {
             cookie: Secret::generate(),
             csrf_token: Secret::generate(),
             expires_at: Instant::now() + LIFETIME,
-            end: CancellationToken::new(),
         });
+
         let mut logins = lock(&self.0);
         logins.retain(|login| login.is_active());
+        let has_token = |login: &Arc<Login>| login.name == token.name;
+        if logins.iter().filter(|login| has_token(login)).count() >= MAX_PER_TOKEN
+            && let Some(oldest) = logins.iter().position(has_token)
+        {
+            logins.remove(oldest);
+        }
         logins.push(login.clone());
-        let same_token = logins.iter().rev().filter(|it| it.name == token.name);
-        same_token.skip(MAX_PER_TOKEN).for_each(|it| it.end());
         login
+    }
+
+    pub(super) fn end(&self, login: &Arc<Login>) {
+        lock(&self.0).retain(|other| !Arc::ptr_eq(other, login));
     }
 
     /// Returns the active login that `cookie` identifies.
@@ -88,12 +85,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn login_expires_and_cannot_be_forged() {
-        let (logins, started) = (Logins::default(), Instant::now());
+        let logins = Logins::default();
         let login = logins.start(&token("anna"));
         assert!(logins.find(login.cookie.expose()).is_some());
         assert!(logins.find(login.csrf_token.expose()).is_none());
-        login.ended().await;
-        assert!(started.elapsed() >= LIFETIME);
+        tokio::time::advance(LIFETIME).await;
         assert!(logins.find(login.cookie.expose()).is_none());
     }
 
@@ -104,7 +100,8 @@ mod tests {
         for _ in 0..2 * MAX_PER_TOKEN {
             logins.start(&token("screen"));
         }
-        assert!(anna.is_active() && !oldest.is_active());
-        assert!(lock(&logins.0).len() <= MAX_PER_TOKEN + 2);
+        assert!(logins.find(anna.cookie.expose()).is_some());
+        assert!(logins.find(oldest.cookie.expose()).is_none());
+        assert_eq!(lock(&logins.0).len(), MAX_PER_TOKEN + 1);
     }
 }
