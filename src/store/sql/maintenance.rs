@@ -153,6 +153,7 @@ impl Schema for Table {
         if is_complete {
             drift.extend(self.derived_drift().await?);
             drift.extend(database.publication_drift(name).await?);
+            drift.extend(database.foreign_trigger_drift(name).await?);
         }
         Ok(drift)
     }

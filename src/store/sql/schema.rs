@@ -7,6 +7,7 @@ pub(crate) mod copy_trigger;
 mod counters;
 pub(crate) mod ddl;
 mod duplicates;
+mod foreign_triggers;
 mod hazards;
 pub(crate) mod indexes;
 pub(crate) mod install;

@@ -1,4 +1,5 @@
-//! Whatever lets the database delete unfinished rows is an error on every surface.
+//! Whatever lets the database delete unfinished rows is an error on every surface. A trigger or
+//! rule that might do so is a warning of `check`.
 
 use bson::{Document, doc};
 use test_support::{Fixture, OUTBOX, Sidecar, engine, sql::Engine, store_test};
@@ -120,36 +121,40 @@ async fn table_that_is_not_crash_safe_is_an_error() {
     assert_reported(&fixture, remedy).await;
 }
 
-#[store_test(postgres, sqlite, every_store)]
-async fn trigger_that_deletes_unfinished_rows_is_an_error() {
-    let fixture = declared().await;
-    let create = |condition: &str| {
-        let trigger = format!("TRIGGER cleanup AFTER INSERT ON {OUTBOX} FOR EACH ROW");
-        let delete = format!("DELETE FROM {OUTBOX} WHERE {condition}");
-        match engine() {
-            Engine::Sqlite => {
-                format!("DROP TRIGGER IF EXISTS cleanup; CREATE {trigger} BEGIN {delete}; END")
-            }
-            _ => format!(
-                "CREATE OR REPLACE FUNCTION cleanup() RETURNS trigger LANGUAGE plpgsql \
-                 AS 'BEGIN {delete}; RETURN NULL; END'; \
-                 CREATE OR REPLACE {trigger} EXECUTE FUNCTION cleanup()"
-            ),
-        }
-    };
-    execute(&fixture, &create("id = NEW.id")).await;
-    assert_reported(&fixture, "drop that trigger").await;
-    execute(&fixture, &create("state = 3")).await;
+/// Asserts that `init` succeeds, and that `check` warns of `object` and of no other like it.
+async fn assert_warned(fixture: &Fixture, object: &str) {
     fixture.run("init").await;
+    let check = fixture.try_run("check").await;
+    let warning = check.line("could lose events");
+    assert!(warning.starts_with("warn"), "{check:#?}");
+    assert!(warning.contains(object), "{check:#?}");
+}
+
+#[store_test(sql, every_store)]
+async fn foreign_trigger_is_a_warning() {
+    let fixture = declared().await;
+    fixture.run("init --ordered").await;
+    let trigger = format!("CREATE TRIGGER audit AFTER UPDATE ON {OUTBOX} FOR EACH ROW");
+    let create = match engine() {
+        Engine::Postgres => format!(
+            "CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'; \
+             {trigger} EXECUTE FUNCTION audit()"
+        ),
+        Engine::Sqlite => format!("{trigger} BEGIN SELECT 1; END"),
+        Engine::MySql | Engine::MariaDb => format!("{trigger} SET @audited = 1"),
+    };
+    execute(&fixture, &create).await;
+    assert_warned(&fixture, "trigger audit").await;
+
+    let _sidecar = fixture.start();
+    fixture.write(1).await;
+    fixture.wait_listed("--state delivered", 1).await;
 }
 
 #[store_test(postgres)]
-async fn rule_that_discards_rows_is_an_error() {
+async fn rule_is_a_warning() {
     let fixture = declared().await;
-    let delete = format!("ALSO DELETE FROM {OUTBOX} WHERE event_id = NEW.event_id");
-    for action in ["INSTEAD NOTHING", delete.as_str()] {
-        let rule = format!("CREATE OR REPLACE RULE cleanup AS ON INSERT TO {OUTBOX} DO {action}");
-        execute(&fixture, &rule).await;
-        assert_reported(&fixture, "drop that rule").await;
-    }
+    let rule = format!("CREATE RULE cleanup AS ON INSERT TO {OUTBOX} DO INSTEAD NOTHING");
+    execute(&fixture, &rule).await;
+    assert_warned(&fixture, "rule cleanup").await;
 }
