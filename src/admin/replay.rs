@@ -71,7 +71,8 @@ struct PlanItem<'a> {
     position: Position,
     stored: RowRef<StoredId>,
     bytes: u64,
-    is_unreadable: bool,
+    /// Why the row is unreadable, if it is.
+    problem: Option<String>,
     steps: Vec<(RouteId, Step)>,
     /// The routes that were changed, or would be in a dry run.
     changed: Vec<RouteId>,
@@ -87,7 +88,7 @@ impl<'a> PlanItem<'a> {
             key: row.row.key,
             stored: row.stored,
             bytes: row.bytes,
-            is_unreadable: row.problem.is_some(),
+            problem: row.problem,
             steps,
             changed: Vec::new(),
         }

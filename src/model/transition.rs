@@ -94,8 +94,7 @@ pub(crate) enum Transition<'a> {
     Discard(&'a DeadDelivery),
     /// Changes the cause of a [dropped](SkipCause::DROPPED) delivery to discarded.
     DiscardDropped(&'a RouteId),
-    /// Finishes a row, whatever its delivery state is, and lists these routes as discarded. If the
-    /// row has no room for that, the store removes its event.
+    /// Finishes a row, whatever its delivery state is, and lists these routes as discarded.
     DiscardRow(&'a [RouteId]),
     /// Skips an outstanding delivery.
     SkipOutstanding {

@@ -115,6 +115,7 @@ impl Plan<'_> {
                 .registered_routes(item.store.outbox(), &Routes::default());
             let routes = Vec::from_iter(item.steps.iter().map(|(route, _)| route.clone()));
             let (outbox, name) = (item.store.outbox(), item.name.as_deref());
+            let unreadable = item.problem.clone().map(SkipReason::Unreadable);
             for steps in by_delivery(&item.steps, name) {
                 let (mut changed, mut skipped) = (None, None);
                 for (route, step) in steps {
@@ -128,7 +129,7 @@ impl Plan<'_> {
                         }
                         Some(transition) => {
                             match item.store.apply_stored(rows, &transition).await {
-                                Err(error) if error.is_too_large() && item.is_unreadable => false,
+                                Err(error) if error.is_too_large() && unreadable.is_some() => false,
                                 result => result? > 0,
                             }
                         }
@@ -137,8 +138,12 @@ impl Plan<'_> {
                     if !is_applied {
                         skipped = skipped.or(Some(match step {
                             Step::Skip(reason) => reason,
-                            Step::DiscardOutstanding { .. } if item.is_unreadable => {
+                            Step::DiscardOutstanding { .. } if unreadable.is_some() => {
                                 &needs_whole_row
+                            }
+                            // The problem includes the database command that deletes the row.
+                            Step::DiscardRow => {
+                                unreadable.as_ref().unwrap_or(&SkipReason::Conflict)
                             }
                             _ => &SkipReason::Conflict,
                         }));

@@ -51,11 +51,6 @@ pub(crate) fn read_evidence(raw: &RawDocument) -> Evidence {
     evidence
 }
 
-pub(super) const DIGEST_FIELD: &str = "digest";
-
-/// The digest of a row that was discarded without room to keep its event.
-pub(super) const EVENT_REMOVED: &str = "removed";
-
 pub(crate) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
 
 pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
@@ -124,15 +119,12 @@ pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
         is_toa_managed,
         trail: read_trail(raw),
     };
-    let problem = match raw.get(DIGEST_FIELD) {
+    let problem = match raw.get("digest") {
         Ok(None | Some(RawBsonRef::Null)) if options.require_digest => {
             return Err(invalid(DIGEST_MISSING));
         }
         Ok(None | Some(RawBsonRef::Null)) => None,
         Ok(Some(RawBsonRef::Binary(digest))) if has_digest(&row.event, digest.bytes) => None,
-        Ok(Some(RawBsonRef::String(EVENT_REMOVED))) => {
-            Some("its event was removed to make room when it was discarded")
-        }
         _ => Some(DIGEST_MISMATCH),
     };
     if let Some(problem) = problem {
@@ -170,7 +162,7 @@ pub(crate) fn stored_id(raw: &RawDocument) -> Option<StoredId> {
 }
 
 /// Reads a field that holds an id. If that is not UTF-8, returns an opaque one that consists of
-/// its BSON type and its encoded value.
+/// its BSON type and its encoded value. That tells rows apart, but no query matches it.
 pub(crate) fn read_id(raw: &RawDocument, field: &str) -> Option<StoredId> {
     // A document starts with its length, and an element with its type and NUL-terminated key.
     let mut start = size_of::<i32>();

@@ -17,7 +17,6 @@ use super::{
     codec,
     collection::MongoStore,
     connection::request::{fetch_all, timed},
-    rows::opaque,
 };
 use crate::{
     error::{MAX_TIME_EXPIRED, Result},
@@ -53,11 +52,7 @@ impl Inspector for MongoStore {
     async fn describe(&self, ids: &[StoredId]) -> Result<Vec<RowDescription>> {
         let collection = &self.rows();
         let query = collection.find(has_id(ids));
-        let mut rows = fetch_all(collection, "reading rows by id", query).await?;
-        for filter in ids.iter().filter_map(opaque::id_filter) {
-            let query = self.aggregate_opaque(filter, &[]);
-            rows.extend(fetch_all(collection, "reading rows by id", query).await?);
-        }
+        let rows = fetch_all(collection, "reading rows by id", query).await?;
         let describe = |raw: RawDocumentBuf| RowDescription {
             summary: summarize(&raw),
             fetched: self.decode(&raw),

@@ -1,7 +1,6 @@
 //! Reads, counts and updates the rows of an outbox.
 
 mod backlog;
-pub(super) mod opaque;
 pub(super) mod scan;
 pub(crate) mod toa;
 pub(crate) mod update;

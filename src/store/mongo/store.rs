@@ -16,9 +16,7 @@ use super::{
     connection::request::{fetch_all, run_update, server_now, timed, with_hint},
     feed::{change_stream, change_stream::InsertStream, sink_rows::SinkRows},
     rows::{
-        opaque,
         scan::{MORE_OPERATION, lane_filter, read_refs},
-        update,
         update::RowUpdate,
     },
     schema::ddl,
@@ -127,21 +125,7 @@ impl Store for MongoStore {
         transition: &Transition<'_>,
     ) -> Result<u64> {
         self.ensure_unique_ids().await?;
-        let update = RowUpdate::new(rows, transition);
-        if let [row] = rows
-            && let Some(filter) = opaque::id_filter(&row.id)
-            && let matched @ 1.. = self.update_opaque(filter, update.clone()).await?
-        {
-            return Ok(matched);
-        }
-        match (self.update_rows(update).await, transition) {
-            (Err(error), Transition::DiscardRow(routes)) if error.is_too_large() => {
-                let mut update = RowUpdate::new(rows, transition);
-                update.update = update::discard_full_row(routes);
-                self.update_rows(update).await
-            }
-            (result, _) => result,
-        }
+        self.update_rows(RowUpdate::new(rows, transition)).await
     }
 
     async fn complete(&self, groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Result<bool> {

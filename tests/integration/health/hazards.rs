@@ -133,7 +133,7 @@ async fn assert_warned(fixture: &Fixture, object: &str) {
 #[store_test(sql, every_store)]
 async fn foreign_trigger_is_a_warning() {
     let fixture = declared().await;
-    fixture.run("init --ordered").await;
+    fixture.run(&["init", "--ordered", OUTBOX]).await;
     let trigger = format!("CREATE TRIGGER audit AFTER UPDATE ON {OUTBOX} FOR EACH ROW");
     let create = match engine() {
         Engine::Postgres => format!(

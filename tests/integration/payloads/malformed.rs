@@ -1,6 +1,7 @@
-//! Rows that cannot be delivered are listed with the reason, and every delivery can be discarded.
+//! Rows that cannot be delivered are listed with the reason, and can be discarded or deleted.
 
 use bson::{RawDocumentBuf, doc};
+use serde_json::Value;
 use test_support::{Fixture, OUTBOX, Reply, Sidecar, sql::Engine, state::DELIVERIES, store_test};
 
 use super::named_row;
@@ -22,13 +23,14 @@ async fn with_webhooks() -> Fixture {
     fixture.with_sink("log", "order = 'commit'")
 }
 
-/// Checks that `count` rows are reported everywhere with `reason`, then discards them one by one.
-async fn assert_reported_and_discard(
+/// Checks that `count` rows are reported everywhere with `reason`, and that other rows are
+/// delivered. Returns the reported rows.
+async fn assert_reported(
     fixture: &Fixture,
     sidecar: &Sidecar,
     count: usize,
     reason: &str,
-) {
+) -> Vec<Value> {
     fixture
         .insert_all(["good0", "good1"].map(named_row).into())
         .await;
@@ -51,14 +53,40 @@ async fn assert_reported_and_discard(
                 "{id}: {listed:?}"
             );
         }
+    }
+    rows
+}
+
+/// Discards `rows` one by one, and checks that nothing unfinished remains.
+async fn discard_each(fixture: &Fixture, rows: &[Value], reason: &str) {
+    for row in rows {
+        let id = row["id"].as_str().unwrap();
         fixture.try_run(&format!("show {id}")).await.line(reason);
         fixture.run(&format!("discard {id}")).await;
     }
     fixture
-        .wait_listed("--state skipped --reason discarded", count)
+        .wait_listed("--state skipped --reason discarded", rows.len())
         .await;
     fixture.wait_listed("--state unreadable", 0).await;
     fixture.wait_listed("--state outstanding", 0).await;
+}
+
+/// Runs the mongosh command that ends the problem of `row`, and returns how many rows it deleted.
+async fn run_printed_command(fixture: &Fixture, row: &Value) -> u64 {
+    let problem = row["problem"].as_str().unwrap();
+    let collection = format!("db.getCollection({OUTBOX:?}).");
+    let (_, call) = problem.split_once(&collection).expect(problem);
+    let (method, filter) = call.strip_suffix(')').unwrap().split_once('(').unwrap();
+    let filter: Value = serde_json::from_str(filter).unwrap();
+    let filter = bson::serialize_to_document(&filter).unwrap();
+
+    let rows = fixture.collection();
+    let result = match method {
+        "deleteOne" => rows.delete_one(filter).await,
+        "deleteMany" => rows.delete_many(filter).await,
+        _ => panic!("unexpected command: {problem}"),
+    };
+    result.unwrap().deleted_count
 }
 
 #[store_test(mongodb)]
@@ -96,7 +124,13 @@ async fn invalid_utf8_in_a_document() {
     let sidecar = fixture.start();
     sidecar.wait_for_log("not UTF-8").await;
     insert("streamed").await;
-    assert_reported_and_discard(&fixture, &sidecar, 12, "not UTF-8").await;
+    let rows = assert_reported(&fixture, &sidecar, 12, "not UTF-8").await;
+
+    let (invalid_ids, others): (Vec<_>, Vec<_>) = rows
+        .into_iter()
+        .partition(|row| row["problem"].as_str().unwrap().contains("deleteMany"));
+    assert_eq!(run_printed_command(&fixture, &invalid_ids[0]).await, 2);
+    discard_each(&fixture, &others, "not UTF-8").await;
 }
 
 #[store_test(mongodb)]
@@ -118,9 +152,18 @@ async fn row_without_room_for_its_result() {
         .await
         .assert_code(1);
     partial.line("omitting --sink");
-    assert_reported_and_discard(&fixture, &sidecar, 1, "no room").await;
 
-    fixture.try_run("replay rejected").await.assert_code(1);
+    let command = r#"deleteOne({"_id": "rejected"})"#;
+    let rows = assert_reported(&fixture, &sidecar, 1, "no room").await;
+    for args in ["check", "status", "discard rejected"] {
+        let output = fixture.try_run(args).await;
+        assert!(output.stdout.contains(command), "{output:#?}");
+    }
+
+    assert_eq!(run_printed_command(&fixture, &rows[0]).await, 1);
+    fixture.insert(named_row("later")).await;
+    fixture.wait_listed("--state delivered", 3).await;
+    fixture.wait_listed("--state outstanding", 0).await;
 }
 
 /// MariaDB's `utf8mb4` admits encoded surrogates. MySQL and a UTF-8 database in PostgreSQL do not.
@@ -139,7 +182,9 @@ async fn invalid_utf8_in_a_column() {
          ('key', 'placed', '1', {invalid}, NULL)"
     );
     fixture.sql().execute(&insert).await;
-    assert_reported_and_discard(&fixture, &fixture.start(), 3, "not UTF-8").await;
+    let sidecar = fixture.start();
+    let rows = assert_reported(&fixture, &sidecar, 3, "not UTF-8").await;
+    discard_each(&fixture, &rows, "not UTF-8").await;
 }
 
 #[store_test(sql, every_store)]

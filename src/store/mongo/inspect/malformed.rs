@@ -8,13 +8,17 @@ use mongodb::{Cursor, options::FindOptions};
 use super::summary::display_id;
 use crate::{
     error::{MAX_TIME_EXPIRED, Result},
+    model::row::RowId,
     store::{
+        Fetched,
         backlog::RowFilter,
+        fetched_ref,
         inspect::{
             Diagnosis, MAX_UNREADABLE, SAMPLE_ROWS, SCAN_TIMEOUT, ScanDepth, UnreadableReport,
             state_problem,
         },
         mongo::{
+            codec,
             collection::MongoStore,
             connection::request::{timed, with_hint},
             rows::update::MAX_ROW_BYTES,
@@ -23,8 +27,18 @@ use crate::{
     },
 };
 
-const NO_ROOM: &str =
-    "it is too large: within 16 MiB, there may be no room to record the result of a delivery";
+/// Selects the rows whose `_id` is not UTF-8, which no client can spell. The server matches no
+/// pattern against such a string, whereas this one matches any other.
+const INVALID_ID_FILTER: &str = r#"{"_id": {"$type": "string", "$not": {"$regex": "^"}}}"#;
+
+/// Formats an id as an expression for mongosh.
+fn shell_id(id: &RowId) -> String {
+    match id {
+        RowId::Uuid(id) => format!("UUID(\"{id}\")"),
+        RowId::ObjectId(id) => format!("ObjectId(\"{id}\")"),
+        RowId::Text(text) => serde_json::Value::from(text.as_str()).to_string(),
+    }
+}
 
 /// Returns the problem that hides a row from polling, if there is one.
 fn hiding_problem(raw: &RawDocument) -> Option<&'static str> {
@@ -46,11 +60,30 @@ impl MongoStore {
     /// Returns why the row cannot be delivered, if it cannot.
     pub(super) fn diagnose(&self, raw: &RawDocument) -> Option<Diagnosis> {
         let fetched = self.decode(raw);
-        let is_stuck = fetched.is_ok()
-            && raw.as_bytes().len() > MAX_ROW_BYTES
-            && !raw.get_bool("published").unwrap_or(false);
-        let problem = hiding_problem(raw).or(is_stuck.then_some(NO_ROOM));
+        let unwritable = self.unwritable_problem(raw, &fetched);
+        let problem = unwritable.as_deref().or(hiding_problem(raw));
         Diagnosis::new(&display_id(raw), problem, &fetched)
+    }
+
+    /// Returns why even `discard` may be unable to update the row, and the command that deletes it.
+    fn unwritable_problem(&self, raw: &RawDocument, fetched: &Fetched) -> Option<String> {
+        let collection = &self.collection;
+        if codec::stored_id(raw).is_none() {
+            return Some(format!(
+                "its _id is not UTF-8, so it cannot be shown or discarded; to delete all such \
+                 rows, run db.getCollection({collection:?}).deleteMany({INVALID_ID_FILTER})"
+            ));
+        }
+
+        let is_published = raw.get_bool("published").unwrap_or(false);
+        if is_published || raw.as_bytes().len() <= MAX_ROW_BYTES {
+            return None;
+        }
+        let id = shell_id(&fetched_ref(fetched)?.id);
+        Some(format!(
+            "it is too large: within 16 MiB, there may be no room to record the result of a \
+             delivery; to delete it, run db.getCollection({collection:?}).deleteOne({{\"_id\": {id}}})"
+        ))
     }
 
     /// Returns filters for possibly undeliverable rows, each with its index. No index covers rows
@@ -144,7 +177,22 @@ mod tests {
     use bson::{Bson, RawDocumentBuf};
 
     use super::*;
-    use crate::store::mongo::codec;
+
+    #[test]
+    fn shell_id_keeps_the_type_and_escapes_text() {
+        let uuid = RowId::Uuid(uuid::Uuid::nil());
+        let object_id = RowId::ObjectId(bson::oid::ObjectId::from_bytes([0; 12]));
+        let text = RowId::Text("a\"})\n".into());
+        assert_eq!(
+            shell_id(&uuid),
+            r#"UUID("00000000-0000-0000-0000-000000000000")"#
+        );
+        assert_eq!(
+            shell_id(&object_id),
+            r#"ObjectId("000000000000000000000000")"#
+        );
+        assert_eq!(shell_id(&text), r#""a\"})\n""#);
+    }
 
     #[test]
     fn problem_names_invalid_field() {

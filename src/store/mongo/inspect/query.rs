@@ -9,7 +9,7 @@ use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, doc};
 use futures::{
     StreamExt, TryStreamExt,
     future::try_join_all,
-    stream::{BoxStream, select_all, try_unfold},
+    stream::{BoxStream, try_unfold},
 };
 use mongodb::{Cursor, options::AggregateOptions};
 
@@ -37,7 +37,7 @@ use crate::{
             collection::MongoStore,
             connection::request::timed,
             expr::has_type,
-            rows::{opaque, toa, update::has_entry},
+            rows::{toa, update::has_entry},
             schema::ddl::{
                 HISTORY_INDEX, ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere,
             },
@@ -554,12 +554,11 @@ impl MongoStore {
                     },
                 )
             };
-            let rows = slices.and_then(open).map_ok(select_all).try_flatten();
-            Ok(vec![rows.boxed()])
+            let rows = slices.and_then(open).try_flatten();
+            Ok(rows.boxed())
         };
         let scans = self.plan_scans(filter, routes).await?;
-        let streams = try_join_all(scans.into_iter().map(open)).await?;
-        Ok(streams.into_iter().flatten().collect())
+        try_join_all(scans.into_iter().map(open)).await
     }
 
     /// Returns the scans of `filter`, with the key index for the finished rows if that is possible.
@@ -575,41 +574,31 @@ impl MongoStore {
         Ok(scans)
     }
 
-    /// Returns one stream for `scan`, and one for each opaque id in the filter.
     async fn open_matches(
         &self,
         query: Arc<Query>,
         scan: Scan,
-    ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
+    ) -> Result<BoxStream<'_, Result<RowMatch>>> {
         let filter = &query.filter;
         // Most rows that are examined for being unreadable are rejected.
         let limit = filter
             .max_rows()
             .filter(|_| filter.state() != StateFilter::Unreadable);
-        let mut cursors = vec![self.open_query(filter, &scan, limit).await?];
-        let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| StoredId::candidates(id)));
-        for id_filter in ids.iter().filter_map(opaque::id_filter) {
-            // The first stage selects the ids.
-            let stages = filter.pipeline(&scan);
-            let cursor = self.aggregate_opaque(id_filter, &stages[1..]);
-            cursors.push(timed(&self.rows(), "querying rows", cursor).await?);
-        }
-        let streams = cursors.into_iter().map(|cursor| {
-            let matches = Matches {
-                store: self,
-                query: query.clone(),
-                scan: scan.clone(),
-                cursor,
-                remaining: limit,
-                seen: HashSet::new(),
-                has_rejected: false,
-            };
-            let rows = try_unfold(matches, |mut matches| async move {
-                Ok(matches.next().await?.map(|row| (row, matches)))
-            });
-            rows.boxed()
+        let cursor = self.open_query(filter, &scan, limit).await?;
+
+        let matches = Matches {
+            store: self,
+            query,
+            scan,
+            cursor,
+            remaining: limit,
+            seen: HashSet::new(),
+            has_rejected: false,
+        };
+        let rows = try_unfold(matches, |mut matches| async move {
+            Ok(matches.next().await?.map(|row| (row, matches)))
         });
-        Ok(streams.collect())
+        Ok(rows.boxed())
     }
 
     async fn open_query(

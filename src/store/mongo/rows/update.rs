@@ -25,7 +25,6 @@ use crate::{
         evidence::FINISHED_ELSEWHERE_AT,
         id::stored_refs,
         mongo::{
-            codec,
             connection::request::server_now,
             expr::{array_or_empty, filter_array, has_type, map_array, matches_sink},
         },
@@ -114,18 +113,6 @@ pub(crate) fn exclude_full(mut filter: Document) -> Document {
     conditions.push(doc! { "$expr": has_room }.into());
     filter.insert("$and", conditions);
     filter
-}
-
-/// Returns the update of [`Transition::DiscardRow`] for a row that has no room for it. It keeps
-/// only a stub of the event, which the validator accepts and the digest makes undeliverable.
-pub(crate) fn discard_full_row(routes: &[RouteId]) -> UpdateModifications {
-    let stub =
-        doc! { "$cond": [is_named(), { "name": "$event.name" }, { "$literal": { "state": {} } }] };
-    let mut fields = doc! { "event": stub, codec::DIGEST_FIELD: codec::EVENT_REMOVED };
-    for field in ["lane", "pending", "skipped", "reopened", "routed"] {
-        fields.insert(field, 1);
-    }
-    vec![doc! { "$project": fields }, discard_row(routes)].into()
 }
 
 /// Unlike the other transitions, this relies on no field being valid.

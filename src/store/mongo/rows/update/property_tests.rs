@@ -16,7 +16,11 @@ use crate::{
         row::{Date, now_millis},
         transition::apply::RowState,
     },
-    store::{Store, any_rows, mongo::MongoStore, state::*},
+    store::{
+        Store, any_rows,
+        mongo::{MongoStore, codec},
+        state::*,
+    },
 };
 
 const SEEDS: u64 = 40;
