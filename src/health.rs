@@ -13,7 +13,7 @@
 //! | Module | Subject | Observed in |
 //! | --- | --- | --- |
 //! | [`sink`] | A sink, in one outbox or in all | [`SinkStatus::new`] |
-//! | [`outbox`] | An outbox | `admin::status`, and `relay::upkeep::gauges` for the metrics |
+//! | [`outbox`] | An outbox | [`OutboxObserver::observe`](outbox::OutboxObserver::observe) |
 //! | [`members`] | The instances of a group | [`MembershipSnapshot`] |
 //! | [`instance`] | This process | `Relay::observe`, and `app::health` for `/readyz` |
 //! | [`probe`] | Whatever is too slow for a relay to observe | `app::check` |

@@ -1,7 +1,7 @@
 //! The backlog of each outbox, the instances that own its lanes, and the observations that are
 //! cheap enough for every health report.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use futures::{StreamExt, stream};
 use serde::Serialize;
@@ -15,9 +15,9 @@ use crate::{
     error::Result,
     health::{
         Observations, Report, assess,
-        outbox::ObservedOutbox,
+        outbox::{Observation, OutboxObserver},
         probe::{Probe, UnreadableProbe},
-        sink::{MAX_COUNT, OutboxCounts, SinkCounts, SinkStatus},
+        sink::MAX_COUNT,
     },
     lease::group::{
         Owners,
@@ -206,9 +206,9 @@ pub(crate) async fn observe(
     let (mut observed, names) = (Observations::default(), outbox_names(outboxes, registry));
     let queries = outboxes
         .iter()
-        .map(|outbox| observe_outbox(outbox, names.get(outbox.name()), &membership, registry));
+        .map(|outbox| observe_configured(outbox, names.get(outbox.name()), &membership, registry));
     let results = stream::iter(queries.collect::<Vec<_>>()).buffered(CONCURRENCY);
-    for (outbox, sinks) in results.collect::<Vec<_>>().await {
+    for Observation { outbox, sinks, .. } in results.collect::<Vec<_>>().await {
         observed.outboxes.push(outbox);
         observed.sinks.extend(sinks);
     }
@@ -219,70 +219,64 @@ pub(crate) async fn observe(
     observed
 }
 
-async fn observe_outbox(
+/// Observes an outbox, and compares its routes with the local configuration and with its rows.
+async fn observe_configured(
     outbox: &OutboxHandle,
-    title: OutboxName,
+    name: OutboxName,
     membership: &MembershipSnapshot,
     registry: &RegistrySnapshot,
-) -> (ObservedOutbox, Vec<SinkStatus>) {
-    let name = outbox.name();
-    let mut observed = ObservedOutbox {
-        name: title.clone(),
-        is_unadopted: outbox.retention(registry).await.is_none(),
-        ..ObservedOutbox::default()
-    };
-    let registered = registry.sinks_for(name).flat_map(|sink| sink.all_routes());
-    let registered: Vec<&RouteId> = registered.collect();
-    if !outbox.has_assumed_routes || registered.is_empty() {
-        let served = membership.routes(name);
-        let routes = outbox.routes.list.iter().map(|route| &route.id);
-        let routes = routes.filter(|id| !registered.contains(id) && !served.contains(*id));
-        observed.unregistered_routes = routes.cloned().collect();
-    }
-    let records = Vec::from_iter(registry.sinks_for(name).filter(|sink| !sink.is_removed()));
-    let counts = match OutboxCounts::load(&outbox.store, registry, &records, MAX_COUNT).await {
-        Ok(counts) => {
-            observed.unpublished = counts.total.rows;
-            observed.unregistered_dead = counts.unregistered_dead;
-            let age = counts.total.oldest.map_or(0, |it| it.age.max(0));
-            observed.oldest_age = Duration::from_millis(age.unsigned_abs());
-            counts.sinks
-        }
-        Err(error) => {
-            observed.error = Some(error.to_string());
-            records.iter().map(|_| SinkCounts::default()).collect()
-        }
-    };
-    match outbox.store.detached_sources().await {
-        Ok(sources) => observed.detached_sources = sources,
-        Err(error) => observed.error = observed.error.or(Some(error.to_string())),
-    }
-    match outbox.store.hazards().await {
-        Ok(hazards) => observed.hazards = hazards,
-        Err(error) => observed.error = observed.error.or(Some(error.to_string())),
-    }
-    let mut unused = Vec::new();
+) -> Observation {
+    let sinks: Vec<_> = registry
+        .sinks_for(outbox.name())
+        .filter(|sink| !sink.is_removed())
+        .collect();
+    let mut unregistered = unregistered_routes(outbox, membership, registry);
+
     // This only shortens lists, so a failure is no issue of the outbox.
-    if observed.error.is_none()
-        && let Ok(kinds) = outbox.store.sample_kinds().await
-    {
-        let routes = records.iter().flat_map(|sink| &sink.routes);
-        let routes = routes
-            .map(|it| &it.route)
-            .chain(&observed.unregistered_routes)
-            .collect();
-        let found = unused_routes(outbox, routes, &kinds, membership, registry).await;
+    let kinds = outbox.store.sample_kinds().await;
+    let mut unused = Vec::new();
+    if let Ok(kinds) = &kinds {
+        let registrations = sinks.iter().flat_map(|sink| &sink.routes);
+        let routes = registrations.map(|it| &it.route).chain(&unregistered);
+        let found = unused_routes(outbox, routes.collect(), kinds, membership, registry).await;
         unused = found.unwrap_or_default();
-        if kinds == [EventKind::Named] {
-            observed.unused_labels.clone_from(&unused);
-        }
     }
-    retain_used(&mut observed.unregistered_routes, &unused);
-    let sinks = records.into_iter().zip(counts).map(|(sink, mut counts)| {
-        counts.unused.clone_from(&unused);
-        SinkStatus::new(sink, title.clone(), membership, registry, counts)
-    });
-    (observed, sinks.collect())
+    retain_used(&mut unregistered, &unused);
+
+    let observer = OutboxObserver {
+        name,
+        sinks,
+        unused: &unused,
+        membership,
+        registry,
+    };
+    let mut observation = observer.observe(&outbox.store, MAX_COUNT).await;
+    observation.outbox.is_unadopted = outbox.retention(registry).await.is_none();
+    observation.outbox.unregistered_routes = unregistered;
+    if kinds.is_ok_and(|kinds| kinds == [EventKind::Named]) {
+        observation.outbox.unused_labels = unused;
+    }
+    observation
+}
+
+/// Returns the routes in the local configuration that are neither registered nor served.
+fn unregistered_routes(
+    outbox: &OutboxHandle,
+    membership: &MembershipSnapshot,
+    registry: &RegistrySnapshot,
+) -> Vec<RouteId> {
+    let sinks = registry.sinks_for(outbox.name());
+    let registered: Vec<_> = sinks.flat_map(|sink| sink.all_routes()).collect();
+    if outbox.has_assumed_routes && !registered.is_empty() {
+        return Vec::new();
+    }
+
+    let served = membership.routes(outbox.name());
+    let configured = outbox.routes.list.iter().map(|route| &route.id);
+    configured
+        .filter(|id| !registered.contains(id) && !served.contains(*id))
+        .cloned()
+        .collect()
 }
 
 /// Returns those of the default `routes` whose kind of event is not among the sampled `kinds`. An

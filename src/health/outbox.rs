@@ -1,5 +1,7 @@
 //! Issues of an outbox as a whole.
 
+mod observer;
+
 use std::{
     collections::{BTreeMap, HashMap},
     time::Duration,
@@ -20,6 +22,7 @@ use crate::{
     telemetry::log::shell_word,
     util::clock::format_secs,
 };
+pub(crate) use observer::{Observation, OutboxObserver};
 
 #[derive(Default)]
 pub(crate) struct ObservedOutbox {

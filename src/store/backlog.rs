@@ -122,6 +122,13 @@ pub(crate) struct OldestRow {
     pub(crate) age: i64,
 }
 
+impl OldestRow {
+    /// Returns zero if the row is not due yet.
+    pub(crate) fn due_for(&self) -> Duration {
+        Duration::from_millis(self.age.try_into().unwrap_or(0))
+    }
+}
+
 fn as_seconds<S: Serializer>(millis: &i64, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_i64(millis / 1000)
 }
@@ -138,8 +145,9 @@ impl BacklogStats {
     }
 
     pub(crate) fn age(&self) -> Duration {
-        let age = self.oldest.as_ref().map_or(0, |oldest| oldest.age);
-        Duration::from_millis(age.try_into().unwrap_or(0))
+        self.oldest
+            .as_ref()
+            .map_or(Duration::ZERO, OldestRow::due_for)
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    mem,
     pin::pin,
     sync::Arc,
     time::Duration,
@@ -17,9 +18,9 @@ use crate::{
     error::{Error, Result},
     health::{
         Observations, Report, assess,
-        outbox::ObservedOutbox,
+        outbox::{Observation, OutboxObserver},
         probe::{Probe, UnreadableProbe},
-        sink::{ConfiguredSink, LAG_AGE, OutboxCounts, SinkCounts, SinkStatus},
+        sink::{ConfiguredSink, LAG_AGE},
     },
     lease::group::snapshot::MembershipSnapshot,
     model::{
@@ -33,7 +34,11 @@ use crate::{
         stats::StatsCollector,
     },
     routing::outbox_name::OutboxNames,
-    store::inspect::{SAMPLE_ROWS, ScanDepth, UnreadableReport},
+    store::{
+        StoreRef,
+        backlog::OldestRow,
+        inspect::{SAMPLE_ROWS, ScanDepth, UnreadableReport},
+    },
     telemetry::{
         log::LogThrottle,
         metrics::{self, BacklogMetrics, SinkBacklogMetrics},
@@ -66,7 +71,6 @@ pub(crate) struct Gauges {
     outboxes: HashMap<String, OutboxGauges>,
     /// The latest that could be read.
     membership: MembershipSnapshot,
-    names: OutboxNames,
     /// Keeps the series of resolved issues, which must return to zero.
     issues: BTreeMap<(IssueKind, Severity), u32>,
     operation: Operation,
@@ -79,15 +83,6 @@ struct OutboxGauges {
     backlog: Option<(BacklogMetrics, Duration)>,
     sinks: HashMap<String, (SinkBacklogMetrics, Duration)>,
     updated_at: Instant,
-}
-
-/// Returns what is known about an outbox without counting its rows.
-fn observe(outbox: &str, names: &OutboxNames, snapshot: &RegistrySnapshot) -> ObservedOutbox {
-    ObservedOutbox {
-        name: names.get(outbox),
-        newer_format: snapshot.newer_format(outbox),
-        ..ObservedOutbox::default()
-    }
 }
 
 impl OutboxGauges {
@@ -120,7 +115,6 @@ impl Gauges {
             min_interval: interval.max(MIN_INTERVAL),
             outboxes: HashMap::new(),
             membership: MembershipSnapshot::default(),
-            names: OutboxNames::default(),
             issues: BTreeMap::new(),
             operation: operations.add_for_all(OPERATION.into(), IssueScope::Auxiliary),
             log_throttle: LogThrottle::default(),
@@ -155,32 +149,31 @@ impl Gauges {
             });
         }
         let known = self.outboxes.iter();
-        self.names = snapshot.names(known.map(|(table, it)| (table.clone(), it.component.clone())));
+        let names = snapshot.names(known.map(|(table, it)| (table.clone(), it.component.clone())));
         let mut observed = Observations {
             is_new_database: dispatchers.is_empty() && !snapshot.has_outboxes(),
             ..Observations::default()
         };
         let deadline = started + COUNT_TIMEOUT;
-        let count = self.count(dispatchers, &snapshot, deadline, &mut observed);
+        let count = self.count(dispatchers, &names, &snapshot, deadline, &mut observed);
         let mut failure = count.await.err();
         let outboxes = self.outboxes.iter_mut();
         for (outbox, gauges) in outboxes.filter(|(_, gauges)| gauges.updated_at < started) {
-            let timed_out = || Error::store(OPERATION, outbox, "timed out");
-            failure.get_or_insert_with(timed_out);
-            observed.outboxes.push(ObservedOutbox {
-                error: Some("its rows were not counted in time".into()),
-                ..observe(outbox, &self.names, &snapshot)
-            });
-            for sink in snapshot.sinks_for(outbox).filter(|it| !it.is_removed()) {
-                let status = SinkStatus::new(
-                    sink,
-                    self.names.get(outbox),
-                    &self.membership,
-                    &snapshot,
-                    SinkCounts::default(),
-                );
-                observed.sinks.push(status);
-            }
+            let observer = OutboxObserver {
+                name: names.get(outbox),
+                sinks: snapshot
+                    .sinks_for(outbox)
+                    .filter(|it| !it.is_removed())
+                    .collect(),
+                unused: &[],
+                membership: &self.membership,
+                registry: &snapshot,
+            };
+            let uncounted = observer.with_counts(Err(Error::store(OPERATION, outbox, "timed out")));
+            failure = failure.or(uncounted.failure);
+            observed.outboxes.push(uncounted.outbox);
+            observed.sinks.extend(uncounted.sinks);
+
             // Assume that the oldest row is still there, or that new rows have arrived.
             let elapsed = gauges.updated_at.elapsed();
             if let Some((metrics, age)) = &gauges.backlog {
@@ -237,6 +230,7 @@ impl Gauges {
     async fn count(
         &mut self,
         dispatchers: Vec<Arc<Dispatcher>>,
+        names: &OutboxNames,
         snapshot: &RegistrySnapshot,
         deadline: Instant,
         observed: &mut Observations,
@@ -245,41 +239,34 @@ impl Gauges {
         let Ok(membership) = timeout_at(deadline, load).await else {
             return Ok(());
         };
-        self.membership = membership?;
-        let counts = stream::iter(dispatchers).map(|dispatcher| async {
-            let sinks = Vec::from_iter(snapshot.sinks_for(dispatcher.store.outbox()));
-            let store = &dispatcher.store;
-            let result = async {
-                let counts = OutboxCounts::load(store, snapshot, &sinks, MAX_ROWS).await?;
-                let seen = ObservedOutbox {
-                    detached_sources: store.detached_sources().await?,
-                    hazards: store.hazards().await?,
-                    ..ObservedOutbox::default()
-                };
-                // A few rows that stay behind may be unreadable, which is not lag.
-                let mut unreadable = UnreadableReport::default();
-                if counts.total.age() > LAG_AGE && counts.total.rows <= SAMPLE_ROWS.into() {
-                    unreadable = store.scan_unreadable(ScanDepth::Sample).await?;
-                }
-                Ok::<_, Error>((counts, seen, unreadable))
+        let membership = membership?;
+        self.membership = membership.clone();
+
+        let membership = &membership;
+        let counts = stream::iter(dispatchers).map(|dispatcher| async move {
+            let outbox = dispatcher.store.outbox();
+            let observer = OutboxObserver {
+                name: names.get(outbox),
+                sinks: snapshot.sinks_for(outbox).collect(),
+                unused: &[],
+                membership,
+                registry: snapshot,
             };
-            let result = result.await;
-            (dispatcher, result)
+            observe_and_scan(&observer, &dispatcher.store).await
         });
         let counts = counts.buffer_unordered(CONCURRENCY);
         let mut counts = pin!(counts.take_until(sleep_until(deadline)));
         let mut failure = None;
-        while let Some((dispatcher, result)) = counts.next().await {
+        while let Some(result) = counts.next().await {
             match result {
-                Ok((counts, seen, report)) => {
-                    let outbox = dispatcher.store.outbox();
+                Ok((observation, report)) => {
                     let probe = UnreadableProbe {
-                        name: self.names.get(outbox),
+                        name: observation.outbox.name.clone(),
                         wording: self.cache.registry.database().capabilities().wording,
                         report,
                     };
                     observed.probes.push(Probe::Unreadable(Box::new(probe)));
-                    self.record(outbox, counts, seen, snapshot, observed)
+                    self.record(observation, snapshot, observed)
                 }
                 Err(error) => failure = failure.or(Some(error)),
             }
@@ -289,29 +276,34 @@ impl Gauges {
 
     fn record(
         &mut self,
-        outbox: &str,
-        counts: OutboxCounts,
-        seen: ObservedOutbox,
+        Observation {
+            mut outbox, sinks, ..
+        }: Observation,
         snapshot: &RegistrySnapshot,
         observed: &mut Observations,
     ) {
-        let Some(gauges) = self.outboxes.get_mut(outbox) else {
+        let table = &outbox.name.table;
+        let Some(gauges) = self.outboxes.get_mut(table) else {
             return;
         };
         gauges.updated_at = Instant::now();
+
+        // The age is not assessed: only operator commands report rows that wait for no known sink.
+        let oldest_age = mem::take(&mut outbox.oldest_age);
         if let Some((metrics, age)) = &mut gauges.backlog {
-            *age = counts.total.age();
+            *age = oldest_age;
             metrics
                 .unpublished
-                .set(MAX_ROWS.min(counts.total.rows) as f64);
+                .set(MAX_ROWS.min(outbox.unpublished) as f64);
             metrics.oldest.set(*age);
         }
-        for name in counts.unregistered_dead.keys() {
+
+        for name in outbox.unregistered_dead.keys() {
             gauges.sink(name);
         }
         gauges.sinks.retain(|name, (metrics, _)| {
-            let is_registered = snapshot.sinks_for(outbox).any(|sink| sink.sink == *name);
-            let dead = counts
+            let is_registered = snapshot.sinks_for(table).any(|sink| sink.sink == *name);
+            let dead = outbox
                 .unregistered_dead
                 .get(name)
                 .copied()
@@ -321,24 +313,14 @@ impl Gauges {
             }
             is_registered || dead > 0
         });
-        observed.outboxes.push(ObservedOutbox {
-            unpublished: counts.total.rows,
-            unregistered_dead: counts.unregistered_dead,
-            detached_sources: seen.detached_sources,
-            hazards: seen.hazards,
-            ..observe(outbox, &self.names, snapshot)
-        });
-        for (sink, counts) in snapshot.sinks_for(outbox).zip(counts.sinks) {
+
+        for (sink, status) in snapshot.sinks_for(table).zip(sinks) {
             let (metrics, age) = gauges.sink(&sink.sink);
-            *age = counts.outstanding.age();
+            *age = status
+                .oldest
+                .as_ref()
+                .map_or(Duration::ZERO, OldestRow::due_for);
             self.stats.record_lag(&sink.sink, *age);
-            let status = SinkStatus::new(
-                sink,
-                self.names.get(outbox),
-                &self.membership,
-                snapshot,
-                counts,
-            );
             metrics.outstanding.set(status.outstanding as f64);
             metrics.oldest.set(*age);
             metrics.retrying.set(status.retrying as f64);
@@ -350,5 +332,24 @@ impl Gauges {
                 observed.sinks.push(status);
             }
         }
+        observed.outboxes.push(outbox);
     }
+}
+
+/// Also scans the rows if a few stay behind. They may be unreadable, which is not lag.
+async fn observe_and_scan(
+    observer: &OutboxObserver<'_>,
+    store: &StoreRef,
+) -> Result<(Observation, UnreadableReport)> {
+    let observation = observer.observe(store, MAX_ROWS).await;
+    if let Some(error) = observation.failure {
+        return Err(error);
+    }
+
+    let outbox = &observation.outbox;
+    let mut unreadable = UnreadableReport::default();
+    if outbox.oldest_age > LAG_AGE && outbox.unpublished <= SAMPLE_ROWS.into() {
+        unreadable = store.scan_unreadable(ScanDepth::Sample).await?;
+    }
+    Ok((observation, unreadable))
 }
