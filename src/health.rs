@@ -15,7 +15,7 @@
 //! | [`sink`] | A sink, in one outbox or in all | [`SinkStatus::new`] |
 //! | [`outbox`] | An outbox | [`OutboxObserver::observe`](outbox::OutboxObserver::observe) |
 //! | [`members`] | The instances of a group | [`MembershipSnapshot`] |
-//! | [`instance`] | This process | `Relay::observe`, and `app::health` for `/readyz` |
+//! | [`instance`] | This process | `relay::observe_instance` |
 //! | [`probe`] | Whatever is too slow for a relay to observe | `app::check` |
 
 pub(crate) mod instance;

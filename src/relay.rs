@@ -547,20 +547,21 @@ impl Relay {
     /// Returns the state of a library's relay, whose sinks are active once its outbox is open. It
     /// needs no ping, because an outage of the database fails its operations.
     pub(crate) fn observe(&self) -> Instance {
-        let workers = &self.dispatchers.workers;
-        let has_leases = workers
-            .iter()
-            .all(|it| self.dispatchers.has_lease(&it.name));
-        Instance {
-            sinks: workers.iter().map(|worker| worker.observe()).collect(),
+        let has_leases = self.has_leases();
+        let lifecycle = Instance {
             is_active: true,
             has_leased: self.has_leased.fetch_or(has_leases, Relaxed) || has_leases,
-            failures: self.operations.failures(),
-            warnings: self.operations.warnings(),
             is_draining: self.is_stopping(),
             has_crashed: self.crashed.is_cancelled(),
             ..Instance::default()
-        }
+        };
+        observe_instance(lifecycle, &self.dispatchers.workers, &self.operations)
+    }
+
+    /// Returns `true` if the lease of every sink is valid.
+    pub(crate) fn has_leases(&self) -> bool {
+        let mut workers = self.dispatchers.workers.iter();
+        workers.all(|worker| self.dispatchers.has_lease(&worker.name))
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -573,6 +574,21 @@ impl Relay {
     pub(crate) async fn shutdown(&self) -> ShutdownReport {
         self.stop.cancel();
         self.finished.clone().await
+    }
+}
+
+/// Observes the sinks and operations of this process. `lifecycle` has what only the caller knows:
+/// how far the process has started or stopped.
+pub(crate) fn observe_instance(
+    lifecycle: Instance,
+    workers: &[Arc<Worker>],
+    operations: &Operations,
+) -> Instance {
+    Instance {
+        sinks: workers.iter().map(|worker| worker.observe()).collect(),
+        failures: operations.failures(),
+        warnings: operations.warnings(),
+        ..lifecycle
     }
 }
 

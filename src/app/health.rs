@@ -4,6 +4,7 @@
 //! fails when a background task has died, which only a restart can fix.
 
 use std::{
+    mem,
     net::SocketAddr,
     sync::{Arc, Mutex, OnceLock},
     time::{Duration, Instant, SystemTime},
@@ -30,13 +31,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     app::{privacy::Privacy, server},
-    health::{
-        Observations, Report, assess,
-        instance::{Instance, LocalSink},
-    },
+    health::{Observations, Report, assess, instance::Instance},
     model::{issue::Severity, sink::IssueScope},
     operations::Operations,
-    relay::pipeline::worker::Worker,
+    relay::{observe_instance, pipeline::worker::Worker},
     store::DatabaseRef,
     telemetry::{log::Escaped, metrics::process},
     util::{
@@ -151,18 +149,16 @@ impl Health {
     }
 
     fn readiness(&self) -> Report {
-        let privacy = self.0.privacy;
-        let mut instance = lock(&self.0.instance).clone();
         let outage = lock(&self.0.database).clone().err();
-        instance.outage = outage.map(|(since, reason)| (since.elapsed(), reason));
-        instance.has_crashed = self.0.dead_task.get().is_some();
-        let sinks = self.0.sinks.iter();
-        instance.sinks = sinks.map(|it| observe_sink(it, privacy)).collect();
-        if let Some(operations) = self.0.operations.get() {
-            let mask = |message| privacy.message(message);
-            instance.failures = operations.failures().into_iter().map(mask).collect();
-            instance.warnings = operations.warnings().into_iter().map(mask).collect();
-        }
+        let lifecycle = Instance {
+            outage: outage.map(|(since, reason)| (since.elapsed(), reason)),
+            has_crashed: self.0.dead_task.get().is_some(),
+            ..lock(&self.0.instance).clone()
+        };
+        let operations = self.0.operations.get().cloned().unwrap_or_default();
+
+        let mut instance = observe_instance(lifecycle, &self.0.sinks, &operations);
+        conceal(&mut instance, self.0.privacy);
         assess(Observations {
             instance: Some(instance),
             ..Observations::default()
@@ -170,15 +166,21 @@ impl Health {
     }
 }
 
-fn observe_sink(worker: &Worker, privacy: Privacy) -> LocalSink {
-    let describe = |(scope, reason): (IssueScope, String)| match scope {
-        // Keys are event data, and this endpoint needs no token.
-        IssueScope::Key => (scope, "keys are blocked, see `toa-outbox status`".into()),
-        _ => (scope, privacy.apply(reason)),
-    };
-    let mut sink = worker.observe();
-    sink.problems = sink.problems.into_iter().map(describe).collect();
-    sink
+/// Removes event data, because the endpoints need no token.
+fn conceal(instance: &mut Instance, privacy: Privacy) {
+    for message in instance.failures.iter_mut().chain(&mut instance.warnings) {
+        *message = privacy.message(mem::take(message));
+    }
+    for (scope, reason) in instance
+        .sinks
+        .iter_mut()
+        .flat_map(|sink| &mut sink.problems)
+    {
+        *reason = match scope {
+            IssueScope::Key => "keys are blocked, see `toa-outbox status`".into(),
+            _ => privacy.apply(mem::take(reason)),
+        };
+    }
 }
 
 /// Returns one check per subject, with the severity of its most severe issue.

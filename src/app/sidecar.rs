@@ -219,9 +219,7 @@ impl Sidecar {
                 .map(|dispatcher| dispatcher.lanes.restrict(RouteSet::all()))
                 .map(|ownership| ownership.lanes().list().len())
                 .max();
-            let mut workers = self.relay.dispatchers.workers.iter();
-            let has_leases = workers.all(|it| self.relay.dispatchers.has_lease(&it.name));
-            self.health.set_lanes(lanes, has_leases);
+            self.health.set_lanes(lanes, self.relay.has_leases());
             tokio::select! {
                 Ok(()) = assigned.changed() => {}
                 () = self.relay.crashed.cancelled() => return self.health.set_dead_task("a relay task"),

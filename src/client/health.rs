@@ -6,7 +6,7 @@ use crate::{
     health::{Observations, assess, instance::Instance},
     model::issue::{Issue, Severity},
     operations::Operations,
-    relay::pipeline::worker::Worker,
+    relay::{observe_instance, pipeline::worker::Worker},
 };
 
 /// The issues of this instance's relay, by the rules of the sidecar's `/readyz`.
@@ -30,14 +30,13 @@ impl HealthReport {
 
     /// Reports on an outbox that has no relay, and so needs no leases. `workers` publish inline.
     pub(super) fn without_relay(workers: &[Arc<Worker>], operations: &Operations) -> Self {
-        Self::new(Instance {
-            sinks: workers.iter().map(|worker| worker.observe()).collect(),
+        let lifecycle = Instance {
             is_active: true,
             has_leased: true,
-            warnings: operations.warnings(),
             has_crashed: workers.iter().any(|worker| worker.has_stopped()),
             ..Instance::default()
-        })
+        };
+        Self::new(observe_instance(lifecycle, workers, operations))
     }
 
     /// Returns `true` if no issue is an [error](Severity::Error).
