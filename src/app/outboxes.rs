@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, mem, slice, sync::Arc};
 
-use super::config::Config;
+use super::config::{Config, sinks::validate_patterns};
 use crate::{
     admin::{
         Operator, OutboxHandle, Terms, invalid_arg,
@@ -186,6 +186,22 @@ impl Outboxes {
             .extend(unused.into_iter().map(Probe::UnusedVariable));
         observed.configured = configured_sinks(handles, config, registry);
     }
+}
+
+/// Fails if a pattern can match no event. The error suggests the name of an existing outbox.
+pub(crate) async fn check_patterns(database: &DatabaseRef, config: &Config) -> Result<()> {
+    if validate_patterns(&config.sinks, &[], &config.layer).is_ok() {
+        return Ok(());
+    }
+
+    // The outboxes only improve the error message.
+    let outboxes = discover(database, |_| false).await.unwrap_or_default();
+    let known: Vec<_> = outboxes
+        .into_iter()
+        .filter(|outbox| outbox.skip_reason.is_none())
+        .map(|outbox| outbox.component)
+        .collect();
+    validate_patterns(&config.sinks, &known, &config.layer)
 }
 
 /// Points each of the `declared` components at [its outbox](Registry::locate).

@@ -12,7 +12,11 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    app::{config::Config, health::Health, outboxes::locate_all},
+    app::{
+        config::Config,
+        health::Health,
+        outboxes::{check_patterns, locate_all},
+    },
     error::{Error, Result},
     lease::Membership,
     model::sink::IssueScope,
@@ -101,6 +105,7 @@ impl Sidecar {
     ) -> Result<Self> {
         let (database, settings, role) = (&connections.rows, &config.settings, config.role());
         settings.validate("settings")?;
+        check_patterns(database, &config).await?;
         let report = |error| health.set_outboxes(0, &[error]);
         let claim = async || attach::claim(database, settings, role).await;
         let (guard, cache) = outlast_outage(report, claim).await?;

@@ -60,15 +60,30 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
     let groups = membership.groups.iter();
     for (sink, group) in groups.filter(|(_, group)| group.live_count() > 0) {
         if is_unserved(sink) && !observed.is_serving() {
-            report.add(error(
-                IssueKind::NoRelay,
-                "instances",
-                "instances are alive but none is able to deliver, so no lane is owned",
-                "read their logs for a prolonged broker outage or failing row updates",
-            ));
+            report.add(idle_instances(sink, observed));
         }
         assess_group(sink, group, report);
     }
+}
+
+/// Explains why the live instances of `sink` serve no route.
+fn idle_instances(sink: &str, observed: &Observations) -> Issue {
+    let configured = observed.configured.iter().find(|it| it.name == sink);
+    let patterns = configured.map_or(&[][..], |it| &it.patterns);
+    if !patterns.is_empty() && patterns.iter().all(|pattern| !pattern.has_match) {
+        return error(
+            IssueKind::NoRelay,
+            "instances",
+            format!("instances are alive, but their `events` for sink {sink} match no outbox"),
+            "correct the sink's `events`, and restart them",
+        );
+    }
+    error(
+        IssueKind::NoRelay,
+        "instances",
+        "instances are alive but none is able to deliver, so no lane is owned",
+        "read their logs; they may be unable to attach an outbox, or their `events` may match none",
+    )
 }
 
 fn assess_group(sink: &str, group: &Group, report: &mut Report) {

@@ -1,6 +1,6 @@
 //! Component declarations and the routes derived from them.
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt, slice, sync::Arc};
 
 use crate::{
     error::{Error, Result},
@@ -323,23 +323,37 @@ impl Component {
         routes
     }
 
+    /// Explains why `pattern` matches no event of this component.
     pub(crate) fn pattern_error(&self, pattern: &str) -> Option<String> {
-        let id = self.id();
-        if let Some(suggestion) = self.suggest_prefix(pattern) {
-            return Some(format!("no event matches; did you mean {suggestion}?"));
+        if let Some(problem) = pattern_form_error(pattern, slice::from_ref(self)) {
+            return Some(problem);
         }
+        let id = self.id();
         let coverage = pattern::coverage(pattern, &format!("{id}."));
         (coverage == Coverage::None).then(|| {
             format!("expected a pattern for the events of {id}, such as {id}.created or {id}.*")
         })
     }
 
-    /// Corrects a pattern that starts with the collection name, such as `shop_orders.created`.
+    /// Corrects a pattern that refers to this component in the wrong form, such as
+    /// `shop_orders.created`, `orders.created` or `shop.orders`.
     pub(crate) fn suggest_prefix(&self, pattern: &str) -> Option<String> {
-        let (id, entities) = (self.id(), self.entity_collection());
-        let rest = pattern.strip_prefix(&entities)?.strip_prefix('.')?;
-        let is_unmatched = pattern::coverage(pattern, &format!("{id}.")) == Coverage::None;
-        is_unmatched.then(|| format!("{id}.{rest}"))
+        let id = self.id();
+        if pattern::coverage(pattern, &format!("{id}.")) != Coverage::None {
+            return None;
+        }
+
+        let mut prefixes = vec![self.entity_collection()];
+        // In a well-formed pattern, these may start the name of another outbox.
+        if !pattern::is_well_formed(pattern) {
+            prefixes.extend([id.clone(), self.name.clone(), self.outbox_name()]);
+        }
+        let strip = |prefix: &String| match pattern.strip_prefix(prefix)? {
+            "" | "." => Some("*"),
+            rest => rest.strip_prefix('.'),
+        };
+        let event = prefixes.iter().find_map(strip)?;
+        Some(format!("{id}.{event}"))
     }
 
     /// Suggests a label for a likely typo. Only a hint, since the pattern may match a named event.
@@ -423,6 +437,27 @@ impl Component {
         }
         Ok(())
     }
+}
+
+/// Explains why `pattern` can match no event of any outbox, or misspells one of the `known`
+/// components. A well-formed pattern for another outbox passes, because that may not exist yet.
+pub(crate) fn pattern_form_error(pattern: &str, known: &[Component]) -> Option<String> {
+    let corrected = known.iter().find_map(|it| it.suggest_prefix(pattern));
+    if corrected.is_none() && pattern::is_well_formed(pattern) {
+        return None;
+    }
+
+    let qualify = |component: &Component| format!("{}.{pattern}", component.id());
+    let hint = corrected
+        .or_else(|| known.first().map(qualify))
+        .filter(|name| pattern::is_well_formed(name) && !name.contains(".."))
+        .map_or_else(
+            || r#", such as "shop.orders.placed" or "shop.orders.*""#.to_owned(),
+            |name| format!("; did you mean {name:?}?"),
+        );
+    Some(format!(
+        "{pattern:?} matches no event: expected <namespace>.<name>.<event>{hint}"
+    ))
 }
 
 /// Checks MongoDB's naming restrictions for collections.
@@ -544,6 +579,29 @@ mod tests {
                 (None, None),
                 "{pattern}"
             );
+        }
+    }
+
+    #[test]
+    fn malformed_pattern_is_refused_with_the_full_name() {
+        let known = [Component::new("tea", "cups"), pots()];
+        for (pattern, hint) in [
+            ("placed", r#"did you mean "tea.cups.placed"?"#),
+            ("pots.placed", r#"did you mean "tea.pots.placed"?"#),
+            ("tea_pots.placed", r#"did you mean "tea.pots.placed"?"#),
+            ("tea_pots_outbox", r#"did you mean "tea.pots.*"?"#),
+            ("tea.pots", r#"did you mean "tea.pots.*"?"#),
+            ("tea.pots.", r#"did you mean "tea.pots.*"?"#),
+            ("tea.pots.a b", "such as"),
+            ("", "such as"),
+        ] {
+            let problem = pattern_form_error(pattern, &known).unwrap();
+            assert!(problem.contains(hint), "{problem}");
+            let problem = pattern_form_error(pattern, &[]).unwrap();
+            assert!(problem.contains("such as"), "{problem}");
+        }
+        for pattern in ["*", "*.placed", "tea.urns.placed", "pots.lids.*"] {
+            assert_eq!(pattern_form_error(pattern, &known), None);
         }
     }
 

@@ -5,6 +5,7 @@ mod formats;
 mod library_patterns;
 mod patterns;
 mod rabbitmq;
+mod selection;
 mod start;
 mod tenants;
 mod topic_routing;

@@ -14,7 +14,7 @@ use super::{
     target::Target,
 };
 use crate::{
-    app::{check::inspect, config::Config, health::is_served_at},
+    app::{check::inspect, config::Config, health::is_served_at, outboxes::check_patterns},
     health::{
         Passed, assess,
         probe::{Probe, StartupFailure},
@@ -25,6 +25,7 @@ use crate::{
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let config = options.load_relay_config()?;
     let database = config.connect_fail_fast().await?;
+    check_patterns(&database, &config).await?;
     let mut inspection = inspect(&database, &config, &target.names).await?;
     let mut failures = Vec::from_iter(check_listener(&config).await);
     if inspection.is_reachable {

@@ -5,13 +5,15 @@ use serde_json::{Map, Value, json};
 
 use super::{failure::CliResult, options::Options, output::Output};
 use crate::{
-    app::config::{Config, mask_uris},
+    app::config::{Config, mask_uris, sinks::validate_patterns},
     util::clock::format_duration,
 };
 
 pub(super) fn run(options: &Options) -> CliResult {
     let mut output = Output::new(options.json);
-    let summary = summarize(&options.load_relay_config()?);
+    let config = options.load_relay_config()?;
+    validate_patterns(&config.sinks, &[], &config.layer)?;
+    let summary = summarize(&config);
     if output.is_json {
         return Ok(output.json(&summary)?);
     }

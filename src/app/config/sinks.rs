@@ -16,7 +16,11 @@ use crate::{
         retry::RetryPolicy,
         sink::Order,
     },
-    routing::{component::Component, format::Renderer, selector::Selector},
+    routing::{
+        component::{Component, pattern_form_error},
+        format::Renderer,
+        selector::Selector,
+    },
     settings::{
         Settings,
         de::{self, variant},
@@ -162,15 +166,11 @@ pub(super) fn build_all(
         if sinks.iter().any(|other| other.name == sink.name) {
             return Err(section.error("name", "duplicate sink name; names must be unique"));
         }
-        // A pattern that matches nothing may be meant for a future outbox, so reject only typos.
-        for pattern in sink.selector.as_patterns().into_iter().flatten() {
-            let suggest = |component: &Component| component.suggest_prefix(pattern);
-            if let Some(suggestion) = components.iter().find_map(suggest) {
-                let problem = format!("{pattern:?} matches no event; did you mean {suggestion}?");
-                return Err(section.error("events", problem));
-            }
-        }
         sinks.push(sink);
+    }
+    // Without components, the error can name an outbox only once the database is connected.
+    if !components.is_empty() {
+        validate_patterns(&sinks, components, root.layer)?;
     }
     if !settings.amqp.is_empty() && sinks.iter().all(|sink| sink.name != DEFAULT_SINK) {
         let mut sink = build_default(root, settings)?;
@@ -186,6 +186,22 @@ pub(super) fn build_default(root: &Section<'_>, settings: &Settings) -> Result<S
     let keys = [("name", DEFAULT_SINK), ("kind", DEFAULT_KIND)];
     let table = Map::from_iter(keys.map(|(key, value)| (key.to_owned(), RawValue::from(value))));
     build(table.into(), root, settings)
+}
+
+/// Fails if a pattern can match no event, with a correction for one of the `known` components.
+pub(crate) fn validate_patterns(
+    sinks: &[SinkConfig],
+    known: &[Component],
+    layer: &Layer,
+) -> Result<()> {
+    for sink in sinks {
+        let mut patterns = sink.selector.as_patterns().into_iter().flatten();
+        if let Some(problem) = patterns.find_map(|pattern| pattern_form_error(pattern, known)) {
+            let path = sink.table.clone();
+            return Err(Section { layer, path }.error("events", problem));
+        }
+    }
+    Ok(())
 }
 
 /// Validates the credential and certificate files, which [`build_all`] does not load.

@@ -8,6 +8,17 @@ pub(crate) fn matches(pattern: &str, name: &str) -> bool {
     WildMatchPattern::<'*', { char::MAX }>::new(pattern).matches(name)
 }
 
+/// Returns `true` if `pattern` can match a full name, `<namespace>.<name>.<event>`, of any outbox.
+pub(crate) fn is_well_formed(pattern: &str) -> bool {
+    // A wildcard can stand for all three parts.
+    let example = pattern.replace('*', "x.x.x");
+    let parts: Vec<_> = example.splitn(3, '.').collect();
+    let [_, _, event] = parts[..] else {
+        return false;
+    };
+    !parts.contains(&"") && !event.contains(|c: char| c.is_whitespace() || c == '/')
+}
+
 /// How many of the names under a prefix a pattern matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Coverage<'p> {
@@ -107,6 +118,25 @@ mod tests {
             ("", "tea.pots.created"),
         ] {
             assert!(!matches(pattern, name), "{pattern} {name}");
+        }
+    }
+
+    #[test]
+    fn well_formed_pattern_can_match_a_full_name() {
+        for pattern in ["*", "*.placed", "*ed", "tea*", "tea.*", "tea.pots.lid.on"] {
+            assert!(is_well_formed(pattern), "{pattern}");
+        }
+        for pattern in [
+            "",
+            "placed",
+            "tea.pots",
+            "tea.pots.",
+            "tea..placed",
+            ".*",
+            "*.a b",
+            "tea.pots.a/b",
+        ] {
+            assert!(!is_well_formed(pattern), "{pattern}");
         }
     }
 
