@@ -363,10 +363,10 @@ Feature: Write
       And nothing else arrives
 
     @rabbitmq
-    Scenario: Consuming an undeclared label is an error
-      Given only the label creatd is consumed
+    Scenario: Consuming an invalid name is an error
+      Given only the label creat* is consumed
       When the service starts, expecting an error
-      Then the error contains: lists the unknown label "creatd"
+      Then the error contains: cannot list "creat*"
       And there is no outbox
 
   Rule: The outbox is created before the first transaction

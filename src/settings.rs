@@ -119,8 +119,9 @@ pub struct Settings {
     /// if the whole backlog is waiting for that handler.
     #[serde(deserialize_with = "de::from_str")]
     pub backlog_limit: Option<BacklogLimit>,
-    /// Restricts which [labels](crate::Label) a component publishes to the default sink, `amqp`.
-    /// A component without an entry publishes all of them. Set by `TOA_EVENTS_<NAMESPACE>_<NAME>`
+    /// Restricts which [labels](crate::Label) and named events a component publishes to the default
+    /// sink, `amqp`. A component without an entry publishes all of them, and one that lists nothing
+    /// but labels still publishes all named events. Set by `TOA_EVENTS_<NAMESPACE>_<NAME>`
     /// (space-separated), with `_` in place of `-` and `.`. That variable's name is the map's key.
     pub events: HashMap<String, Vec<String>>,
     /// How long a transaction is retried, and how long a commit waits for a majority. Does not

@@ -295,10 +295,10 @@ fn configured_sinks(
     };
     let registered = registry.sink_names();
     let sinks = sinks.into_iter().map(|(name, selector)| {
-        let patterns = selector.as_patterns().into_iter().flatten();
+        let patterns = selector.full_names(outboxes.iter().map(|outbox| &outbox.component));
         ConfiguredSink {
             is_registered: registered.contains(&*name),
-            patterns: patterns.map(|it| compare(&name, it.clone())).collect(),
+            patterns: patterns.into_iter().map(|it| compare(&name, it)).collect(),
             name,
         }
     });

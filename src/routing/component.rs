@@ -273,17 +273,48 @@ impl Component {
         self.outbox.clone().unwrap_or_else(default)
     }
 
-    /// Returns the routes of the labels in `names`, or of all labels if it is `None`. Named events
-    /// are routed unless `names` is empty.
+    /// Returns the routes of the labels and named events in `names`, or all routes if it is `None`.
+    /// A list that has nothing but labels does not restrict named events.
     pub(super) fn listed_routes(&self, sink: &Arc<str>, names: Option<&[String]>) -> Vec<Route> {
         let is_listed = |label: &&Label| {
             names.is_none_or(|names| names.iter().any(|name| name == label.name()))
         };
         let labels = self.labels.iter().filter(is_listed);
-        let labels = labels.map(|label| self.label_route(sink, label));
-        let has_named = names.is_none_or(|names| !names.is_empty());
-        let named_route = has_named.then(|| self.named_route(sink, NAMED_PREFIX));
-        labels.chain(named_route).collect()
+        let mut routes: Vec<_> = labels.map(|label| self.label_route(sink, label)).collect();
+
+        let is_label = |name: &String| self.label_names().contains(&name.as_str());
+        let named_labels = match names {
+            Some(names) if names.is_empty() || !names.iter().all(is_label) => names
+                .iter()
+                .map(|name| format!("{NAMED_PREFIX}:{name}"))
+                .collect(),
+            _ => BTreeSet::from([NAMED_PREFIX.to_owned()]),
+        };
+        routes.extend(
+            named_labels
+                .iter()
+                .map(|label| self.named_route(sink, label)),
+        );
+        routes
+    }
+
+    /// Explains why `name` cannot be listed in the component's `TOA_EVENTS_*` variable.
+    pub(super) fn listed_name_error(&self, name: &str) -> Option<String> {
+        let labels = self.label_names();
+        if labels.contains(&name) {
+            return None;
+        }
+        // Toa has no named events, so this is a custom event that would be lost.
+        if self.was_taken_over {
+            return Some(format!("it is not one of the labels {labels:?}"));
+        }
+        if name.contains(',') {
+            return Some("separate names with spaces".into());
+        }
+        if let Some(event) = name.strip_prefix(&format!("{}.", self.id())) {
+            return Some(format!("did you mean {event:?}?"));
+        }
+        event_name_error(name).map(str::to_owned)
     }
 
     /// Returns a short digest of the declaration, or `None` if the component was discovered.
@@ -521,6 +552,33 @@ mod tests {
         assert!(label_routes(&pots(), Some(&[])).unwrap().list.is_empty());
     }
 
+    #[test]
+    fn listed_name_selects_label_and_named_event() {
+        let labels = |list: &str| -> Vec<String> {
+            let names: Vec<_> = list.split(' ').map(str::to_owned).collect();
+            let routes = label_routes(&pots(), Some(&names)).unwrap().list;
+            routes.iter().map(|it| it.id.label.to_string()).collect()
+        };
+        assert_eq!(labels("placed placed"), ["*:placed"]);
+        assert_eq!(
+            labels("placed created"),
+            ["created", "*:created", "*:placed"]
+        );
+    }
+
+    #[test]
+    fn rejects_invalid_listed_names() {
+        for (component, name, problem) in [
+            (pots(), "placed,paid", "with spaces"),
+            (pots(), "tea.pots.placed", r#"did you mean "placed"?"#),
+            (pots(), "pla*", "wildcard"),
+            (pots().take_over_from_toa([]), "boiled", "one of the labels"),
+        ] {
+            let text = error(&component, Some(&[name.to_owned()]));
+            assert!(text.contains(problem), "{text}");
+        }
+    }
+
     fn route_labels(patterns: &[&str]) -> Vec<String> {
         let patterns: Vec<String> = patterns.iter().map(|&pattern| pattern.to_owned()).collect();
         let routes = pots().sink_routes(&"hook".into(), &patterns).into_iter();
@@ -630,8 +688,6 @@ mod tests {
 
     #[test]
     fn rejects_invalid_declarations() {
-        let unknown = ["boild".to_owned()];
-        assert!(error(&pots(), Some(&unknown)).contains("\"boild\""));
         let duplicates = [Label::created(), Label::created()];
         assert!(error(&pots().labels(duplicates), None).contains("twice"));
         for name in ["", "is boiled", "boil*"] {

@@ -23,8 +23,9 @@ use crate::{
 pub(crate) enum Selector {
     /// The sink's event patterns.
     Patterns(Vec<String>),
-    /// All events, except that a component with an entry publishes only the labels in it. The key
-    /// is the component's [variable](labels_var). An empty entry also excludes named events.
+    /// All events, except that a component with an entry publishes only the
+    /// [labels and named events](Component::listed_routes) in it. The key is the component's
+    /// [variable](labels_var).
     Labels(BTreeMap<String, Vec<String>>),
 }
 
@@ -93,21 +94,41 @@ impl Selector {
         unused.cloned().collect()
     }
 
-    /// Fails if a label is listed for `component` that it does not have.
-    pub(crate) fn check_labels(&self, component: &Component) -> Result<()> {
-        let Self::Labels(lists) = self else {
-            return Ok(());
+    /// Returns the patterns as they were written, or the full name of each event that is listed for
+    /// one of `components`.
+    pub(crate) fn full_names<'a>(
+        &self,
+        components: impl Iterator<Item = &'a Component>,
+    ) -> Vec<String> {
+        if let Self::Patterns(patterns) = self {
+            return patterns.clone();
+        }
+        let qualify = |component: &'a Component| {
+            let names = self.listed(component).into_iter().flatten();
+            names.map(move |name| format!("{}.{name}", component.id()))
         };
-        let (variable, known) = (labels_var(&component.id()), component.label_names());
-        let mut listed = lists.get(&variable).into_iter().flatten();
-        match listed.find(|name| !known.contains(&name.as_str())) {
-            Some(unknown) => Err(Error::Component {
-                component: component.id(),
-                problem: format!(
-                    "{variable} lists the unknown label {unknown:?}; expected one of {known:?}"
-                ),
-            }),
-            None => Ok(()),
+        components.flat_map(qualify).collect()
+    }
+
+    /// Fails if a name is listed for `component` that cannot select any of its events.
+    pub(crate) fn check_labels(&self, component: &Component) -> Result<()> {
+        for name in self.listed(component).into_iter().flatten() {
+            if let Some(problem) = component.listed_name_error(name) {
+                let variable = labels_var(&component.id());
+                return Err(Error::Component {
+                    component: component.id(),
+                    problem: format!("{variable} cannot list {name:?}: {problem}"),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the names in the variable of `component`, if it is set.
+    fn listed(&self, component: &Component) -> Option<&[String]> {
+        match self {
+            Self::Patterns(_) => None,
+            Self::Labels(lists) => lists.get(&labels_var(&component.id())).map(Vec::as_slice),
         }
     }
 
@@ -120,10 +141,7 @@ impl Selector {
     fn select(&self, sink: &str, component: &Component) -> Vec<Route> {
         match self {
             Self::Patterns(patterns) => component.sink_routes(&sink.into(), patterns),
-            Self::Labels(lists) => {
-                let names = lists.get(&labels_var(&component.id()));
-                component.listed_routes(&sink.into(), names.map(Vec::as_slice))
-            }
+            Self::Labels(_) => component.listed_routes(&sink.into(), self.listed(component)),
         }
     }
 }

@@ -137,14 +137,14 @@ fn body_is_the_label_payload_unless_the_sink_takes_full_events() {
 }
 
 #[test]
-fn label_lists_must_name_known_components_and_labels() {
+fn label_lists_must_name_known_components_and_valid_events() {
     let pots = Component::new("tea", "pots");
     let listing = |label: &str| {
         let lists = ["POTS", "CUPS"].map(|it| (format!("TOA_EVENTS_TEA_{it}"), vec![label.into()]));
         Selector::Labels(lists.into())
     };
     assert!(build_routes(&pots, [("amqp", &listing("created"))]).is_ok());
-    assert!(build_routes(&pots, [("amqp", &listing("boiled"))]).is_err());
+    assert!(build_routes(&pots, [("amqp", &listing("boil*"))]).is_err());
     let unused = listing("created").unused_variables([&pots].into_iter());
     assert_eq!(unused, ["TOA_EVENTS_TEA_CUPS"]);
     assert_eq!(listing("created").as_patterns(), None);

@@ -403,14 +403,14 @@ fn rejects_conflicting_layers() {
         both,
         "=> TOA_OUTBOX_MONGODB_FILE | TOA_OUTBOX_MONGODB is also set",
     );
-    let unknown_label = |_: &str| Input {
+    let invalid_name = |_: &str| Input {
         file: COMPONENT.into(),
-        env: vec![("TOA_EVENTS_TEA_POTS".into(), "created boild".into())],
+        env: vec![("TOA_EVENTS_TEA_POTS".into(), "created,boiled".into())],
         ..Input::default()
     };
     assert_errors(
-        unknown_label,
-        "=> component tea.pots | TOA_EVENTS_TEA_POTS lists the unknown label \"boild\" | expected one of",
+        invalid_name,
+        "=> component tea.pots | TOA_EVENTS_TEA_POTS cannot list \"created,boiled\" | separate names with spaces",
     );
     // A value is validated even if a higher layer overrides it.
     let overridden = |_: &str| Input {

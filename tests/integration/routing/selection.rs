@@ -1,6 +1,7 @@
 //! The names that `events` and `TOA_EVENTS_*` accept, and what they select.
 
 use test_support::{Fixture, OUTBOX, TIMEOUT, eventually, store_test};
+use toa_outbox::Event;
 
 use crate::common::Library;
 
@@ -60,4 +61,54 @@ async fn status_blames_events_that_match_no_outbox() {
         is_named.then_some(()).ok_or(status)
     })
     .await;
+}
+
+fn events_variable(fixture: &Fixture) -> String {
+    let component = fixture.component().replace(['.', '-'], "_");
+    format!("TOA_EVENTS_{}", component.to_uppercase())
+}
+
+#[store_test(mongodb, sql)]
+async fn variable_selects_named_events_in_sidecar() {
+    let fixture = Fixture::new().await.with_broker().await;
+    let variable = events_variable(&fixture).leak();
+    let fixture = fixture.with(variable, "placed creatd");
+    let placed = fixture.consumer("placed").await;
+    let paid = fixture.consumer("paid").await;
+    fixture.emit("paid", 1).await;
+    fixture.emit("placed", 2).await;
+
+    let _sidecar = fixture.start();
+    placed.wait_for(2, TIMEOUT).await;
+    fixture.wait_published().await;
+    assert_eq!(paid.count(), 0);
+
+    // The registry knows the list too.
+    let hint = format!("did you mean {}?", fixture.exchange("created"));
+    for output in [
+        fixture.try_run("check").await,
+        fixture.unconfigured().try_run("status").await,
+    ] {
+        assert!(output.stdout.contains(&hint), "{output:?}");
+    }
+}
+
+#[store_test(mongodb, sql)]
+async fn variable_selects_named_events_in_library() {
+    let mut library = Library::new().await.with_broker().await;
+    let variable = events_variable(&library);
+    library
+        .settings
+        .events
+        .insert(variable, vec!["placed".into()]);
+    let placed = library.consumer("placed").await;
+    let paid = library.consumer("paid").await;
+
+    let service = library.open().await;
+    let events = vec![Event::named("paid", 1), Event::named("placed", 2)];
+    service.commit(events).await.unwrap();
+    placed.wait_for(1, TIMEOUT).await;
+    library.wait_published().await;
+    assert_eq!(paid.count(), 0);
+    service.shutdown().await;
 }

@@ -7,7 +7,7 @@ use toa_outbox::{BacklogLimit, Retention};
 
 use super::world::{BrokerState, ConsumedLabels, TestWorld};
 
-#[given(regex = r"^only the label (\w+) is consumed$")]
+#[given(regex = r"^only the label (\S+) is consumed$")]
 fn consume_only(w: &mut TestWorld, name: String) {
     let variable = format!("TOA_EVENTS_{}_POTS", w.namespace).to_uppercase();
     w.settings.events.insert(variable, vec![name]);
