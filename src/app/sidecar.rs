@@ -21,10 +21,7 @@ use crate::{
     lease::Membership,
     model::sink::IssueScope,
     operations::Operation,
-    registry::{
-        RegistrySnapshot,
-        discovery::{SkipReason, undeclared_outboxes},
-    },
+    registry::discovery::{SkipReason, undeclared_outboxes},
     relay::{
         Relay, ShutdownReport,
         attach::{

@@ -65,14 +65,6 @@ impl Selector {
         serde_json::from_str(&route.label).unwrap_or_else(|_| Self::all())
     }
 
-    /// Returns the sink's `events`. A missing setting counts as `*`.
-    pub(crate) fn patterns(&self) -> Vec<String> {
-        match self {
-            Self::Patterns(patterns) => patterns.clone(),
-            Self::Labels(_) => vec!["*".into()],
-        }
-    }
-
     /// Returns the patterns as they were written, or `None` for lists of labels.
     pub(crate) fn as_patterns(&self) -> Option<&[String]> {
         match self {
