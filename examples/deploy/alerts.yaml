@@ -79,7 +79,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: 'No instance serves sink {{ $labels.sink }} or one of its routes'
-          description: 'Its backlog is dead-lettered when the registration expires. Start an instance with this sink, or remove the sink.'
+          description: 'Start an instance with this sink, or narrow or remove the sink. For the command, run: toa-outbox status'
 
       - alert: ToaOutboxMalformedRows
         expr: sum by (component, sink) (increase(toa_outbox_malformed_rows_total[15m])) > 0
