@@ -111,27 +111,23 @@ Feature: Retries and dead letters
       Then the sink "search" accepts "created" for each of the 50 pots once
       And every row is marked published
 
-    Scenario: A label removed from a handler stops holding rows after the grace period
+    Scenario: A label removed from a handler holds rows until the sink is narrowed
       Given a consumer of every label
-      And a consumer grace period of 2 s
       And a handler "search" subscribed to "tea.pots.*"
       And the service is running
       When the service is shut down
       And the sink "search" is reconfigured to subscribe only to "tea.pots.deleted"
       And the service starts again
       And 20 pots are created by 4 tasks
+      Then every row is unpublished, with only "search/created search/updated" outstanding
+      When the sink "search" is narrowed
       Then every row is marked published
       And the sink "search" has accepted nothing
 
-    Scenario: A sink that starts now skips the backlog
-      Given 20 rows left by a crashed writer
-      And a sink "late" subscribed to "tea.pots.*", which skips the backlog
-      When the service starts
-      Then every row is marked published
-      And the sink "late" has accepted nothing
-      When the pot "blue" is created
-      Then the sink "late" accepts "created" for the pot "blue"
-      And no sink accepts anything else
+    Scenario: A sink without commit or audit order cannot start now
+      Given a sink "late" subscribed to "tea.pots.*", which skips the backlog
+      When the service starts, expecting an error
+      Then the error contains: only a sink with commit or audit order can start now
 
   Rule: A sink can request a pause
 

@@ -1,10 +1,10 @@
-//! Dead letters and orphaned routes with large numbers of rows.
+//! Dead letters and abandoned handlers with large numbers of rows.
 
 use std::time::Duration;
 
-use bson::{DateTime, doc};
+use bson::{DateTime, Document, doc};
 use test_support::{
-    TIMEOUT, eventually, is_soak,
+    Fixture, TIMEOUT, eventually, is_soak,
     state::{self, FailedDelivery},
     store_test,
 };
@@ -14,6 +14,23 @@ use super::{RecordingSink, created_rows, library, seed};
 
 fn rejecting_sink() -> RecordingSink {
     RecordingSink::new(Outcome::Reject("not on the list".into()))
+}
+
+/// Registers a handler that no instance runs, and that has no grace period.
+async fn register_absent_handler(fixture: &Fixture, sink: &str, label: &str) {
+    fixture.register(&format!("{sink}/{label}")).await;
+    edit_registration(fixture, sink, doc! { "grace": 0_i64 }).await;
+}
+
+async fn edit_registration(fixture: &Fixture, sink: &str, fields: Document) {
+    let id = fixture.registration_id(sink);
+    let edit = |record: &mut Document| record.extend(fields.clone());
+    fixture.store.edit_record(&id, &edit).await;
+}
+
+async fn is_abandoned(fixture: &Fixture, sink: &str) -> bool {
+    let record = fixture.store.record(&fixture.registration_id(sink)).await;
+    record.unwrap().contains_key("abandoned")
 }
 
 /// Every rejected delivery becomes a dead letter, and the broker still receives each row once.
@@ -63,38 +80,39 @@ async fn dead_letter_retention_is_per_sink() {
     outbox.shutdown().await;
 }
 
-/// A consumer registers again while another instance is dead-lettering its orphaned backlog. The
-/// remaining rows must stay outstanding.
+/// A handler registers again while another instance is dead-lettering its backlog. The remaining
+/// rows must stay outstanding.
 ///
 /// Seeding this many deliveries on a SQL store takes minutes.
 #[store_test(mongodb)]
-async fn reregistering_consumer_stops_orphan_expiry() {
+async fn returning_handler_stops_its_abandonment() {
     const ROWS: usize = 20_000;
     let mut fixture = library(&[]).await.with_broker().await;
     fixture.settings.interval = Duration::from_millis(200);
-    let (billing, mailing) = ("billing/created", "mailing/created");
+    let billing = "billing/created";
     let fields = state::outstanding_fields([billing]);
     fixture
         .insert_with(created_rows(&fixture, ROWS), fields)
         .await;
-    // Routes expire in order, so the cleanup of `mailing` shows that `billing` was processed.
-    fixture.register_removed(billing).await;
-    fixture.register_removed(mailing).await;
+    // Handlers are processed in order, so `mailing` shows when `billing` is done.
+    for sink in ["billing", "mailing"] {
+        register_absent_handler(&fixture, sink, "created").await;
+    }
     let outbox = fixture.open().await;
-    eventually(TIMEOUT, "orphan expiry has started", async || {
+    eventually(TIMEOUT, "dead-lettering has started", async || {
         fixture.unpublished().await < ROWS as u64
     })
     .await;
-    let routes = doc! { "removed": [], "routes": [{ "route": billing, "at": DateTime::now() }] };
-    let id = fixture.registration_id("billing");
-    fixture
-        .store
-        .edit_record(&id, &|it| it.extend(routes.clone()))
-        .await;
-    eventually(TIMEOUT, "the second route has expired", async || {
-        fixture.is_cleaned_up("mailing").await
+
+    let routes = [doc! { "route": billing, "at": DateTime::now() }];
+    let returned = doc! { "grace": 3_600_000_i64, "routes": routes.to_vec() };
+    edit_registration(&fixture, "billing", returned).await;
+    eventually(TIMEOUT, "the second handler is abandoned", async || {
+        is_abandoned(&fixture, "mailing").await
     })
     .await;
+
+    assert!(!is_abandoned(&fixture, "billing").await);
     let dead = fixture.dead().await.len();
     let outstanding = fixture.count_outstanding(&[billing]).await;
     assert!(
@@ -104,22 +122,23 @@ async fn reregistering_consumer_stops_orphan_expiry() {
     outbox.shutdown().await;
 }
 
-/// The orphan's declaration is unknown, so its `updated` may match a creation. A route for named
+/// The handler's declaration is unknown, so its `updated` may match a creation. A route for named
 /// events never does.
 #[store_test(mongodb)]
-async fn orphan_expiry_dead_letters_every_route_that_may_match() {
+async fn abandonment_dead_letters_every_route_that_may_match() {
     let mut fixture = library(&[]).await.with_broker().await;
     fixture.settings.interval = Duration::from_millis(200);
     let routes = ["billing/created", "mailing/updated", "search/*"];
     let fields = state::outstanding_fields(routes);
     fixture.insert_with(created_rows(&fixture, 3), fields).await;
     for route in routes {
-        fixture.register_removed(route).await;
+        let (sink, label) = route.split_once('/').unwrap();
+        register_absent_handler(&fixture, sink, label).await;
     }
     let outbox = fixture.open_mongo().await;
     for sink in ["billing", "mailing", "search"] {
-        eventually(TIMEOUT, &format!("{sink} has expired"), async || {
-            fixture.is_cleaned_up(sink).await
+        eventually(TIMEOUT, &format!("{sink} is abandoned"), async || {
+            is_abandoned(&fixture, sink).await
         })
         .await;
     }

@@ -52,17 +52,26 @@ async fn writer_reports_an_unenforced_backlog_limit() {
     assert!(mentions(&report, "limit is not enforced"), "{report:#?}");
 }
 
+/// If it were registered, the sink would get the backlog.
 #[store_test(mongodb, sql)]
-async fn backlog_that_cannot_be_skipped_is_an_issue() {
-    let mut fixture = Fixture::new().await.with_sink("hook", "start = 'now'");
+async fn sink_does_not_start_now_until_its_backlog_can_be_skipped() {
+    let options = "order = 'commit'\nstart = 'now'";
+    let mut fixture = Fixture::new().await.with_sink("hook", options);
     fixture.declare("");
     fixture.write(1).await;
+
     Writes::updates().refuse(&fixture).await;
-    let _sidecar = fixture.start();
-    eventually(TIMEOUT, "`status` has the issue", async || {
-        let status = fixture.try_run("status --json").await.stdout;
-        let is_reported = status.contains("could not be skipped");
-        is_reported.then_some(()).ok_or(status)
-    })
-    .await;
+    let log = fixture.try_run("run").await.assert_code(1).stderr;
+    assert!(
+        log.contains("refused") || log.contains("validation"),
+        "{log}"
+    );
+    assert!(!fixture.is_registered("hook").await);
+
+    Writes::updates().allow(&fixture).await;
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("sink is active").await;
+    let ids = fixture.write(1).await;
+    fixture.wait_received("hook", &ids).await;
+    assert_eq!(fixture.received("hook"), ids);
 }

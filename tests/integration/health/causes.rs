@@ -208,8 +208,7 @@ async fn suggested_commands_quote_the_names_in_rows() {
     fixture.insert(row).await;
     let check = fixture.try_run("check").await;
     check.line("--sink 'a;id' ");
-    check.line("sinks remove '$(id)' ");
-    check.line(r"--route 'b'\'';id'");
+    check.line(r"--sink '$(id)' --event 'b'\'';id' ");
 }
 
 #[store_test(sqlite)]

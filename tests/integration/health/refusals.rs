@@ -183,28 +183,15 @@ async fn assert_metadata_is_reported(relay @ (fixture, _): Relay<'_>) {
     let (stats, write) = (Writes::metadata("outbox_stats", "stats"), fixture.write(1));
     assert_reported(relay, stats, write, "database", "statistics").await;
 
-    let registration = || {
-        let mut writes = Writes::registry("collection");
-        // Lets `edit_registration` pass.
-        writes.sql.1 = &["UPDATE"];
-        writes.sql.2 += " AND coalesce(NEW.expires_at, 0) = coalesce(OLD.expires_at, 0)";
-        writes
-    };
-    let long_ago = DateTime::from_millis(0);
-    // SQLite keeps renewals in a file.
-    if !fixture.store.is_sqlite() {
-        let backdate = edit_registration(fixture, |record| {
-            for route in record.get_array_mut("routes").unwrap() {
-                route.as_document_mut().unwrap().insert("at", long_ago);
-            }
-        });
-        assert_reported(relay, registration(), backdate, "database", "regist").await;
-    }
+    let mut registration = Writes::registry("collection");
+    // Lets `edit_registration` pass.
+    registration.sql.1 = &["UPDATE"];
+    registration.sql.2 += " AND coalesce(NEW.expires_at, 0) = coalesce(OLD.expires_at, 0)";
     let remove = edit_registration(fixture, |record| {
-        let removed = doc! { "route": "hook/old", "at": long_ago, "byOperator": true };
+        let removed = doc! { "route": "hook/old", "at": DateTime::from_millis(0) };
         record.insert("removed", vec![removed]);
     });
-    assert_reported(relay, registration(), remove, "database", "").await;
+    assert_reported(relay, registration, remove, "database", "").await;
 
     let mut pause = Writes::registry("sink");
     let query = &mut pause.mongo.1;

@@ -23,7 +23,7 @@ async fn migrate_incompatibly(fixture: &Fixture) {
 async fn assert_refused(mut fixture: Fixture) {
     let id = fixture.write(1).await.remove(0);
     let before = (fixture.rows().await, fixture.store.registry().await);
-    fixture.add_sink("added", "start = 'now'");
+    fixture.add_sink("added", "order = 'commit'\nstart = 'now'");
     let (init, discard) = (format!("init {OUTBOX}"), format!("discard {id} --sink all"));
     for is_declared in [false, true] {
         if is_declared {

@@ -1,4 +1,4 @@
-//! An outbox's name is derived once, and then stored.
+//! An outbox has one name, which is derived once and then stored.
 
 use bson::doc;
 use serde_json::Value;
@@ -9,7 +9,7 @@ use test_support::{
 };
 use toa_outbox::{Component, Event};
 
-use super::{apply_ddl, declare, empty_fixture, initialized, new_fixture, wait_names};
+use super::{apply_ddl, declare, empty_fixture, initialized, manifest, new_fixture, wait_names};
 use crate::common::Library;
 
 /// Moves everything to a database with another name. No relay may be running.
@@ -74,27 +74,82 @@ async fn outbox_created_after_a_restore_is_named_like_the_others() {
     fixture.add_sink("new", &format!("events = ['{new}.*']"));
     apply_ddl(&fixture, &fixture.outbox).await;
     let (ids, _sidecar) = (fixture.write(20).await, fixture.start());
-    for (sink, namespace) in [("all", &old), ("old", &old), ("new", &new)] {
-        let expected = format!("{namespace}.refunds.placed");
+    for sink in ["all", "old"] {
+        let expected = format!("{old}.refunds.placed");
         assert_eq!(wait_names(&fixture, sink, &ids).await, [expected]);
     }
+    fixture.wait_published().await;
+    assert_eq!(fixture.distinct("new"), 0);
 }
 
-#[store_test(mongodb, sql)]
-async fn rename_keeps_registered_patterns_matching() {
+#[store_test(mongodb, sql, every_store)]
+async fn declaration_under_another_name_is_refused() {
+    const RENAME: &str = "init orders_outbox --name shop.sales";
     let mut fixture = new_fixture().await;
-    let (former, new) = (fixture.exchange("placed"), "shop.sales.placed");
-    fixture.add_sink("former", &format!("events = ['{former}']"));
-    fixture.add_sink("new", "events = ['shop.sales.*']");
-    fixture.run(&["init", OUTBOX, "--name", "shop.sales"]).await;
+    let ids = fixture.write(2).await;
+    declare(&mut fixture, "shop.sales");
+    fixture.config += &format!("outbox = '{OUTBOX}'\n");
+    let mut library = Library::on(&fixture);
+    library.component = Component::new("shop", "sales").outbox(OUTBOX);
+    let open = || {
+        let builder = library.builder();
+        builder.consume("billing", "*", async |_| Ok(())).open()
+    };
+
+    let stored = async || (fixture.rows().await, fixture.store.registry().await);
+    let before = stored().await;
+    for command in ["run", "check", "init"] {
+        let output = fixture.try_run(command).await;
+        assert_ne!(output.code, Some(0), "{command}: {output:#?}");
+        assert!(output.text().contains(RENAME), "{command}: {output:#?}");
+    }
+    let error = open().await.err().unwrap().to_string();
+    assert!(error.contains(RENAME), "{error}");
+    assert_eq!(stored().await, before);
+
+    fixture.run(RENAME).await;
+    let sidecar = fixture.start();
+    let names = wait_names(&fixture, "all", &ids).await;
+    assert_eq!(names, ["shop.sales.placed"]);
+    fixture.run("check").await;
+    assert!(sidecar.stop().await.success());
+    open().await.unwrap().shutdown().await;
+}
+
+#[store_test(mongodb, sql, every_store)]
+async fn rename_is_refused_until_sinks_select_both_names() {
+    const RENAME: &str = "init orders_outbox --name shop.sales";
+    let fixture = new_fixture().await;
+    let former = fixture.exchange("placed");
+    let new = "shop.sales.placed";
+    // Leaves the sink registered with `events`, and asserts that a backlog arrives as `name`.
+    let deploy = async |events: &[&str], backlog: Vec<String>, name: &str| {
+        let options = format!("events = {events:?}");
+        let fixture = fixture.clone().with_sink("placed", &options);
+        let sidecar = fixture.start();
+        for sink in ["all", "placed"] {
+            assert_eq!(wait_names(&fixture, sink, &backlog).await, [name]);
+        }
+        fixture.wait_published().await;
+        assert!(sidecar.stop().await.success());
+    };
+    deploy(&[&former], fixture.write(1).await, &former).await;
+
+    let backlog = fixture.write(2).await;
+    let before = manifest(&fixture).await;
+    let refused = fixture.try_run(RENAME).await.assert_code(2);
+    for text in ["sink placed", "select both names"] {
+        assert!(refused.stderr.contains(text), "{refused:?}");
+    }
+    assert_eq!(manifest(&fixture).await, before);
+    deploy(&[&former, new], backlog, &former).await;
+
+    let backlog = fixture.write(2).await;
+    fixture.run(RENAME).await;
     // Without the option, `init` keeps the name.
     let output = fixture.run(&["init", OUTBOX]).await;
     output.line("its name is shop.sales");
-
-    let (ids, _sidecar) = (fixture.write(1).await, fixture.start());
-    for (sink, name) in [("all", new), ("new", new), ("former", &former)] {
-        assert_eq!(wait_names(&fixture, sink, &ids).await, [name]);
-    }
+    deploy(&[&former, new], backlog, new).await;
 }
 
 #[store_test(mongodb, sql)]

@@ -147,10 +147,10 @@ async fn declaring_relay_warns_while_rows_wait_in_a_renamed_outbox() {
 /// The renamed outbox is tied to the former one by its component name, by the rename, or by both.
 #[store_test(mongodb, sql, every_store)]
 async fn sink_that_starts_now_skips_no_row_that_waited_for_it() {
+    const START_NOW: &str = "order = 'commit'\nstart = 'now'";
     let check = async |init: Option<&str>, component: Option<&str>| {
         let mut fixture = new_fixture().await;
-        fixture.add_sink("now", "start = 'now'");
-        fixture.add_sink("commit", "start = 'now'\norder = 'commit'");
+        fixture.add_sink("commit", START_NOW);
         let (sinks, namespace) = (fixture.config.clone(), fixture.name.clone());
         declare(&mut fixture, &format!("{namespace}.orders"));
         let sidecar = fixture.start();
@@ -164,17 +164,18 @@ async fn sink_that_starts_now_skips_no_row_that_waited_for_it() {
             fixture.run(&["init", ROTATED, "--name", &name]).await;
         }
         fixture.config = sinks;
-        fixture.add_sink("new", "start = 'now'");
+        fixture.add_sink("new", START_NOW);
         if let Some(name) = component {
             declare(&mut fixture, &format!("{namespace}.{name}"));
             fixture.config += &format!("outbox = '{ROTATED}'\n");
         }
-        let sidecar = fixture.start();
-        for sink in ["now", "commit"] {
+        let _sidecar = fixture.start();
+        for sink in ["all", "commit"] {
             fixture.wait_received(sink, &waiting).await;
         }
-        let log = sidecar.wait_for_log("skipped the backlog").await;
-        assert!(log.contains("new"), "{log}");
+        fixture.sibling(ROTATED).wait_published().await;
+        let received = fixture.received("new");
+        assert!(waiting.iter().all(|id| !received.contains(id)));
     };
     check(Some("orders"), Some("orders")).await;
     check(None, Some("orders")).await;

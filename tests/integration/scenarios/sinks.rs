@@ -243,6 +243,17 @@ fn set_pattern(w: &mut TestWorld, name: String, pattern: String) {
     w.sink_mut(&name).patterns = vec![pattern];
 }
 
+/// The command is refused until the instance has joined its group and reported its health.
+#[when(regex = r#"^the sink "(\S+)" is narrowed$"#)]
+async fn narrow_sink(w: &mut TestWorld, name: String) {
+    let command = ["sinks", "narrow", &name, "--yes"];
+    eventually(TIMEOUT, "the sink is narrowed", async || {
+        let output = w.fixture.try_run(&command).await;
+        (output.code == Some(0)).then_some(()).ok_or(output.stderr)
+    })
+    .await;
+}
+
 /// The new instance joins the running one, except on SQLite, where it replaces it.
 #[when(regex = r#"^the sink "(\S+)" is restored on a new instance$"#)]
 async fn restore_sink(w: &mut TestWorld, name: String) {

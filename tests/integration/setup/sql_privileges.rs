@@ -126,7 +126,8 @@ async fn rust_writer_needs_only_documented_privileges() {
         tx.commit().await.unwrap();
         assert_eq!(fixture.count_sql("outbox_deliveries").await, 0);
     }
-    let fixture = Fixture::empty().await.with_default_table().init().await;
+    let fixture = Fixture::empty().await.with_default_table();
+    fixture.run("init outbox --name tea.pots").await;
     match engine() {
         Engine::Postgres => test::<sqlx::Postgres>(&fixture).await,
         _ => test::<sqlx::MySql>(&fixture).await,

@@ -10,6 +10,8 @@ use super::{
     with_slow_polls,
 };
 
+const START_NOW: &str = "order = 'commit'\nstart = 'now'\n";
+
 fn delayed(delay: Duration) -> Reply {
     Reply::Delayed(delay, Box::new(Reply::status(204)))
 }
@@ -128,8 +130,8 @@ async fn start_now_delivers_first_events_of_database() {
         .with_broker()
         .await;
     let path = fixture.dir().join("orders.jsonl");
-    let ordered = file_sink(&path, "*.placed") + "order = 'commit'\nstart = 'now'\n";
-    let sidecar = fixture.start_with(&(fixture.sink("hook", "start = 'now'") + &ordered));
+    let ordered = file_sink(&path, "*.placed") + START_NOW;
+    let sidecar = fixture.start_with(&(fixture.sink("hook", START_NOW) + &ordered));
     sidecar.wait_for_log("no outboxes to relay").await;
     let ids = fixture.write(20).await;
     fixture.wait_published().await;
@@ -144,7 +146,7 @@ async fn webhook_receives_first_events_of_new_collection() {
     let fixture = with_slow_polls().await.with_broker().await;
     fixture.create_table().await;
     fixture.write(1).await;
-    let sidecar = fixture.start_with(&fixture.sink("hook", "start = 'now'"));
+    let sidecar = fixture.start_with(&fixture.sink("hook", START_NOW));
     fixture.wait_published().await;
     let other = fixture.sibling("invoices_outbox");
     other.create_table().await;

@@ -3,9 +3,9 @@
 use std::{env, fs};
 
 use rustix::process::Signal;
-use sqlx::{AssertSqlSafe, Connection, Executor, SqliteConnection};
+use sqlx::{Connection, Executor, SqliteConnection};
 use tempfile::NamedTempFile;
-use test_support::{CliOutput, Fixture, TIMEOUT, child_test, eventually, now_millis, store_test};
+use test_support::{CliOutput, Fixture, TIMEOUT, child_test, eventually, store_test};
 
 #[store_test(sqlite)]
 async fn second_relay_is_refused_until_the_first_dies() {
@@ -136,23 +136,13 @@ async fn idle_relay_writes_nothing_and_is_healthy() {
     };
     eventually(TIMEOUT, "the sink is healthy", is_healthy).await;
     let mut application = SqliteConnection::connect(&fixture.url).await.unwrap();
-    // This also makes the registration due for renewal.
-    let read = format!(
-        r#"UPDATE outbox_meta SET body = json_set(body, '$.routes[0].at."$date"."$numberLong"', '{}')
-           WHERE name LIKE '{{"collection"%';
-           CREATE TABLE notes (body text); BEGIN; SELECT * FROM notes"#,
-        now_millis() - 6 * 60_000
-    );
-    application.execute(AssertSqlSafe(read)).await.unwrap();
+    let read = "CREATE TABLE notes (body text); BEGIN; SELECT * FROM notes";
+    application.execute(read).await.unwrap();
 
     let log = path + "-relay.json";
     eventually(TIMEOUT, "everything has been renewed", async || {
         let renewals = fs::read_to_string(&log).unwrap_or_default();
-        let kinds = [
-            "members/",
-            r#"registry/{\"collection"#,
-            r#"registry/{\"health"#,
-        ];
+        let kinds = ["members/", r#"registry/{\"health"#];
         let is_complete = kinds.iter().all(|kind| renewals.contains(kind));
         is_complete.then_some(()).ok_or(renewals)
     })

@@ -73,7 +73,7 @@ async fn backlog_survives_switch_between_shorthand_and_table() {
     let fixture = with_slow_polls().await.with_broker().await;
     fixture.create_table().await;
     let consumer = fixture.consumer(EVENT).await;
-    let with_events = format!("{DEFAULT_TABLE}events = ['*']\nstart = 'now'\n");
+    let with_events = format!("{DEFAULT_TABLE}events = ['*']\n");
     for (round, toml) in ["", DEFAULT_TABLE, &with_events, ""].iter().enumerate() {
         fixture.write(10).await;
         let sidecar = fixture.start_with(toml);
