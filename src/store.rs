@@ -29,7 +29,7 @@ pub(crate) mod state;
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures::{future::BoxFuture, stream::BoxStream};
+use futures::future::BoxFuture;
 
 use crate::{
     error::Result,
@@ -78,7 +78,7 @@ pub(crate) type StoreRef = Arc<dyn Store>;
 /// milliseconds by the server's clock. Any future may be dropped before it completes.
 ///
 /// Polls and counts may omit a row for a while if it appears with a time long past, as after a late
-/// commit. `scan`, `scan_refs` and `find_sequenced` never do.
+/// commit. `scan`, `first_ids` and `find_sequenced` never do.
 #[async_trait]
 pub(crate) trait Store: Backlog + Inspector + Schema {
     /// Returns the name for logs and issues, such as `shop.orders`, or else the table.
@@ -133,11 +133,8 @@ pub(crate) trait Store: Backlog + Inspector + Schema {
     /// Returns the rows of one class, in any order.
     async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>>;
 
-    /// Like [`scan`](Self::scan), but does not read the events, and may end after one batch.
-    async fn scan_refs<'a>(
-        &'a self,
-        class: RowClass<'_>,
-    ) -> Result<BoxStream<'a, Result<RowRef<StoredId>>>>;
+    /// Returns the ids of up to [`BATCH_SIZE`] rows of one class.
+    async fn first_ids(&self, class: RowClass<'_>) -> Result<Vec<StoredId>>;
 
     /// Returns up to `limit` rows of `keys` with numbers above `after` that are new, or outstanding
     /// for `sink` under one of `labels`, sorted by key and number. Replays do not count.

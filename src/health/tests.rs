@@ -1,5 +1,5 @@
 use super::{
-    sink::{OrphanedRoute, Pattern, Scope},
+    sink::{Pattern, Scope},
     *,
 };
 use crate::{
@@ -32,9 +32,10 @@ fn idle_sink(outbox: &str) -> SinkStatus {
         served_by: vec!["a.1".into()],
         silent: Vec::new(),
         declarations: 1,
-        last_served_seconds: 0,
         orphaned: Vec::new(),
-        former_pattern: None,
+        is_deselected: false,
+        grace: None,
+        is_abandoned: false,
         paused: None,
         outstanding: 0,
         outstanding_more: false,
@@ -47,7 +48,7 @@ fn idle_sink(outbox: &str) -> SinkStatus {
         reported: Vec::new(),
         dead: 0,
         dead_more: false,
-        missed: 0,
+        abandoned: 0,
         unroutable: [].into(),
         unconfirmed: 0,
         toa: Default::default(),
@@ -64,11 +65,7 @@ fn set_age(sink: &mut SinkStatus, seconds: i64) {
 
 fn orphan(sink: &mut SinkStatus, is_served: bool) {
     sink.is_served = is_served;
-    sink.orphaned.push(OrphanedRoute {
-        label: "created".into(),
-        last_seen_seconds: 0,
-        dead_in_seconds: 60,
-    });
+    sink.orphaned.push("created".into());
 }
 
 fn report(sink: &mut SinkStatus, scope: IssueScope) {
@@ -86,7 +83,7 @@ fn report(sink: &mut SinkStatus, scope: IssueScope) {
 type Change = fn(&mut SinkStatus);
 
 /// Each change to an idle sink of `pots`, and the state that it causes, in ascending order.
-const CASES: [(Change, SinkState); 19] = [
+const CASES: [(Change, SinkState); 20] = [
     (|_| {}, Healthy),
     (|sink| set_age(sink, 30), Healthy),
     (|sink| sink.declarations = 2, Healthy),
@@ -98,6 +95,7 @@ const CASES: [(Change, SinkState); 19] = [
     (|sink| sink.outstanding_more = true, Lagging),
     (|sink| sink.retrying = 1, Degraded),
     (|sink| sink.dead = 1, Degraded),
+    (|sink| sink.abandoned = 1, Degraded),
     (|sink| sink.unconfirmed = 1, Degraded),
     (
         |sink| sink.unroutable = [("orders".into(), 2)].into(),
@@ -126,6 +124,22 @@ fn states(sinks: Vec<SinkStatus>) -> Vec<SinkState> {
         ..Observations::default()
     });
     report.sinks.iter().map(|sink| sink.state).collect()
+}
+
+#[test]
+fn rows_without_an_instance_are_an_error_after_a_day() {
+    for is_served in [false, true] {
+        for (hours, is_error) in [(23, false), (24, true)] {
+            let mut sink = idle_sink("pots");
+            orphan(&mut sink, is_served);
+            set_age(&mut sink, hours * 3600);
+            let report = assess(Observations {
+                sinks: vec![sink],
+                ..Observations::default()
+            });
+            assert_eq!(report.has_errors(), is_error, "{is_served} {hours}");
+        }
+    }
 }
 
 #[test]

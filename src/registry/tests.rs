@@ -20,7 +20,7 @@ fn request(label: &str) -> RegistrationRequest {
         id: RegistrationId::new(Some("tea_pots_outbox"), "hook"),
         kind: "http",
         order: Order::None,
-        grace: DEFAULT_GRACE,
+        grace: None,
         routes: vec![RouteId::new("hook", label)],
         starts_now: false,
         mandatory: None,
@@ -29,13 +29,12 @@ fn request(label: &str) -> RegistrationRequest {
 
 #[tokio::test]
 #[ignore = "needs MongoDB"]
-async fn concurrent_registrations_keep_all_routes_and_have_one_creator() {
+async fn concurrent_registrations_keep_all_routes() {
     let (registry, _) = open().await;
     let before = RegistrySnapshot::default();
     let requests = Vec::from_iter((0..16).map(|index| request(&format!("label{index}"))));
-    let created = try_join_all(requests.iter().map(|it| registry.register(it, &before)));
-    let created = created.await.unwrap();
-    assert_eq!(created.into_iter().filter(|is_new| *is_new).count(), 1);
+    let registrations = requests.iter().map(|it| registry.register(it, &before));
+    try_join_all(registrations).await.unwrap();
     let snapshot = registry.load().await.unwrap();
     assert_eq!(snapshot.sinks().next().unwrap().routes.len(), 16);
 }
@@ -49,7 +48,7 @@ async fn unknown_fields_survive_edits() {
         doc! { "_id": request.id.encode(), "order": "none", "routes": [&route], "now": 1.5 };
     documents.insert_one(edited).await.unwrap();
     let before = registry.load().await.unwrap();
-    assert!(!registry.register(&request, &before).await.unwrap());
+    registry.register(&request, &before).await.unwrap();
     let stored = documents.find_one(doc! {}).await.unwrap().unwrap();
     assert_eq!(stored.get("now"), Some(&Bson::Double(1.5)));
     assert_eq!(stored.get_array("routes").unwrap()[0], route.into());
@@ -87,15 +86,43 @@ async fn stalled_edit_is_repeated_with_a_later_time() {
 #[ignore = "needs MongoDB"]
 async fn tombstone_never_predates_its_route() {
     let ((registry, documents), id) = (open().await, request("created").id);
-    let since = DateTime::now().saturating_add_duration(DEFAULT_GRACE);
+    let since = DateTime::now().saturating_add_duration(Duration::from_secs(3600));
     let route = doc! { "route": "hook/created", "at": since, "since": since };
     let sink = doc! { "_id": id.encode(), "routes": [route] };
     documents.insert_one(sink).await.unwrap();
     let before = registry.load().await.unwrap();
     let routes = request("created").routes;
-    let removal = registry.replace_with_tombstones(&id, &routes, true);
+    let removal = registry.replace_with_tombstones(&id, &routes);
     removal.await.unwrap();
     let after = registry.load().await.unwrap();
     assert!(after.sinks().next().unwrap().is_removed());
     assert!(!registry.restore(&before, &after).await.unwrap());
+}
+
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn handler_that_has_registered_again_is_not_abandoned() {
+    let ((registry, _), request) = (open().await, request("created"));
+    let load = async || {
+        registry
+            .load()
+            .await
+            .unwrap()
+            .sinks()
+            .next()
+            .cloned()
+            .unwrap()
+    };
+    let before = RegistrySnapshot::default();
+    registry.register(&request, &before).await.unwrap();
+
+    let mut earlier = load().await;
+    earlier.registered_at.0 -= 1;
+    registry.abandon(&earlier).await.unwrap();
+    assert!(!load().await.is_abandoned);
+
+    registry.abandon(&load().await).await.unwrap();
+    assert!(load().await.is_abandoned);
+    registry.register(&request, &before).await.unwrap();
+    assert!(!load().await.is_abandoned);
 }

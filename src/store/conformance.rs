@@ -26,7 +26,7 @@ use super::{
     backlog::RowFilter,
     feed::ordered::{FeedOptions, OrderedFeed, Unsent},
     fetched_ref,
-    inspect::{Filter, RowSummary, StateFilter},
+    inspect::{Filter, KnownRoute, RowSummary, StateFilter},
 };
 use crate::{
     error::Result,
@@ -78,7 +78,6 @@ fn registry(sinks: &[&str]) -> RegisteredRoutes {
     RegisteredRoutes {
         routes: routes.collect(),
         removed: Vec::new(),
-        expired: Vec::new(),
         read_at: FUTURE,
     }
 }
@@ -142,8 +141,7 @@ async fn drain(cursor: Result<Box<dyn RowCursor>>) -> Vec<String> {
 }
 
 async fn list_due(store: &dyn Store) -> Vec<String> {
-    let rows = store.scan_refs(RowClass::Due).await.unwrap();
-    from_ids(rows.map_ok(|row| row.id).try_collect().await)
+    sorted(drain(store.scan(RowClass::Unrouted).await).await)
 }
 
 /// Creates and acquires a cursor that starts with the outstanding rows.

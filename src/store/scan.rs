@@ -1,14 +1,8 @@
 //! The classes of rows that registration and cleanup scan for. Hot polls have their own methods.
 
-use futures::{StreamExt, TryStreamExt};
+use crate::model::{route::RouteId, row::Date};
 
-use super::{BATCH_SIZE, Store, StoredId};
-use crate::{
-    error::Result,
-    model::{route::RouteId, row::Date},
-};
-
-/// The rows that [`Store::scan`] returns. Each class is served by an index.
+/// The rows that [`Store::scan`](super::Store::scan) returns. Each class is served by an index.
 ///
 /// Callers scan until no row is left, so each class omits the rows that no update would change.
 #[derive(Clone, Copy)]
@@ -19,12 +13,4 @@ pub(crate) enum RowClass<'a> {
     OutstandingOn(&'a RouteId),
     /// With a dead letter for the sink that is older than the time. A row may appear once for each.
     DeadBefore(&'a str, Date),
-}
-
-impl dyn Store + '_ {
-    /// Returns the ids of one batch of rows.
-    pub(crate) async fn first_ids(&self, class: RowClass<'_>) -> Result<Vec<StoredId>> {
-        let rows = self.scan_refs(class).await?.take(BATCH_SIZE as usize);
-        rows.map_ok(|row| row.id).try_collect().await
-    }
 }

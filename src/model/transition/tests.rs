@@ -16,7 +16,6 @@ fn registry() -> RegisteredRoutes {
     RegisteredRoutes {
         routes: routes.into(),
         removed: Vec::new(),
-        expired: vec!["former".into()],
         read_at: 1000,
     }
 }
@@ -58,11 +57,10 @@ fn row_is_published_from_its_due_time_until_the_snapshot_is_stale() {
 }
 
 #[test]
-fn row_records_its_routes_and_the_sinks_that_missed_it() {
+fn row_records_its_routes() {
     let [hook, log] = ["hook", "log"].map(|sink| route(sink).fingerprint());
     let routed = complete(&registry(), &[]).routed.unwrap();
-    assert_eq!(routed, [hook, log, missed_fingerprint("former")]);
-    assert!(!routed.contains(&missed_fingerprint("hook")));
+    assert_eq!(routed, [hook, log]);
     assert_eq!(registry().routes_to("log"), [route("log")]);
 }
 

@@ -153,7 +153,8 @@ async fn lookups_see_the_latest_state() {
     let store = fixture.cursor("a");
     fixture.insert(&ids.map(row)).await;
     fixture.publish(&["published"]).await;
-    let discard = Transition::DiscardOutstanding {
+    let discard = Transition::SkipOutstanding {
+        cause: SkipCause::Discarded,
         registry: &registry(&["a", "b"]),
         route: &route("a"),
     };

@@ -283,7 +283,11 @@ impl Fixture {
 
     /// Returns the ids that match `filter`, and checks the order of each stream.
     pub(super) async fn query(&self, filter: &Filter) -> Vec<String> {
-        let (routes, mut rows) = (["a", "b"].map(|sink| (route(sink), Date(0))), Vec::new());
+        let routes = ["a", "b"].map(|sink| KnownRoute {
+            route: route(sink),
+            since: Some(Date(0)),
+        });
+        let mut rows = Vec::new();
         for stream in self.store.query("tea.pots", filter, &routes).await.unwrap() {
             let matches: Vec<_> = stream.try_collect().await.unwrap();
             assert!(

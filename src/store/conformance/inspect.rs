@@ -398,25 +398,15 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
     assert_eq!(coverage(&recent).await, Coverage::Complete);
 }
 
-#[store_test(mongodb, sql, quick, core, every_store)]
-async fn backfill_of_another_pattern_does_not_hide_a_missed_row() {
-    let fixture = Fixture::new().await;
-    fixture.insert(&[row("missed")]).await;
-    fixture.publish(&["missed"]).await;
-    let [boiled, poured] = ["*:boiled", "*:poured"].map(|label| RouteId::new("late", label));
-    let (routes, registry) = (&[poured], &registry(&[]));
-    let backfill = Transition::AddRoutes { routes, registry };
-    assert_eq!(fixture.apply(&["missed"], backfill).await, 1);
-    for matched in [1, 0] {
-        let transition = Transition::DeadLetterMissed(&boiled);
-        assert_eq!(fixture.apply(&["missed"], transition).await, matched);
-    }
-}
-
-/// Returns the rows that `options` select, if the sink `a` has the routes `labels`.
+/// Returns the rows that `options` select, if the sink `a` has the routes `labels`. A leading `-`
+/// marks a pattern that was removed.
 async fn list_for(fixture: &Fixture, labels: &[&str], options: &str) -> Vec<(String, FinalState)> {
     let filter = parse_filter(options);
-    let routes = Vec::from_iter(labels.iter().map(|it| (RouteId::new("a", it), Date(0))));
+    let to_route = |label: &&str| KnownRoute {
+        route: RouteId::new("a", label.trim_start_matches('-')),
+        since: (!label.starts_with('-')).then_some(Date(0)),
+    };
+    let routes: Vec<_> = labels.iter().map(to_route).collect();
     let query = fixture.store.query("tea.pots", &filter, &routes);
     let mut rows = Vec::new();
     for stream in query.await.unwrap() {
@@ -436,11 +426,12 @@ async fn row_that_a_former_pattern_delivered_is_not_skipped() {
     fixture.insert(&["done", "retry"].map(row)).await;
     fixture.publish(&["done"]).await;
     fixture.complete(&["retry"], "a", failed("503")).await;
-    let labels = ["*:boiled", "*"];
-    let delivered = list_for(&fixture, &labels, "--state delivered --sink a").await;
-    assert_eq!(delivered, [("done".to_owned(), FinalState::Delivered)]);
-    let skipped = list_for(&fixture, &labels, "done --state skipped --sink a").await;
-    assert!(skipped.is_empty(), "{skipped:?}");
+    for labels in [["*:boiled", "*"], ["*:boiled", "-*"], ["*:poured", "-*"]] {
+        let delivered = list_for(&fixture, &labels, "--state delivered --sink a").await;
+        assert_eq!(delivered, [("done".to_owned(), FinalState::Delivered)]);
+        let skipped = list_for(&fixture, &labels, "done --state skipped --sink a").await;
+        assert!(skipped.is_empty(), "{skipped:?}");
+    }
 }
 
 #[store_test(mongodb, sql, quick, core, every_store)]

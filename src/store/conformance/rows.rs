@@ -149,13 +149,8 @@ async fn scans_page_through_equal_times() {
     let (store, ids) = (&fixture.store, fixture.fill(MANY).await);
     assert_eq!(fixture.due().await, ids);
     assert_eq!(list_due(&**store).await, ids);
-    assert!(
-        store
-            .find_outstanding(&route("a"), true, &|_, _| true)
-            .await
-            .unwrap()
-            .1
-    );
+    let batch = store.first_ids(RowClass::Unrouted).await.unwrap();
+    assert_eq!(batch.len(), crate::store::BATCH_SIZE as usize);
 
     fixture.complete(&ids, "a", dead("400")).await;
     let rows = store

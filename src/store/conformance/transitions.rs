@@ -17,7 +17,7 @@ use crate::{
 const SEEDS: u64 = 3;
 const STEPS: usize = 40;
 const ROWS: usize = 14;
-const VARIANTS: usize = 19;
+const VARIANTS: usize = 16;
 
 /// Allows for the resolution of the server's clock, in milliseconds.
 const CLOCK_MARGIN: i64 = 20;
@@ -97,7 +97,6 @@ impl Arguments {
         let registry = RegisteredRoutes {
             routes: registered.collect(),
             removed: Vec::new(),
-            expired: vec!["expired".into()],
             read_at: if rng.random_bool(0.1) { PAST } else { FUTURE },
         };
         // Callers reopen or dead-letter only a route that carries the row's event.
@@ -137,8 +136,6 @@ impl Arguments {
             Transition::Complete { registry, updates },
             Transition::Publish { registry },
             Transition::DeadLetterOrphans { registry, route },
-            Transition::DeadLetterScheduled(route),
-            Transition::SkipBacklog { routes, registry },
             Transition::AddRoutes { routes, registry },
             Transition::Cancel {
                 route,
@@ -162,7 +159,6 @@ impl Arguments {
             Transition::DiscardRow(std::slice::from_ref(route)),
             Transition::Reopen(route),
             Transition::ClearBackoff(route),
-            Transition::DeadLetterMissed(route),
             Transition::Reassign {
                 from: route,
                 to: std::slice::from_ref(&dead.route),
@@ -312,30 +308,8 @@ impl Model {
         let lists_route = |state: &RowState| has_delivery(state, |it| it.route == *route);
         let ids = from_ids(store.first_ids(RowClass::OutstandingOn(route)).await);
         assert_eq!(ids, self.ids(|_, state| lists_route(state)));
-        for is_registered in [false, true] {
-            let test = |row: &Row, _: &RemainingRoutes| row.id.to_string() == SENTINEL;
-            let (rows, has_more) = store
-                .find_outstanding(route, is_registered, &test)
-                .await
-                .unwrap();
-            assert!(!has_more);
-            assert!(
-                rows.iter()
-                    .all(|(id, result)| *result == (id.to_string() == SENTINEL))
-            );
-            let expected = self.ids(|_, it| lists_route(it) || is_registered && is_due(it));
-            assert_eq!(sorted(rows.iter().map(|(id, _)| id)), expected);
-        }
-
-        let expected = self.ids(|row, state| {
-            is_new(state)
-                && row.not_before.is_some()
-                && state.dead.iter().all(|it| it.route != *route)
-        });
-        assert_eq!(
-            sorted(drain(store.scan(RowClass::ScheduledFor(route)).await).await),
-            expected
-        );
+        let rows = drain(store.scan(RowClass::OutstandingOn(route)).await).await;
+        assert_eq!(sorted(rows), ids);
 
         let is_old = |it: &DeadDelivery| it.route.sink == route.sink && it.at < before;
         let ids = store.first_ids(RowClass::DeadBefore(&route.sink, before));
@@ -553,7 +527,6 @@ async fn stale_snapshot_matches_nothing() {
         Transition::Publish { registry },
         Transition::Complete { registry, updates },
         Transition::DeadLetterOrphans { registry, route },
-        Transition::SkipBacklog { routes, registry },
         Transition::AddRoutes { routes, registry },
         Transition::Cancel { route, read_at },
         Transition::SkipOutstanding {
@@ -671,7 +644,11 @@ async fn competing_transitions_have_one_winner_per_row() {
     );
     for rivals in [
         [
-            Transition::SkipBacklog { routes, registry },
+            Transition::SkipOutstanding {
+                registry,
+                route: &routes[0],
+                cause: SkipCause::Abandoned,
+            },
             Transition::Publish { registry },
         ],
         [Transition::Reopen(&routes[0]); 2],

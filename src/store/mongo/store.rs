@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bson::{Document, RawDocument, doc};
-use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
+use futures::TryStreamExt;
 use mongodb::{
     action::{Action, Find},
     options::ReadConcern,
 };
 
 use super::{
-    codec::{self, ref_projection},
+    codec,
     collection::MongoStore,
     connection::request::{fetch_all, run_update, server_now, timed, with_hint},
     feed::{change_stream, change_stream::InsertStream, sink_rows::SinkRows},
     rows::{
-        scan::{MORE_OPERATION, lane_filter, read_refs},
+        scan::{MORE_OPERATION, documents, lane_filter},
         update::RowUpdate,
     },
     schema::ddl,
@@ -107,16 +107,13 @@ impl Store for MongoStore {
         Ok(self.batches(self.open_scan(class, None).await?))
     }
 
-    async fn scan_refs<'a>(
-        &'a self,
-        class: RowClass<'_>,
-    ) -> Result<BoxStream<'a, Result<RowRef<StoredId>>>> {
-        let cursor = self.open_scan(class, Some(ref_projection())).await?;
-        let batches = stream::try_unfold(cursor, move |mut cursor| async move {
-            let batch = timed(&self.rows(), MORE_OPERATION, cursor.try_next()).await?;
-            Result::<_>::Ok(batch.map(|batch| (stream::iter(read_refs(&batch)).map(Ok), cursor)))
-        });
-        Ok(batches.try_flatten().boxed())
+    async fn first_ids(&self, class: RowClass<'_>) -> Result<Vec<StoredId>> {
+        let mut cursor = self.open_scan(class, Some(doc! { "_id": 1 })).await?;
+        let mut ids = Vec::new();
+        while let Some(batch) = timed(&self.rows(), MORE_OPERATION, cursor.try_next()).await? {
+            ids.extend(documents(&batch).filter_map(codec::stored_id));
+        }
+        Ok(ids)
     }
 
     async fn apply_stored(

@@ -6,7 +6,6 @@ use async_trait::async_trait;
 use futures::{
     StreamExt, TryStreamExt,
     future::{BoxFuture, ready, try_join_all},
-    stream::BoxStream,
 };
 
 use super::{
@@ -193,19 +192,16 @@ impl Store for Table {
     }
 
     async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>> {
-        Ok(Box::new(self.read_class(class, Projection::Full).await?))
+        Ok(Box::new(self.read_class(class, Projection::Full)))
     }
 
-    async fn scan_refs<'a>(
-        &'a self,
-        class: RowClass<'_>,
-    ) -> Result<BoxStream<'a, Result<RowRef<StoredId>>>> {
-        let records = self
-            .read_class(class, Projection::Summary)
-            .await?
-            .into_stream();
-        let refs = records.try_filter_map(|it| ready(Ok(codec::stored_ref(&it))));
-        Ok(refs.boxed())
+    async fn first_ids(&self, class: RowClass<'_>) -> Result<Vec<StoredId>> {
+        self.read_class(class, Projection::Summary)
+            .into_stream()
+            .try_filter_map(|record| ready(Ok(codec::stored_ref(&record).map(|row| row.id))))
+            .take(BATCH_SIZE as usize)
+            .try_collect()
+            .await
     }
 
     async fn find_sequenced(

@@ -22,7 +22,7 @@ use test_support::{ReplicaSet, unique};
 use super::*;
 use crate::{
     model::row::RowId,
-    registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, Registry},
+    registry::{RegistrationId, RegistrationRequest, Registry},
     relay::pipeline::in_flight::Source,
     routing::{
         component::Component,
@@ -164,7 +164,7 @@ async fn register(registry: &Registry, sink: &str, routes: Vec<RouteId>) {
         id: RegistrationId::new(Some(OUTBOX), sink),
         kind: Default::default(),
         order: Default::default(),
-        grace: DEFAULT_GRACE,
+        grace: None,
         routes,
         starts_now: false,
         mandatory: None,

@@ -12,15 +12,12 @@ use crate::{
     Error, RowId,
     model::transition::RegisteredRoute,
     registry::Registry,
-    relay::{
-        pipeline::{
-            completion::{
-                Written,
-                tests::{awaited, completion, dead, failed},
-            },
-            in_flight::Source,
+    relay::pipeline::{
+        completion::{
+            Written,
+            tests::{awaited, completion, dead, failed},
         },
-        upkeep::cleanup::expire_route,
+        in_flight::Source,
     },
     routing::{
         component::Component,
@@ -207,31 +204,6 @@ async fn stream_update_keeps_pump_claim() {
     }
     assert!(claim().is_empty(), "the pump can send the row again");
     task.abort();
-}
-
-/// A busy outbox always has new rows, which are outstanding for every registered route.
-#[tokio::test]
-#[ignore = "needs MongoDB"]
-async fn orphaned_route_expires_under_constant_writes() {
-    let (rows, store) = outbox_with(row(doc! { "material": "clay" })).await;
-    let (completer, _) = completer(|_| store).await;
-    let mut snapshot = (*completer.registry.snapshot()).clone();
-    // Keep the snapshot fresh even if the test runs slowly.
-    snapshot.read_at += 60_000;
-    let route = &completer.routes.list[0].id;
-    let database = rows.client().database(&rows.namespace().db);
-    let registry = Registry::new(&MongoDatabase::shared(&database));
-    let has_more = expire_route(
-        &completer.store,
-        &completer.routes,
-        route,
-        &snapshot,
-        &registry,
-    )
-    .await;
-    assert!(!has_more.unwrap());
-    let filter = doc! { "dead.sink": &*route.sink, "dead.label": &*route.label };
-    assert_eq!(rows.count_documents(filter).await.unwrap(), 1);
 }
 
 #[test]

@@ -14,11 +14,10 @@ use mongodb::{
 use super::update;
 use crate::{
     error::Result,
-    model::{lane::LANES, row::RowRef},
+    model::lane::LANES,
     store::{
-        BATCH_SIZE, Fetched, RowBatch, RowClass, RowCursor, StoredId,
+        BATCH_SIZE, Fetched, RowBatch, RowClass, RowCursor,
         mongo::{
-            codec,
             collection::MongoStore,
             connection::request::{timed, with_hint},
             schema::drift,
@@ -30,44 +29,36 @@ use crate::{
 pub(crate) const MORE_OPERATION: &str = "fetching more due rows";
 
 impl MongoStore {
+    /// With a `projection`, returns only one batch.
     pub(crate) async fn open_scan(
         &self,
         class: RowClass<'_>,
         projection: Option<Document>,
     ) -> Result<RawBatchCursor> {
-        let unrouted = || doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
-        let updatable = |filter| update::exclude_full(self.exclude_toa_managed(filter));
-        let is_refs = projection.is_some();
-        let (filter, operation) = match class {
-            RowClass::Unrouted => {
-                let filter = update::exclude_early(unrouted());
-                (updatable(filter), "querying outstanding rows")
-            }
+        let filter = match class {
+            RowClass::Unrouted => update::exclude_early(
+                doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } },
+            ),
             RowClass::OutstandingOn(route) => {
-                let filter = doc! { "published": false, "deliveries": update::has_entry(route) };
-                let operation = if is_refs {
-                    "querying row ids"
-                } else {
-                    "querying outstanding rows"
-                };
-                (updatable(filter), operation)
+                doc! { "published": false, "deliveries": update::has_entry(route) }
             }
             RowClass::DeadBefore(sink, before) => {
-                let entry = doc! { "sink": sink, "at": { "$lt": before } };
-                let filter = doc! { "dead": { "$elemMatch": entry } };
-                (updatable(filter), "querying row ids")
+                doc! { "dead": { "$elemMatch": { "sink": sink, "at": { "$lt": before } } } }
             }
         };
+        let filter = update::exclude_full(self.exclude_toa_managed(filter));
 
         // Cleanup ends when no row is left, so it must also see the writes that lack a majority.
-        let mut options = FindOptions::builder().projection(projection).build();
-        // With room for one more, the first reply closes the cursor of a limited query.
-        options.batch_size = Some(BATCH_SIZE as u32 + 1);
-        options.limit = is_refs.then_some(BATCH_SIZE);
+        let options = FindOptions::builder()
+            .limit(projection.is_some().then_some(BATCH_SIZE))
+            // With room for one more, the first reply closes the cursor of a limited query.
+            .batch_size(BATCH_SIZE as u32 + 1)
+            .projection(projection)
+            .build();
 
         let collection = &self.rows();
         let query = collection.find(filter).with_options(options).batch();
-        timed(collection, operation, query).await
+        timed(collection, "querying rows to update", query).await
     }
 
     pub(crate) async fn poll(
@@ -158,17 +149,9 @@ impl RowBatch for Batch {
     }
 }
 
-fn documents(batch: &RawBatch) -> impl Iterator<Item = &RawDocument> + Send {
+pub(crate) fn documents(batch: &RawBatch) -> impl Iterator<Item = &RawDocument> + Send {
     let slices = batch.doc_slices().into_iter().flatten();
     slices.filter_map(|raw| raw.ok()?.as_document())
-}
-
-pub(crate) fn read_refs(batch: &RawBatch) -> Vec<RowRef<StoredId>> {
-    let read = |raw: &RawDocument| {
-        let (id, stamp) = (codec::stored_id(raw)?, codec::read_stamp(raw));
-        Some(RowRef { id, stamp })
-    };
-    documents(batch).filter_map(read).collect()
 }
 
 /// Matches `lanes`, as one range if it contains all of them. With `$in`, every lane's seek passes

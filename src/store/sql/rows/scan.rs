@@ -271,23 +271,19 @@ impl Table {
         }
     }
 
-    pub(crate) async fn read_class(
-        &self,
-        class: RowClass<'_>,
-        projection: Projection,
-    ) -> Result<Rows> {
-        let read = |scan: Scan| self.read([scan], projection);
-        Ok(match class {
+    pub(crate) fn read_class(&self, class: RowClass<'_>, projection: Projection) -> Rows {
+        let scan = match class {
             RowClass::Unrouted => {
                 // Not by `pending`, which is in the future for a new row if the clock was set back.
                 let is_due = format!("coalesce(not_before, 0) <= {}", self.dialect().now());
-                read(self.scan_state(NEW).and(is_due))
+                self.scan_state(NEW).and(is_due)
             }
-            RowClass::OutstandingOn(route) => read(self.scan_route(&route.sink, &route.label)),
+            RowClass::OutstandingOn(route) => self.scan_route(&route.sink, &route.label),
             RowClass::DeadBefore(sink, before) => {
-                read(self.scan_dead(Some(sink)).and_time("<", before.0))
+                self.scan_dead(Some(sink)).and_time("<", before.0)
             }
-        })
+        };
+        self.read([scan], projection)
     }
 
     /// Returns the listed rows, in that order.

@@ -26,7 +26,7 @@ use crate::{
 const SEEDS: u64 = 40;
 const ROWS: usize = 12;
 const STEPS: usize = 20;
-const VARIANTS: usize = 19;
+const VARIANTS: usize = 16;
 
 /// Times are either long past or whole hours from the start, so the server's clock can be rounded.
 const HOUR: i64 = 3_600_000;
@@ -161,7 +161,6 @@ impl Generator {
         RegisteredRoutes {
             routes: routes.collect(),
             removed: Vec::new(),
-            expired: Vec::new(),
             // A snapshot from the future stays fresh however slowly the test runs.
             read_at: self.pick(&[
                 self.now - HOUR,
@@ -297,7 +296,6 @@ async fn transitions_match_their_definition() {
                 Transition::Publish { registry },
                 Transition::Complete { registry, updates },
                 Transition::DeadLetterOrphans { registry, route },
-                Transition::SkipBacklog { routes, registry },
                 Transition::AddRoutes { routes, registry },
                 Transition::Cancel {
                     route,
@@ -315,14 +313,12 @@ async fn transitions_match_their_definition() {
                 Transition::SkipOutstanding {
                     registry,
                     route,
-                    cause: SkipCause::Abandoned,
+                    cause: random.pick(&[SkipCause::Abandoned, SkipCause::Discarded]),
                 },
                 Transition::Reopen(route),
                 Transition::ReopenUnconfirmed(route),
                 Transition::DiscardUnconfirmed(route),
                 Transition::ClearBackoff(route),
-                Transition::DeadLetterScheduled(route),
-                Transition::DeadLetterMissed(route),
                 Transition::Reassign {
                     from: route,
                     to: routes,
