@@ -17,12 +17,12 @@ pub type Name = &'static str;
 pub const STARTS_NOW: Name = "now";
 pub const ORDERED: Name = "ordered";
 pub const HANDLER: Name = "handler";
-/// A handler that expires after [`SHORT_GRACE_SECS`] without an instance.
-pub const EXPIRING: Name = "expiring";
+/// A handler that is abandoned after [`SHORT_GRACE_SECS`] without an instance.
+pub const ABANDONED: Name = "abandoned-handler";
 /// Sinks whose `events` change while they have a backlog.
 pub const NARROWED: [Name; 2] = ["narrowed", "narrowed-ordered"];
 
-/// The component of [`EXPIRING`]. Its rows are retained for long enough to be replayed.
+/// The component of [`ABANDONED`]. Its rows are retained for long enough to be replayed.
 pub const RETAINED: Name = "tasks";
 
 /// A custom label for the changes whose `size` is at least [`Config::large_from`].
@@ -64,6 +64,11 @@ pub fn collection(component: &str) -> String {
 pub fn component(collection: &str) -> &str {
     let name = collection.trim_start_matches("tea_");
     name.trim_end_matches("_outbox")
+}
+
+/// Returns `true` if a route with this label sends the named events called `name`.
+pub fn selects_name(route_label: &str, name: &str) -> bool {
+    route_label == "*" || route_label.strip_prefix("*:") == Some(name)
 }
 
 pub fn is_copy(collection: &str) -> bool {
@@ -196,7 +201,7 @@ impl Config {
                 toml += "batch_size = 20\n";
             }
             toml += match *name {
-                STARTS_NOW => "start = 'now'\n",
+                STARTS_NOW => "order = 'commit'\nstart = 'now'\n",
                 name if name.ends_with(ORDERED) => "order = 'commit'\n",
                 _ => "",
             };

@@ -1,8 +1,8 @@
 //! The operations of a schedule that depend on the kind of database.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, time::Duration};
 
-use bson::Document;
+use bson::{Bson, DateTime, Document};
 use test_support::sql::Engine;
 
 use crate::lifecycle::{
@@ -11,6 +11,9 @@ use crate::lifecycle::{
     sql::SqlStore,
     writers::Writers,
 };
+
+/// How far [`backdate`] moves a time into the past.
+const ABSENCE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// What happens to the collections or the table that hold the metadata.
 #[derive(Clone, Copy, Debug)]
@@ -93,6 +96,11 @@ impl Database {
         on_either!(self, store => store.delete_registrations(sink).await)
     }
 
+    /// Applies [`backdate`] to all registrations of a sink.
+    pub async fn backdate_registrations(&self, sink: Name) {
+        on_either!(self, store => store.backdate_registrations(sink).await)
+    }
+
     pub async fn row_ids(&self, outbox: &str) -> HashSet<String> {
         on_either!(self, store => store.row_ids(outbox).await)
     }
@@ -147,5 +155,18 @@ impl Database {
     /// Returns a snapshot of the foreign data.
     pub async fn foreign_data(&self) -> Document {
         on_either!(self, store => store.foreign_data().await)
+    }
+}
+
+/// Moves every time in `value` into the past by [`ABSENCE`], and returns how many there are.
+pub fn backdate(value: &mut Bson) -> usize {
+    match value {
+        Bson::DateTime(time) => {
+            *time = DateTime::from_system_time(time.to_system_time() - ABSENCE);
+            1
+        }
+        Bson::Array(values) => values.iter_mut().map(backdate).sum(),
+        Bson::Document(fields) => fields.iter_mut().map(|(_, value)| backdate(value)).sum(),
+        _ => 0,
     }
 }

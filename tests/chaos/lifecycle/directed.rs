@@ -8,8 +8,9 @@ use crate::lifecycle::{
     receiver::Fault,
     run::Run,
     schedule::{
+        ABSENCE_WRITES,
         Step::{self, *},
-        expire_and_return,
+        abandon_and_return,
     },
 };
 
@@ -37,6 +38,28 @@ async fn stopped_sink_gets_new_outbox() {
         Write(60),
     ])
     .await;
+}
+
+/// Fails if a sink loses its registration or its backlog because it has not run for a long time.
+#[store_test(mongodb, postgres, nightly, workers = 2)]
+async fn sink_returns_after_long_absence() {
+    let declared = Config::declaring("pots").sink(ORDERED, &["*"]);
+    let mut steps = vec![
+        CreateOutbox("pots"),
+        discover("witness"),
+        discover("discovering"),
+        Deploy(ORDERED, declared),
+        Write(10),
+    ];
+
+    let absent = ["discovering", ORDERED];
+    steps.extend(absent.map(Stop));
+    steps.extend(absent.map(Backdate));
+    steps.extend([Write(ABSENCE_WRITES), Audit]);
+
+    steps.extend(absent.map(Start));
+    steps.extend(absent.map(AwaitCaughtUp));
+    run(steps).await;
 }
 
 /// Fails if `start = "now"` goes by the timestamp in a row's id or `pending`.
@@ -154,8 +177,8 @@ async fn operator_steps_lose_nothing() {
     run(steps).await;
 }
 
-/// Fails if a backlog stays behind with its old patterns or its old outbox, or if the events that
-/// an expired sink has missed cannot be replayed.
+/// Fails if a backlog stays behind with its old patterns or its old outbox, or if the rows that
+/// were skipped for an abandoned handler cannot be replayed.
 #[store_test(mongodb, postgres, nightly, workers = 2)]
 async fn backlog_survives_reconfiguration() {
     let relay = |patterns| {
@@ -167,6 +190,6 @@ async fn backlog_survives_reconfiguration() {
     steps.extend(NARROWED.map(|sink| Fail(sink, Fault::Outage)));
     steps.extend([Write(20), Rotate, relay(&["*.placed"]), Write(8), Recover]);
     steps.extend(NARROWED.map(AwaitReceived));
-    steps.extend(expire_and_return(Engine::current()));
+    steps.extend(abandon_and_return(Engine::current()));
     run(steps).await;
 }

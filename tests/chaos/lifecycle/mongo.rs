@@ -15,9 +15,11 @@ use tokio::task::JoinSet;
 
 use crate::lifecycle::{
     config::{ARCHIVE, Name, collection},
-    database::Loss,
+    database::{Loss, backdate},
     writers::{Event, Row, Writers},
 };
+
+const REGISTRY: &str = "outbox_sinks";
 
 const FOREIGN_COLLECTION: &str = "mail_outbox";
 const FOREIGN_INDEX: &str = "event.key_1";
@@ -93,9 +95,25 @@ impl MongoStore {
     }
 
     pub async fn delete_registrations(&self, sink: Name) {
-        let filter = doc! { "_id.sink": sink, "_id.collection": { "$exists": true } };
-        let result = self.collection("outbox_sinks").delete_many(filter).await;
+        let registry = self.collection(REGISTRY);
+        let result = registry.delete_many(registrations_of(sink)).await;
         assert!(result.unwrap().deleted_count > 0);
+    }
+
+    pub async fn backdate_registrations(&self, sink: Name) {
+        let registry = self.collection(REGISTRY);
+        let cursor = registry.find(registrations_of(sink)).await.unwrap();
+        let registrations: Vec<_> = cursor.try_collect().await.unwrap();
+
+        let mut times = 0;
+        for registration in registrations {
+            let filter = doc! { "_id": registration.get("_id") };
+            let mut registration = Bson::from(registration);
+            times += backdate(&mut registration);
+            let replacement = registration.as_document().unwrap();
+            registry.replace_one(filter, replacement).await.unwrap();
+        }
+        assert!(times > 0, "{sink} has no time to backdate");
     }
 
     fn collection(&self, name: &str) -> Collection<Document> {
@@ -223,6 +241,10 @@ impl MongoStore {
             FOREIGN_INDEX: outbox_indexes.iter().any(|name| name == FOREIGN_INDEX),
         }
     }
+}
+
+fn registrations_of(sink: Name) -> Document {
+    doc! { "_id.sink": sink, "_id.collection": { "$exists": true } }
 }
 
 fn spawn_writer(database: &Database, writers: &Writers) -> JoinSet<()> {

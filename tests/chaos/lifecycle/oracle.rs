@@ -1,6 +1,6 @@
 //! Decides which messages are expected, and compares that with the receiver's log and the CLI.
 //!
-//! A message is expected if its transaction committed, and one of its routes has been active ever
+//! A message is expected if its transaction committed, and some active route has selected it ever
 //! since the transaction started, unless an operator has erased its row. An audit precedes every
 //! step that can end a route or erase a row, so such a step excuses only what was visibly
 //! outstanding shortly before, or written since.
@@ -36,6 +36,7 @@ const LOST: &str =
     "guarantee 1 or 3: an expected message is neither received, outstanding nor dead";
 pub const STUCK: &str = "guarantee 1: an expected message was not received after healing";
 pub const STRANDED: &str = "guarantee 1: a running instance selects a message, but did not send it";
+pub const GAVE_UP: &str = "guarantee 1: the absence of a sink caused a dead letter";
 pub const UNREPORTED: &str =
     "guarantee 9: `status` has no issue about events that need an operator";
 pub const NOT_RESTORED: &str = "guarantee 1: a deleted registration was not restored";
@@ -258,7 +259,9 @@ impl Oracle {
                 if row.is_none() {
                     self.cover("rows expired", event.id.clone());
                 }
-                if let Some(row) = row {
+                if let Some(row) = row
+                    && self.registry.active()[route] < delivery.write.started
+                {
                     self.check_expected_skip(delivery, row);
                 }
             }
@@ -414,8 +417,8 @@ impl Oracle {
             .filter(|write| write.is_committed && write.erasure.is_none())
         {
             let event = &write.event;
-            let routes = self.registry.active().iter();
-            for (route, since) in routes.filter(|(route, _)| route.component == event.component) {
+            let routes = self.registry.active().keys();
+            for route in routes.filter(|route| route.component == event.component) {
                 if let Some(label) = event.message_label(&route.label)
                     && (label != LARGE || self.is_large(write, route))
                 {
@@ -423,7 +426,7 @@ impl Oracle {
                         write: write.clone(),
                         route: route.clone(),
                         key: (route.sink.into(), event.serial, label.into()),
-                        is_expected: *since < write.started,
+                        is_expected: self.registry.selected_since(route, event) < write.started,
                     });
                 }
             }

@@ -7,7 +7,10 @@ use std::{
     time::Instant,
 };
 
-use crate::lifecycle::config::{Config, Name, RETAINED, Route};
+use crate::lifecycle::{
+    config::{Config, EVENT_NAMES, Name, RETAINED, Route, selects_name},
+    writers::Event,
+};
 
 /// Every component that a schedule may use.
 const COMPONENTS: [Name; 7] = ["pots", "cups", "jugs", "mugs", "bills", "notes", RETAINED];
@@ -18,10 +21,6 @@ pub enum Removal {
     Sink,
     /// The declaration for one component.
     Component(Name),
-    /// One label of a sink that only has declarations.
-    Label(Name),
-    /// The `events` settings that list this pattern, of a sink that only discovers.
-    Pattern(Name),
 }
 
 #[derive(Default)]
@@ -34,7 +33,10 @@ pub struct Registry {
     embedded: BTreeMap<Name, BTreeSet<Name>>,
     /// The effective routes, and since when they have been so without interruption.
     active: BTreeMap<Route, Instant>,
-    /// The sinks that an operator has removed anything from.
+    /// Since when some active route has selected a named event, by component, sink and name. A
+    /// delivery outlives its pattern if another one selects it.
+    selected: BTreeMap<(Name, Name, Name), Instant>,
+    /// The sinks that an operator has removed or narrowed.
     removed: BTreeSet<Name>,
 }
 
@@ -47,20 +49,30 @@ impl Registry {
         self.removed.contains(sink)
     }
 
-    fn is_declared(&self, route: &Route) -> bool {
-        self.declared.contains_key(&(route.component, route.sink))
+    /// Returns since when the sink has selected the message of `event` on an active `route`.
+    pub fn selected_since(&self, route: &Route, event: &Event) -> Instant {
+        if event.is_named() {
+            self.selected[&(route.component, route.sink, event.name)]
+        } else {
+            self.active[route]
+        }
+    }
+
+    /// Returns `true` if an instance with this configuration relays the component to the sink.
+    pub fn is_relayed_by(&self, component: Name, sink: Name, config: &Config) -> bool {
+        config.covers(component, sink)
+            && config.is_discovering() != self.declared.contains_key(&(component, sink))
     }
 
     /// Returns `true` if an instance with this configuration delivers the active `route`.
     pub fn is_served_by(&self, route: &Route, config: &Config) -> bool {
-        config.covers(route.component, route.sink)
-            && config.is_discovering() != self.is_declared(route)
+        self.is_relayed_by(route.component, route.sink, config)
             && config.routes(route.component, route.sink).contains(route)
     }
 
-    /// Records that an instance is ready. Registering only adds, except that a first declaration
-    /// replaces the discovered routes, and that a service with sinks takes its outbox from the
-    /// discovering sinks that had not `attached` it.
+    /// Records that an instance is ready. Registering only adds, except that a service with sinks
+    /// takes its outbox from the discovering sinks that had not `attached` it. A first declaration
+    /// inherits the discovered routes.
     pub fn register(&mut self, config: &Config, attached: &BTreeSet<(Name, Name)>) {
         for (&sink, patterns) in &config.sinks {
             if config.is_discovering() {
@@ -76,7 +88,8 @@ impl Registry {
                     let kept = kept.map(|&(_, sink)| sink).collect();
                     self.embedded.entry(component).or_insert(kept);
                 }
-                let routes = self.declared.entry((component, sink)).or_default();
+                let inherited = self.discovered_routes(component, sink);
+                let routes = self.declared.entry((component, sink)).or_insert(inherited);
                 routes.extend(config.routes(component, sink));
             }
         }
@@ -99,38 +112,80 @@ impl Registry {
                 // A discovering sink takes the outbox back, but only from now on.
                 self.active
                     .retain(|route, _| (route.component, route.sink) != (component, sink));
-            }
-            Removal::Label(label) => {
-                for routes in self.declared.values_mut() {
-                    routes.retain(|route| route.sink != sink || route.label != label);
-                }
-            }
-            Removal::Pattern(pattern) => {
-                let settings = self.discovered.entry(sink).or_default();
-                settings.retain(|patterns| !patterns.contains(&pattern));
+                self.selected
+                    .retain(|key, _| (key.0, key.1) != (component, sink));
             }
         }
         self.update();
     }
 
+    /// Records that `sinks narrow` has returned, which drops what none of the sink's `instances`
+    /// selects. It leaves alone a declared outbox that none of them has.
+    pub fn narrow(&mut self, sink: Name, instances: &[&Config]) {
+        self.removed.insert(sink);
+
+        let live: BTreeSet<_> = instances
+            .iter()
+            .filter(|config| config.is_discovering())
+            .map(|config| config.sinks[sink].clone())
+            .collect();
+        if !live.is_empty() {
+            self.discovered.insert(sink, live);
+        }
+
+        let mut declared = BTreeMap::<_, BTreeSet<Route>>::new();
+        for config in instances {
+            for &component in &config.components {
+                let routes = declared.entry((component, sink)).or_default();
+                routes.extend(config.routes(component, sink));
+            }
+        }
+        self.declared.extend(declared);
+        self.update();
+    }
+
+    /// Returns the routes that the sink has for the component unless it is declared for it.
+    fn discovered_routes(&self, component: Name, sink: Name) -> BTreeSet<Route> {
+        let kept = self.embedded.get(component);
+        if kept.is_some_and(|kept| !kept.contains(sink)) {
+            return BTreeSet::new();
+        }
+
+        let settings = self.discovered.get(sink).into_iter().flatten();
+        let patterns: Vec<_> = settings.flatten().copied().collect();
+        let config = Config::discovering().sink(sink, &patterns);
+        config.routes(component, sink)
+    }
+
     fn update(&mut self) {
         let mut routes: BTreeSet<Route> = self.declared.values().flatten().cloned().collect();
-        for (&sink, settings) in &self.discovered {
-            let patterns = Vec::from_iter(settings.iter().flatten().copied());
-            let config = Config::discovering().sink(sink, &patterns);
+        for &sink in self.discovered.keys() {
             for component in COMPONENTS {
-                let kept = self.embedded.get(component);
-                if kept.is_none_or(|kept| kept.contains(sink))
-                    && !self.declared.contains_key(&(component, sink))
-                {
-                    routes.extend(config.routes(component, sink));
+                if !self.declared.contains_key(&(component, sink)) {
+                    routes.extend(self.discovered_routes(component, sink));
                 }
             }
         }
-        self.active.retain(|route, _| routes.contains(route));
-        let now = Instant::now();
-        for route in routes {
-            self.active.entry(route).or_insert(now);
+
+        let mut selected = BTreeSet::new();
+        for route in &routes {
+            let names = EVENT_NAMES
+                .into_iter()
+                .filter(|name| selects_name(&route.label, name));
+            selected.extend(names.map(|name| (route.component, route.sink, name)));
         }
+
+        keep_only(&mut self.active, routes);
+        keep_only(&mut self.selected, selected);
+    }
+}
+
+/// Leaves `since` with exactly these `keys`. The new ones start now.
+fn keep_only<K: Ord>(since: &mut BTreeMap<K, Instant>, keys: BTreeSet<K>) {
+    since.retain(|key, _| keys.contains(key));
+
+    let now = Instant::now();
+    for key in keys {
+        since.entry(key).or_insert(now);
     }
 }

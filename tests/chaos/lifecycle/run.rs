@@ -12,13 +12,14 @@ use std::{
 
 use futures::future::join_all;
 use rustix::process::Signal;
+use serde_json::Value;
 use tempfile::TempDir;
 use test_support::{eventually, sql::Engine};
 use tokio::time::sleep;
 
 use crate::lifecycle::{
-    cli::{Cli, text},
-    config::{Config, EXPIRING, Name, RETAINED, collection},
+    cli::{Cli, entries, text},
+    config::{ABANDONED, Config, Name, RETAINED, collection},
     database::Database,
     instance::{Instance, TIMEOUT},
     oracle::{self, Lifetime, Missing, Oracle},
@@ -51,6 +52,8 @@ pub struct Run {
     denied: BTreeSet<Name>,
     /// The number of events that had been written when the backup was taken.
     backed_up: usize,
+    /// The rows that had a dead letter for the last absent sink when its absence began.
+    dead_before_absence: Vec<String>,
     /// The row ids of each copy of an outbox.
     copies: BTreeMap<&'static str, HashSet<String>>,
     history: Vec<String>,
@@ -79,6 +82,7 @@ impl Run {
             configs: BTreeMap::new(),
             denied: BTreeSet::new(),
             backed_up: 0,
+            dead_before_absence: Vec::new(),
             copies: BTreeMap::new(),
             history: Vec::new(),
             logs: Vec::new(),
@@ -175,6 +179,8 @@ impl Run {
             Step::Fail(sink, fault) => self.receiver.fail(sink, fault),
             Step::Recover => self.receiver.recover(),
             Step::Remove(sink, removal) => self.remove(sink, removal).await,
+            Step::Narrow(sink) => self.narrow(sink).await,
+            Step::Backdate(sink) => self.backdate(sink).await,
             Step::DeleteRegistration { sink, frozen } => {
                 self.delete_registration(sink, frozen).await;
             }
@@ -188,9 +194,10 @@ impl Run {
                 })
                 .await;
             }
-            Step::AwaitReceived(sink) => self.await_received(sink).await,
-            Step::AwaitExpiry => self.await_expiry().await,
-            Step::ReplayGap => self.replay_gap().await,
+            Step::AwaitReceived(sink) => self.await_received(sink, &[]).await,
+            Step::AwaitCaughtUp(sink) => self.await_caught_up(sink).await,
+            Step::AwaitAbandoned => self.await_abandoned().await,
+            Step::ReplayAbandoned => self.replay_abandoned().await,
             Step::AwaitOvertaken => {
                 let first = self.writers.state().log.len();
                 eventually(TIMEOUT, "a relay passes an uncommitted row", async || {
@@ -222,13 +229,18 @@ impl Run {
         self.oracle.check_progress(&self.cli, &self.receiver).await;
     }
 
-    async fn await_received(&mut self, sink: Name) {
+    /// Waits for the messages that a running instance selects, except those of the `dead` rows.
+    async fn await_received(&mut self, sink: Name, dead: &[String]) {
         self.pause_writers().await;
         let stranded = || {
             let mut missing = self.oracle.missing(&self.receiver, |it| it.sink == sink);
             missing.retain(|Missing { event, key, .. }| {
-                let mut running = self.running.values();
-                running.any(|it| it.config.selects(event, sink, &key.2))
+                let is_sender = |Instance { config, .. }: &Instance| {
+                    let registry = &self.oracle.registry;
+                    registry.is_relayed_by(event.component, sink, config)
+                        && config.selects(event, sink, &key.2)
+                };
+                !dead.contains(&event.id) && self.running.values().any(is_sender)
             });
             missing
         };
@@ -239,34 +251,49 @@ impl Run {
         }
     }
 
-    async fn await_expiry(&mut self) {
+    async fn backdate(&mut self, sink: Name) {
+        self.dead_before_absence = self.dead_rows(sink).await;
+        self.database.backdate_registrations(sink).await;
+    }
+
+    async fn await_caught_up(&mut self, sink: Name) {
+        let dead_before = self.dead_before_absence.clone();
+        self.await_received(sink, &dead_before).await;
+
+        for id in self.dead_rows(sink).await {
+            if !dead_before.contains(&id) {
+                let subject = format!("{sink} of row {id}");
+                self.oracle
+                    .report(oracle::GAVE_UP, subject, "its receiver has not failed");
+            }
+        }
+    }
+
+    async fn await_abandoned(&mut self) {
         let filter = format!("--state all --outbox {}", collection(RETAINED));
-        let first = self.writers.state().log.len();
-        // A slow database postpones the expiry, because it may have delayed renewals too.
-        eventually(
-            TIMEOUT * 3,
-            "a row is finished without the sink",
-            async || {
-                self.wait_for_writes(5).await;
-                let mut rows = self.cli.rows(&filter).await;
-                rows.retain(|row| !row["publishedAt"].is_null());
-                let log = &self.writers.state().log[first..];
-                let is_new = |id| log.iter().any(|write| write.event.id == id);
-                rows.iter().any(|row| is_new(text(row, "id")))
-            },
-        )
+        let is_skipped = |row: &Value| {
+            let mut skipped = entries(row, "skipped");
+            !row["publishedAt"].is_null()
+                && skipped.any(|entry| entry["sink"] == ABANDONED && entry["reason"] == "abandoned")
+        };
+
+        // The grace period starts over if the other instance fails to read the groups.
+        eventually(TIMEOUT * 3, "a row is skipped as abandoned", async || {
+            self.wait_for_writes(5).await;
+            self.cli.rows(&filter).await.iter().any(is_skipped)
+        })
         .await;
     }
 
-    async fn replay_gap(&mut self) {
+    async fn replay_abandoned(&mut self) {
         let remedy = async || {
             let mut issues = self.cli.issues().await.into_iter();
-            let issue = issues.find(|it| it["sink"] == EXPIRING && it["kind"] == "missed")?;
+            let issue = issues.find(|it| it["sink"] == ABANDONED && it["kind"] == "abandoned")?;
             let (_, command) = text(&issue, "remedy").split_once("`toa-outbox ")?;
             Some(command.split('`').next()?.to_owned())
         };
         let is_reported = holds_within(REACTION_TIMEOUT, async || remedy().await.is_some()).await;
-        // The issue appears with the first missed row that is found, so it may take several runs.
+        // The other instance may still be skipping a last batch, so it may take several runs.
         let is_cleared = holds_within(REACTION_TIMEOUT, async || match remedy().await {
             Some(command) => {
                 self.cli.run(&command).await;
@@ -277,12 +304,12 @@ impl Run {
         if !is_cleared.await {
             let details = "the suggested replay does not clear the issue";
             self.oracle
-                .report(oracle::COMMAND_FAILED, EXPIRING.into(), details);
+                .report(oracle::COMMAND_FAILED, ABANDONED.into(), details);
         }
         if !is_reported {
-            let details = "the sink has returned after it expired";
+            let details = "the handler has returned after it was abandoned";
             self.oracle
-                .report(oracle::UNREPORTED, EXPIRING.into(), details);
+                .report(oracle::UNREPORTED, ABANDONED.into(), details);
         }
     }
 
@@ -416,21 +443,41 @@ impl Run {
         let scope = match removal {
             Removal::Sink => String::new(),
             Removal::Component(component) => format!(" --outbox {}", collection(component)),
-            Removal::Label(label) => format!(" --route {label}"),
-            Removal::Pattern(pattern) => format!(" --events {pattern}"),
         };
-        let args = format!("sinks remove {sink} --yes{scope}");
-        let mut result = Ok(Vec::new());
         // The command refuses until the lease of a killed instance has expired.
+        let args = format!("sinks remove {sink} --yes{scope}");
+        self.run_until_accepted(args, &["served"]).await;
+        self.oracle.registry.remove(sink, removal);
+    }
+
+    async fn narrow(&mut self, sink: Name) {
+        // The command refuses until the new instances have reported, and the lease of a killed one
+        // has expired.
+        let refusals = ["no instance runs it", "is not ready", "finish the rollout"];
+        self.run_until_accepted(format!("sinks narrow {sink} --yes"), &refusals)
+            .await;
+
+        // All of them are running, unless relays take turns.
+        let instances: Vec<_> = self
+            .configs
+            .values()
+            .filter(|config| config.sinks.contains_key(sink))
+            .collect();
+        self.oracle.registry.narrow(sink, &instances);
+    }
+
+    /// Runs a command, again while its error contains one of `refusals`.
+    async fn run_until_accepted(&mut self, args: String, refusals: &[&str]) {
+        let mut result = Ok(Vec::new());
         holds_within(REACTION_TIMEOUT, async || {
             result = self.cli.try_run(&args).await;
-            !matches!(&result, Err(error) if error.contains("served"))
+            !matches!(&result, Err(error) if refusals.iter().any(|it| error.contains(it)))
         })
         .await;
+
         if let Err(error) = result {
             self.oracle.report(oracle::COMMAND_FAILED, args, &error);
         }
-        self.oracle.registry.remove(sink, removal);
     }
 
     /// Deletes a stopped sink's registration, and waits until a running instance has restored it.

@@ -11,7 +11,7 @@ use test_support::sql::Engine;
 
 use crate::lifecycle::{
     config::{
-        Config, EXPIRING, HANDLER, LARGE, NARROWED, Name, ORDERED, RETAINED, STARTS_NOW,
+        ABANDONED, Config, HANDLER, LARGE, NARROWED, Name, ORDERED, RETAINED, STARTS_NOW,
         UNQUALIFIED,
     },
     database::Loss,
@@ -64,6 +64,10 @@ pub enum Step {
     Recover,
     /// Runs `sinks remove`. No instance may serve the sink.
     Remove(Name, Removal),
+    /// Runs `sinks narrow`. All instances of the sink must select the same events.
+    Narrow(Name),
+    /// Moves all times in a stopped sink's registration 30 days into the past.
+    Backdate(Name),
     /// Deletes a stopped sink's registration, optionally while an instance is frozen. A running
     /// instance must have loaded it.
     DeleteRegistration {
@@ -79,10 +83,13 @@ pub enum Step {
     AwaitDead(Name),
     /// Waits until a sink has received what its running instances select, with no operator step.
     AwaitReceived(Name),
-    /// Waits until rows are written and finished without [`EXPIRING`], which must be stopped.
-    AwaitExpiry,
-    /// Runs the replay that `status` suggests for the events that [`EXPIRING`] has missed.
-    ReplayGap,
+    /// Like [`Self::AwaitReceived`], but the sink may keep the dead letters that it had at
+    /// [`Self::Backdate`]. It may have no others.
+    AwaitCaughtUp(Name),
+    /// Waits until a row is skipped for [`ABANDONED`], which must be stopped.
+    AwaitAbandoned,
+    /// Runs the replay that `status` suggests for the rows that were skipped for [`ABANDONED`].
+    ReplayAbandoned,
     /// Waits until a new transaction commits after a relay has processed a row with a higher id.
     AwaitOvertaken,
     /// Runs the oracle.
@@ -99,7 +106,7 @@ const REPLICA: Name = "replica";
 const SERVICE: Name = "service";
 const SINKLESS: Name = "sinkless";
 
-/// Two services that run only while [`EXPIRING`] is registered. Only the first has it.
+/// Two services that run only while [`ABANDONED`] is registered. Only the first has it.
 const WORKER: Name = "worker";
 const WRITER: Name = "writer";
 
@@ -117,6 +124,9 @@ const PATTERNS: [&[Name]; 4] = [
     &["*.created", "*.placed"],
     &["*.updated", "*.placed"],
 ];
+
+/// Writing this many events takes longer than the retention.
+pub const ABSENCE_WRITES: usize = 100;
 
 /// Appends the steps of one operation, or returns `None` if it does not apply at this point.
 type Action = fn(&mut Generator) -> Option<()>;
@@ -150,7 +160,7 @@ const OTHERS: [Action; 24] = [
     Generator::restore_elsewhere,
     Generator::truncate,
     Generator::rotate,
-    Generator::expire_and_return,
+    Generator::abandon_and_return,
     Generator::lose_metadata,
     |it| it.fail(Fault::Outage),
     |it| it.fail(Fault::Errors),
@@ -159,8 +169,8 @@ const OTHERS: [Action; 24] = [
 
 /// Returns a schedule that performs every action once in random order, up to `max_actions`.
 ///
-/// It always copies an outbox. With a SQL `engine`, it also kills the database. On SQLite, the
-/// relays take turns.
+/// It always copies an outbox, and has a sink return after a long absence. With a SQL `engine`, it
+/// also kills the database. On SQLite, the relays take turns.
 pub fn random(seed: u64, max_actions: usize, engine: Option<Engine>) -> Vec<Step> {
     let mut generator = Generator {
         rng: StdRng::seed_from_u64(seed),
@@ -181,6 +191,8 @@ pub fn random(seed: u64, max_actions: usize, engine: Option<Engine>) -> Vec<Step
     let is_before = max_actions > actions.len() && generator.rng.random_ratio(1, 3);
     let index = last.map_or(0, |last| last + usize::from(!is_before));
     actions.insert(index, (Generator::start_sinkless, false));
+    let index = generator.rng.random_range(0..=actions.len());
+    actions.insert(index, (Generator::return_after_absence, false));
     if engine.is_some() {
         let index = generator.rng.random_range(0..actions.len());
         actions.insert(index, (Generator::kill_database, false));
@@ -198,32 +210,32 @@ pub fn random(seed: u64, max_actions: usize, engine: Option<Engine>) -> Vec<Step
     generator.steps
 }
 
-/// Returns the steps in which a handler expires while a service keeps writing, and then returns.
+/// Returns the steps in which a handler is abandoned while a service keeps writing, and returns.
 ///
-/// The audits come after the replay, because the missed events are finished until then.
-pub fn expire_and_return(engine: Option<Engine>) -> Vec<Step> {
-    // On SQL, only a service with a sink runs a relay, which expires other sinks.
+/// The audits come after the replay, because the skipped rows are finished until then.
+pub fn abandon_and_return(engine: Option<Engine>) -> Vec<Step> {
+    // On SQL, only a service with a sink runs a relay, which abandons handlers.
     let other_sink = engine.map(|_| "witness");
     let writer = Config::service(RETAINED);
     let writer = other_sink
         .iter()
         .fold(writer, |it, sink| it.sink(sink, &["*"]));
     let mut steps = vec![
-        Step::Deploy(WORKER, Config::service(RETAINED).sink(EXPIRING, &["*"])),
+        Step::Deploy(WORKER, Config::service(RETAINED).sink(ABANDONED, &["*"])),
         Step::Deploy(WRITER, writer),
         Step::Write(10),
         Step::Stop(WORKER),
-        Step::AwaitExpiry,
+        Step::AwaitAbandoned,
         Step::Start(WORKER),
         Step::Write(10),
-        Step::ReplayGap,
-        // What was outstanding when the sink expired has become dead letters.
+        Step::ReplayAbandoned,
+        // What was outstanding when the handler was abandoned has become dead letters.
         Step::Replay,
-        Step::AwaitReceived(EXPIRING),
+        Step::AwaitReceived(ABANDONED),
         Step::Audit,
         Step::Stop(WRITER),
         Step::Stop(WORKER),
-        Step::Remove(EXPIRING, Removal::Sink),
+        Step::Remove(ABANDONED, Removal::Sink),
     ];
     steps.extend(other_sink.map(|sink| Step::Remove(sink, Removal::Sink)));
     steps
@@ -236,7 +248,7 @@ struct Generator {
     /// The configurations of each instance, oldest first.
     versions: BTreeMap<Name, Vec<Config>>,
     running: BTreeSet<Name>,
-    /// The sinks that `sinks remove` was run for.
+    /// The sinks that `sinks remove` or `sinks narrow` was run for.
     removed: BTreeSet<Name>,
     /// The components whose outbox has yet to be created.
     unused: Vec<Name>,
@@ -508,6 +520,23 @@ impl Generator {
         }
     }
 
+    /// Stops a sink, lets a backlog build up, deploys its instances as changed by `edit`, and drops
+    /// what they no longer select. `edit` must make them agree.
+    fn narrow(&mut self, sink: Name, edit: impl Fn(&mut Config)) {
+        let names = self.stop_sink(sink);
+        self.steps.push(Step::Write(8));
+
+        for name in names {
+            let mut config = self.config(name);
+            edit(&mut config);
+            self.deploy(name, config);
+        }
+
+        self.steps
+            .extend([Step::Write(8), Step::Audit, Step::Narrow(sink)]);
+        self.removed.insert(sink);
+    }
+
     fn remove_sink(&mut self) -> Option<()> {
         // The other removals need these two.
         let sinks = self.sinks().into_iter();
@@ -519,19 +548,27 @@ impl Generator {
     }
 
     fn remove_label(&mut self) -> Option<()> {
-        let routes = self.config(DECLARED).routes("pots", BILLING);
+        let mut narrower = self.config(DECLARED);
+        let routes = narrower.routes("pots", BILLING);
         let labels = ["created", "updated", LARGE].into_iter();
         let label =
             self.choose(labels.filter(|it| routes.iter().any(|route| route.label == *it)))?;
-        self.remove(BILLING, Removal::Label(label), |config| {
-            config.labels.remove(label);
+        narrower.labels.remove(label);
+
+        // Earlier actions may have changed only one of the instances.
+        self.narrow(BILLING, |config| {
+            config.labels.clone_from(&narrower.labels);
+            config.large_from = narrower.large_from;
+            config
+                .sinks
+                .insert(BILLING, narrower.sinks[BILLING].clone());
         });
         Some(())
     }
 
     fn remove_pattern(&mut self) -> Option<()> {
         let pattern = self.choose(self.config(SECOND).sinks[PARTNER].clone())?;
-        self.remove(PARTNER, Removal::Pattern(pattern), |config| {
+        self.narrow(PARTNER, |config| {
             let patterns = config.sinks.get_mut(PARTNER).unwrap();
             patterns.retain(|other| *other != pattern);
             if patterns.is_empty() {
@@ -635,10 +672,37 @@ impl Generator {
         Some(())
     }
 
-    fn expire_and_return(&mut self) -> Option<()> {
-        // A sink expires only while another relay runs.
+    fn abandon_and_return(&mut self) -> Option<()> {
+        // A handler is abandoned only while another relay runs.
         if !self.is_sqlite() {
-            self.steps.extend(expire_and_return(self.engine));
+            self.steps.extend(abandon_and_return(self.engine));
+        }
+        Some(())
+    }
+
+    /// Stops a sink other than a handler for what seems like 30 days, while another relay runs.
+    fn return_after_absence(&mut self) -> Option<()> {
+        let is_witness = |config: &Config, sink: Name| {
+            config.is_discovering() && !config.sinks.contains_key(sink)
+        };
+        let mut sinks = self.sinks();
+        sinks.remove(HANDLER);
+        sinks.retain(|sink| !self.instances(|it| is_witness(it, sink)).is_empty());
+        let sink = self
+            .choose(sinks)
+            .expect("no sidecar discovers for billing");
+
+        let names = self.stop_sink(sink);
+        self.any_instance(|config| is_witness(config, sink));
+        self.steps.extend([
+            Step::Backdate(sink),
+            Step::Write(ABSENCE_WRITES),
+            Step::Audit,
+        ]);
+
+        for name in names {
+            self.start(name);
+            self.steps.push(Step::AwaitCaughtUp(sink));
         }
         Some(())
     }

@@ -19,7 +19,7 @@ use tokio::{
 
 use crate::lifecycle::{
     config::{
-        Config, EXPIRING, HANDLER, HEARTBEAT_MS, INTERVAL_MS, LARGE, MAX_ATTEMPTS, ORDERED,
+        ABANDONED, Config, HANDLER, HEARTBEAT_MS, INTERVAL_MS, LARGE, MAX_ATTEMPTS, ORDERED,
         RETAINED, RETENTION_SECS, SHORT_GRACE_SECS, STARTS_NOW,
     },
     sql::insert_order,
@@ -163,7 +163,7 @@ fn add_sinks<D>(mut builder: Builder<D>, launch: Launch) -> Builder<D> {
     for (name, patterns) in launch.config.sinks {
         let http = Http::builder(format!("{}{name}", launch.receiver));
         let http = http.secret(SECRET).build().unwrap();
-        if [HANDLER, EXPIRING].contains(&name) {
+        if [HANDLER, ABANDONED].contains(&name) {
             let http = Arc::new(http);
             for pattern in patterns {
                 let http = http.clone();
@@ -173,7 +173,7 @@ fn add_sinks<D>(mut builder: Builder<D>, launch: Launch) -> Builder<D> {
             continue;
         }
         let options = match name {
-            STARTS_NOW => SinkOptions::new().start_now(),
+            STARTS_NOW => SinkOptions::commit_order().start_now(),
             name if name.ends_with(ORDERED) => SinkOptions::commit_order(),
             _ => SinkOptions::new(),
         };

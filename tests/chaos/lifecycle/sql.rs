@@ -5,7 +5,7 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use bson::{DateTime, Document, doc};
+use bson::{Bson, DateTime, Document, doc};
 use sqlx::{Any, AssertSqlSafe, Row as _, Transaction};
 use test_support::{
     Proxy, eventually,
@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use crate::lifecycle::{
     cli::Cli,
     config::{ARCHIVE, CLONE, Name, collection},
-    database::Loss,
+    database::{Loss, backdate},
     dump::{Dump, run_script, strings},
     instance::TIMEOUT,
     run::holds_within,
@@ -167,15 +167,44 @@ impl SqlStore {
     }
 
     pub async fn delete_registrations(&self, sink: Name) {
+        let delete = format!("DELETE FROM outbox_meta WHERE {}", registrations_of(sink));
+        assert!(self.change_metadata(&delete, &[]).await > 0);
+    }
+
+    pub async fn backdate_registrations(&self, sink: Name) {
+        let select = format!(
+            "SELECT body FROM outbox_meta WHERE {}",
+            registrations_of(sink)
+        );
+        let mut connection = self.database.pool.acquire().await.unwrap();
+        let bodies = strings(&mut connection, &select, 0).await;
+        drop(connection);
+
+        let mut times = 0;
+        for body in bodies {
+            let json: serde_json::Value = serde_json::from_str(&body).unwrap();
+            let name = json["_id"].to_string();
+            let mut registration = Bson::try_from(json).unwrap();
+            times += backdate(&mut registration);
+
+            let body = registration.into_canonical_extjson().to_string();
+            let update = "UPDATE outbox_meta SET body = ? WHERE kind = 'registry' AND name = ?";
+            assert_eq!(self.change_metadata(update, &[&body, &name]).await, 1);
+        }
+        assert!(times > 0, "{sink} has no time to backdate");
+    }
+
+    /// Runs a statement, again if it deadlocks with a relay. Returns the number of affected rows.
+    async fn change_metadata(&self, statement: &str, params: &[&str]) -> u64 {
         let TestDatabase { engine, pool, .. } = &self.database;
-        let delete = "DELETE FROM outbox_meta WHERE kind = 'registry' \
-                      AND name LIKE ? AND name LIKE '{\"collection\":%'";
-        // The statement can deadlock with a relay.
-        let result = eventually(TIMEOUT, "the registrations are deleted", async || {
-            let query = sqlx::query(engine.sql(delete)).bind(format!("%\"sink\":\"{sink}\"%"));
+        let result = eventually(TIMEOUT, "the metadata is changed", async || {
+            let mut query = sqlx::query(engine.sql(statement));
+            for &param in params {
+                query = query.bind(param.to_owned());
+            }
             query.execute(pool).await.map_err(|error| error.to_string())
         });
-        assert!(result.await.rows_affected() > 0);
+        result.await.rows_affected()
     }
 
     /// Creates a table that a relay and retention would change, and an index on a real outbox.
@@ -216,6 +245,11 @@ impl SqlStore {
             "indexes by name": count(index).await,
         }
     }
+}
+
+/// Returns the condition for the rows of `outbox_meta` that register a sink.
+fn registrations_of(sink: Name) -> String {
+    format!(r#"kind = 'registry' AND name LIKE '{{"collection":%"sink":"{sink}"%'"#)
 }
 
 /// Returns the statement that inserts an event's business row, in any dialect.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use toa_outbox::RowId;
 use tokio::time::sleep;
 
-use crate::lifecycle::config::{EVENT_NAMES, LARGE, Name};
+use crate::lifecycle::config::{EVENT_NAMES, LARGE, Name, selects_name};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(70);
 
@@ -45,8 +45,7 @@ impl Event {
     /// evaluate the condition of [`LARGE`].
     pub fn message_label(&self, route_label: &str) -> Option<Name> {
         if self.is_named() {
-            let matches = route_label == "*" || route_label.strip_prefix("*:") == Some(self.name);
-            return matches.then_some(self.name);
+            return selects_name(route_label, self.name).then_some(self.name);
         }
         let mut labels = [self.name, "sync", LARGE].into_iter();
         labels.find(|label| *label == route_label)

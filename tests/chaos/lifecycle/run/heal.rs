@@ -76,7 +76,8 @@ impl Run {
         }
     }
 
-    /// Returns the latest configuration that serves an active route that none of `healers` serves.
+    /// Returns a configuration that serves an active route that none of `healers` serves: the
+    /// latest one, or else a discovering one that is turned into a declaration.
     fn config_for_orphan(&self, healers: &[Config]) -> Option<Config> {
         let registry = &self.oracle.registry;
         let orphans = registry.active().keys().filter(|route| {
@@ -84,11 +85,22 @@ impl Run {
             !healers.any(|config| registry.is_served_by(route, config))
         });
         let orphans: Vec<_> = orphans.collect();
-        let mut configs = self.oracle.lifetimes.iter().map(|it| &it.config);
-        let is_useful = |config: &&Config| {
+        let is_useful = |config: &Config| {
             let mut orphans = orphans.iter();
             orphans.any(|route| registry.is_served_by(route, config))
         };
-        configs.rfind(is_useful).cloned()
+
+        let deployed = self.oracle.lifetimes.iter().rev().map(|it| &it.config);
+        // No configuration may ever have declared a route that was inherited from discovery.
+        let declarations = deployed
+            .clone()
+            .filter(|config| config.is_discovering())
+            .flat_map(|config| {
+                orphans.iter().filter_map(|route| {
+                    let patterns = config.sinks.get(route.sink)?;
+                    Some(Config::declaring(route.component).sink(route.sink, patterns))
+                })
+            });
+        deployed.cloned().chain(declarations).find(is_useful)
     }
 }
