@@ -1,10 +1,13 @@
-//! The registration, discovery, declaration, expiry, pausing and removal of sinks.
+//! The registration, discovery, declaration, absence, pausing, narrowing and removal of sinks.
 
+mod abandonment;
+mod absence;
 mod collections;
 mod declarations;
 mod discovery;
 mod embedded;
-mod expiry;
+mod issues;
+mod narrowing;
 mod offline;
 mod ownership;
 mod pausing;

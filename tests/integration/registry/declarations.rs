@@ -5,7 +5,10 @@ use test_support::{
     Fixture, Sidecar, TIMEOUT, TestConsumer, event, eventually, state, store_test, unique,
 };
 
-use super::{count_received, new_fixture, register_sinks, start_ready, stop, write_changes};
+use super::{
+    count_received, issues::wait_issue, new_fixture, register_sinks, start_ready, stop,
+    write_changes,
+};
 
 /// An outbox whose declaration publishes to another exchange than discovery would.
 struct Exchanges {
@@ -84,7 +87,9 @@ async fn discovering_sidecar_leaves_declared_outbox_alone() {
 
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn declaration_takes_outbox_from_running_sidecar() {
-    let exchanges = Exchanges::new(new_fixture().await.with_default_timers()).await;
+    let mut exchanges = Exchanges::new(new_fixture().await.with_default_timers()).await;
+    // Rows would wait for any discovered label that the declaration lacks.
+    exchanges.declaration = exchanges.declaration.replace("labels = ['created']", "");
     let _discovering = exchanges.start_discovering("").await;
     exchanges.publish(1).await;
     exchanges.default.wait_for(1, TIMEOUT).await;
@@ -206,7 +211,7 @@ async fn status_shows_which_instance_delivers_to_ordered_sink() {
 }
 
 #[store_test(mongodb, sql)]
-async fn narrower_declaration_dead_letters_the_backlog_it_displaces() {
+async fn narrower_declaration_keeps_the_discovered_events() {
     let mut fixture = new_fixture().await;
     let component = fixture.declaration("labels = ['created', 'updated']");
     let [wide, narrow] =
@@ -215,22 +220,21 @@ async fn narrower_declaration_dead_letters_the_backlog_it_displaces() {
     register_sinks(&fixture, &wide).await;
     register_sinks(&fixture, &fixture.sink("hook", "")).await;
     fixture.remove_sink("hook --outbox orders_outbox").await;
-    let backlog = fixture.emit("placed", 5).await;
+    let mut backlog = fixture.emit("placed", 5).await;
 
     fixture.config = narrow;
     let sidecar = fixture.start().ready().await;
-    fixture.emit("placed", 3).await;
-    fixture.wait_published().await;
-    let dead = fixture.list("--state dead").await;
-    assert_eq!(dead.len(), 5, "{dead:?}");
+    backlog.extend(fixture.emit("placed", 3).await);
+    let created = write_changes(&fixture, "created", 1).await;
+    fixture.wait_received("hook", &created).await;
+    wait_issue(&fixture, "hook", "orphaned").await;
+    assert_eq!(count_received(&fixture, "hook", &backlog), 0);
     stop(sidecar).await;
 
     fixture.config = wide;
     let _sidecar = fixture.start().ready().await;
-    fixture.run("replay --sink hook --json").await;
-    fixture.wait_distinct("hook", 5).await;
-    assert_eq!(count_received(&fixture, "hook", &backlog), 5);
-    assert_eq!(fixture.list("--state skipped --sink hook").await.len(), 3);
+    fixture.wait_received("hook", &backlog).await;
+    assert!(fixture.dead().await.is_empty());
 }
 
 /// A delivery that is retried out of order, as for a label that the cursor's owner lacks.

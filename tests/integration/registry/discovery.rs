@@ -1,4 +1,4 @@
-//! Discovery, and sidecars that know one outbox under different component names.
+//! Discovery, also beside sidecars that declare the outbox.
 
 use bson::doc;
 use test_support::{
@@ -9,9 +9,17 @@ use super::{count_received, new_fixture, start_serving};
 
 const LOG_SINK: &str = "[[sink]]\nname = 'log'\nkind = 'stdout'\nevents = ['*']\n";
 const PLACED: &str = "events = ['shop.sales.placed']";
+const START_NOW: &str = "order = 'commit'\nstart = 'now'";
 
-/// Starts a sidecar that declares the outbox as `shop.sales`, with these options for the sink
-/// `hook`. Discovery derives another name.
+/// Returns a fixture whose outbox is named `shop.sales`. Discovery would derive another name.
+async fn shop_sales() -> Fixture {
+    let fixture = Fixture::empty().await;
+    fixture.run(&["init", OUTBOX, "--name", "shop.sales"]).await;
+    fixture.store.create_groups(&["hook", "log"]).await;
+    fixture
+}
+
+/// Starts a sidecar that declares [`shop_sales`], with these options for the sink `hook`.
 async fn start_declared(fixture: &Fixture, options: &str) -> Sidecar {
     let component =
         format!("[[component]]\nnamespace = 'shop'\nname = 'sales'\noutbox = '{OUTBOX}'\n");
@@ -50,7 +58,7 @@ async fn webhook_policy_delivers_first_rows_of_empty_outbox() {
 
 #[store_test(mongodb, sql)]
 async fn start_now_delivers_first_rows_of_empty_outbox() {
-    assert_first_rows_arrive("start = 'now'").await;
+    assert_first_rows_arrive(START_NOW).await;
 }
 
 #[store_test(mongodb, sql)]
@@ -60,7 +68,7 @@ async fn webhook_policy_delivers_backlog() {
 
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn discovering_sidecar_keeps_deliveries_of_stopped_sink() {
-    let fixture = new_fixture().await;
+    let fixture = shop_sales().await;
     start_declared(&fixture, PLACED).await.stop().await;
 
     let _discovering = fixture.start_with(LOG_SINK);
@@ -76,7 +84,7 @@ async fn discovering_sidecar_keeps_deliveries_of_stopped_sink() {
 
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn discovering_sidecar_keeps_deliveries_of_unavailable_sink() {
-    let fixture = new_fixture().await;
+    let fixture = shop_sales().await;
     fixture.hook.respond_with(|_| Reply::status(503));
     let _declared = start_declared(&fixture, PLACED).await;
     let _discovering = start_serving(&fixture, LOG_SINK).await;
@@ -89,7 +97,7 @@ async fn discovering_sidecar_keeps_deliveries_of_unavailable_sink() {
 
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn discovering_sidecar_keeps_dead_letters_of_other_sink() {
-    let fixture = new_fixture().await;
+    let fixture = shop_sales().await;
     fixture.hook.respond_with(|_| Reply::status(400));
     run_without_rows(&fixture, LOG_SINK).await;
     let _declared = start_declared(&fixture, PLACED).await;
@@ -101,10 +109,10 @@ async fn discovering_sidecar_keeps_dead_letters_of_other_sink() {
     assert_eq!(fixture.dead().await.len(), 3);
 }
 
-/// The pattern matches `placed` under the declared name, but not under the discovered one.
+/// The pattern matches `placed` under the stored name, but not under the derived one.
 #[store_test(mongodb, sql)]
 async fn discovering_sidecar_keeps_deliveries_of_shared_sink() {
-    let (fixture, events) = (new_fixture().await, "events = ['*.sales.placed']");
+    let (fixture, events) = (shop_sales().await, "events = ['*.sales.placed']");
     start_declared(&fixture, events).await.stop().await;
 
     let discovering = fixture.start_with(&(fixture.sink("hook", events) + LOG_SINK));
@@ -119,7 +127,7 @@ async fn discovering_sidecar_keeps_deliveries_of_shared_sink() {
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn running_sidecar_keeps_deliveries_of_new_sink() {
     // With these, the registry is refreshed only every four seconds.
-    let fixture = new_fixture().await.with_default_timers();
+    let fixture = shop_sales().await.with_default_timers();
     fixture.emit("paid", 1).await;
     let _running = fixture.start_with(LOG_SINK);
     fixture.wait_published().await;
@@ -136,17 +144,15 @@ async fn running_sidecar_keeps_deliveries_of_new_sink() {
 
 #[store_test(mongodb, sql)]
 async fn start_now_survives_restart_before_first_row() {
-    for order in ["none", "commit"] {
-        let mut fixture = new_fixture().await.init().await;
-        fixture.add_sink("hook", &format!("start = 'now'\norder = '{order}'"));
-        run_without_rows(&fixture, &fixture.config).await;
-        assert_backlog_arrives(&fixture).await;
-    }
+    let fixture = new_fixture().await.init().await;
+    let fixture = fixture.with_sink("hook", START_NOW);
+    run_without_rows(&fixture, &fixture.config).await;
+    assert_backlog_arrives(&fixture).await;
 }
 
 #[store_test(mongodb, sql, every_store)]
 async fn start_now_delivers_first_rows_of_emptied_outbox() {
-    let fixture = new_fixture().await.with_sink("hook", "start = 'now'");
+    let fixture = new_fixture().await.with_sink("hook", START_NOW);
     fixture.write(1).await;
     let mistyped = fixture.start_with(&format!("{}events = ['typo.*']", fixture.config));
     mistyped.wait_for_log("component has no routes").await;
@@ -164,7 +170,7 @@ async fn start_now_delivers_first_rows_of_emptied_outbox() {
 #[store_test(mongodb, sql)]
 async fn start_now_survives_deleted_registry() {
     let fixture = new_fixture().await.with_short_lease();
-    let fixture = fixture.with_sink("hook", "start = 'now'");
+    let fixture = fixture.with_sink("hook", START_NOW);
     let sidecar = fixture.start();
     sidecar.wait_for_log("no outboxes to relay").await;
     fixture.store.restore_registry(Vec::new()).await;
@@ -179,7 +185,7 @@ async fn start_now_survives_deleted_registry() {
 #[store_test(mongodb, sql)]
 async fn removed_sink_starts_now_again() {
     let mut fixture = new_fixture().await.init().await;
-    fixture.add_sink("hook", "start = 'now'");
+    fixture.add_sink("hook", START_NOW);
     run_without_rows(&fixture, &fixture.config).await;
     fixture.remove_sink("hook").await;
 

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use test_support::{
     Fixture, OUTBOX, Proxy, Sidecar, TIMEOUT, eventually, shared_rabbit, store_test,
 };
-use toa_outbox::{Amqp, Component, Event, Label, Template};
+use toa_outbox::{Component, Event, Label};
 
 use super::{count_received, new_fixture, start_ready, stop, write_changes};
 use crate::common::{Library, Service};
@@ -25,15 +25,9 @@ async fn library(fixture: &Fixture, label: Label) -> Library {
     library
 }
 
-/// Opens a service that declares the outbox as `shop.sales`, but publishes to the same exchange as
-/// discovery would.
+/// Opens a service that publishes to the same exchange as discovery would.
 async fn open_relay(fixture: &Fixture) -> Service {
-    let mut library = library(fixture, Label::created()).await;
-    let component = Component::new("shop", "sales").outbox(OUTBOX);
-    library.component = component.labels([Label::created()]);
-    let exchange = Template::literal(fixture.exchange("created"));
-    let amqp = Amqp::start(&library.settings).unwrap().exchange(exchange);
-    library.builder().amqp(&amqp).open().await.unwrap()
+    library(fixture, Label::created()).await.open().await
 }
 
 /// Commits `count` rows like those of [`write_changes`], one by one.

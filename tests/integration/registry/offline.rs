@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use bson::{DateTime, Document};
+use bson::Document;
 use rustix::process::Signal;
 use test_support::{Fixture, TIMEOUT, eventually, now_millis, store_test};
 use tokio::time::{sleep, timeout};
@@ -112,19 +112,6 @@ async fn ordered_sink_keeps_label_while_instance_is_down() {
     stop(new).await;
 }
 
-/// Returns `true` if `text` reports the label `sync` as orphaned and expiring in a week, given as a
-/// duration or a date.
-fn reports_orphan(text: &str) -> bool {
-    let date = |hours: i64| {
-        let date = DateTime::from_millis(now_millis() + hours * 3_600_000);
-        date.try_to_rfc3339_string().unwrap()[..10].to_owned()
-    };
-    let expiries = ["6 days 23h", "7 days", &date(167), &date(168)];
-    text.contains("sync")
-        && text.contains("no instance serves")
-        && expiries.iter().any(|expiry| text.contains(expiry))
-}
-
 #[store_test(mongodb)]
 async fn orphaned_label_is_reported() {
     let mut fixture = new_fixture().await.with_broker().await;
@@ -139,10 +126,12 @@ async fn orphaned_label_is_reported() {
     let ids = write_changes(&fixture, "created", 1).await;
     created.wait_for(2, TIMEOUT).await;
     fixture.settings.remove("AMQP");
-    for args in ["check", &format!("show {}", ids[0])] {
-        let stdout = fixture.try_run(args).await.stdout;
-        assert!(reports_orphan(&stdout), "{args} printed:\n{stdout}");
-    }
+    let check = fixture.try_run("check").await;
+    let line = check.line("no instance serves events sync");
+    assert!(line.contains("`toa-outbox sinks narrow amqp`"), "{line}");
+    let shown = fixture.run(&["show", &ids[0]]).await;
+    let line = shown.line("no instance serves this event");
+    assert!(line.contains("sync"), "{line}");
     stop(old).await;
 }
 

@@ -1,13 +1,15 @@
-//! Orphaned sinks, labels and patterns, and their removal.
+//! Sinks that no instance serves, and their removal.
 
 use std::time::Duration;
 
-use bson::{Bson, DateTime, doc};
-use serde_json::json;
-use test_support::{OUTBOX, TIMEOUT, event, eventually, now_millis, state, store_test};
+use bson::DateTime;
+use test_support::{TIMEOUT, event, eventually, now_millis, state, store_test};
 use toa_outbox::{Component, Retention};
 
-use super::{count_received, new_fixture, pausing::wait_paused, register_sinks, start_ready, stop};
+use super::{
+    count_received, issues::run_remedy, new_fixture, pausing::wait_paused, register_sinks,
+    start_ready, stop,
+};
 use crate::common::{Library, MockSink};
 
 #[store_test(mongodb, sql)]
@@ -72,50 +74,6 @@ async fn rows_missed_while_removed_from_an_outbox_are_shown_as_skipped() {
     }
 }
 
-/// Narrows the sink's `events` from `old_events` to `*.placed`, which drops the pattern `dropped`.
-async fn assert_orphaned_until_removed(old_events: &str, dropped: &str) {
-    let fixture = new_fixture().await;
-    let sink = |events| fixture.sink("hook", &format!("events = {events}"));
-    let has_orphaned_label = async || {
-        let status = fixture.run("status --json").await.json();
-        let sink = status.iter().find(|line| line["sink"] == "hook").unwrap();
-        !sink["orphaned"].as_array().unwrap().is_empty()
-    };
-    register_sinks(&fixture, &sink(old_events)).await;
-
-    let _narrowed = start_ready(&fixture, &sink("['*.placed']")).await;
-    let mut paid = fixture.emit("paid", 3).await;
-    let mut placed = fixture.emit("placed", 3).await;
-    fixture.wait_distinct("hook", 3).await;
-    assert!(has_orphaned_label().await);
-    let filter = doc! { "published": false, "event.name": "paid" };
-    let condition = "state < 2 AND name = 'paid'";
-    assert_eq!(fixture.store.count(OUTBOX, filter, condition).await, 3);
-
-    let removal = format!("hook --events {dropped}");
-    fixture.remove_sink(&removal).await;
-    paid.extend(fixture.emit("paid", 3).await);
-    placed.extend(fixture.emit("placed", 3).await);
-    fixture.wait_published().await;
-    assert_eq!(count_received(&fixture, "hook", &placed), 6);
-    assert_eq!(count_received(&fixture, "hook", &paid), 0);
-    // The remaining label also counts as orphaned while the sidecar's heartbeat is overdue.
-    eventually(TIMEOUT, "no label is orphaned", async || {
-        !has_orphaned_label().await
-    })
-    .await;
-}
-
-#[store_test(mongodb, sql)]
-async fn dropped_pattern_is_orphaned_until_removed() {
-    assert_orphaned_until_removed("['*.placed', '*.paid']", "*.paid").await;
-}
-
-#[store_test(mongodb, sql)]
-async fn narrowed_pattern_is_orphaned_until_removed() {
-    assert_orphaned_until_removed("['*']", "*").await;
-}
-
 /// Waits until no instance serves the sink. One that fails to leave its group in time counts as
 /// alive for up to a lease.
 async fn wait_orphaned(library: &Library, sink: &str) {
@@ -139,7 +97,7 @@ async fn removing_orphaned_sink_releases_its_rows() {
     let line = check.line("no instance serves this sink; 30 outstanding rows");
     let hint = format!("sinks remove till --outbox {} --yes", library.component());
     assert!(line.contains(&hint), "{check:?}");
-    assert!(line.contains("dead-lettered in 6 days 23h"), "{line}");
+    assert!(line.contains("rows are kept for it"), "{line}");
 
     let served = library.try_run("sinks remove ledger --yes").await;
     assert!(served.assert_code(1).stderr.contains("is served by"));
@@ -159,57 +117,10 @@ async fn removing_orphaned_sink_releases_its_rows() {
     service.shutdown().await;
 }
 
-/// Limits the labels that the service publishes to the broker.
-fn select_labels(library: &mut Library, labels: Vec<String>) {
-    let variable = format!("TOA_EVENTS_{}_POTS", library.name.to_uppercase());
-    library.settings.events.insert(variable, labels);
-}
-
-#[store_test(mongodb, workers = 2)]
-async fn orphaned_label_can_be_removed_alone() {
-    let mut library = Library::new().await.with_cli_timers().with_broker().await;
-    library.open().await.shutdown().await;
-    select_labels(&mut library, vec!["created".into()]);
-    let service = library.open_mongo().await;
-    for _ in 0..5 {
-        service.create(doc! {}, Bson::Null).await.unwrap();
-    }
-    let routes = ["amqp/updated", "amqp/deleted"];
-    library.wait_outstanding(5, &routes).await;
-    // The previous instance may still count as alive for a moment.
-    let issue = "no instance serves events deleted, updated";
-    eventually(TIMEOUT, "two labels are orphaned", async || {
-        let text = library.run("status").await.stdout;
-        text.contains("degraded") && text.contains(issue)
-    })
-    .await;
-    let check = library.try_run("check").await;
-    let hint = format!("remove amqp --outbox {} --route", library.component());
-    assert!(check.line(issue).contains(&hint), "{check:?}");
-    let remove = async |label| {
-        library
-            .try_run(&format!("sinks remove amqp --yes --route {label}"))
-            .await
-    };
-    let output = remove("created").await.assert_code(1);
-    assert!(output.stderr.contains("is served by"), "{output:?}");
-    let unknown = remove("boiled").await.assert_code(2);
-    assert!(unknown.stderr.contains("toa-outbox status"), "{unknown:?}");
-    for label in ["updated", "deleted"] {
-        let removed = remove(label).await.assert_code(0);
-        removed.line("5 outstanding rows will be dropped");
-    }
-    library.wait_published().await;
-    assert_eq!(library.rows().await.len(), 5);
-    let sink = library.sink_status("amqp").await;
-    assert_eq!(sink["events"], json!(["created"]), "{sink}");
-    service.shutdown().await;
-}
-
 /// Another outbox has the same label registered and outstanding. Its service may only be down
 /// temporarily, so its rows must be kept.
 #[store_test(mongodb, sql)]
-async fn suggested_removal_affects_only_that_collection() {
+async fn suggested_discard_affects_only_that_collection() {
     let fixture = new_fixture().await.with_sink("hook", "");
     let cups = fixture.writable("cups_outbox").await;
     for outbox in [&fixture, &cups] {
@@ -217,13 +128,10 @@ async fn suggested_removal_affects_only_that_collection() {
         outbox.insert_with(vec![event("boiled", 1)], fields).await;
     }
     cups.register("hook/boiled").await;
-    let outbox = fixture.component();
-    let remove = format!("sinks remove hook --outbox {outbox} --route boiled");
     let check = fixture.try_run("check").await;
     let line = check.line("1 row is outstanding for unknown route hook/boiled");
-    assert!(line.contains(&remove), "{check:?}");
-    let removed = fixture.run(&(remove.replace('\'', "") + " --yes")).await;
-    removed.line("1 outstanding row will be dropped");
+    assert!(line.contains("`toa-outbox discard "), "{line}");
+    run_remedy(&fixture, line).await;
     fixture.wait_published().await;
     assert_eq!(fixture.rows().await.len(), 1);
     assert_eq!(cups.unpublished().await, 1);
@@ -271,7 +179,8 @@ async fn other_services_do_not_restore_removed_sink() {
     let mut cups = library.clone();
     cups.component = Component::new(&library.name, "cups");
     let cups = cups.service(&[("ledger", &mock)]).await;
-    select_labels(&mut library, Vec::new());
+    let variable = format!("TOA_EVENTS_{}_POTS", library.name.to_uppercase());
+    library.settings.events.insert(variable, Vec::new());
     let writer = library.open().await;
     service.shutdown().await;
     library.remove_sink("till").await;

@@ -1,4 +1,4 @@
-//! Library sinks and handlers whose event patterns overlap, change or expire.
+//! Library sinks and handlers whose event patterns overlap, change or have no instance.
 
 use std::{
     sync::{
@@ -8,7 +8,6 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bson::{Bson, DateTime, Document};
 use test_support::{
     TIMEOUT, eventually,
     state::{self, FailedDelivery},
@@ -16,7 +15,7 @@ use test_support::{
 };
 use toa_outbox::{BatchError, Event, Message, Outcome, Sink, SinkOptions};
 
-use crate::common::{AnyBuilder, Collector, Library, Service};
+use crate::common::{AnyBuilder, Collector, DAY, Library, Service};
 
 const SHORT_GRACE: Duration = Duration::from_secs(3);
 
@@ -196,9 +195,9 @@ async fn dead_letter_replays_after_pattern_widens() {
     assert_eq!(sink.received(), [1]);
 }
 
-/// The narrower pattern is orphaned for longer than the grace period while the handler is down.
+/// The narrower pattern has no instance while the handler is down.
 #[store_test(mongodb, postgres, mysql, mariadb)]
-async fn expired_pattern_covered_by_another_is_not_dead_lettered() {
+async fn orphaned_pattern_covered_by_another_is_not_dead_lettered() {
     let (library, sink) = setup().await;
     sink.is_down.store(true, Relaxed);
     let outbox = sink.consume(&library, "billing", "*", SHORT_GRACE).await;
@@ -215,34 +214,47 @@ async fn expired_pattern_covered_by_another_is_not_dead_lettered() {
     assert!(library.dead().await.is_empty());
 }
 
-/// The row is routed only once it is due, when the handler is no longer registered.
+/// A row is routed only once it is due, so it is no part of the handler's backlog.
 #[store_test(mongodb, postgres, mysql, mariadb)]
-async fn expired_handler_leaves_dead_letter_on_scheduled_row() {
+async fn abandoned_handler_skips_scheduled_row_once_due() {
     let (library, sink) = setup().await;
     let billing = sink
         .consume(&library, "billing", "placed", SHORT_GRACE)
         .await;
     let mail = sink.consume(&library, "mail", "*", SHORT_GRACE).await;
-    let due = SystemTime::now() + Duration::from_secs(3600);
-    let events = [Event::named("placed", 1), Event::named("paid", 2)];
-    let events = events.map(|event| event.not_before(due));
-    mail.commit(events.into()).await.unwrap();
+    let schedule = async |delay| {
+        let due = SystemTime::now() + delay;
+        let events = [Event::named("placed", 1), Event::named("paid", 2)];
+        let events = events.map(|event| event.not_before(due));
+        mail.commit(events.into()).await.unwrap();
+    };
+    schedule(DAY).await;
     billing.shutdown().await;
-    first_dead(&library).await;
+    eventually(TIMEOUT, "the handler is abandoned", async || {
+        library.sink_status("billing").await["isAbandoned"] == true
+    })
+    .await;
+
+    schedule(Duration::from_secs(2)).await;
+    library.wait_unpublished(2).await;
+    let abandoned = "--sink billing --state skipped --reason abandoned";
+    assert_eq!(library.list(abandoned).await.len(), 1);
+    assert!(library.dead().await.is_empty());
     mail.shutdown().await;
-    assert_eq!(library.dead().await.len(), 1);
-    assert!(sink.received().is_empty());
+    assert_eq!(sink.received(), [1, 2]);
 }
 
 /// The other service has a shorter grace period, which must not apply to this service's handler.
+/// Nor must the age of its registration, as after a long database outage or a registry restore.
 #[store_test(mongodb, postgres, mysql, mariadb)]
-async fn other_service_does_not_expire_live_handler() {
+async fn other_service_does_not_abandon_live_handler() {
     let (library, sink) = setup().await;
     let long_grace = Duration::from_secs(3600);
     sink.is_down.store(true, Relaxed);
     let billing = sink
         .consume(&library, "billing", "placed", long_grace)
         .await;
+    library.backdate_registration("billing", 30 * DAY).await;
     let gone = sink.consume(&library, "gone", "placed", SHORT_GRACE).await;
     let web = sink.consume(&library, "web", "paid", SHORT_GRACE).await;
     place_order(&web, 1).await;
@@ -256,43 +268,5 @@ async fn other_service_does_not_expire_live_handler() {
     let dead = library.dead().await;
     let dead: Vec<&str> = dead.iter().map(|dead| dead.route.as_str()).collect();
     assert_eq!(dead, ["gone/*:placed"]);
-    assert_eq!(sink.received(), [1]);
-}
-
-/// A registration looks expired after a long database outage or a registry restore. Another
-/// instance reads it before its owner renews it.
-#[store_test(mongodb, postgres, mysql, mariadb)]
-async fn stale_registration_does_not_expire_live_handler() {
-    let (mut library, sink) = setup().await;
-    let grace = Duration::from_secs(900);
-    sink.is_down.store(true, Relaxed);
-    library.settings.interval = Duration::from_secs(5);
-    let billing = sink.consume(&library, "billing", "placed", grace).await;
-    library.settings.interval = Duration::from_millis(200);
-    let web = sink.consume(&library, "web", "paid", grace).await;
-    place_order(&web, 1).await;
-    let (id, long_ago) = (
-        library.registration_id("billing"),
-        Bson::from(DateTime::from_millis(0)),
-    );
-    let backdate = |record: &mut Document| {
-        for route in record.get_array_mut("routes").unwrap() {
-            route.as_document_mut().unwrap().insert("at", &long_ago);
-        }
-    };
-    for _ in 0..3 {
-        library.store.edit_record(&id, &backdate).await;
-        eventually(TIMEOUT, "the registration is renewed", async || {
-            let record = library.store.record(&id).await.unwrap();
-            let mut routes = record.get_array("routes").unwrap().iter();
-            routes.any(|route| route.as_document().unwrap().get("at") != Some(&long_ago))
-        })
-        .await;
-    }
-    sink.is_down.store(false, Relaxed);
-    library.wait_published().await;
-    billing.shutdown().await;
-    web.shutdown().await;
-    assert!(library.dead().await.is_empty());
     assert_eq!(sink.received(), [1]);
 }

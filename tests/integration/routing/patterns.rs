@@ -102,15 +102,14 @@ async fn narrowed_sink_receives_its_backlog_in_order() {
     placed.extend(emit(&fixture, "placed", 12..16).await);
     assert_received(&fixture, &ORDERS, &placed).await;
 
-    // What the sinks no longer select stays visible, and is all that a removal drops.
+    // What the sinks no longer select stays visible, and is all that narrowing drops.
     sidecar.wait_for_log("registered for other events").await;
     wait_status(&fixture, "key", |sink| sink["outstanding"] == 2).await;
     let status = fixture.try_run("status").await;
     let issue = status.line("sink key of shop.orders: no instance serves events");
     assert!(issue.contains("(other than placed)"), "{issue}");
-    status.line("`toa-outbox sinks remove key --events 'shop.orders.*' --yes`");
-    let remove = "sinks remove key --events shop.orders.* --yes";
-    let removed = fixture.run(remove).await;
+    status.line("`toa-outbox sinks narrow key`");
+    let removed = fixture.narrow_sink("key --yes").await;
     removed.line("2 outstanding rows will be dropped");
     wait_status(&fixture, "key", |sink| sink["state"] == "healthy").await;
 }
@@ -125,7 +124,7 @@ async fn declared_sink_receives_the_backlog_of_an_overlapping_pattern() {
     let _sidecar = start(&fixture).await;
     placed.extend(emit(&fixture, "placed", 12..16).await);
     assert_received(&fixture, &ORDERS, &placed).await;
-    let only_paid = |sink: &Value| sink["dead"] == 2 && sink["outstanding"] == 0;
+    let only_paid = |sink: &Value| sink["dead"] == 0 && sink["outstanding"] == 2;
     wait_status(&fixture, "none", only_paid).await;
 }
 
@@ -176,8 +175,7 @@ async fn dead_letters_are_replayed_to_the_current_pattern() {
     respond(&fixture, 204);
     fixture.run(&["replay", &placed[0], &placed[2]]).await;
     wait_status(&fixture, "none", |sink| sink["dead"] == 2).await;
-    let remove = "sinks remove none --events shop.orders.*";
-    fixture.run(remove).await;
+    fixture.narrow_sink("none --yes").await;
     fixture.run("replay --sink none").await;
     wait_status(&fixture, "none", |sink| {
         sink["dead"] == 0 && sink["outstanding"] == 0
@@ -188,12 +186,13 @@ async fn dead_letters_are_replayed_to_the_current_pattern() {
 
 /// Narrows `sink` to `placed`, and removes its former pattern, whose label is `*`.
 async fn remove_wide_pattern(fixture: &mut Fixture, sink: &str) {
-    for events in ["shop.orders.*", "shop.orders.placed"] {
-        configure(fixture, &[sink], events);
-        assert!(start(fixture).await.stop().await.success());
-    }
-    let remove = format!("sinks remove {sink} --events shop.orders.*");
-    fixture.run(&remove).await;
+    configure(fixture, &[sink], "shop.orders.*");
+    assert!(start(fixture).await.stop().await.success());
+
+    configure(fixture, &[sink], "shop.orders.placed");
+    let sidecar = start(fixture).await;
+    fixture.narrow_sink(&format!("{sink} --yes")).await;
+    assert!(sidecar.stop().await.success());
 }
 
 /// An entry that stayed behind would be handed to the remaining pattern, and sent again.
