@@ -213,8 +213,7 @@ impl Relay {
         relay
     }
 
-    /// Starts refreshing the registry, storing health reports and looking
-    /// for renamed outboxes.
+    /// Starts refreshing the registry, storing health reports and looking for renamed outboxes.
     fn start_registry(&self, attacher: &Attacher) {
         let maintainer = RegistryMaintainer::new(
             &self.registry,

@@ -260,12 +260,14 @@ fn retain_named(
     Ok(())
 }
 
-/// Returns the sinks of the local configuration, and those of discovering sidecars.
+/// Returns the sinks of the local configuration, those of discovering sidecars, and those that were
+/// paused before their first start.
 fn configured_sinks(
     outboxes: &[OutboxHandle],
     config: &Config,
     registry: &RegistrySnapshot,
 ) -> Vec<ConfiguredSink> {
+    let registered = registry.sink_names();
     let mut sinks: BTreeMap<String, Selector> = BTreeMap::new();
     // With declared components, `outboxes` lacks some that a discovering sink may match.
     if config.components.is_empty() {
@@ -276,6 +278,14 @@ fn configured_sinks(
     for sink in &config.sinks {
         sinks.insert(sink.name.clone(), sink.selector.clone());
     }
+    for sink in registry
+        .paused
+        .keys()
+        .filter(|it| !registered.contains(it.as_str()))
+    {
+        sinks.entry(sink.clone()).or_insert_with(Selector::all);
+    }
+
     let compare = |sink: &str, text: String| {
         let matches = |outbox: &OutboxHandle| {
             let routes = outbox
@@ -293,11 +303,11 @@ fn configured_sinks(
             text,
         }
     };
-    let registered = registry.sink_names();
     let sinks = sinks.into_iter().map(|(name, selector)| {
         let patterns = selector.full_names(outboxes.iter().map(|outbox| &outbox.component));
         ConfiguredSink {
             is_registered: registered.contains(&*name),
+            paused: registry.paused.get(&name).cloned(),
             patterns: patterns.into_iter().map(|it| compare(&name, it)).collect(),
             name,
         }

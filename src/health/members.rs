@@ -30,11 +30,20 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
         } else {
             "instances".into()
         };
-        // A discovering relay counts as serving an empty outbox that it has yet to attach.
+        // A discovering relay counts as serving an empty outbox that it has yet to attach, or one
+        // that it leaves to a declaration.
         let mut sinks = observed.sinks.iter();
-        let is_served = sinks.any(|it| it.outbox == outbox.name.table && it.is_served);
+        let is_served =
+            sinks.any(|it| it.outbox == outbox.name.table && (it.is_served || it.has_successor));
+        let is_wanted = !outbox.unregistered_routes.is_empty()
+            || observed
+                .sinks
+                .iter()
+                .any(|it| it.outbox == outbox.name.table);
         match membership.instance_counts(&outbox.name.table) {
             (0, 0) if is_served || has_idle_member || !membership.parse_errors.is_empty() => {}
+            // Reported as an outbox without a sink.
+            (0, 0) if observed.is_running() && !is_wanted => {}
             (0, 0) => report.add(warning(
                 IssueKind::NoRelay,
                 subject,

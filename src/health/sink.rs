@@ -1,6 +1,6 @@
 //! Issues of a sink.
 
-mod status;
+pub(super) mod status;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,7 +23,7 @@ use crate::{
     },
 };
 use status::ToaRows;
-pub(crate) use status::{MAX_COUNT, OutboxCounts, Scope, SinkCounts, SinkStatus, is_truncated};
+pub(crate) use status::{MAX_COUNT, OutboxCounts, SinkCounts, SinkStatus, is_truncated};
 
 /// A sink lags once its oldest row has been due for longer. Well above the default gap, for which
 /// a row may wait in normal operation.
@@ -279,22 +279,22 @@ impl SinkStatus {
         };
 
         let start = "start a relay that serves this sink";
+        // Limit the command to this outbox. Others may still use a sink with this name.
+        let remove = format!(
+            "toa-outbox sinks remove {name} {} --yes",
+            self.title.option()
+        );
         let remedy = if self.is_deselected {
             format!(
                 "add this outbox to its `events` or, to drop the rows, run `toa-outbox sinks narrow {name}`"
             )
-        } else if observed.is_running() {
-            let takeover = match self.scope {
-                Scope::Declared if self.grace.is_none() => {
-                    "; a discovering sidecar with this sink then takes over its deliveries"
-                }
-                _ => "",
-            };
-            // Limit the command to this outbox. Others may still use a sink with this name.
-            let option = self.title.option();
+        } else if self.has_successor {
             format!(
-                "{start} or, if it is retired, run `toa-outbox sinks remove {name} {option} --yes`{takeover}"
+                "it is declared for this outbox; start a relay that declares it or, to hand it to \
+                 the discovering sidecar, run `{remove}`"
             )
+        } else if observed.is_running() {
+            format!("{start} or, if it is retired, run `{remove}`")
         } else {
             // Without any live instance, nothing suggests that the sink was retired.
             observed.unless_stalled(start).to_owned()
@@ -335,6 +335,7 @@ impl SinkStatus {
 pub(crate) struct ConfiguredSink {
     pub(crate) name: String,
     pub(crate) is_registered: bool,
+    pub(crate) paused: Option<Pause>,
     pub(crate) patterns: Vec<Pattern>,
 }
 
@@ -349,6 +350,10 @@ pub(crate) struct Pattern {
 impl ConfiguredSink {
     /// `is_bound` tells whether the sink is registered for any outbox.
     pub(super) fn assess(&self, is_bound: bool, is_new_database: bool, report: &mut Report) {
+        if let Some(pause) = &self.paused {
+            report.add(paused(&self.name, pause));
+        }
+
         let mut add = |kind, severity, cause: &str, remedy: &str| {
             report.add(Issue {
                 severity,

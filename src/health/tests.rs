@@ -1,5 +1,5 @@
 use super::{
-    sink::{Pattern, Scope},
+    sink::{Pattern, status::Scope},
     *,
 };
 use crate::{
@@ -34,6 +34,7 @@ fn idle_sink(outbox: &str) -> SinkStatus {
         declarations: 1,
         orphaned: Vec::new(),
         is_deselected: false,
+        has_successor: false,
         grace: None,
         is_abandoned: false,
         paused: None,
@@ -208,6 +209,7 @@ fn unmatched_pattern_is_only_a_note_in_a_new_database() {
         let report = assess(Observations {
             is_new_database,
             configured: vec![ConfiguredSink {
+                paused: None,
                 name: "hook".into(),
                 is_registered: true,
                 patterns: vec![Pattern {

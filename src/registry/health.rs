@@ -69,6 +69,17 @@ impl RegistrySnapshot {
         self.reports.contains_key(&(sink.into(), instance.into()))
     }
 
+    /// Returns the instances that report on `sink` with a selector for `outbox`. One that serves no
+    /// route is in no group, so this is the only sign of it.
+    pub(crate) fn discoverers(&self, sink: &str, outbox: &str) -> impl Iterator<Item = &str> {
+        self.reports
+            .iter()
+            .filter(move |((name, _), selector)| {
+                name == sink && selector.as_ref().is_some_and(|it| self.selects(it, outbox))
+            })
+            .map(|((_, instance), _)| instance.as_str())
+    }
+
     /// Returns the distinct selectors with which live instances discover outboxes for `sink`.
     pub(crate) fn live_selectors(
         &self,

@@ -16,9 +16,10 @@ use serde::{Deserialize, Deserializer, de};
 
 use super::{
     Registry, RegistrySnapshot,
-    edit::{get_number, set_default},
+    edit::{get_number, set_default, set_optional},
     outbox_id,
     outboxes::add_names,
+    records::OutboxRecord,
 };
 use crate::{
     error::{Error, Result},
@@ -42,6 +43,8 @@ pub(crate) struct Manifest {
     pub(crate) name: Option<String>,
     /// Counts the changes of `name`, which tells a new name from one that replaces a lost manifest.
     renames: i64,
+    /// The name before the last change. It serves only to refuse a declaration that is out of date.
+    former_name: Option<String>,
     /// The namespace that the discovery rule used when the manifest was written. It outlives a
     /// change of the database's name.
     namespace: Option<String>,
@@ -174,7 +177,9 @@ impl Update<'_> {
             Author::Init {
                 name: Some(name), ..
             } => {
-                if record.insert("name", name) != Some(name.into()) {
+                let former = record.insert("name", name);
+                if former != Some(name.into()) {
+                    set_optional(record, "formerName", former);
                     record.insert("renames", get_number(record, "renames").unwrap_or(0) + 1);
                 }
             }
@@ -282,7 +287,7 @@ impl RegistrySnapshot {
         Err(Error::Component {
             component: declared.to_owned(),
             problem: format!(
-                "its outbox {outbox} is named {name}; declare it under that name, or rename it \
+                "the outbox in {outbox:?} is named {name}; declare it under that name, or rename it \
                  with `toa-outbox init {outbox} --name {declared}`"
             ),
         })
@@ -306,7 +311,7 @@ impl RegistrySnapshot {
             let is_kept = |route| kept.iter().any(|it| it == route || covers(it, route));
             if !record.routes.iter().all(|entry| is_kept(&entry.route)) {
                 let problem = format!(
-                    "sink {sink} selects the events of {outbox} as {}, and would lose them under \
+                    "sink {sink} selects the events of this outbox as {}, and would lose them under \
                      this name; first deploy it with `events` that select both names",
                     former.id()
                 );
@@ -388,7 +393,7 @@ impl Registry {
     ///
     /// # Errors
     ///
-    /// [`Error::Component`] if several outboxes have the name.
+    /// [`Error::Component`] if several outboxes have the name, or one had it until it was renamed.
     pub(crate) async fn locate(
         &self,
         component: Component,
@@ -410,7 +415,22 @@ impl Registry {
             .filter(|outbox| is_present(outbox) && snapshot.stored_name(outbox) == Some(&id))
             .collect();
         match found[..] {
-            [] => {}
+            [] => {
+                // A new, empty outbox would take the place of one that was renamed.
+                for (outbox, OutboxRecord { manifest, .. }) in &snapshot.outboxes {
+                    if let Some(name) = &manifest.name
+                        && manifest.former_name.as_ref() == Some(&id)
+                        && is_present(outbox)
+                    {
+                        let problem = format!(
+                            "its outbox was renamed to {name}; declare that name, or choose \
+                             another table with `outbox`"
+                        );
+                        let component = id;
+                        return Err(Error::Component { component, problem });
+                    }
+                }
+            }
             _ if found.contains(&&*default) => return Ok(component),
             [outbox] => return Ok(component.outbox(outbox)),
             _ => {

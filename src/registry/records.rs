@@ -8,7 +8,7 @@
 //!   removed: [{ route, at, masks, cleaned }] }
 //!
 //! { _id: { outbox },
-//!   name, renames, namespace, adopted, retention, version, minVersion,  // the manifest
+//!   name, renames, formerName, namespace, adopted, retention, version, minVersion,
 //!   ids, declared, embedded, discoveredBy, omitWindow }
 //! ```
 //!

@@ -78,7 +78,7 @@ pub(crate) fn matches_name(route: &RouteId, name: &str) -> bool {
 
 /// Returns `true` if `route` can carry the event called `name`, or else an entity change. Does not
 /// evaluate the condition of a label.
-pub(crate) fn carries(route: &RouteId, name: Option<&Arc<str>>) -> bool {
+pub(crate) fn carries(route: &RouteId, name: Option<&str>) -> bool {
     match name {
         Some(name) => matches_name(route, name),
         None => route.kind() == EventKind::Change,

@@ -40,6 +40,7 @@ pub(super) const REGISTRY_FIELDS: &[&str] = &[
     "minVersion",
     "ids",
     "renames",
+    "formerName",
     "declared",
     "embedded",
     "discoveredBy",

@@ -52,6 +52,12 @@ impl CliError {
     }
 }
 
+/// Says that a command needs `--yes`, and returns the error that exits as for a wrong argument.
+pub(super) fn unconfirmed(reason: &str) -> CliError {
+    print_stderr(&format!("{reason}; pass --yes to confirm"));
+    CliError::Reported(ExitCode::from(2))
+}
+
 /// Prints a line to stderr, ignoring write errors.
 pub(super) fn print_stderr(text: &str) {
     log::write_line(format!("toa-outbox: {}\n", Escaped(text)));

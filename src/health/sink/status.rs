@@ -72,6 +72,9 @@ pub(crate) struct SinkStatus {
     /// Whether live instances discover outboxes for the sink, but no longer select this one.
     #[serde(skip)]
     pub(crate) is_deselected: bool,
+    /// Whether it is declared, and a discovering instance would serve it otherwise.
+    #[serde(skip)]
+    pub(crate) has_successor: bool,
     /// The grace period of a handler.
     #[serde(skip)]
     pub(crate) grace: Option<Duration>,
@@ -356,6 +359,11 @@ impl SinkStatus {
             is_deselected: !sink.is_declared()
                 && !selectors.is_empty()
                 && !selectors.iter().any(is_selected),
+            has_successor: sink.is_declared()
+                && snapshot
+                    .discoverers(&sink.sink, &sink.outbox)
+                    .next()
+                    .is_some(),
             grace: sink.grace,
             is_abandoned: sink.is_abandoned,
             paused: snapshot.paused.get(&sink.sink).cloned(),

@@ -14,8 +14,8 @@ use crate::{
     store::{BATCH_SIZE, DeliveryUpdate, RowClass, StoreRef, any_rows, fetched_ref},
 };
 
-/// Routes the unrouted rows, so that the `starting` sinks do not get them once they are registered.
-/// Stops if another instance registers one of those first.
+/// Routes the unrouted rows, so that they list the routes that are registered now. Stops if another
+/// instance registers one of the `starting` sinks, which are not to get them.
 pub(crate) async fn route_backlog(
     store: &StoreRef,
     starting: &[String],
@@ -62,7 +62,9 @@ pub(super) async fn abandon_route(
         let (mut unselected, mut skipped, mut dead) = (Vec::new(), Vec::new(), Vec::new());
         for fetched in batch.rows() {
             let rows = match &fetched {
-                Ok((row, _)) if !carries(route, row.event.name()) => &mut unselected,
+                Ok((row, _)) if !carries(route, row.event.name().map(|it| &**it)) => {
+                    &mut unselected
+                }
                 // Retention must not delete a row that an operator has just replayed.
                 Ok((_, remaining)) if handler.is_abandoned && !remaining.is_replayed(route) => {
                     &mut skipped

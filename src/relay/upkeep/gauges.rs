@@ -193,6 +193,7 @@ impl Gauges {
         observed
             .configured
             .extend(workers.map(|worker| ConfiguredSink {
+                paused: None,
                 name: worker.name.to_string(),
                 is_registered: true,
                 patterns: Vec::new(),

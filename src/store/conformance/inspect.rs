@@ -429,7 +429,7 @@ async fn row_that_a_former_pattern_delivered_is_not_skipped() {
     for labels in [["*:boiled", "*"], ["*:boiled", "-*"], ["*:poured", "-*"]] {
         let delivered = list_for(&fixture, &labels, "--state delivered --sink a").await;
         assert_eq!(delivered, [("done".to_owned(), FinalState::Delivered)]);
-        let skipped = list_for(&fixture, &labels, "done --state skipped --sink a").await;
+        let skipped = list_for(&fixture, &labels, "--state skipped --sink a").await;
         assert!(skipped.is_empty(), "{skipped:?}");
     }
 }

@@ -194,18 +194,22 @@ impl RowMatch {
     /// Shows the row as skipped on those of `routes` that never had it. They are as for
     /// [`Inspector::query`](super::Inspector::query).
     pub(crate) fn with_routes(mut self, routes: &[KnownRoute]) -> Self {
-        let carriers: Vec<_> = routes.iter().filter(|it| self.had_route(it)).collect();
-        self.has_sink = !carriers.is_empty();
+        self.has_sink = routes.iter().any(|known| self.had_route(known));
 
+        let carriers: Vec<_> = routes
+            .iter()
+            .filter(|it| self.is_carried_by(&it.route))
+            .collect();
         for &KnownRoute { route, since } in &carriers {
             let Some(since) = *since else { continue };
-            // All patterns of a sink share one message, so an earlier one may have delivered it.
-            let was_delivered = self.kind == EventKind::Named
-                && self.row.evidence.skip_cause(route, since) == Some(SkipCause::BeforeStart)
+            // All patterns of a sink share one message, so an earlier one may have taken it on.
+            let skip_cause = |route| self.row.evidence.skip_cause(route, since);
+            let was_taken_on = self.kind == EventKind::Named
+                && skip_cause(route) == Some(SkipCause::BeforeStart)
                 && carriers.iter().any(|other| {
-                    other.route.sink == route.sink && self.row.is_delivered_on(&other.route)
+                    other.route.sink == route.sink && skip_cause(&other.route).is_none()
                 });
-            if !was_delivered {
+            if !was_taken_on {
                 self.row.skip_unless_sent(route, since);
             }
         }

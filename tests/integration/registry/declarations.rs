@@ -249,3 +249,26 @@ async fn retrying_delivery_to_ordered_sink_can_be_discarded() {
     fixture.run(&discard).await;
     assert_eq!(fixture.list_ids("--state skipped --sink hook").await, ids);
 }
+
+#[store_test(mongodb, sql)]
+async fn status_tells_how_to_hand_a_declaration_to_discovery() {
+    let fixture = new_fixture().await;
+    let sink = fixture.sink("hook", "");
+    register_sinks(&fixture, &(fixture.declaration("") + &sink)).await;
+    let backlog = fixture.write(3).await;
+    let _discovering = fixture.start_with(&sink);
+
+    let status = eventually(TIMEOUT, "the sidecar is noticed", async || {
+        let status = fixture.try_run("status").await;
+        status.stdout.contains("hand it to").then_some(status)
+    })
+    .await;
+    assert!(!status.stdout.contains("no relay is running"), "{status:?}");
+
+    let command = status.line("hand it to").split('`').nth(1).unwrap();
+    let command = command.trim_start_matches("toa-outbox");
+    fixture.run(command).await;
+    // Repeating it must not take the outbox from the discovering sidecar too.
+    fixture.try_run(command).await.assert_code(1);
+    fixture.wait_received("hook", &backlog).await;
+}

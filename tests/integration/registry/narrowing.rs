@@ -1,8 +1,8 @@
 //! Events that no running instance of a sink selects are kept until `sinks narrow` drops them.
 
-use bson::{Bson, doc};
+use bson::{Bson, DateTime, doc};
 use serde_json::json;
-use test_support::{Fixture, TIMEOUT, eventually, store_test};
+use test_support::{Fixture, TIMEOUT, event, eventually, now_millis, store_test, with};
 use toa_outbox::Component;
 
 use super::{
@@ -148,6 +148,25 @@ async fn discovering_sink_drops_an_outbox() {
     assert_eq!(count_received(&fixture, "hook", &dropped), 0);
 }
 
+/// No instance attaches the outbox, so none has routed its rows.
+#[store_test(mongodb, sql)]
+async fn narrowing_cancels_the_rows_of_an_outbox_that_loses_its_only_sink() {
+    let fixture = new_fixture().await;
+    let cups = fixture.writable("cups_outbox").await;
+    register_sinks(&fixture, &fixture.sink("hook", "")).await;
+
+    let events = format!("events = ['{}']", fixture.exchange("*"));
+    let _narrow = start_ready(&fixture, &fixture.sink("hook", &events)).await;
+    let dropped = cups.write(3).await;
+    let due = now_millis() + 3_600_000;
+    let schedule = doc! { "pending": due, "notBefore": DateTime::from_millis(due) };
+    cups.insert(with(event("paid", 1), schedule)).await;
+
+    let narrowed = fixture.narrow_sink("hook --yes").await;
+    narrowed.line("deliveries of 3 outstanding rows and 1 scheduled row will be dropped");
+    assert_listed(&fixture, "--state skipped --reason cancelled", &dropped).await;
+}
+
 /// Waits until the instances have joined or left their group, and asserts that narrowing fails.
 async fn assert_refused(fixture: &Fixture, cause: &str) {
     eventually(TIMEOUT, cause, async || {
@@ -185,7 +204,7 @@ async fn narrowing_needs_instances_that_agree() {
 
         stop(wide).await;
         let narrowed = fixture.narrow_sink("hook --yes").await;
-        narrowed.line("unregistered for");
+        narrowed.line("narrowed to");
     }
 }
 

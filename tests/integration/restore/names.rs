@@ -12,6 +12,8 @@ use toa_outbox::{Component, Event};
 use super::{apply_ddl, declare, empty_fixture, initialized, manifest, new_fixture, wait_names};
 use crate::common::Library;
 
+const RENAME: &str = "init orders_outbox --name shop.sales";
+
 /// Moves everything to a database with another name. No relay may be running.
 async fn restore_elsewhere(fixture: &mut Fixture) {
     let target = Fixture::empty().await;
@@ -84,7 +86,6 @@ async fn outbox_created_after_a_restore_is_named_like_the_others() {
 
 #[store_test(mongodb, sql, every_store)]
 async fn declaration_under_another_name_is_refused() {
-    const RENAME: &str = "init orders_outbox --name shop.sales";
     let mut fixture = new_fixture().await;
     let ids = fixture.write(2).await;
     declare(&mut fixture, "shop.sales");
@@ -118,7 +119,6 @@ async fn declaration_under_another_name_is_refused() {
 
 #[store_test(mongodb, sql, every_store)]
 async fn rename_is_refused_until_sinks_select_both_names() {
-    const RENAME: &str = "init orders_outbox --name shop.sales";
     let fixture = new_fixture().await;
     let former = fixture.exchange("placed");
     let new = "shop.sales.placed";
@@ -150,6 +150,23 @@ async fn rename_is_refused_until_sinks_select_both_names() {
     let output = fixture.run(&["init", OUTBOX]).await;
     output.line("its name is shop.sales");
     deploy(&[&former, new], backlog, new).await;
+}
+
+#[store_test(mongodb, sql)]
+async fn declaration_under_the_former_name_creates_no_outbox() {
+    let mut fixture = initialized("--name shop.orders").await;
+    fixture.run(RENAME).await;
+    let tables = fixture.store.tables().await;
+
+    declare(&mut fixture, "shop.orders");
+    for command in ["run", "status", "init"] {
+        let refused = fixture.try_run(command).await.assert_code(2);
+        assert!(
+            refused.text().contains("renamed to shop.sales"),
+            "{refused:?}"
+        );
+    }
+    assert_eq!(fixture.store.tables().await, tables);
 }
 
 #[store_test(mongodb, sql)]

@@ -87,6 +87,7 @@ async fn pause_and_discard_drop_exactly_the_backlog() {
         fixture.write(5).await;
         let paused = fixture.run("sinks pause hook --json").await.json();
         let circuit = paused[0]["circuit"].as_str().unwrap();
+        fixture.try_run("status").await.line(circuit);
 
         let _sidecar = fixture.start().ready().await;
         let discard = "discard --sink hook --state outstanding --limit 0";

@@ -7,9 +7,13 @@ use serde_json::json;
 
 use super::removal::{self, Removal};
 use crate::{
-    admin::{invalid_arg, load_registry, sinks::require_sink},
+    admin::{load_registry, sinks::require_sink},
     app::{
-        cli::{failure::CliResult, options::Options, output::Output},
+        cli::{
+            failure::{CliResult, unconfirmed},
+            options::Options,
+            output::Output,
+        },
         outboxes::Outboxes,
     },
     error::{Error, Result},
@@ -24,7 +28,8 @@ use crate::{
         route::{RouteId, events_of},
         row::EventKind,
     },
-    registry::{RegistrationId, RegistrySnapshot},
+    registry::{RegistrationId, Registry, RegistrySnapshot},
+    relay::upkeep::cleanup::route_backlog,
 };
 
 #[derive(Args)]
@@ -53,18 +58,22 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
     let has_changes = !removals.is_empty() || !selectors.is_empty();
     let is_done = args.yes && !args.dry_run;
     if is_done {
+        // A row that lists the former routes records that they were cancelled.
+        for store in removals.iter().filter_map(|it| it.store.as_ref()) {
+            route_backlog(store, &[], &Registry::new(database)).await?;
+        }
         removal::apply(database, name, &mut removals, &selectors).await?;
     }
 
     let mut output = Output::best_effort(options.json);
     for removal in &removals {
         let events: BTreeSet<_> = removal
-            .routes
+            .kept
             .iter()
             .filter(|route| snapshot.has_entities || route.kind() == EventKind::Named)
             .map(|route| events_of(&route.label))
             .collect();
-        let change = format!("unregistered for [{}]", Vec::from_iter(events).join(", "));
+        let change = format!("narrowed to [{}]", Vec::from_iter(events).join(", "));
         output.print(removal, removal.describe(&change, "kept"))?;
     }
     if removals.is_empty() {
@@ -80,7 +89,7 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
     }
 
     if has_changes && !args.yes && !args.dry_run {
-        return Err(invalid_arg("sink", name, "nothing was changed; pass --yes to confirm").into());
+        return Err(unconfirmed("nothing was changed"));
     }
     Ok(())
 }
@@ -143,7 +152,7 @@ fn live_selector<'a>(
 ) -> Result<Option<&'a RouteId>> {
     let selectors = snapshot.live_selectors(name, membership);
     if membership.live_instances(name).is_empty() && selectors.is_empty() {
-        let problem = "no instance runs it; start one with the new `events` or, if the sink is \
+        let problem = "no instance runs it; wait for one with the new `events` or, if the sink is \
                        retired, use `toa-outbox sinks remove`";
         return Err(refusal(name, problem));
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use futures::TryStreamExt;
 use serde::Serialize;
 
 use super::format_count;
@@ -14,7 +15,10 @@ use crate::{
     registry::{Registry, SinkRecord},
     relay::upkeep::cleanup::release_route,
     routing::{outbox_name::OutboxName, routes::carries},
-    store::{DatabaseRef, RowClass, StoreRef, fetched_ref},
+    store::{
+        DatabaseRef, RowClass, StoreRef, fetched_ref,
+        inspect::{Filter, StateFilter},
+    },
     util::text::plural,
 };
 
@@ -26,6 +30,9 @@ pub(super) struct Removal {
     pub(super) record: SinkRecord,
     #[serde(skip)]
     pub(super) routes: Vec<RouteId>,
+    /// The routes that the sink has afterwards.
+    #[serde(skip)]
+    pub(super) kept: Vec<RouteId>,
     /// `None` if the outbox has no rows.
     #[serde(skip)]
     pub(super) store: Option<StoreRef>,
@@ -37,6 +44,8 @@ pub(super) struct Removal {
     /// The rows with a delivery that is dropped.
     pub(super) outstanding: u64,
     outstanding_more: bool,
+    /// The rows that are scheduled for later, and will not be sent to the sink.
+    pub(super) scheduled: u64,
     dead: u64,
     dead_more: bool,
     done: bool,
@@ -51,9 +60,10 @@ impl Removal {
         kept: &[RouteId],
     ) -> Result<Self> {
         let store = store_with_rows(&outboxes.database, record).await?;
-        let (mut outstanding, mut dead) = (0, 0);
+        let (mut outstanding, mut scheduled, mut dead) = (0, 0, 0);
         if let Some(store) = &store {
             dead = store.count_dead(&record.sink, MAX_COUNT).await?;
+            scheduled = count_scheduled(store, &routes, kept).await?;
             outstanding = if kept.is_empty() {
                 sink_backlog(store, record).await?.rows
             } else {
@@ -65,6 +75,7 @@ impl Removal {
         Ok(Self {
             record: record.clone(),
             routes,
+            kept: kept.to_vec(),
             store,
             sink: record.sink.clone(),
             outbox: title.table.clone(),
@@ -72,6 +83,7 @@ impl Removal {
             title,
             outstanding,
             outstanding_more: is_truncated(outstanding),
+            scheduled,
             dead,
             dead_more: is_truncated(dead),
             done: false,
@@ -81,7 +93,11 @@ impl Removal {
     /// Describes the removal in one line. `change` and `dead_action` end in a participle.
     pub(super) fn describe(&self, change: &str, dead_action: &str) -> String {
         let outstanding = format_count(self.outstanding, self.outstanding_more);
-        let outstanding = plural(outstanding, "outstanding row");
+        let mut outstanding = plural(outstanding, "outstanding row");
+        if self.scheduled > 0 {
+            let scheduled = format_count(self.scheduled, is_truncated(self.scheduled));
+            outstanding += &format!(" and {}", plural(scheduled, "scheduled row"));
+        }
         let dead = plural(format_count(self.dead, self.dead_more), "dead letter");
         // A relay cancels the last deliveries once the removal has taken effect everywhere.
         let (would, will) = if self.done {
@@ -134,8 +150,7 @@ pub(super) async fn apply(
 
 /// Counts the rows with a delivery on the `removed` routes that none of the `kept` ones takes over.
 async fn count_dropped(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]) -> Result<u64> {
-    let removed: Vec<_> = removed.iter().filter(|it| !kept.contains(it)).collect();
-    let listed = removed.iter().map(|route| RowClass::OutstandingOn(route));
+    let listed = removed.iter().map(RowClass::OutstandingOn);
 
     let mut dropped = HashSet::new();
     for class in [RowClass::Unrouted].into_iter().chain(listed) {
@@ -145,16 +160,39 @@ async fn count_dropped(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]) 
         {
             for fetched in batch.rows() {
                 let is_dropped = fetched.as_ref().map_or(true, |(row, remaining)| {
-                    let name = row.event.name();
-                    let is_kept = name.is_some() && kept.iter().any(|it| carries(it, name));
-                    !is_kept
-                        && removed
-                            .iter()
-                            .any(|it| carries(it, name) && remaining.contains(it))
+                    let name = row.event.name().map(|name| &**name);
+                    removed
+                        .iter()
+                        .any(|it| remaining.contains(it) && is_lost(name, it, kept))
                 });
                 dropped.extend(fetched_ref(&fetched).filter(|_| is_dropped));
             }
         }
     }
     Ok(MAX_COUNT.min(dropped.len() as u64))
+}
+
+/// Like [`count_dropped`], for the rows that are routed only once they are due.
+async fn count_scheduled(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]) -> Result<u64> {
+    let filter = Filter {
+        state: Some(StateFilter::Scheduled),
+        ..Filter::default()
+    };
+
+    let mut count = 0;
+    for mut rows in store.query(store.name(), &filter, &[]).await? {
+        while count < MAX_COUNT
+            && let Some(matched) = rows.try_next().await?
+        {
+            let name = matched.row.name.as_deref();
+            count += u64::from(removed.iter().any(|route| is_lost(name, route, kept)));
+        }
+    }
+    Ok(count)
+}
+
+/// Returns `true` if the `removed` route carries an event, and no `kept` one sends that message.
+fn is_lost(name: Option<&str>, removed: &RouteId, kept: &[RouteId]) -> bool {
+    let takes_over = |route: &RouteId| route == removed || name.is_some() && carries(route, name);
+    carries(removed, name) && !kept.iter().any(takes_over)
 }

@@ -9,13 +9,17 @@ use super::removal::{self, Removal};
 use crate::{
     admin::{invalid_arg, load_registry, sinks::require_sink},
     app::{
-        cli::{failure::CliResult, options::Options, output::Output},
+        cli::{
+            failure::{CliResult, unconfirmed},
+            options::Options,
+            output::Output,
+        },
         outboxes::Outboxes,
     },
     error::{Error, Result},
     lease::group::snapshot::MembershipSnapshot,
     model::{route::RouteId, row::Date, transition::SkipCause},
-    registry::{RegistrationId, Registry},
+    registry::{RegistrationId, Registry, RegistrySnapshot},
     relay::upkeep::cleanup::prune_dead,
     util::text::plural,
 };
@@ -45,9 +49,11 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
     // A discovering sink is registered even if the database has no outbox.
     let config = options.load_config()?;
     let outboxes = Outboxes::find(&config.connect().await?, &config, &[]).await?;
-    let (mut removals, selectors) = args.plan(&outboxes).await?;
+    let snapshot = load_registry(&outboxes.database, &outboxes.handles).await?;
+    let (mut removals, selectors) = args.plan(&outboxes, &snapshot).await?;
     if !args.dry_run {
-        args.check_unserved(&outboxes, &removals).await?;
+        let membership = MembershipSnapshot::load(&outboxes.database).await?;
+        args.check_unserved(&removals, &snapshot, &membership)?;
         args.check_confirmed(&removals)?;
         args.apply(&outboxes, &mut removals, &selectors).await?;
     }
@@ -74,10 +80,13 @@ impl RemoveArgs {
     ///
     /// Removing only a declaration hands the outbox to discovering sidecars with the same sink, and
     /// keeps the deliveries that they can send.
-    async fn plan(&self, outboxes: &Outboxes) -> Result<(Vec<Removal>, Vec<RouteId>)> {
+    async fn plan(
+        &self,
+        outboxes: &Outboxes,
+        snapshot: &RegistrySnapshot,
+    ) -> Result<(Vec<Removal>, Vec<RouteId>)> {
         let (database, name) = (&outboxes.database, &self.name);
-        let snapshot = load_registry(database, &outboxes.handles).await?;
-        require_sink(name, &snapshot, database)?;
+        require_sink(name, snapshot, database)?;
 
         let (only, selectors) = match &self.outbox {
             Some(outbox) => (Some(outboxes.table("--outbox", outbox)?), Vec::new()),
@@ -109,19 +118,22 @@ impl RemoveArgs {
     }
 
     /// Fails if a live instance serves the sink, because it would register it again.
-    async fn check_unserved(&self, outboxes: &Outboxes, removals: &[Removal]) -> Result<()> {
-        let membership = MembershipSnapshot::load(&outboxes.database).await?;
-        let Some(group) = membership.groups.get(&self.name) else {
-            return Ok(());
-        };
-
+    fn check_unserved(
+        &self,
+        removals: &[Removal],
+        snapshot: &RegistrySnapshot,
+        membership: &MembershipSnapshot,
+    ) -> Result<()> {
         let members: BTreeSet<&str> = match (&self.outbox, removals) {
-            (Some(_), [Removal { record, routes, .. }]) => routes
+            (Some(_), [Removal { record, routes, .. }]) if record.is_declared() => routes
                 .iter()
                 .flat_map(|route| membership.served_by(&record.outbox, route))
                 .collect(),
+            (Some(_), [Removal { record, .. }]) => {
+                snapshot.discoverers(&self.name, &record.outbox).collect()
+            }
             // A discovering sidecar joins the sink's group even while it has no outbox to serve.
-            _ => group.live().map(|member| &*member.id).collect(),
+            _ => membership.live_instances(&self.name),
         };
         if members.is_empty() || self.force {
             return Ok(());
@@ -134,14 +146,17 @@ impl RemoveArgs {
     }
 
     /// Fails if outstanding deliveries would be dropped without `--yes`.
-    fn check_confirmed(&self, removals: &[Removal]) -> Result<()> {
-        let rows: u64 = removals.iter().map(|removal| removal.outstanding).sum();
+    fn check_confirmed(&self, removals: &[Removal]) -> CliResult {
+        let rows: u64 = removals
+            .iter()
+            .map(|it| it.outstanding + it.scheduled)
+            .sum();
         if rows > 0 && !self.yes {
-            let expected = format!(
-                "at least {} would never be sent to this sink; pass --yes to confirm",
-                plural(rows, "outstanding row")
-            );
-            return Err(invalid_arg("sink", &self.name, expected));
+            let rows = plural(rows, "row");
+            return Err(unconfirmed(&format!(
+                "at least {rows} would never be sent to {}",
+                self.name
+            )));
         }
         Ok(())
     }
