@@ -195,21 +195,30 @@ async fn dead_letter_replays_after_pattern_widens() {
     assert_eq!(sink.received(), [1]);
 }
 
-/// The narrower pattern has no instance while the handler is down.
+/// The abandonment of `retired` shows that the grace period has passed.
 #[store_test(mongodb, postgres, mysql, mariadb)]
-async fn orphaned_pattern_covered_by_another_is_not_dead_lettered() {
+async fn failing_handler_with_an_orphaned_pattern_is_not_abandoned() {
     let (library, sink) = setup().await;
     sink.is_down.store(true, Relaxed);
     let outbox = sink.consume(&library, "billing", "*", SHORT_GRACE).await;
-    let narrow = sink
-        .consume(&library, "billing", "placed", SHORT_GRACE)
-        .await;
-    narrow.shutdown().await;
+    let other = RecordingSink::default();
+    let mail = other.consume(&library, "mail", "*", SHORT_GRACE).await;
     place_order(&outbox, 1).await;
-    library.wait_outstanding(1, &["billing/*"]).await;
+
+    for (name, pattern) in [("billing", "placed"), ("retired", "paid")] {
+        let service = sink.consume(&library, name, pattern, SHORT_GRACE).await;
+        service.shutdown().await;
+    }
+    eventually(TIMEOUT, "the grace period has passed", async || {
+        library.sink_status("retired").await["isAbandoned"] == true
+    })
+    .await;
+    assert_eq!(library.sink_status("billing").await["isAbandoned"], false);
+
     sink.is_down.store(false, Relaxed);
     library.wait_published().await;
     outbox.shutdown().await;
+    mail.shutdown().await;
     assert_eq!(sink.received(), [1]);
     assert!(library.dead().await.is_empty());
 }
