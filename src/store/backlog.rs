@@ -37,8 +37,8 @@ pub(crate) trait Backlog: Send + Sync {
     /// their rows. Reads only the index ranges [between](ranges_between) the registered names.
     async fn unregistered_dead_sinks(&self, registered: &[&str], max: u64) -> Result<Vec<String>>;
 
-    /// Counts the rows that `sink` has dropped, as unroutable or abandoned, in each of `partitions`,
-    /// up to `max` rows in total. Leaves out the partitions that have none.
+    /// Counts the rows that `sink` has dropped, as unroutable or abandoned, in each of
+    /// `partitions`, up to `max` rows in total. Leaves out the partitions that have none.
     async fn count_dropped(
         &self,
         sink: &str,

@@ -74,9 +74,11 @@ pub enum StateFilter {
     Retrying,
     /// Dead-lettered.
     Dead,
-    /// Finished on every sink and neither unroutable nor abandoned, or delivered to the sink that the filter names.
+    /// Finished on every sink and neither unroutable nor abandoned, or delivered to the sink that
+    /// the filter names.
     Delivered,
-    /// Discarded, expired, cancelled, unroutable, abandoned, unconfirmed, or from before the sink's start.
+    /// Discarded, expired, cancelled, unroutable, abandoned, unconfirmed, or from before the sink's
+    /// start.
     Skipped,
     /// Malformed, altered or too large, so it cannot be delivered.
     Unreadable,
