@@ -190,9 +190,12 @@ impl Conceal for Observations {
             for issue in &mut sink.reported {
                 issue.reason.conceal();
             }
-            if let Some(pause) = &mut sink.paused {
-                pause.reason.conceal();
-            }
+        }
+
+        let bound = self.sinks.iter_mut().map(|sink| &mut sink.paused);
+        let configured = self.configured.iter_mut().map(|sink| &mut sink.paused);
+        for pause in bound.chain(configured).flatten() {
+            pause.reason.conceal();
         }
     }
 }
