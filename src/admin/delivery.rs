@@ -8,7 +8,7 @@ use super::{Date, preview::Rendered};
 use crate::{
     model::{
         route::RouteId,
-        transition::{ORPHANED, PARKED, SkipCause, SkippedDelivery},
+        transition::{ABANDONED, PARKED, SkipCause, SkippedDelivery},
     },
     store::{
         Attempt, DeadDelivery, PendingDelivery,
@@ -193,7 +193,7 @@ impl Delivery {
             SkipCause::Discarded => "an operator discarded it",
             SkipCause::Expired => "the dead letter outlived its retention",
             SkipCause::Cancelled => "an operator removed or narrowed the sink",
-            SkipCause::Abandoned => ORPHANED,
+            SkipCause::Abandoned => ABANDONED,
             SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
             SkipCause::BeforeStart => "the row predates the sink or its current `events`",
             SkipCause::Filtered => FILTER_UNMET,

@@ -11,7 +11,7 @@ use crate::{
     model::{
         failure::{Fault, Streak},
         sink::IssueScope,
-        transition::{ORPHANED, PASSED_OVER},
+        transition::{ABANDONED, PASSED_OVER},
     },
     registry::HealthIssue,
     store::inspect::{FailureStats, cause, merge_by_cause},
@@ -168,7 +168,7 @@ fn likely_cause(reason: &FailureStats, streak: Streak) -> LikelyCause {
     let is_isolated = streak.failures <= 1 || reason.deliveries > streak.failures.into();
     // A removed sink has no recorded results, which is no evidence that it never delivered.
     let has_only_failed = !streak.has_delivered && streak.failures > 0;
-    if reason.error == ORPHANED {
+    if reason.error == ABANDONED {
         LikelyCause::Relay
     } else if reason.error == PASSED_OVER {
         LikelyCause::Row
@@ -275,7 +275,7 @@ mod tests {
     fn unsent_deliveries_are_judged_by_their_error() {
         for (error, was_attempted, expected) in [
             ("429".to_owned(), false, LikelyCause::Destination),
-            (ORPHANED.to_owned(), false, LikelyCause::Relay),
+            (ABANDONED.to_owned(), false, LikelyCause::Relay),
             (PASSED_OVER.to_owned(), false, LikelyCause::Row),
             (
                 Fault::Configuration.error("url"),

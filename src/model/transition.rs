@@ -37,7 +37,7 @@ pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
 };
 
 /// The error of a dead letter of an abandoned handler, if it was never attempted.
-pub(crate) const ORPHANED: &str = "no instance ran the handler for its grace period";
+pub(crate) const ABANDONED: &str = "no instance ran the handler for its grace period";
 
 /// The error of a delivery that an ordered sink's cursor has left to the pump. It lasts only if the
 /// pump cannot read the row either.
@@ -59,7 +59,7 @@ pub(crate) enum Transition<'a> {
         updates: &'a [(RouteId, DeliveryUpdate)],
     },
     /// Dead-letters the deliveries on a route of an abandoned handler, attempted or not.
-    DeadLetterOrphans {
+    DeadLetterAbandoned {
         registry: &'a RegisteredRoutes,
         route: &'a RouteId,
     },

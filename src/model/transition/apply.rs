@@ -1,7 +1,7 @@
 //! The definition of every [`Transition`], as a pure function of a row's state and the time.
 
 use super::{
-    Attempt, DeadDelivery, DeliveryUpdate, ORPHANED, PARKED, PendingDelivery, REGISTRY_MAX_AGE,
+    ABANDONED, Attempt, DeadDelivery, DeliveryUpdate, PARKED, PendingDelivery, REGISTRY_MAX_AGE,
     RegisteredRoutes, SkipCause, SkippedDelivery, Transition,
 };
 use crate::{
@@ -52,9 +52,9 @@ impl Transition<'_> {
                     row.record(route, update, now);
                 }
             }
-            Self::DeadLetterOrphans { route, .. } => {
+            Self::DeadLetterAbandoned { route, .. } => {
                 if let Some(entry) = row.take_delivery(route) {
-                    let error = entry.error.as_deref().unwrap_or(ORPHANED);
+                    let error = entry.error.as_deref().unwrap_or(ABANDONED);
                     row.dead_letter(route, entry.attempt, error, now);
                 }
             }
@@ -116,7 +116,7 @@ impl Transition<'_> {
         match *self {
             Self::Publish { registry }
             | Self::Complete { registry, .. }
-            | Self::DeadLetterOrphans { registry, .. }
+            | Self::DeadLetterAbandoned { registry, .. }
             | Self::AddRoutes { registry, .. }
             | Self::SkipOutstanding { registry, .. } => Some(registry),
             _ => None,
@@ -137,7 +137,7 @@ impl Transition<'_> {
             Self::DiscardRow(_) => !row.is_published || row.published_at.is_none(),
             _ if is_early => false,
             Self::Publish { .. } => !row.is_routed() && !has_ended_any && !row.has_malformed_dead,
-            Self::Complete { .. } | Self::DeadLetterOrphans { .. } => {
+            Self::Complete { .. } | Self::DeadLetterAbandoned { .. } => {
                 !row.is_published || has_ended_any
             }
             Self::AddRoutes { .. } => true,

@@ -99,7 +99,7 @@ pub(super) async fn abandon_route(
                     cause,
                 },
             ),
-            (dead, Transition::DeadLetterOrphans { registry, route }),
+            (dead, Transition::DeadLetterAbandoned { registry, route }),
         ] {
             if !rows.is_empty() {
                 store.apply(&rows, &transition).await?;

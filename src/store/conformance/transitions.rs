@@ -135,7 +135,7 @@ impl Arguments {
         [
             Transition::Complete { registry, updates },
             Transition::Publish { registry },
-            Transition::DeadLetterOrphans { registry, route },
+            Transition::DeadLetterAbandoned { registry, route },
             Transition::AddRoutes { routes, registry },
             Transition::Cancel {
                 route,
@@ -526,7 +526,7 @@ async fn stale_snapshot_matches_nothing() {
     for transition in [
         Transition::Publish { registry },
         Transition::Complete { registry, updates },
-        Transition::DeadLetterOrphans { registry, route },
+        Transition::DeadLetterAbandoned { registry, route },
         Transition::AddRoutes { routes, registry },
         Transition::Cancel { route, read_at },
         Transition::SkipOutstanding {

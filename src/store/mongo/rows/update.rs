@@ -16,7 +16,7 @@ use crate::{
         route::RouteId,
         row::{EventKind, RowRef},
         transition::{
-            Attempt, DeadDelivery, DeliveryUpdate, ORPHANED, PARKED, REGISTRY_MAX_AGE,
+            ABANDONED, Attempt, DeadDelivery, DeliveryUpdate, PARKED, REGISTRY_MAX_AGE,
             RegisteredRoute, RegisteredRoutes, SkipCause, Transition, UpdateGroup,
         },
     },
@@ -58,7 +58,7 @@ impl RowUpdate {
         }
         // The callers of these do not bisect, so one full row would fail the others every time.
         if let Transition::Complete { updates: [], .. }
-        | Transition::DeadLetterOrphans { .. }
+        | Transition::DeadLetterAbandoned { .. }
         | Transition::AddRoutes { .. }
         | Transition::Reassign { .. }
         | Transition::Cancel { .. }
@@ -192,7 +192,8 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             "$expr": is_fresh(registry.read_at),
         },
         // Ignores `publishedAt`, which may remain after an operator resets `published` by hand.
-        Transition::Complete { registry, .. } | Transition::DeadLetterOrphans { registry, .. } => {
+        Transition::Complete { registry, .. }
+        | Transition::DeadLetterAbandoned { registry, .. } => {
             doc! {
                 "$or": [
                     { "published": { "$ne": true } },
@@ -269,10 +270,10 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             return vec![doc! { "$set": fields }].into();
         }
         Transition::Complete { registry, updates } => (Some(registry), complete(updates)),
-        Transition::DeadLetterOrphans { registry, route } => {
+        Transition::DeadLetterAbandoned { registry, route } => {
             let fields = doc! {
                 "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
-                "error": { "$ifNull": ["$$this.error", ORPHANED] },
+                "error": { "$ifNull": ["$$this.error", ABANDONED] },
             };
             let change = move_entries("deliveries", "dead", &matches_route(route), fields);
             (Some(registry), vec![change])

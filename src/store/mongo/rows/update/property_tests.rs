@@ -295,7 +295,7 @@ async fn transitions_match_their_definition() {
             let variants: [Transition<'_>; VARIANTS] = [
                 Transition::Publish { registry },
                 Transition::Complete { registry, updates },
-                Transition::DeadLetterOrphans { registry, route },
+                Transition::DeadLetterAbandoned { registry, route },
                 Transition::AddRoutes { routes, registry },
                 Transition::Cancel {
                     route,
