@@ -321,7 +321,11 @@ async fn drop_empty_resends(
     if !steps.iter().any(|(_, step)| is_resend(step)) {
         return Ok(());
     }
-    let is_abandoned = |route: &RouteId| matches!(stored.row.state(route), RouteState::Skipped(it) if it.cause == SkipCause::Abandoned);
+
+    let is_abandoned = |route: &RouteId| match stored.row.state(route) {
+        RouteState::Skipped(skipped) => skipped.cause == SkipCause::Abandoned,
+        _ => false,
+    };
     let (store, id) = (&outbox.store, std::slice::from_ref(&stored.stored.id));
     let stored = store.describe(id).await?.pop();
     if let Some(Ok((row, _))) = stored.map(|it| it.fetched) {

@@ -83,6 +83,7 @@ impl Tail {
     }
 }
 
+/// Follows the rows that are committed to some outboxes.
 struct RowTail {
     stream: Box<dyn InsertFeed>,
     database: DatabaseRef,
@@ -90,6 +91,7 @@ struct RowTail {
     with_state: bool,
 }
 
+/// What `tail` prints for one row.
 #[derive(Serialize)]
 struct CommittedRow {
     id: String,

@@ -11,6 +11,7 @@ use crate::{
     store::StoreRef,
 };
 
+/// What is known of an outbox before its rows are counted.
 pub(crate) struct OutboxObserver<'a> {
     pub(crate) name: OutboxName,
     pub(crate) sinks: Vec<&'a SinkRecord>,
@@ -20,6 +21,7 @@ pub(crate) struct OutboxObserver<'a> {
     pub(crate) registry: &'a RegistrySnapshot,
 }
 
+/// The state of an outbox and its sinks, as far as it could be read.
 pub(crate) struct Observation {
     pub(crate) outbox: ObservedOutbox,
     /// In the order of the observer's sinks.

@@ -91,7 +91,7 @@ impl HandlerMonitor {
         Ok(absences)
     }
 
-    /// Returns `false` if some deliveries may remain.
+    /// Dead-letters or skips the deliveries of `handler`. Returns `false` if some may remain.
     async fn end_deliveries(&self, handler: &SinkRecord, with_unrouted: bool) -> Result<bool> {
         let registry = &self.cache.registry;
         for route in handler.routes.iter().map(|entry| &entry.route) {
