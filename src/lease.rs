@@ -111,7 +111,8 @@ impl Membership {
         let (assigned, assigned_rx) = watch::channel(());
         let (groups, group_rx) = mpsc::unbounded_channel();
         let (unhealthy, unhealthy_rx) = watch::channel(UnhealthySinks::default());
-        let (leave, operations) = (CancellationToken::new(), Operations::default());
+        let leave = CancellationToken::new();
+        let operations = Operations::default();
         let shared = Shared {
             instance: format!("{}-{:016x}", process_name(), rand::random::<u64>()),
             store,
@@ -139,7 +140,8 @@ impl Membership {
 
 /// Runs one member per sink, until all have left. A member stays when its routes are withdrawn.
 async fn run_members(mut shared: Shared, groups: mpsc::UnboundedSender<(Arc<str>, Revocations)>) {
-    let (mut joined, mut members) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut joined = BTreeSet::new();
+    let mut members = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
@@ -309,7 +311,8 @@ impl Ownership {
     /// routes, so that it also polls the row.
     pub(crate) fn pick_lane(&self) -> u8 {
         let lanes = self.lanes().valid();
-        let (mut best, mut max) = (Vec::new(), 0);
+        let mut best = Vec::new();
+        let mut max = 0;
         for lane in 0..LANES {
             let count = lanes.routes(lane).iter().count();
             if count > max {
@@ -401,8 +404,11 @@ impl Lanes {
     }
 
     fn routes(&self, lane: u8) -> RouteSet {
-        let routes = self.sinks.iter().map(|sink| sink.routes(lane));
-        let routes = routes.fold(RouteSet::default(), RouteSet::union);
+        let routes = self
+            .sinks
+            .iter()
+            .map(|sink| sink.routes(lane))
+            .fold(RouteSet::default(), RouteSet::union);
         routes.intersection(self.filter)
     }
 
@@ -465,7 +471,8 @@ mod tests {
     }
 
     fn assign(outbox: &Ownership, route: usize, (i, n): (u8, u8), deadline: LeaseDeadline) {
-        let (subscriber, slot) = (&outbox.subscriber, Slot::new(i, n).unwrap());
+        let subscriber = &outbox.subscriber;
+        let slot = Slot::new(i, n).unwrap();
         let lanes = SinkLanes::new(&[(route, slot)], false, deadline);
         subscriber.assign(&subscriber.routes[route].sink, lanes);
     }

@@ -123,8 +123,11 @@ impl Operations {
 
     /// Describes the other failing operations. A sidecar lists its unattached outboxes itself.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let records = self.records().into_iter().filter(|it| !it.is_essential());
-        let records = records.filter(|it| !matches!(it.scope, Some(IssueScope::Unattached(_))));
+        let records = self
+            .records()
+            .into_iter()
+            .filter(|it| !it.is_essential())
+            .filter(|it| !matches!(it.scope, Some(IssueScope::Unattached(_))));
         records.filter_map(|it| it.failure()).collect()
     }
 
@@ -284,7 +287,8 @@ mod tests {
 
     #[test]
     fn failed_maintenance_is_reported_but_keeps_the_instance_ready() {
-        let (operations, scope) = (Operations::default(), IssueScope::Maintenance(None));
+        let operations = Operations::default();
+        let scope = IssueScope::Maintenance(None);
         let pruning = operations.add_for_all("pruning".into(), scope.clone());
         pruning.set_error(Some(&Error::store("deleting", "shop.outbox", "refused")));
         let expected = "deleting on shop.outbox: refused";

@@ -79,9 +79,9 @@ pub(crate) struct RegistrationRequest {
 impl RegistrationRequest {
     /// Returns the error for a sink that is already `registered` with a conflicting order.
     pub(crate) fn order_error(&self, registered: Order) -> Error {
-        let (requested, registered) = (self.order.name(), registered.name());
-        let scope = self.id.outbox.as_deref();
-        let scope = scope.unwrap_or("discovered outboxes");
+        let requested = self.order.name();
+        let registered = registered.name();
+        let scope = self.id.outbox.as_deref().unwrap_or("discovered outboxes");
         let expected = format!(
             "its order is {requested:?}, but it is registered for {scope} with order \
              {registered:?}; rename the sink, or remove the registered one with `toa-outbox sinks remove`"
@@ -153,7 +153,8 @@ impl RegistrySnapshot {
             self.stored.insert(sink.id.clone(), sink);
         } else {
             if let Some(sink) = id.and_then(|id| id.get_str("sink").ok()) {
-                let (pause, retry_at) = (parse_pause(&document), get_date(&document, "retryAt"));
+                let pause = parse_pause(&document);
+                let retry_at = get_date(&document, "retryAt");
                 self.paused.extend(pause.map(|it| (sink.to_owned(), it)));
                 self.retry_requests
                     .extend(retry_at.map(|it| (sink.to_owned(), it)));
@@ -269,7 +270,8 @@ impl Registry {
     }
 
     async fn read(&self, query: Query<'_>) -> Result<RegistrySnapshot> {
-        let (operation, requested_at) = ("reading the sink registry", BootInstant::now());
+        let operation = "reading the sink registry";
+        let requested_at = BootInstant::now();
         let (documents, read_at) = self.database.list_documents(operation, query).await?;
         let mut snapshot = RegistrySnapshot {
             read_at,

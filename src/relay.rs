@@ -134,7 +134,8 @@ impl Relay {
         with_backlog: bool,
     ) -> Self {
         metrics::describe();
-        let (database, settings) = (attacher.database(), &attacher.settings);
+        let database = attacher.database();
+        let settings = &attacher.settings;
         let registry = attacher.cache.clone();
         let Workers {
             workers,
@@ -145,7 +146,8 @@ impl Relay {
         // Delivery can start before the registry maintainer's first refresh completes.
         maintainer::update_drivers(&workers, &registry.snapshot());
         let dispatchers = Dispatchers::new(workers);
-        let (drained, crashed) = (CancellationToken::new(), CancellationToken::new());
+        let drained = CancellationToken::new();
+        let crashed = CancellationToken::new();
         let (flush_tx, flush_rx) = watch::channel(false);
         let (tasks, task_rx) = mpsc::unbounded_channel();
         let watchdog = watchdog::run(
@@ -243,7 +245,8 @@ impl Relay {
         let operation = self
             .operations
             .add_for(name, Vec::new(), IssueScope::Maintenance(None));
-        let (dispatchers, cache) = (self.dispatchers.clone(), self.registry.clone());
+        let dispatchers = self.dispatchers.clone();
+        let cache = self.registry.clone();
         let interval = self.settings.interval;
         self.spawn_cancellable(renamed::monitor(dispatchers, cache, operation, interval));
     }
@@ -253,7 +256,8 @@ impl Relay {
     /// The first call also starts the tasks that watch all outboxes, so make it even without any.
     pub(crate) fn attach(&self, outboxes: Vec<PlannedOutbox>) -> Vec<Arc<AttachedOutbox>> {
         let total = self.dispatchers.list().len() + outboxes.len();
-        let (mut attached, mut subscribers) = (Vec::new(), Vec::new());
+        let mut attached = Vec::new();
+        let mut subscribers = Vec::new();
         for outbox in &outboxes {
             let ownership = self.leases.subscribe(outbox.store.outbox(), &outbox.routes);
             attached.push(Arc::new(self.start_outbox(outbox, &ownership, total)));
@@ -302,16 +306,19 @@ impl Relay {
             sequencer: None,
             rereads: Default::default(),
         };
-        let sinks = self.dispatchers.workers.iter().map(new_handle);
-        let sinks = sinks
+        let sinks: Vec<Arc<SinkHandle>> = self
+            .dispatchers
+            .workers
+            .iter()
+            .map(new_handle)
             .filter(|sink| !sink.routes.is_empty())
             .map(|mut sink| {
                 sink.sequencer = sink
                     .worker
                     .add_sequencer(store.name(), self.settings.interval);
                 Arc::new(sink)
-            });
-        let sinks: Vec<Arc<SinkHandle>> = sinks.collect();
+            })
+            .collect();
         let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
         if let NewRows::Poll { max, .. } = self.database.capabilities().new_rows {
             // A poll may read a delivered row again until it is marked.
@@ -432,7 +439,8 @@ impl Relay {
     /// Takes over the deliveries of the sink's other patterns. If it keeps an order, starts its
     /// delivery task only then, so that later events do not overtake them.
     fn start_sink(&self, dispatcher: &Arc<Dispatcher>, sink: &Arc<SinkHandle>) {
-        let (operations, stop) = (&self.operations, self.stop.clone());
+        let operations = &self.operations;
+        let stop = self.stop.clone();
         let (done, is_done) = oneshot::channel();
         self.spawn_cancellable(Handover::new(dispatcher, sink, operations).run(done));
         let delivery = if let Some(keyed) = KeyOrderDelivery::new(dispatcher, sink, operations) {

@@ -66,7 +66,8 @@ impl AuditLog {
 
     /// Returns the entry with `id`, or else the latest entries, newest first.
     pub(crate) async fn list(&self, id: Option<&str>) -> Result<Vec<AuditEntry>> {
-        let (operation, latest) = ("reading the audit log", Query::Audit(MAX_ENTRIES));
+        let operation = "reading the audit log";
+        let latest = Query::Audit(MAX_ENTRIES);
         let documents = match id {
             Some(id) => Vec::from_iter(self.0.get_document(operation, Key::Audit(id)).await?.0),
             None => self.0.list_documents(operation, latest).await?.0,

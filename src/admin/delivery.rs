@@ -171,7 +171,8 @@ impl Delivery {
     }
 
     fn from_pending(pending: &PendingDelivery) -> Self {
-        let (state, error) = (DeliveryState::Outstanding, pending.error.as_deref());
+        let state = DeliveryState::Outstanding;
+        let error = pending.error.as_deref();
         let next_attempt_at = pending.next_attempt_at;
         Self {
             next_attempt_at: next_attempt_at.filter(|&at| at != PARKED).map(Date),

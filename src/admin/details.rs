@@ -116,7 +116,8 @@ impl RowDetails {
 
 /// Loads every row whose id prints as `id`. There can be several, across outboxes and id types.
 pub(crate) async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<RowDetails>> {
-    let (candidates, database) = (StoredId::candidates(id), operator.database);
+    let candidates = StoredId::candidates(id);
+    let database = operator.database;
     let registry = load_registry(database, operator.outboxes).await?;
     let membership = MembershipSnapshot::load(database).await?;
     let mut details = Vec::new();
@@ -135,7 +136,8 @@ fn describe_row(
     membership: &MembershipSnapshot,
 ) -> RowDetails {
     let name = outbox.name();
-    let (decoded, mut summary) = (stored.fetched.ok().map(|(row, _)| row), stored.summary);
+    let decoded = stored.fetched.ok().map(|(row, _)| row);
+    let mut summary = stored.summary;
     let mut deliveries = Vec::new();
     if let Some(row) = &decoded {
         let mut routes = candidate_routes(outbox, &summary, registry);
@@ -245,8 +247,9 @@ fn candidate_routes(
     let registered: BTreeSet<&RouteId> = registry.route_ids(outbox.name()).collect();
     let configured = outbox.routes.list.iter().map(|route| &route.id);
     // The registry takes precedence over the local configuration.
-    let configured = configured.filter(|route| registered.is_empty() || registered.contains(route));
-    let configured: Vec<&RouteId> = configured.collect();
+    let configured: Vec<&RouteId> = configured
+        .filter(|route| registered.is_empty() || registered.contains(route))
+        .collect();
     let mut others = registered;
     others.extend(row.unfinished().map(|(_, route, _)| route));
     others.extend(row.skipped.iter().map(|skipped| &skipped.route));

@@ -68,7 +68,10 @@ pub(crate) async fn failure_groups(
     let mut groups = Vec::new();
     for outbox in outboxes {
         let reasons = outbox.store.failure_stats(MAX_COUNT).await?;
-        let sinks = Vec::from_iter(sinks.iter().filter(|sink| sink.outbox == outbox.name()));
+        let sinks: Vec<_> = sinks
+            .iter()
+            .filter(|sink| sink.outbox == outbox.name())
+            .collect();
         let name = sinks.first().map(|it| it.title.to_string());
         let components = BTreeSet::from([name.unwrap_or_else(|| outbox.component.id())]);
         let start = groups.len();
@@ -133,8 +136,9 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
     };
     let issues = sink.reported.iter().filter(|issue| !issue.is_partial());
     // An issue of all outboxes goes first, so that their groups merge.
-    let issue = issues.min_by_key(|issue| (cause_of(issue), issue.outbox.is_some(), issue.since));
-    let issue = issue.map(|issue| (cause_of(issue), issue.reason.clone(), issue.since));
+    let issue = issues
+        .min_by_key(|issue| (cause_of(issue), issue.outbox.is_some(), issue.since))
+        .map(|issue| (cause_of(issue), issue.reason.clone(), issue.since));
     let (likely_cause, error, since) = paused.or(issue)?;
     let reason = FailureStats {
         sink: sink.sink.clone(),

@@ -130,10 +130,8 @@ impl Filter {
             ));
         }
         if !(1..=MAX_ROWS).contains(&self.query.limit) {
-            let (limit, expected) = (
-                self.query.limit.to_string(),
-                format!("expected 1 to {MAX_ROWS}"),
-            );
+            let limit = self.query.limit.to_string();
+            let expected = format!("expected 1 to {MAX_ROWS}");
             return Err(invalid_arg("Filter::limit", &limit, expected));
         }
         Ok(self.query)

@@ -119,7 +119,9 @@ impl Admin {
         // One extra row shows whether another page follows.
         filter.limit = end.map_or(0, |end| end.saturating_add(1));
         let mut listing = Listing::open(self.operator(), &filter).await?;
-        let (mut rows, mut index, mut next_offset) = (Vec::new(), 0, None);
+        let mut rows = Vec::new();
+        let mut index = 0;
+        let mut next_offset = None;
         while let Some(row) = listing.next().await? {
             if Some(index) == end {
                 next_offset = end;
@@ -224,10 +226,8 @@ impl Admin {
         match (backlogs.first(), problem) {
             (Some(backlog), None) => Ok(OutboxStatus::new(backlog, assess(observed))),
             (_, problem) => {
-                let (name, problem) = (
-                    self.outbox.store.qualified_name(),
-                    problem.unwrap_or_default(),
-                );
+                let name = self.outbox.store.qualified_name();
+                let problem = problem.unwrap_or_default();
                 Err(Error::store("reading the status", name, problem))
             }
         }
@@ -306,7 +306,8 @@ impl Action {
     }
 
     async fn run(self) -> Result<Summary> {
-        let (admin, filter) = (&self.admin, self.filter.validate()?);
+        let admin = &self.admin;
+        let filter = self.filter.validate()?;
         let mut plan = Plan::new(admin.operator(), self.operation, filter).await?;
         let mut warnings = plan.warnings().await?;
         warnings.extend(plan.order_warning().await);
@@ -314,7 +315,8 @@ impl Action {
         let report = |_: &str, route: &RouteId, skipped: Option<&SkipReason>| {
             reasons.extend(skipped.map(|reason| format!("{route}: unchanged: {reason}")));
         };
-        let (actor, stop) = (Some(&*admin.actor), CancellationToken::new());
+        let actor = Some(&*admin.actor);
+        let stop = CancellationToken::new();
         plan.run(&self.limits, self.dry_run, actor, &stop, report)
             .await?;
         warnings.extend(reasons.into_iter().chain(plan.unchanged()));

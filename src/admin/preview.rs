@@ -77,7 +77,8 @@ pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Ren
     let Some(route) = exact.or_else(by_name).or_else(by_label) else {
         return Rendered::Unknown;
     };
-    let (preview, default) = (outbox.previews.get(&*id.sink), Renderer::default());
+    let preview = outbox.previews.get(&*id.sink);
+    let default = Renderer::default();
     match route.preview(row, preview.map_or(&default, |it| &it.renderer)) {
         Ok(Rendering::Message(message)) => Rendered::Message(Box::new(RenderedMessage {
             destination_kind: preview.and_then(|it| it.destination_kind),

@@ -44,7 +44,9 @@ impl Operation {
     /// delivered ones.
     pub(crate) fn check(self, filter: &Filter, terms: &Terms) -> Result<()> {
         if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
-            let (sink, state, all_dead) = (terms.sink, terms.state, terms.all_dead);
+            let sink = terms.sink;
+            let state = terms.state;
+            let all_dead = terms.all_dead;
             let expected =
                 format!("pass row ids, {sink} or {state}; `{all_dead}` selects all dead letters");
             return Err(invalid_arg(terms.ids, "", expected));
@@ -166,7 +168,9 @@ impl<'a> Plan<'a> {
         operation: Operation,
         requested: Filter,
     ) -> Result<Self> {
-        let (database, outboxes, terms) = (operator.database, operator.outboxes, operator.terms);
+        let database = operator.database;
+        let outboxes = operator.outboxes;
+        let terms = operator.terms;
         operation.check(&requested, terms)?;
         let mut filter = requested.clone();
         let selects_backlog = filter.ids.is_empty()
@@ -185,7 +189,9 @@ impl<'a> Plan<'a> {
         for outbox in outboxes {
             registry.check_format(outbox.name())?;
         }
-        let (mut items, mut summary, mut scanned) = (Vec::new(), Summary::default(), 0);
+        let mut items = Vec::new();
+        let mut summary = Summary::default();
+        let mut scanned = 0;
         let membership = match operation {
             Operation::Replay => Some(MembershipSnapshot::load(database).await?),
             Operation::Discard => None,
@@ -199,8 +205,9 @@ impl<'a> Plan<'a> {
         // The backoff of a sink leaves no trace in its rows, so the filter may match none of them.
         if selects_backlog {
             for outbox in outboxes.iter().map(|it| it.store.outbox()) {
-                let routes = registry.route_ids(outbox);
-                let routes = routes.filter(|&route| is_running(outbox, route));
+                let routes = registry
+                    .route_ids(outbox)
+                    .filter(|&route| is_running(outbox, route));
                 retried_sinks.extend(routes.map(|route| route.sink.to_string()));
             }
             retried_sinks.retain(|name| filter.sink.as_ref().is_none_or(|sink| sink == name));
@@ -315,7 +322,8 @@ impl<'a> Plan<'a> {
             ),
         };
         let message = |text: &String| {
-            let (candidates, display_id) = (StoredId::candidates(text), mask_uris(text));
+            let candidates = StoredId::candidates(text);
+            let display_id = mask_uris(text);
             let is_named =
                 |item: &&PlanItem<'_>| item.id == *text || candidates.contains(&item.stored.id);
             let items: Vec<_> = self.items.iter().filter(is_named).collect();
@@ -348,9 +356,12 @@ impl<'a> Plan<'a> {
         }
         let mut routes = BTreeSet::new();
         for item in &self.items {
-            let steps = item.steps.iter();
-            let steps = steps.filter(|(_, step)| !matches!(step, Step::Skip(SkipReason::Orphaned)));
-            let (outbox, name) = (item.store.outbox(), item.name.as_deref());
+            let steps = item
+                .steps
+                .iter()
+                .filter(|(_, step)| !matches!(step, Step::Skip(SkipReason::Orphaned)));
+            let outbox = item.store.outbox();
+            let name = item.name.as_deref();
             routes.extend(steps.map(|(route, _)| (outbox, route, name)));
         }
         let membership = MembershipSnapshot::load(self.operator.database).await?;
@@ -380,9 +391,11 @@ impl<'a> Plan<'a> {
         }
         let mut overtaken = Overtaken::default();
         for outbox in self.operator.outboxes {
-            let items = self.items.iter();
-            let items = items.filter(|item| item.store.outbox() == outbox.name());
-            let events = Vec::from_iter(items.filter_map(PlanItem::to_replayed));
+            let items = self
+                .items
+                .iter()
+                .filter(|item| item.store.outbox() == outbox.name());
+            let events: Vec<_> = items.filter_map(PlanItem::to_replayed).collect();
             overtaken.add(outbox, &self.registry, &events).await;
         }
         overtaken.warning()

@@ -63,7 +63,8 @@ pub(super) async fn search<'a: 'f, 'f>(
         });
         rows.truncate(limit);
     };
-    let (mut matches, mut rows) = (scan(outboxes, registry, &unlimited).await?, Vec::new());
+    let mut matches = scan(outboxes, registry, &unlimited).await?;
+    let mut rows = Vec::new();
     while let Some(row) = matches.next().await? {
         rows.push(row);
         if rows.len() / 2 >= limit {
@@ -102,7 +103,8 @@ pub(super) async fn scan<'a: 'f, 'f>(
     let mut streams = Vec::new();
     for outbox in outboxes {
         let routes = known_routes(outbox, registry, filter);
-        let (store, component) = (&outbox.store, outbox.component.id());
+        let store = &outbox.store;
+        let component = outbox.component.id();
         for stream in store.query(&component, filter, &routes).await? {
             streams.push(stream.map_ok(move |row| (outbox, row)).boxed());
         }
@@ -173,7 +175,8 @@ pub(crate) async fn load_page(
         timeout: Some(PAGE_TIMEOUT),
         ..filter.clone()
     };
-    let (mut matches, mut rows) = (search(outboxes, registry, &filter).await?, Vec::new());
+    let mut matches = search(outboxes, registry, &filter).await?;
+    let mut rows = Vec::new();
     while let Some((_, row)) = matches.next().await? {
         rows.push(row);
     }

@@ -115,7 +115,8 @@ pub(crate) async fn resume(
     limits: &Limits,
     stop: &CancellationToken,
 ) -> Result<bool> {
-    let (database, terms) = (operator.database, operator.terms);
+    let database = operator.database;
+    let terms = operator.terms;
     let registry = Registry::new(database);
     let mut snapshot = load_registry(database, operator.outboxes).await?;
     let Some(pause) = snapshot.paused.remove(name) else {
@@ -210,10 +211,15 @@ impl Resumption<'_> {
                     rendered.any(|rendered| !rendered.is_empty())
                 })
             };
-            let rows = store.describe(&rows).await?;
-            let rows = rows.into_iter().filter_map(|it| it.fetched.ok());
-            let canaries = rows.filter(|(row, _)| has_message(row));
-            let canaries = canaries.map(|(row, _)| row.id.clone().into()).collect();
+            let rows = store
+                .describe(&rows)
+                .await?
+                .into_iter()
+                .filter_map(|it| it.fetched.ok());
+            let canaries = rows
+                .filter(|(row, _)| has_message(row))
+                .map(|(row, _)| row.id.clone().into())
+                .collect();
             by_outbox.push(canaries);
         }
         Ok(by_outbox)
@@ -250,7 +256,8 @@ impl Resumption<'_> {
     }
 
     async fn check_limits(&self, limits: &Limits, backlog: &BacklogStats) -> Result<()> {
-        let (terms, truncated) = (self.terms, is_truncated(backlog.rows));
+        let terms = self.terms;
+        let truncated = is_truncated(backlog.rows);
         limits.check_approval(backlog.rows, truncated, terms.approval, terms.status)?;
         if let Some(max) = limits.max_rows
             && (backlog.rows > max || truncated)

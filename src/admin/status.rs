@@ -58,11 +58,15 @@ impl Status {
         observed: Observations,
         mask: Option<fn(&str) -> String>,
     ) -> Result<Self> {
-        let readable = handles.iter().zip(&observed.outboxes);
-        let readable = readable.filter_map(|(handle, seen)| seen.error.is_none().then_some(handle));
+        let readable = handles
+            .iter()
+            .zip(&observed.outboxes)
+            .filter_map(|(handle, seen)| seen.error.is_none().then_some(handle));
         let failures = failure_groups(&Vec::from_iter(readable), &observed.sinks, mask).await?;
-        let unregistered_dead = observed.outboxes.iter().map(|it| &it.unregistered_dead);
-        let unregistered_dead = unregistered_dead
+        let unregistered_dead = observed
+            .outboxes
+            .iter()
+            .map(|it| &it.unregistered_dead)
             .flat_map(BTreeMap::values)
             .copied()
             .collect();
@@ -143,7 +147,8 @@ pub(crate) async fn load_status(
     operator: Operator<'_>,
     max_count: Option<u64>,
 ) -> Result<(Vec<OutboxBacklog>, Observations, RegistrySnapshot)> {
-    let (database, outboxes) = (operator.database, operator.outboxes);
+    let database = operator.database;
+    let outboxes = operator.outboxes;
     let (membership, registry) = tokio::try_join!(
         MembershipSnapshot::load(database),
         load_registry(database, outboxes)
@@ -156,7 +161,8 @@ pub(crate) async fn load_status(
         backlogs.buffered(CONCURRENCY).collect::<Vec<_>>(),
         observe(database, outboxes, membership, &registry),
     );
-    let (mut statuses, membership) = (Vec::new(), &observed.membership);
+    let mut statuses = Vec::new();
+    let membership = &observed.membership;
     for (backlog, seen) in backlogs.into_iter().zip(&mut observed.outboxes) {
         match backlog {
             Ok((backlog, report)) => {
@@ -203,7 +209,8 @@ pub(crate) async fn observe(
     membership: MembershipSnapshot,
     registry: &RegistrySnapshot,
 ) -> Observations {
-    let (mut observed, names) = (Observations::default(), outbox_names(outboxes, registry));
+    let mut observed = Observations::default();
+    let names = outbox_names(outboxes, registry);
     let queries = outboxes
         .iter()
         .map(|outbox| observe_configured(outbox, names.get(outbox.name()), &membership, registry));
@@ -417,7 +424,8 @@ fn lane_owners(
             unpublished: unpublished.sum(),
         }
     };
-    let (mut owners, mut unowned) = (Vec::new(), Vec::from_iter(0..LANES));
+    let mut owners = Vec::new();
+    let mut unowned = Vec::from_iter(0..LANES);
     for member in group.serving(outbox) {
         let lanes = group.lanes(member, outbox, assignment);
         unowned.retain(|lane| !lanes.contains(lane));

@@ -108,8 +108,9 @@ impl Inspection {
                 return Ok(());
             }
         };
-        let membership = MembershipSnapshot::load(database).await;
-        let membership = membership.map_err(|error| fail(database.groups_name(), error));
+        let membership = MembershipSnapshot::load(database)
+            .await
+            .map_err(|error| fail(database.groups_name(), error));
         match load_registry(database, &outboxes.handles).await {
             Ok(registry) => {
                 if let Ok(membership) = membership {
@@ -155,8 +156,8 @@ impl Inspection {
                 let sinks = config
                     .sinks
                     .iter()
-                    .filter(|it| !it.options.order.has_cursor());
-                let sinks = sinks.filter(|it| !outbox.routes.ids_for_sink(&it.name).is_empty());
+                    .filter(|it| !it.options.order.has_cursor())
+                    .filter(|it| !outbox.routes.ids_for_sink(&it.name).is_empty());
                 probe.toa_conflicts = Some(sinks.map(|it| it.name.clone()).collect());
             }
             let stored = outbox.retention(&self.registry).await;
@@ -197,8 +198,10 @@ impl Inspection {
     fn known_routes(&self, outbox: &OutboxHandle) -> Vec<RouteId> {
         let configured = outbox.routes.list.iter().map(|route| route.id.clone());
         let served = self.observed.membership.routes(outbox.name());
-        let registered = self.registry.sinks_for(outbox.name());
-        let registered = registered.flat_map(|sink| sink.all_routes().cloned());
+        let registered = self
+            .registry
+            .sinks_for(outbox.name())
+            .flat_map(|sink| sink.all_routes().cloned());
         configured.chain(served).chain(registered).collect()
     }
 
@@ -209,7 +212,8 @@ impl Inspection {
         sink: &SinkConfig,
         nodes: &[NodeStatus],
     ) -> Result<Vec<Finding>> {
-        let (mut names, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut prefixes = BTreeSet::new();
         let template = sink.target.format().destination;
         let consumed = &self.registry.consumers(&sink.name).consumed;
         for outbox in &self.outboxes {
@@ -259,7 +263,8 @@ impl Inspection {
         config: &Config,
         database: &DatabaseRef,
     ) -> Vec<StartupFailure> {
-        let (outboxes, snapshot) = (&self.outboxes, &self.registry);
+        let outboxes = &self.outboxes;
+        let snapshot = &self.registry;
         let checked = outboxes.iter().map(|outbox| {
             let ordered_sink = config.ordered_sink(&outbox.component, snapshot);
             CheckedOutbox {
@@ -278,12 +283,15 @@ impl Inspection {
             sinks: Vec::from_iter(config.sinks.iter().map(|it| (&*it.name, &it.options))),
             outboxes: checked.collect(),
         };
-        let failures = dry_run.failures().await.into_iter();
-        let failures = failures.map(|(outbox, kind, error)| StartupFailure {
-            kind,
-            outbox,
-            cause: config.locate_error(error).to_string(),
-        });
+        let failures = dry_run
+            .failures()
+            .await
+            .into_iter()
+            .map(|(outbox, kind, error)| StartupFailure {
+                kind,
+                outbox,
+                cause: config.locate_error(error).to_string(),
+            });
         failures.collect()
     }
 }

@@ -228,8 +228,10 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
     }
     let text = error.render().to_string();
     let message = text.split("\nUsage:").next().unwrap_or_default();
-    let lines = message.lines().map(str::trim);
-    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with("For more information"));
+    let lines = message
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with("For more information"));
     // Do not put a separator between a list's heading and its first item.
     let line = lines.collect::<Vec<_>>().join("; ").replace(":; ", ": ");
     let line = line.strip_prefix("error: ").unwrap_or(&line);

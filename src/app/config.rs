@@ -117,7 +117,8 @@ impl Config {
         };
         match self.sinks.iter().find(|sink| sink.name == *value) {
             Some(sink) => {
-                let (name, origin) = (format!("sink {value}, order"), sink.order_origin.clone());
+                let name = format!("sink {value}, order");
+                let origin = sink.order_origin.clone();
                 Error::setting(name, origin, value, expected)
             }
             None => error,
@@ -136,8 +137,10 @@ impl Config {
     /// Fails if an event of a component that was taken over from Toa would not reach Toa's
     /// receivers, unless its `TOA_EVENTS_*` variable says that nothing consumes it.
     pub(crate) fn check_takeovers(&self) -> Result<()> {
-        let sinks = self.sinks.iter();
-        let sinks = sinks.filter(|sink| sink.target.format().reaches_toa());
+        let sinks = self
+            .sinks
+            .iter()
+            .filter(|sink| sink.target.format().reaches_toa());
         let sinks = Vec::from_iter(sinks.map(|sink| (&*sink.name, &sink.selector)));
         for component in self.components.iter().filter(|it| it.was_taken_over) {
             let sent = build_routes(component, sinks.iter().copied())?.list;
@@ -166,11 +169,15 @@ impl Config {
     ) -> Result<Option<String>> {
         let routes = self.routes(component)?;
         let records = registry.records(&component.outbox_name());
-        let registered = records.iter();
-        let registered = registered.filter(|it| it.has_cursor() && !it.is_removed());
-        let configured = self.sinks.iter().filter(|it| it.options.order.has_cursor());
-        let configured = configured.map(|sink| &*sink.name);
-        let configured = configured.filter(|sink| !routes.ids_for_sink(sink).is_empty());
+        let registered = records
+            .iter()
+            .filter(|it| it.has_cursor() && !it.is_removed());
+        let configured = self
+            .sinks
+            .iter()
+            .filter(|it| it.options.order.has_cursor())
+            .map(|sink| &*sink.name)
+            .filter(|sink| !routes.ids_for_sink(sink).is_empty());
         let mut sinks = configured.chain(registered.map(|it| &*it.sink));
         Ok(sinks.next().map(str::to_owned))
     }

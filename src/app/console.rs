@@ -107,7 +107,8 @@ impl Console {
         let load = async {
             let outboxes = self.outboxes().await?;
             let (backlogs, observed) = outboxes.status(&self.config, Some(MAX_COUNT)).await?;
-            let (observed, mask) = (self.privacy.apply(observed), self.privacy.error_mask());
+            let observed = self.privacy.apply(observed);
+            let mask = self.privacy.error_mask();
             Status::new(&outboxes.handles, backlogs, observed, mask).await
         };
         self.status.get(load).await

@@ -233,7 +233,8 @@ pub(crate) async fn ping_loop(database: &DatabaseRef, health: &Health) {
 /// Returns `true` if a sidecar serves its endpoints at `address`.
 pub(crate) async fn is_served_at(address: SocketAddr) -> bool {
     let request = async {
-        let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
+        let mut stream = TcpStream::connect(address).await?;
+        let mut response = String::new();
         stream.write_all(b"GET /livez/ HTTP/1.0\r\n\r\n").await?;
         stream.read_to_string(&mut response).await.map(|_| response)
     };

@@ -163,7 +163,8 @@ impl Outboxes {
         registry: &RegistrySnapshot,
         observed: &mut Observations,
     ) {
-        let (database, handles) = (self.database.name(), &self.handles);
+        let database = self.database.name();
+        let handles = &self.handles;
         for (table, reason) in &self.skipped {
             observed.probes.push(Probe::Skipped {
                 name: self.names.get(table).with_table(),
@@ -210,7 +211,8 @@ pub(crate) async fn locate_all(
     declared: &[Component],
     snapshot: &RegistrySnapshot,
 ) -> Result<Vec<Component>> {
-    let (registry, mut located) = (Registry::new(database), Vec::<Component>::new());
+    let registry = Registry::new(database);
+    let mut located = Vec::<Component>::new();
     for component in declared {
         let component = registry.locate(component.clone(), snapshot).await?;
         let outbox = component.outbox_name();

@@ -95,8 +95,10 @@ impl Privacy {
             return Ok(resolved);
         };
         let outboxes = Vec::from_iter(outboxes);
-        let groups = failure_groups(&outboxes, &[], None).await?.into_iter();
-        let mut groups = groups.map(|group| group.reason);
+        let mut groups = failure_groups(&outboxes, &[], None)
+            .await?
+            .into_iter()
+            .map(|group| group.reason);
         let group = groups.find(|it| {
             [&it.cause, &it.error]
                 .map(|it| mask_error(it))

@@ -125,8 +125,9 @@ mod tests {
 
     async fn start() -> SocketAddr {
         let endless = async || Body::from_stream(stream::pending::<Result<String, Infallible>>());
-        let router = Router::new().route("/", get(async || "ok"));
-        let router = router.route("/stream", get(endless));
+        let router = Router::new()
+            .route("/", get(async || "ok"))
+            .route("/stream", get(endless));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         spawn(serve(listener, router, CancellationToken::new()));
@@ -157,7 +158,8 @@ mod tests {
 
     #[tokio::test]
     async fn unfinished_responses_make_room_for_a_probe() {
-        let (address, mut streams) = (start().await, Vec::new());
+        let address = start().await;
+        let mut streams = Vec::new();
         for _ in 0..MAX_CONNECTIONS {
             streams.push(send(address, STREAM).await);
             assert_ok(streams.last_mut().unwrap()).await;

@@ -74,7 +74,8 @@ pub(crate) async fn outlast_outage<T>(
     report: impl Fn(String),
     mut step: impl AsyncFnMut() -> Result<T>,
 ) -> Result<T> {
-    let (mut delays, mut log_throttle) = (retry_delays(), LogThrottle::default());
+    let mut delays = retry_delays();
+    let mut log_throttle = LogThrottle::default();
     loop {
         let error = match step().await {
             Err(error) if error.is_outage() => describe_error(&error),
@@ -100,7 +101,9 @@ impl Sidecar {
         health: &Health,
         has_metrics: bool,
     ) -> Result<Self> {
-        let (database, settings, role) = (&connections.rows, &config.settings, config.role());
+        let database = &connections.rows;
+        let settings = &config.settings;
+        let role = config.role();
         settings.validate("settings")?;
         check_patterns(database, &config).await?;
         let report = |error| health.set_outboxes(0, &[error]);
@@ -186,10 +189,8 @@ impl Sidecar {
                 let remaining = interval.saturating_sub(MIN_DISCOVERY_INTERVAL);
                 let _ = timeout(remaining, self.relay.new_outbox.notified()).await;
             }
-            let (registry, snapshot) = (
-                &self.relay.registry.registry,
-                self.relay.registry.snapshot(),
-            );
+            let registry = &self.relay.registry.registry;
+            let snapshot = self.relay.registry.snapshot();
             let (failures, message) = match self.discovery.find(&self.attacher).await {
                 Ok(found) => (self.attach_discovered(found).await, NOT_RELAYED),
                 Err(error) => {
@@ -236,7 +237,8 @@ impl Sidecar {
 
     /// Returns once the sinks of every declared outbox are active.
     async fn attach_deferred(&self) {
-        let (mut deferred, mut log_throttle) = (self.deferred.clone(), LogThrottle::default());
+        let mut deferred = self.deferred.clone();
+        let mut log_throttle = LogThrottle::default();
         while !deferred.is_empty() {
             sleep(self.config.settings.interval.max(MIN_DISCOVERY_INTERVAL)).await;
             let result = prepare_declared(&self.attacher, &self.config, &deferred).await;
@@ -285,8 +287,9 @@ impl Sidecar {
 
     fn attach(&self, outboxes: Vec<PlannedOutbox>) {
         if !outboxes.is_empty() {
-            let names = Vec::from_iter(outboxes.iter().map(|it| it.store.name()));
-            let (count, names) = (names.len(), names.join(" "));
+            let names: Vec<_> = outboxes.iter().map(|it| it.store.name()).collect();
+            let count = names.len();
+            let names = names.join(" ");
             tracing::info!(count, outboxes = %names, "attached outboxes");
             self.warn_duplicates(&outboxes);
         }
@@ -296,10 +299,10 @@ impl Sidecar {
     /// Warns if two outboxes map to the same component name.
     fn warn_duplicates(&self, outboxes: &[PlannedOutbox]) {
         let dispatchers = self.relay.dispatchers.list();
-        let names = dispatchers
+        let mut names: HashSet<&str> = dispatchers
             .iter()
-            .map(|dispatcher| dispatcher.routes.component());
-        let mut names: HashSet<&str> = names.collect();
+            .map(|dispatcher| dispatcher.routes.component())
+            .collect();
         for PlannedOutbox { store, routes, .. } in outboxes {
             let component = routes.component();
             if !names.insert(component) {
@@ -316,7 +319,7 @@ impl Sidecar {
     fn report(&self, failures: &[AttachFailure]) {
         metrics::set_failed_outboxes(failures.len());
         let attached = self.relay.dispatchers.list().len();
-        let causes = Vec::from_iter(failures.iter().map(|it| it.cause.clone()));
+        let causes: Vec<_> = failures.iter().map(|it| it.cause.clone()).collect();
         self.health.set_outboxes(attached, &causes);
         let report = |AttachFailure { scope, cause }: &AttachFailure| {
             let operations = &self.relay.operations;

@@ -208,7 +208,8 @@ mod tests {
 
     #[test]
     fn slow_counts_run_less_often() {
-        let (now, second) = (Instant::now(), Duration::from_secs(1));
+        let now = Instant::now();
+        let second = Duration::from_secs(1);
         let estimate = estimate_with(Some(10), now, second);
         assert!(!estimate.is_stale(1, now + second * 9));
         assert!(estimate.is_stale(1, now + second * 10));

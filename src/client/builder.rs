@@ -251,11 +251,13 @@ impl<D> Builder<D> {
                 routes.into_iter().map(|route| route.id.label).collect()
             };
             let new_labels = labels(&pattern);
-            let index = consumers.iter().position(|(other, _)| *other == name);
-            let index = index.unwrap_or_else(|| {
-                consumers.push((name.clone(), Consumer::default()));
-                consumers.len() - 1
-            });
+            let index = consumers
+                .iter()
+                .position(|(other, _)| *other == name)
+                .unwrap_or_else(|| {
+                    consumers.push((name.clone(), Consumer::default()));
+                    consumers.len() - 1
+                });
             let handlers = &mut consumers[index].1.handlers;
             let overlaps = |(existing, _): &&(String, Handler)| {
                 labels(existing)
@@ -274,8 +276,11 @@ impl<D> Builder<D> {
         let invalid =
             |name: &str, problem: &str| Error::setting("handler_options", "builder", name, problem);
         for (name, consumer) in consumers {
-            let options = self.handler_options.remove(&*name).unwrap_or_default();
-            let options = options.or(consumer.default_options());
+            let options = self
+                .handler_options
+                .remove(&*name)
+                .unwrap_or_default()
+                .or(consumer.default_options());
             if matches!(options.order, Order::Commit | Order::Audit) {
                 let problem = "handlers support only key order; for commit or audit order, \
                                implement `Sink`";
@@ -309,8 +314,10 @@ impl<D> Builder<D> {
         let has_broker = has_broker || self.amqp.is_some() || self.amqp_options.is_some();
         let has_default = has_broker || self.sinks.is_empty();
         let default = has_default.then(|| (DEFAULT_SINK, default_selector(&self.settings)));
-        let others = self.sinks.iter();
-        let others = others.map(|sink| (&*sink.name, Selector::Patterns(sink.patterns.clone())));
+        let others = self
+            .sinks
+            .iter()
+            .map(|sink| (&*sink.name, Selector::Patterns(sink.patterns.clone())));
         default.into_iter().chain(others).collect()
     }
 
@@ -357,8 +364,11 @@ impl<D> Builder<D> {
                     Some(amqp) => amqp.clone(),
                     None => Amqp::start(&self.settings)?,
                 };
-                let options = self.amqp_options.take().unwrap_or_default();
-                let options = options.or(amqp.default_options());
+                let options = self
+                    .amqp_options
+                    .take()
+                    .unwrap_or_default()
+                    .or(amqp.default_options());
                 workers.add(DEFAULT_SINK, Arc::new(amqp), options, &self.settings);
             }
             #[cfg(not(feature = "amqp"))]

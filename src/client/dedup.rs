@@ -158,10 +158,14 @@ pub(super) fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<S
             "the consumer name must not be empty or contain a slash",
         ));
     }
-    let row_id = message.row_id().filter(|id| !id.is_empty());
-    let row_id = row_id.ok_or_else(|| invalid(MISSING_ROW_ID))?;
-    let label = message.label().filter(|label| !label.is_empty());
-    let label = label.ok_or_else(|| invalid(MISSING_LABEL))?;
+    let row_id = message
+        .row_id()
+        .filter(|id| !id.is_empty())
+        .ok_or_else(|| invalid(MISSING_ROW_ID))?;
+    let label = message
+        .label()
+        .filter(|label| !label.is_empty())
+        .ok_or_else(|| invalid(MISSING_LABEL))?;
     let component = message.component().unwrap_or_default();
     Ok(format!("{consumer}/{component}/{label}/{row_id}"))
 }

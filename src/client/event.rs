@@ -134,8 +134,9 @@ impl Event {
         content_type: impl Into<String>,
         data: impl Into<Vec<u8>>,
     ) -> Self {
-        let (subtype, bytes, content_type) =
-            (BinarySubtype::Generic, data.into(), content_type.into());
+        let subtype = BinarySubtype::Generic;
+        let bytes = data.into();
+        let content_type = content_type.into();
         let payload = Binary { subtype, bytes }.into();
         let is_valid = check_content_type(&content_type);
         Self::from_content(
@@ -296,7 +297,8 @@ mod tests {
     #[test]
     fn only_future_not_before_delays() {
         let event = || Event::created(doc! {});
-        let (minute, time) = (Duration::from_secs(60), SystemTime::now());
+        let minute = Duration::from_secs(60);
+        let time = SystemTime::now();
         assert!(!event().is_delayed());
         assert!(!event().not_before(time - minute).is_delayed());
         assert!(event().not_before(time + minute).is_delayed());

@@ -172,8 +172,12 @@ impl Inbox {
     /// Records the key of a message in the session's transaction. Returns `false` for a duplicate.
     pub(super) async fn insert_key(&self, session: &mut ClientSession, key: &str) -> Result<bool> {
         let update = doc! { "$setOnInsert": { "at": DateTime::now() } };
-        let result = self.records.update_one(doc! { "_id": key }, update);
-        let result = result.upsert(true).session(session).await;
+        let result = self
+            .records
+            .update_one(doc! { "_id": key }, update)
+            .upsert(true)
+            .session(session)
+            .await;
         let store_error = |error| Error::store("recording a message", self.namespace(), error);
         Ok(result.map_err(store_error)?.matched_count == 0)
     }

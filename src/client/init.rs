@@ -43,7 +43,8 @@ pub async fn init(
     let store = MongoStore::new(database, collection);
     registry.refuse_hazards(&store).await?;
     store.create().await?;
-    let (name, is_chosen) = (None, true);
+    let name = None;
+    let is_chosen = true;
     let author = Author::Init { name, is_chosen };
     let manifest = registry.write_manifest(&store, &snapshot, author, retention);
     match manifest.await?.retention() {

@@ -189,7 +189,8 @@ impl Outbox {
         if let Mode::Relayed(relay, attached) = &self.inner.mode
             && staged.publish_now
         {
-            let (store, dispatcher) = (self.inner.store.clone(), attached.dispatcher.clone());
+            let store = self.inner.store.clone();
+            let dispatcher = attached.dispatcher.clone();
             relay.spawn_cancellable(async move {
                 match store.wait_durable(&staged.row.to_ref()).await {
                     Ok(true) => staged.send(&dispatcher),
@@ -445,7 +446,8 @@ impl Outbox {
         let event = RawEvent::encode(&event)
             .map_err(|error| encode_error(&self.inner.component, "the event", error))?;
         let settings = &self.inner.settings;
-        let (now, gap) = (now_millis(), millis(settings.gap()));
+        let now = now_millis();
+        let gap = millis(settings.gap());
         let (lane, pending) = match (&self.inner.mode, not_before) {
             (_, Some(not_before)) => (random_lane(), not_before.max(now)),
             (Mode::Relayed(relay, attached), None) => {

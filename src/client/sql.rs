@@ -124,11 +124,14 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         let store = database.store(&name.table, options);
         let has_relay = with_relay && !routes.list.is_empty();
         if self.settings.auto_migrate {
-            let (table, is_ordered) = (&name.table, self.component.ordered);
+            let table = &name.table;
+            let is_ordered = self.component.ordered;
             let mut result = tables.ensure_outbox(table, is_ordered).await;
             if !has_relay && result.is_ok() {
-                let (registry, id) = (Registry::new(&database), self.component.id());
-                let (author, retention) = (Author::Declaration(&id), self.settings.retention);
+                let registry = Registry::new(&database);
+                let id = self.component.id();
+                let author = Author::Declaration(&id);
+                let retention = self.settings.retention;
                 let written = registry.write_manifest(&*store, &snapshot, author, retention);
                 result = written.await.map(drop);
             }
@@ -144,7 +147,8 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         if self.needs_inbox {
             SqlInbox::open(&self.database).await?;
         }
-        let (mut started, mut operations) = (None, Operations::default());
+        let mut started = None;
+        let mut operations = Operations::default();
         if has_relay {
             let relay = self.start_relay(&database, store.clone(), routes).await?;
             relay.activation.wait().await;
@@ -221,7 +225,8 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// - [`Error::IdTaken`] if a different event has the same [id](Event::id).
     /// - [`Error::Store`] if the database fails. Its source is a [`sqlx::Error`].
     pub async fn emit(&self, transaction: &mut Transaction<'_, DB>, event: Event) -> Result<RowId> {
-        let (writer, connection) = (&self.inner.writer, DB::erase(transaction));
+        let writer = &self.inner.writer;
+        let connection = DB::erase(transaction);
         if let Some(started) = &self.inner.started {
             // Only logged, because another instance or a restart delivers the row.
             let _ = started.relay.check_alive();
@@ -261,7 +266,9 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
         transaction: &mut Transaction<'_, DB>,
         id: &RowId,
     ) -> Result<Cancellation> {
-        let (writer, connection, id) = (&self.inner.writer, DB::erase(transaction), id.to_string());
+        let writer = &self.inner.writer;
+        let connection = DB::erase(transaction);
+        let id = id.to_string();
         Ok(if writer.delete_scheduled(connection, &id).await? {
             Cancellation::Cancelled
         } else {
@@ -351,8 +358,8 @@ impl Inner {
         let content = event
             .content
             .map_err(|reason| encode_error(component, "the event", reason))?;
-        let data = trace_and_redact(component, content.data);
-        let data = data.map_err(|reason| encode_error(component, "the event", reason))?;
+        let data = trace_and_redact(component, content.data)
+            .map_err(|reason| encode_error(component, "the event", reason))?;
         let EventData::Named(named) = data else {
             let problem = "a SQL outbox holds only named events; use `Event::named`";
             return Err(Error::unsupported(&self.writer.name, problem));

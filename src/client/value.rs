@@ -162,7 +162,8 @@ mod tests {
     }
 
     fn shapes() -> [Shape; 4] {
-        let (price, sizes) = (2.0, (7, ()));
+        let price = 2.0;
+        let sizes = (7, ());
         [
             Shape::Unit,
             Shape::Newtype(Some(Unit)),

@@ -266,9 +266,12 @@ fn explain(error: &sqlx::Error) -> String {
         let has_data = ["22", "23", "P0"]
             .iter()
             .any(|it| error.code().starts_with(it));
-        let notes = error.detail().filter(|_| !has_data).into_iter();
-        let notes = notes.chain(error.hint());
-        let notes = notes.map(|note| format!(" ({})", note.replace('\n', " ")));
+        let notes = error
+            .detail()
+            .filter(|_| !has_data)
+            .into_iter()
+            .chain(error.hint())
+            .map(|note| format!(" ({})", note.replace('\n', " ")));
         return error.message().to_owned() + &String::from_iter(notes);
     }
     error.message().to_owned()

@@ -78,7 +78,8 @@ impl Instance {
             _ => Severity::Warning,
         };
         for cause in &self.attach_errors {
-            let (kind, remedy) = (IssueKind::Unattached, "run `toa-outbox check`");
+            let kind = IssueKind::Unattached;
+            let remedy = "run `toa-outbox check`";
             report.add(Issue::new(kind, severity, "outboxes", cause, remedy));
         }
         for cause in &self.failures {
@@ -89,7 +90,8 @@ impl Instance {
             report.add(warning(kind, "maintenance", cause, DELIVERY_GOES_ON));
         }
         if self.is_draining {
-            let (cause, remedy) = ("shutting down", "other instances take over its lanes");
+            let cause = "shutting down";
+            let remedy = "other instances take over its lanes";
             report.add(error(IssueKind::Draining, "draining", cause, remedy));
         }
     }

@@ -121,7 +121,8 @@ fn assess_group(sink: &str, group: &Group, report: &mut Report) {
             ..issue
         });
     }
-    let (members, alive) = (group.state.members.len(), group.live_count());
+    let members = group.state.members.len();
+    let alive = group.live_count();
     let members = plural(members, "instance");
     report.pass(subject, format!("{alive} of {members} alive"));
 }

@@ -50,7 +50,8 @@ pub(crate) struct ObservedOutbox {
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
     let mut names = HashMap::new();
     for outbox in &observed.outboxes {
-        let (name, table) = (&outbox.name.to_string(), &outbox.name.table);
+        let name = &outbox.name.to_string();
+        let table = &outbox.name.table;
         // A known defect, such as a missing table, explains why the rows cannot be counted.
         if let Some(cause) = &outbox.error
             && !report.has_error_in(table)
@@ -131,7 +132,11 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
             ));
         }
         if observed.is_serving() && !outbox.unregistered_routes.is_empty() {
-            let routes = Vec::from_iter(outbox.unregistered_routes.iter().map(RouteId::to_string));
+            let routes: Vec<_> = outbox
+                .unregistered_routes
+                .iter()
+                .map(RouteId::to_string)
+                .collect();
             let cause = format!("no instance serves {}", routes.join(", "));
             report.add(warning(IssueKind::Unregistered, name, cause, START_RELAY));
         } else if observed.is_running() && !has_sink {

@@ -123,7 +123,8 @@ impl Probe {
             } => match result {
                 Ok(server) => assess_server(kind, server, report),
                 Err(cause) => {
-                    let (cause, remedy) = (cause.to_string(), wording.check_connection);
+                    let cause = cause.to_string();
+                    let remedy = wording.check_connection;
                     report.add(error(IssueKind::Database, *kind, cause, remedy));
                 }
             },
@@ -151,7 +152,8 @@ impl Probe {
                     _ if reason.needs_action() => (Severity::Warning, WAITING),
                     _ => (Severity::Note, "no action is needed if that is intended"),
                 };
-                let (kind, cause) = (IssueKind::Skipped, format!("skipped: {reason}"));
+                let kind = IssueKind::Skipped;
+                let cause = format!("skipped: {reason}");
                 report.add(Issue::new(kind, severity, name, cause, remedy));
             }
             Self::UnusedVariable(name) => report.add(warning(
@@ -203,7 +205,8 @@ fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
             "end its transaction; until then, vacuum cannot clean up and polls get slower",
         ));
     }
-    let (offset, margin) = (server.skew.offset_ms, server.skew.margin_ms);
+    let offset = server.skew.offset_ms;
+    let margin = server.skew.margin_ms;
     if !server.skew.is_large() {
         let millis = offset.abs().max(1);
         return report.pass("clock", format!("within {millis}ms of the server clock"));
@@ -220,7 +223,8 @@ fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
 
 fn assess_startup(outboxes: usize, failures: &[StartupFailure], report: &mut Report) {
     for failure in failures {
-        let (kind, outbox) = (failure.kind, failure.outbox.as_deref());
+        let kind = failure.kind;
+        let outbox = failure.outbox.as_deref();
         // The outbox's own probe describes a defect of its schema in more detail.
         if kind == IssueKind::Schema && outbox.is_some_and(|it| report.has_error_in(it)) {
             continue;
@@ -276,7 +280,8 @@ fn assess_broker(sink: &str, nodes: &[NodeStatus], report: &mut Report) {
 
 impl OutboxProbe {
     fn assess(&self, report: &mut Report) {
-        let (name, with_table) = (&self.name.to_string(), &self.name.with_table());
+        let name = &self.name.to_string();
+        let with_table = &self.name.with_table();
         let conflicts = self.toa_conflicts.iter().flatten();
         let mut issues = Vec::from_iter(conflicts.map(|sink| toa_conflict(sink, &self.name)));
         if let Some(sink) = &self.ordered_across_shards {
@@ -292,7 +297,8 @@ impl OutboxProbe {
                 DriftKind::Broken => Severity::Error,
                 _ => Severity::Warning,
             };
-            let (cause, remedy) = (&drift.message, &drift.remedy);
+            let cause = &drift.message;
+            let remedy = &drift.remedy;
             issues.push(Issue::new(
                 IssueKind::Schema,
                 severity,
@@ -334,7 +340,8 @@ impl OutboxProbe {
             }
         }
         for (route, count) in &self.unknown_routes {
-            let (sink, label) = (shell_word(&route.sink), shell_word(&route.label));
+            let sink = shell_word(&route.sink);
+            let label = shell_word(&route.label);
             let rows = counted(count, "row is", "rows are");
             issues.push(error(
                 IssueKind::UnknownRoute,
@@ -363,7 +370,8 @@ impl OutboxProbe {
 
 impl UnreadableProbe {
     fn issues(&self) -> impl Iterator<Item = Issue> {
-        let (option, unreadable) = (self.name.option(), &self.report);
+        let option = self.name.option();
+        let unreadable = &self.report;
         let issue = |invalid: &InvalidRows, [one, many]: [&str; 2], remedy: &str| {
             let count = match invalid.rows {
                 0 => return None,

@@ -220,7 +220,11 @@ fn unmatched_pattern_is_only_a_note_in_a_new_database() {
             }],
             ..Observations::default()
         });
-        let issues = Vec::from_iter(report.issues.iter().map(|it| (it.kind, it.severity)));
+        let issues: Vec<_> = report
+            .issues
+            .iter()
+            .map(|it| (it.kind, it.severity))
+            .collect();
         assert_eq!(issues, [(IssueKind::Unmatched, severity)]);
         assert_eq!(report.unbound[0].state, Idle);
     }

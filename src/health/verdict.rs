@@ -79,7 +79,10 @@ impl Report {
             let subject = self.issues.first().map_or("", |it| &it.subject);
             return format!("Attention is needed for {subject}.");
         };
-        let names = Vec::from_iter(states.keys().filter(|name| states[*name] == worst));
+        let names: Vec<_> = states
+            .keys()
+            .filter(|name| states[*name] == worst)
+            .collect();
         let subject = match names[..] {
             [name] => format!("Sink {name} is"),
             _ => format!("{} sinks are", names.len()),

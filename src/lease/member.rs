@@ -140,7 +140,8 @@ impl GroupMember {
             .borrow_and_update()
             .outboxes
             .clone();
-        let (mut outboxes, mut served) = (Vec::new(), BTreeSet::new());
+        let mut outboxes = Vec::new();
+        let mut served = BTreeSet::new();
         for outbox in subscribers {
             let routes = outbox.served_for(&self.sink);
             if routes.is_empty() {
@@ -172,7 +173,8 @@ impl GroupMember {
         if !(1..=MAX_HINT_MEMBERS).contains(&self.member_count()) {
             *hints = None;
         } else if hints.is_none() {
-            let (store, id) = (self.shared.store.clone(), self.sink.to_string());
+            let store = self.shared.store.clone();
+            let id = self.sink.to_string();
             *hints = Some(group::watch::watch(store, id, self.timing.heartbeat).boxed());
         }
     }
@@ -212,7 +214,8 @@ impl GroupMember {
                         Ok(ownership) => self.acquire(ownership, sample),
                         Err(_) => self.release(),
                     }
-                    let (member_id, members) = (self.protocol.member_id(), self.member_count());
+                    let member_id = self.protocol.member_id();
+                    let members = self.member_count();
                     self.log
                         .on_assignment(&assignment, member_id, members, sample.now);
                 }
@@ -267,7 +270,8 @@ impl GroupMember {
             return SinkLanes::new(&[], false, deadline);
         };
         let order = routes.iter().next().map(|route| outbox.orders[route]);
-        let (outbox_name, order) = (&outbox.name, order.unwrap_or_default());
+        let outbox_name = &outbox.name;
+        let order = order.unwrap_or_default();
         let owners = Owners::new(group, outbox_name, &self.sink, order);
         let slot = |route: usize| {
             let name = route_name(outbox_name, &outbox.routes[route]).into();

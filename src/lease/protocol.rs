@@ -606,7 +606,8 @@ impl Protocol {
 
     /// A due heartbeat has priority. Evictions precede acks, because they start a new epoch.
     fn member_request(&mut self, refreshed: bool) -> Option<Request> {
-        let (now, timing) = (self.now, &self.timing);
+        let now = self.now;
+        let timing = &self.timing;
         let State::Member(member) = &mut self.state else {
             return None;
         };
@@ -620,7 +621,9 @@ impl Protocol {
             return Some(member.start_heartbeat(now));
         }
         if refreshed && let Some((other, epoch)) = member.expired_peer(now, timing) {
-            let (id, heartbeat, epoch) = (other.id.clone(), other.heartbeat, epoch.clone());
+            let id = other.id.clone();
+            let heartbeat = other.heartbeat;
+            let epoch = epoch.clone();
             return Some(Request::Evict {
                 id,
                 heartbeat,
@@ -630,7 +633,9 @@ impl Protocol {
         }
         let may_change = !member.needs_refresh && !self.leaving;
         if may_change && let Some(epoch) = member.epoch_to_renew(&self.routes, timing) {
-            let (id, epoch, routes) = (member.id.clone(), epoch.clone(), self.routes.clone());
+            let id = member.id.clone();
+            let epoch = epoch.clone();
+            let routes = self.routes.clone();
             return Some(Request::Renew {
                 id,
                 epoch,

@@ -158,10 +158,10 @@ mod tests {
     fn reversed(value: Bson) -> Bson {
         match value {
             Bson::Document(document) => {
-                let fields = document
+                let fields: Vec<_> = document
                     .into_iter()
-                    .map(|(name, value)| (name, reversed(value)));
-                let fields: Vec<_> = fields.collect();
+                    .map(|(name, value)| (name, reversed(value)))
+                    .collect();
                 Document::from_iter(fields.into_iter().rev()).into()
             }
             Bson::Array(values) => values.into_iter().map(reversed).collect(),
@@ -184,7 +184,9 @@ mod tests {
     fn encoding_covers_name_payload_and_key() {
         let named = |name: &str, payload: i32, key: i32| {
             let headers = Document::new();
-            let (name, payload, key) = (name.to_owned(), payload.into(), key.into());
+            let name = name.to_owned();
+            let payload = payload.into();
+            let key = key.into();
             encode_event(&EventData::Named(NamedEvent {
                 name,
                 payload,

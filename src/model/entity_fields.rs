@@ -95,7 +95,9 @@ impl EntityFields {
     }
 
     pub(crate) fn is_valid(&self) -> bool {
-        let (id, version, deleted) = (&*self.id, &*self.version, &*self.deleted);
+        let id = &*self.id;
+        let version = &*self.version;
+        let deleted = &*self.deleted;
         let is_reserved = |c: char| c.is_whitespace() || ".$\0".contains(c);
         let is_name = |name: &str| !name.is_empty() && !name.contains(is_reserved);
         let is_identity = |name: &str| name == id || name == PRIMARY_KEY;

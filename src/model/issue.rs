@@ -205,7 +205,8 @@ impl Issue {
 
     /// Returns `true` if the issue affects `sink` in `outbox`.
     pub(crate) fn affects(&self, sink: &str, outbox: Option<&str>) -> bool {
-        let (own_sink, own_outbox) = (self.sink.as_deref(), self.outbox.as_deref());
+        let own_sink = self.sink.as_deref();
+        let own_outbox = self.outbox.as_deref();
         (own_sink.is_some() || own_outbox.is_some())
             && own_sink.is_none_or(|own| own == sink)
             && own_outbox.is_none_or(|own| Some(own) == outbox)

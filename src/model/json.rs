@@ -22,7 +22,8 @@ pub(crate) fn parse(json: &[u8]) -> serde_json::Result<RawBson> {
 
 /// Removes the whitespace between the tokens of valid JSON, so that it fits on one line.
 pub(crate) fn minify(json: &mut Vec<u8>) {
-    let (mut read, mut written) = (0, 0);
+    let mut read = 0;
+    let mut written = 0;
     while read < json.len() {
         let end = read + find_unquoted(&json[read..], u8::is_ascii_whitespace);
         if read > written {
@@ -35,7 +36,8 @@ pub(crate) fn minify(json: &mut Vec<u8>) {
 
 /// Counts the values of valid JSON. An empty array or object counts twice.
 pub(crate) fn count_values(json: &[u8]) -> usize {
-    let (mut index, mut count) = (0, 0);
+    let mut index = 0;
+    let mut count = 0;
     while index < json.len() {
         index += 1 + find_unquoted(&json[index..], |byte| b",[{".contains(byte));
         count += 1;

@@ -38,20 +38,21 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        #[test]
-        fn every_lane_has_exactly_one_owner(count in 1..=LANES, lane in 0..LANES) {
-            let owners = (0..count).filter(|&index| Slot::new(index, count).unwrap().owns(lane));
-            prop_assert_eq!(owners.count(), 1);
-        }
+            #[test]
+            fn every_lane_has_exactly_one_owner(count in 1..=LANES, lane in 0..LANES) {
+                let owners = (0..count).filter(|&index| Slot::new(index, count).unwrap().owns(lane));
+                prop_assert_eq!(owners.count(), 1);
+            }
 
-        #[test]
-        fn shares_differ_by_at_most_one_lane(count in 1..=LANES) {
-            let slots = (0..count).map(|index| Slot::new(index, count).unwrap());
-            let sizes = slots.map(|slot| (0..LANES).filter(|&lane| slot.owns(lane)).count());
-            let (min, max) = (sizes.clone().min().unwrap(), sizes.max().unwrap());
-            prop_assert!(min >= 1 && max - min <= 1);
+            #[test]
+            fn shares_differ_by_at_most_one_lane(count in 1..=LANES) {
+                let slots = (0..count).map(|index| Slot::new(index, count).unwrap());
+                let sizes = slots.map(|slot| (0..LANES).filter(|&lane| slot.owns(lane)).count());
+                let min = sizes.clone().min().unwrap();
+    let max = sizes.max().unwrap();
+                prop_assert!(min >= 1 && max - min <= 1);
+            }
         }
-    }
 
     #[test]
     fn rejects_invalid_slots() {

@@ -73,8 +73,12 @@ impl RawEvent {
                 return Self::new(Some(name), payload, to_raw(key)?, Some(&headers));
             }
             EventData::Change(change) => {
-                let origin = change.origin.as_ref().map(RawDocumentBuf::try_from);
-                let origin = origin.transpose()?.map_or(RawBson::Null, RawBson::Document);
+                let origin = change
+                    .origin
+                    .as_ref()
+                    .map(RawDocumentBuf::try_from)
+                    .transpose()?
+                    .map_or(RawBson::Null, RawBson::Document);
                 fields.append(cstr!("origin"), origin);
                 fields.append(cstr!("state"), RawDocumentBuf::try_from(&change.state)?);
                 fields.append(cstr!("trailers"), to_raw(&change.trailers)?);

@@ -71,8 +71,10 @@ impl RetryPolicy {
 
     /// Retries once after each of `delays` (at most a year each), then dead-letters the message.
     pub fn schedule(delays: impl IntoIterator<Item = Duration>) -> Self {
-        let delays = delays.into_iter().map(|it| it.min(MAX_SCHEDULED_DELAY));
-        let delays: Vec<Duration> = delays.collect();
+        let delays: Vec<Duration> = delays
+            .into_iter()
+            .map(|it| it.min(MAX_SCHEDULED_DELAY))
+            .collect();
         Self {
             max_attempts: u32::try_from(delays.len() + 1).unwrap_or(u32::MAX),
             strategy: Strategy::Schedule(delays),

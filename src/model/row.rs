@@ -309,8 +309,9 @@ impl Date {
             return None;
         }
         let millis = self.0.rem_euclid(1000);
-        let seconds = DateTime::from_millis(self.0 - millis);
-        let seconds = seconds.try_to_rfc3339_string().ok()?;
+        let seconds = DateTime::from_millis(self.0 - millis)
+            .try_to_rfc3339_string()
+            .ok()?;
         Some(format!("{}.{millis:03}Z", seconds.strip_suffix('Z')?))
     }
 }

@@ -33,7 +33,8 @@ impl SinkCursor {
     /// stay unrouted, and so do all new rows if it is the
     /// [only sink](super::RegistrySnapshot::is_only_sink).
     pub(crate) async fn snapshot(&self, routes: &Routes) -> Result<()> {
-        let (registry, outbox) = (&self.registry, self.store.outbox());
+        let registry = &self.registry;
+        let outbox = self.store.outbox();
         if !registry.is_in_snapshot(outbox, &self.sink).await? {
             return Ok(());
         }
@@ -66,7 +67,8 @@ impl SinkCursor {
 
     /// Makes `rows` outstanding for the sink. Returns `false` if the `snapshot` phase has ended.
     async fn add_routes(&self, rows: &[RowRef<StoredId>], routes: &Routes) -> Result<bool> {
-        let (outbox, mut delays) = (self.store.outbox(), retry_delays());
+        let outbox = self.store.outbox();
+        let mut delays = retry_delays();
         loop {
             let snapshot = self.registry.load_routes(outbox).await?;
             let registry = &snapshot.registered_routes(outbox, routes);
@@ -102,7 +104,8 @@ impl SinkCursor {
             Some(max_id) => doc! { "phase": Phase::Backlog.as_str(), "maxId": max_id },
             None => doc! { "phase": Phase::Stream.as_str() },
         };
-        let (id, phase) = (&self.id, Phase::Snapshot);
+        let id = &self.id;
+        let phase = Phase::Snapshot;
         if let Some(log) = self.log() {
             // Here every batch of a slower instance changes the cursor, which would starve a swap.
             let update = log.set_fields(SNAPSHOT_OPERATION, id, Some(phase), fields);

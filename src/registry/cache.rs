@@ -108,7 +108,8 @@ impl RegistryCache {
 
     /// Loads the registry. Restores deleted registrations first, so no row completes without them.
     async fn load(&self) -> Result<Arc<RegistrySnapshot>> {
-        let (registry, previous) = (&self.registry, self.snapshot());
+        let registry = &self.registry;
+        let previous = self.snapshot();
         let mut snapshot = registry.load().await?;
         while registry.restore(&previous, &snapshot).await? {
             snapshot = registry.load().await?;

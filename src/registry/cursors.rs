@@ -185,10 +185,13 @@ impl SinkCursor {
         reason: &str,
     ) -> Result<bool> {
         let error = sanitize_error(reason);
-        let previous = cursor.failure.as_ref();
-        let previous = previous.filter(|failure| is_failure_of(failure, row));
-        let since = previous.and_then(|failure| get_date(failure, "since"));
-        let since = since.unwrap_or_else(Date::now);
+        let previous = cursor
+            .failure
+            .as_ref()
+            .filter(|failure| is_failure_of(failure, row));
+        let since = previous
+            .and_then(|failure| get_date(failure, "since"))
+            .unwrap_or_else(Date::now);
         let failure = doc! {
             "row": id::to_bson(&row.id),
             "stamp": row.stamp.map(|it| it.0),
@@ -266,7 +269,8 @@ impl SinkCursor {
         };
         // The stream was to stand in for the snapshot, but has returned nothing.
         let needs_snapshot = cursor.phase == Phase::Stream && cursor.is_unused();
-        let (outbox, start) = (self.store.outbox(), log.next_start().await?);
+        let outbox = self.store.outbox();
+        let start = log.next_start().await?;
         // This durable write makes every commit before `start` visible to the next reads.
         if !self.write(cursor).await? {
             return Ok(None);
@@ -315,7 +319,8 @@ impl SinkCursor {
         old: Option<&Document>,
         new: &Document,
     ) -> Result<bool> {
-        let (database, key) = (&self.registry.database, Key::Registry(&self.id));
+        let database = &self.registry.database;
+        let key = Key::Registry(&self.id);
         let swap = database.swap_document(operation, key, old, Some(new), NO_DEADLINE);
         swap.await
     }
@@ -476,7 +481,8 @@ fn is_failure_of(failure: &Document, row: &RowRef) -> bool {
 pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let id = document.get_document("_id").ok()?;
     let key = id.get_document("cursor").ok()?;
-    let (sink, outbox) = (key.get_str("sink").ok()?, key.get_str("collection").ok()?);
+    let sink = key.get_str("sink").ok()?;
+    let outbox = key.get_str("collection").ok()?;
     let issue = |scope, reason: String, since| HealthIssue {
         sink: sink.to_owned(),
         outbox: Some(outbox.to_owned()),

@@ -190,11 +190,14 @@ pub(crate) async fn discover(
     let listed: Vec<String> = outboxes.iter().map(|(name, _)| name.clone()).collect();
     outboxes.retain(|(name, _)| !is_known(name));
     outboxes.sort();
-    let sampled = stream::iter(outboxes).map(async |(name, is_initialized)| {
-        let contents = database.sample_contents(&name).await;
-        (name, contents, is_initialized)
-    });
-    let mut sampled: Vec<_> = sampled.buffered(CONCURRENCY).collect().await;
+    let mut sampled: Vec<_> = stream::iter(outboxes)
+        .map(async |(name, is_initialized)| {
+            let contents = database.sample_contents(&name).await;
+            (name, contents, is_initialized)
+        })
+        .buffered(CONCURRENCY)
+        .collect()
+        .await;
     if sampled.is_empty() {
         return Ok(Vec::new());
     }
@@ -211,7 +214,8 @@ pub(crate) async fn discover(
     } else {
         RenamedOutbox::find_all(database, &registry).await?
     };
-    let (vacant, mut candidates) = (registry.vacant_names(&listed), Vec::new());
+    let vacant = registry.vacant_names(&listed);
+    let mut candidates = Vec::new();
     for (name, contents, is_initialized) in sampled {
         let Some(component) = registry.component(&name) else {
             continue;

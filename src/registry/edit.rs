@@ -41,7 +41,8 @@ impl Registry {
         id: &Document,
         edit: &Edit<'_, T>,
     ) -> Result<T> {
-        let (database, key) = (&self.database, Key::Registry(id));
+        let database = &self.database;
+        let key = Key::Registry(id);
         let mut delays = ExponentialBuilder::default()
             .with_min_delay(Duration::from_millis(4))
             .with_max_delay(Duration::from_millis(250))
@@ -51,8 +52,8 @@ impl Registry {
         loop {
             let (old, now) = database.get_document(operation, key).await?;
             let mut new = old.clone();
-            let output = edit(&mut new, DateTime::from_millis(now));
-            let output = output.map_err(|error| self.damaged(operation, id, error))?;
+            let output = edit(&mut new, DateTime::from_millis(now))
+                .map_err(|error| self.damaged(operation, id, error))?;
             let deadline = now + millis(MAX_EDIT_AGE);
             let swap = database.swap_document(operation, key, old.as_ref(), new.as_ref(), deadline);
             if swap.await? {
@@ -150,8 +151,9 @@ pub(super) fn entries_for<'a>(
     field: &'static str,
     route: &RouteId,
 ) -> EditResult<impl Iterator<Item = &'a mut Document>> {
-    let entries = array(document, field)?.iter_mut();
-    let entries = entries.filter_map(Bson::as_document_mut);
+    let entries = array(document, field)?
+        .iter_mut()
+        .filter_map(Bson::as_document_mut);
     Ok(entries.filter(move |entry| is_listed(entry, std::slice::from_ref(route))))
 }
 

@@ -130,7 +130,8 @@ impl Registry {
         selector: Option<&RouteId>,
         reasons: &[(IssueScope, Arc<str>)],
     ) -> Result<()> {
-        let (operation, id) = ("recording sink health", report_id(sink, instance));
+        let operation = "recording sink health";
+        let id = report_id(sink, instance);
         let encode = |(scope, reason): &(IssueScope, Arc<str>)| {
             bson::serialize_to_bson(&(scope, &**reason)).ok()
         };
@@ -149,7 +150,8 @@ impl Registry {
     }
 
     pub(crate) async fn delete_report(&self, sink: &str, instance: &str) -> Result<()> {
-        let (operation, id) = ("deleting a health report", report_id(sink, instance));
+        let operation = "deleting a health report";
+        let id = report_id(sink, instance);
         self.delete(operation, &id).await
     }
 
@@ -185,11 +187,15 @@ fn is_expired(report: &Document, now: DateTime) -> bool {
 /// Returns the sink, the instance and the issues of a health report younger than [`ISSUE_TTL`].
 fn parse_report(document: &Document) -> Option<((String, String), Vec<HealthIssue>)> {
     let id = document.get_document("_id").ok()?;
-    let (sink, instance) = (id.get_str("health").ok()?, id.get_str("instance").ok()?);
+    let sink = id.get_str("health").ok()?;
+    let instance = id.get_str("instance").ok()?;
     let health = document.get_document("health").ok()?;
     let now = get_datetime(document, "now")?;
-    let reasons = health.get_array("reasons").ok()?.iter();
-    let reasons = reasons.filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
+    let reasons = health
+        .get_array("reasons")
+        .ok()?
+        .iter()
+        .filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
     let to_issue = |(scope, reason): (IssueScope, String)| HealthIssue {
         sink: sink.to_owned(),
         outbox: scope.outbox().map(str::to_owned),
@@ -213,7 +219,10 @@ mod tests {
     async fn reports_are_merged_until_cleared_or_expired() {
         let (registry, documents) = open().await;
         let report = async |instance, reasons: &[&str]| {
-            let issues = Vec::from_iter(reasons.iter().map(|&it| (IssueScope::Sink, it.into())));
+            let issues: Vec<_> = reasons
+                .iter()
+                .map(|&it| (IssueScope::Sink, it.into()))
+                .collect();
             registry
                 .report_issues("hook", instance, None, &issues)
                 .await

@@ -236,7 +236,7 @@ impl RegistrySnapshot {
     /// naming its outboxes alike.
     fn namespaces(&self) -> Vec<&str> {
         let manifests = self.outboxes.values().map(|record| &record.manifest);
-        let mut stored = BTreeSet::from_iter(manifests.filter_map(|it| it.namespace.as_deref()));
+        let mut stored: BTreeSet<_> = manifests.filter_map(|it| it.namespace.as_deref()).collect();
         let current = &*self.naming.namespace;
         stored.remove(current);
         stored.into_iter().chain([current]).collect()
@@ -264,8 +264,11 @@ impl RegistrySnapshot {
     pub(crate) fn names(&self, known: impl IntoIterator<Item = (String, String)>) -> OutboxNames {
         let mut names = OutboxNames::default();
         for (table, record) in &self.outboxes {
-            let name = record.manifest.name.clone();
-            let name = name.or_else(|| self.derived_name(table));
+            let name = record
+                .manifest
+                .name
+                .clone()
+                .or_else(|| self.derived_name(table));
             names.current.extend(name.map(|it| (table.clone(), it)));
         }
         names.current.extend(known);
@@ -338,7 +341,8 @@ impl RegistrySnapshot {
     /// Returns the names that only outboxes have that are missing from `listed`. An outbox without
     /// a manifest may be one of those, renamed.
     pub(crate) fn vacant_names(&self, listed: &[String]) -> Vec<String> {
-        let (mut vacant, mut taken) = (Vec::new(), Vec::new());
+        let mut vacant = Vec::new();
+        let mut taken = Vec::new();
         for (outbox, record) in &self.outboxes {
             if self.is_gone(outbox, listed) {
                 vacant.extend(record.manifest.name.clone());
@@ -402,7 +406,8 @@ impl Registry {
         if component.names_outbox() {
             return Ok(component);
         }
-        let (id, default) = (component.id(), component.outbox_name());
+        let id = component.id();
+        let default = component.outbox_name();
         let listed = match self.database.outbox_names().await {
             Err(error) if error.is_unauthorized() => None,
             result => Some(result?),
@@ -478,7 +483,8 @@ impl Registry {
         settings: &Settings,
     ) -> Result<Manifest> {
         let written = self.write_manifest(store, snapshot, author, settings.retention);
-        let (manifest, outbox) = (written.await?, store.outbox());
+        let manifest = written.await?;
+        let outbox = store.outbox();
         if let (Some(name), Some(derived)) = (&manifest.name, snapshot.naming.derive(outbox))
             && matches!(author, Author::Discovery)
             && *name != derived
@@ -543,7 +549,8 @@ impl Registry {
             format: LATEST,
         };
         let ids = self.database.outbox_uuids(&[outbox]).await?;
-        let (operation, id) = ("writing the manifest of an outbox", outbox_id(outbox));
+        let operation = "writing the manifest of an outbox";
+        let id = outbox_id(outbox);
         let written = self.upsert(operation, &id, |record, _| {
             if Manifest::parse_newer(record).is_none() {
                 update.apply(record);
@@ -658,7 +665,8 @@ mod tests {
         let by = |author| update(author, None, FinishedRows::None);
         let record = written(&[by(Author::Discovery), by(Author::Declaration("a.b"))]);
         assert_eq!(parse(&record).name.unwrap(), "tea.pots");
-        let (name, is_chosen) = (Some("a.b"), true);
+        let name = Some("a.b");
+        let is_chosen = true;
         let record = written(&[by(Author::Discovery), by(Author::Init { name, is_chosen })]);
         assert_eq!(parse(&record).name.unwrap(), "a.b");
 
@@ -670,10 +678,8 @@ mod tests {
     #[test]
     fn restore_replaces_defaults_that_were_written_meanwhile() {
         let chosen = update(Author::Declaration("a.b"), Some(HOUR), FinishedRows::None);
-        let (old, mut record) = (
-            parse(&written(&[chosen])),
-            written(&[update(INIT, None, FinishedRows::Retained)]),
-        );
+        let old = parse(&written(&[chosen]));
+        let mut record = written(&[update(INIT, None, FinishedRows::Retained)]);
         assert!(old.is_lost_in(&parse(&record)));
         old.restore(&mut record);
         assert_eq!(parse(&record), Manifest { renames: 1, ..old });

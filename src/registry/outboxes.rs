@@ -49,9 +49,11 @@ impl Registry {
             Some(outbox) if outbox.omit_window > 0 || !outbox.discovered_by.is_empty() => true,
             _ => store.has_rows().await?,
         };
-        let active = snapshot.stored_in(None);
-        let active = active.filter(|sink| is_used && !sink.routes.is_empty());
-        let active: Vec<&str> = active.map(|sink| sink.id.sink.as_str()).collect();
+        let active: Vec<&str> = snapshot
+            .stored_in(None)
+            .filter(|sink| is_used && !sink.routes.is_empty())
+            .map(|sink| sink.id.sink.as_str())
+            .collect();
         self.update_outbox(name, |outbox| {
             add_discoverers(outbox, &active)?;
             outbox.insert("embedded", true);
@@ -94,7 +96,8 @@ impl Registry {
         name: &str,
         edit: impl Fn(&mut Document) -> EditResult + Sync,
     ) -> Result<()> {
-        let (operation, id) = ("registering an outbox", outbox_id(name));
+        let operation = "registering an outbox";
+        let id = outbox_id(name);
         self.upsert(operation, &id, |outbox, _| edit(outbox)).await
     }
 }

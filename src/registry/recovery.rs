@@ -32,8 +32,10 @@ impl RegistrySnapshot {
             })
         };
         // This release cannot write a setting that it does not know.
-        let known = previous.stored.values();
-        let known = known.filter(|sink| !previous.unknown.contains_key(&sink.id));
+        let known = previous
+            .stored
+            .values()
+            .filter(|sink| !previous.unknown.contains_key(&sink.id));
         known.filter_map(lost).collect()
     }
 
@@ -57,8 +59,10 @@ impl Registry {
         previous: &RegistrySnapshot,
         current: &RegistrySnapshot,
     ) -> Result<bool> {
-        let (sinks, outboxes) = (current.lost_sinks(previous), previous.outboxes.iter());
-        let outboxes: Vec<_> = outboxes
+        let sinks = current.lost_sinks(previous);
+        let outboxes: Vec<_> = previous
+            .outboxes
+            .iter()
             .filter(|(name, old)| current.has_lost(name, old))
             .collect();
         for (name, outbox) in &outboxes {

@@ -27,8 +27,11 @@ impl RenamedOutbox {
         registry: &RegistrySnapshot,
     ) -> Result<Vec<Self>> {
         let known = registry.outboxes_by_id();
-        let names = database.former_names(&known).await?.into_iter();
-        let names = names.filter(|(outbox, _)| registry.stored_name(outbox).is_none());
+        let names = database
+            .former_names(&known)
+            .await?
+            .into_iter()
+            .filter(|(outbox, _)| registry.stored_name(outbox).is_none());
         let renamed = names.filter_map(|(outbox, former)| {
             let name = registry.stored_name(&former)?;
             // A declared sink belongs to its outbox, whatever the component names are.
@@ -63,7 +66,8 @@ impl RenamedOutbox {
 /// Formats the cause and the remedy.
 impl fmt::Display for RenamedOutbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (outbox, former) = (&self.outbox, &self.former);
+        let outbox = &self.outbox;
+        let former = &self.former;
         write!(f, "it was renamed from {former}, so its rows wait; ")?;
         match &self.name {
             Some(name) => write!(

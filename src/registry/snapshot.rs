@@ -206,8 +206,10 @@ impl RegistrySnapshot {
 
     /// Returns the registered routes from `outbox` to `sink`.
     pub(crate) fn routes_to(&self, outbox: &str, sink: &str) -> Vec<RouteId> {
-        let records = self.records(outbox);
-        let records = records.iter().filter(|record| record.sink == sink);
+        let records = self
+            .records(outbox)
+            .iter()
+            .filter(|record| record.sink == sink);
         let routes = records.flat_map(|record| &record.routes);
         routes.map(|entry| entry.route.clone()).collect()
     }
@@ -270,8 +272,7 @@ impl RegistrySnapshot {
             let routes = sink.routes.iter();
             routes.map(|entry| (&entry.route, sink.has_cursor()))
         });
-        let local = self.served(outbox, routes).iter();
-        let local = local.map(|index| {
+        let local = self.served(outbox, routes).iter().map(|index| {
             (
                 &routes.list[index].id,
                 routes.list[index].order.has_cursor(),
@@ -340,8 +341,10 @@ impl RegistrySnapshot {
         };
         let record = self.resolve_sink(outbox, &request.id.sink);
         let discovered = record.filter(|record| record.selectors.is_some());
-        let routes = discovered.into_iter().flat_map(|record| record.routes);
-        let routes = routes.map(|entry| entry.route);
+        let routes = discovered
+            .into_iter()
+            .flat_map(|record| record.routes)
+            .map(|entry| entry.route);
         routes.filter(|it| !request.routes.contains(it)).collect()
     }
 
@@ -393,23 +396,27 @@ impl RegistrySnapshot {
     }
 
     pub(super) fn stored_in(&self, outbox: Option<&str>) -> impl Iterator<Item = &StoredSink> {
-        let sinks = self.stored.range(RegistrationId::new(outbox, "")..);
-        let sinks = sinks.map(|(_, sink)| sink);
+        let sinks = self
+            .stored
+            .range(RegistrationId::new(outbox, "")..)
+            .map(|(_, sink)| sink);
         sinks.take_while(move |sink| sink.id.outbox.as_deref() == outbox)
     }
 
     pub(super) fn resolve(&self, outbox: &str) -> Vec<SinkRecord> {
         let sinks = self.stored_in(Some(outbox)).chain(self.stored_in(None));
         let names: BTreeSet<&str> = sinks.map(|sink| sink.id.sink.as_str()).collect();
-        let records = names.into_iter();
-        let records = records.filter_map(|sink| self.resolve_sink(outbox, sink));
+        let records = names
+            .into_iter()
+            .filter_map(|sink| self.resolve_sink(outbox, sink));
         records.collect()
     }
 
     fn resolve_sink(&self, outbox: &str, sink: &str) -> Option<SinkRecord> {
         let declared = self.stored_sink(Some(outbox), sink);
-        let discovered = self.stored_sink(None, sink);
-        let discovered = discovered.filter(|_| self.is_discoverable(outbox, sink));
+        let discovered = self
+            .stored_sink(None, sink)
+            .filter(|_| self.is_discoverable(outbox, sink));
         let source = discovered.or(declared)?;
         let routes = if discovered.is_some() {
             self.selected_routes(outbox, source, declared)

@@ -147,7 +147,9 @@ impl Attacher {
         let starting = starting_now(&requests, &snapshot);
         // Register only what is prepared. A registration makes writers store rows, which need the
         // schema, and an ordered sink would miss those that commit before its cursor exists.
-        let (mut outboxes, mut stores, mut deferred) = (Vec::new(), Vec::new(), Vec::new());
+        let mut outboxes = Vec::new();
+        let mut stores = Vec::new();
+        let mut deferred = Vec::new();
         for outbox in planned {
             match self.prepare(&outbox, &snapshot, &starting).await {
                 Ok(()) => {
@@ -187,8 +189,10 @@ impl Attacher {
         snapshot: &RegistrySnapshot,
         starting: &[String],
     ) -> Result<()> {
-        let (store, routes) = (&outbox.store, &outbox.routes);
-        let (registry, name) = (&self.cache.registry, store.outbox());
+        let store = &outbox.store;
+        let routes = &outbox.routes;
+        let registry = &self.cache.registry;
+        let name = store.outbox();
         let has_routes = !routes.list.is_empty();
         // Only a writer has no routes. It needs no shard key then, and has checked its access.
         if has_routes {
@@ -225,12 +229,15 @@ impl Attacher {
 
     /// Migrates the schema, and then writes the manifest, whose retention needs that schema.
     async fn migrate(&self, outbox: &PlannedOutbox, snapshot: &RegistrySnapshot) -> Result<()> {
-        let (registry, settings, store) = (&self.cache.registry, &self.settings, &*outbox.store);
+        let registry = &self.cache.registry;
+        let settings = &self.settings;
+        let store = &*outbox.store;
         // Also without sinks, because writing starts as soon as another instance registers one.
         if self.role == RelayRole::Embedded && outbox.component.ordered {
             store.ensure_keys(settings).await?;
         }
-        let (id, is_discovered) = (outbox.component.id(), self.role == RelayRole::Discovering);
+        let id = outbox.component.id();
+        let is_discovered = self.role == RelayRole::Discovering;
         let author = if is_discovered {
             Author::Discovery
         } else {

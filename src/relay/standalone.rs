@@ -67,7 +67,8 @@ async fn deliver_to(
         {
             return Err(pause.reason);
         }
-        let (mut retries, mut delay) = (attempts.restrict(completion.unattempted()), RETRY_DELAY);
+        let mut retries = attempts.restrict(completion.unattempted());
+        let mut delay = RETRY_DELAY;
         for (route, update) in completion.outcome.failures {
             let (increment, retry_after, error) = match update {
                 DeliveryUpdate::Delivered

@@ -68,8 +68,12 @@ pub(crate) fn binary_headers(message: &Message, prefix: &str) -> Result<Document
     let is_forged = |name: &str| {
         name.to_ascii_lowercase().starts_with(prefix) && !message.address.sets_header(name)
     };
-    let headers = message.headers().clone().into_iter();
-    let mut headers: Document = headers.filter(|(name, _)| !is_forged(name)).collect();
+    let mut headers: Document = message
+        .headers()
+        .clone()
+        .into_iter()
+        .filter(|(name, _)| !is_forged(name))
+        .collect();
     for (name, value) in attributes(message)? {
         // The bindings carry every attribute as a string.
         headers.insert(format!("{prefix}{name}"), to_text(&Bson::try_from(value)?)?);

@@ -240,7 +240,8 @@ impl Serialize for PlainValue<'_> {
             RawBsonRef::RegularExpression(regex) => {
                 let mut options: Vec<char> = regex.options.as_str().chars().collect();
                 options.sort_unstable();
-                let (pattern, options) = (regex.pattern.as_str(), String::from_iter(options));
+                let pattern = regex.pattern.as_str();
+                let options = String::from_iter(options);
                 serializer.collect_str(&format_args!("/{pattern}/{options}"))
             }
             RawBsonRef::MinKey => serializer.serialize_str("MinKey"),

@@ -108,7 +108,8 @@ impl Format {
     }
 
     fn merge_headers(&self, message: &Message) -> Result<Headers, BoxError> {
-        let (mut merged, mut own) = (message.headers().clone(), Vec::new());
+        let mut merged = message.headers().clone();
+        let mut own = Vec::new();
         for (name, template) in &self.headers {
             let value = template.eval(message);
             match value.map_err(|error| format!("header {name}: {error}"))? {

@@ -199,7 +199,8 @@ impl Message {
     /// Fails if the payload does not match `T`, or is binary. [`body`](Self::body) has its bytes.
     pub fn payload<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
         self.deserialize().map_err(|error| {
-            let (label, row) = (self.label(), self.row_id());
+            let label = self.label();
+            let row = self.row_id();
             format!("failed to deserialize the payload of {label} in row {row}: {error}").into()
         })
     }

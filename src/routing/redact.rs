@@ -155,7 +155,8 @@ impl Redact {
     /// Returns `true` if a path of one rule equals or contains a path of the other.
     fn overlaps(&self, other: &Self) -> bool {
         let is_nested = |a: &[&str], b: &[&str]| a.starts_with(b) || b.starts_with(a);
-        let (paths, others) = (self.paths(), other.paths());
+        let paths = self.paths();
+        let others = other.paths();
         paths.iter().any(|a| others.iter().any(|b| is_nested(a, b)))
     }
 
@@ -208,7 +209,8 @@ impl Redact {
     }
 
     fn redact(&self, event: &mut EventData, path: &[&str]) -> Result<()> {
-        let (part, path) = (path[0], &path[1..]);
+        let part = path[0];
+        let path = &path[1..];
         let value = match (event, part) {
             (event, "headers") => return self.redact_document(event.headers_mut(), path),
             (EventData::Change(change), "state") => {
@@ -346,7 +348,8 @@ mod tests {
             event.state.get_str("a").unwrap().to_owned()
         };
         let plain = Redact::hash("state.a");
-        let (a, b) = (doc! { "x": 1, "y": 2 }, doc! { "y": 2, "x": 1 });
+        let a = doc! { "x": 1, "y": 2 };
+        let b = doc! { "y": 2, "x": 1 };
         assert_eq!(digest(&plain, a.into()), digest(&plain, b.into()));
         assert_ne!(digest(&plain, 1.into()), digest(&plain, 1_i64.into()));
         assert_eq!(digest(&plain, "me@example.com".into()), GOLDEN);

@@ -87,8 +87,10 @@ pub(crate) fn carries(route: &RouteId, name: Option<&str>) -> bool {
 
 /// Returns `true` if `route` carries every named event that `other` carries to the same sink.
 pub(crate) fn covers(route: &RouteId, other: &RouteId) -> bool {
-    let pattern = other.label.strip_prefix(NAMED_PREFIX);
-    let pattern = pattern.and_then(|rest| rest.strip_prefix(':'));
+    let pattern = other
+        .label
+        .strip_prefix(NAMED_PREFIX)
+        .and_then(|rest| rest.strip_prefix(':'));
     // Matching `other`'s pattern as a name is sound, because only a `*` can match a literal `*`.
     route.sink == other.sink && pattern.is_some_and(|pattern| matches_name(route, pattern))
 }
@@ -146,7 +148,8 @@ impl Route {
         if !self.matches(&row.event)? {
             return Ok(Rendering::Unmatched);
         }
-        let (full_event, encoding) = (renderer.full_event, renderer.format.encoding);
+        let full_event = renderer.full_event;
+        let encoding = renderer.format.encoding;
         let fields = &self.message_type.entity_fields;
         let payload = match (row.event.kind(), &self.label) {
             (EventKind::Change, Some(label)) if !full_event => {
@@ -346,8 +349,10 @@ impl Routes {
     pub(crate) fn metrics(&self, sink: &str, has_entities: bool) -> SinkMetrics {
         let has_counters =
             |route: &Route| has_entities && *route.id.sink == *sink && route.label.is_some();
-        let labels = self.list.iter();
-        let labels = labels.map(|route| has_counters(route).then_some(&*route.id.label));
+        let labels = self
+            .list
+            .iter()
+            .map(|route| has_counters(route).then_some(&*route.id.label));
         SinkMetrics::new(self.component(), sink, labels)
     }
 

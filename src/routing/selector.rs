@@ -37,7 +37,8 @@ pub(crate) fn build_routes<'a>(
     sinks: impl IntoIterator<Item = (&'a str, &'a Selector)>,
 ) -> Result<Routes> {
     component.validate()?;
-    let (mut sinks, mut list) = (Vec::from_iter(sinks), Vec::new());
+    let mut sinks = Vec::from_iter(sinks);
+    let mut list = Vec::new();
     sinks.sort_by_key(|(_, selector)| matches!(selector, Selector::Patterns(_)));
     for (sink, selector) in sinks {
         selector.check_labels(component)?;

@@ -123,7 +123,8 @@ impl Template {
                 "this expression would be sent as a literal; put it in braces: {{{source}}}"
             ));
         }
-        let (mut segments, mut rest) = (Vec::new(), source);
+        let mut segments = Vec::new();
+        let mut rest = source;
         while let Some(start) = rest.find(['{', '}']) {
             let (literal, from_brace) = rest.split_at(start);
             if from_brace.starts_with('}') {
@@ -300,7 +301,9 @@ impl Segment {
 
 /// Finds the brace that closes the leading one, skipping nested and quoted braces.
 fn find_closing_brace(text: &str) -> Option<usize> {
-    let (mut depth, mut quote, mut is_escaped) = (0_usize, None, false);
+    let mut depth = 0_usize;
+    let mut quote = None;
+    let mut is_escaped = false;
     for (index, c) in text.char_indices() {
         match (quote, c) {
             (Some(_), _) if is_escaped => is_escaped = false,
@@ -409,8 +412,11 @@ mod tests {
         let messages = [doc! { "a": null }, doc! {}].map(|it| message(Change::created(it)));
         for source in ["{payload.a}", "{key}", "{true ? null : payload.a}"] {
             for failing in &messages {
-                let error = Template::parse(source).unwrap().render(failing);
-                let error = error.unwrap_err().to_string();
+                let error = Template::parse(source)
+                    .unwrap()
+                    .render(failing)
+                    .unwrap_err()
+                    .to_string();
                 let suggestion = Template::parse(&error[error.rfind('{').unwrap()..]).unwrap();
                 for message in &messages {
                     assert_eq!(suggestion.render(message).unwrap(), "none", "{error}");

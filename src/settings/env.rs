@@ -81,10 +81,11 @@ fn is_service_link(name: &str, value: &str) -> bool {
 /// Collects the settings in `vars`. An unknown `TOA_OUTBOX_*` variable is an error, unless it is a
 /// service link.
 pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<Layer> {
-    let (mut layer, mut events) = (Layer::default(), Map::new());
+    let mut layer = Layer::default();
+    let mut events = Map::new();
     for (name, value) in vars {
-        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
-        let value = value.trim();
+        let name = name.to_string_lossy();
+        let value = value.to_string_lossy().trim();
         if let Some(key) = key_for_var(&name) {
             // Toa defines these variables as bare numbers.
             let unit = match (key, value.parse::<u64>()) {

@@ -27,7 +27,8 @@ pub(crate) struct Origin {
 
 impl Layer {
     pub(crate) fn insert(&mut self, key: &str, value: String, name: &str, location: &str) {
-        let (name, location) = (name.to_owned(), location.to_owned());
+        let name = name.to_owned();
+        let location = location.to_owned();
         self.values.insert(key.into(), value.into());
         self.origins.insert(key.into(), Origin { name, location });
     }
@@ -54,7 +55,8 @@ impl Layer {
             };
             self.check_unset(key, file_key)?;
             let (path, content) = self.read_file(file_key)?;
-            let (name, location) = (name.clone(), format!("{location}, from {path}"));
+            let name = name.clone();
+            let location = format!("{location}, from {path}");
             self.insert(key, content.trim().to_owned(), &name, &location);
         }
         Ok(self)

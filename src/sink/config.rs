@@ -219,8 +219,10 @@ pub(super) fn template(
     key: &'static str,
     source: Option<&str>,
 ) -> Result<Option<Template>> {
-    let template = source.map(Template::parse).transpose();
-    let template = template.map_err(|problem| section.error(key, problem))?;
+    let template = source
+        .map(Template::parse)
+        .transpose()
+        .map_err(|problem| section.error(key, problem))?;
     Ok(template.map(|template| template.named(key)))
 }
 

@@ -239,7 +239,8 @@ impl Http {
         {
             self.credentials.reload_async().await;
             if !Arc::ptr_eq(&credentials, &self.credentials.current()) {
-                let (address, status) = (self.address(), response.status);
+                let address = self.address();
+                let status = response.status;
                 let reason = format!("{address} responded with {status} to outdated credentials");
                 return Err(BatchError::Unavailable(reason));
             }

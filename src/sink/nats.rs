@@ -100,7 +100,7 @@ impl Nats {
         let mut replies = self.publish(connection, &messages, None).await?;
         let is_blocked = |index: &usize| replies[*index].as_ref().is_ok_and(Ack::is_id_blocked);
         let indexes = Vec::from_iter((0..batch.len()).filter(is_blocked));
-        let messages = Vec::from_iter(indexes.iter().map(|&index| &batch[index]));
+        let messages: Vec<_> = indexes.iter().map(|&index| &batch[index]).collect();
         let resent = self.publish(connection, &messages, Some(rand::random()));
         for (index, reply) in indexes.into_iter().zip(resent.await?) {
             replies[index] = reply;
@@ -125,7 +125,7 @@ impl Nats {
             requests.push((headers.map_err(failed)?, message.body.clone()));
         }
         let size = |(headers, body): &(_, Bytes)| capacity::size(subject, headers, body);
-        let sizes = Vec::from_iter(requests.iter().map(size));
+        let sizes: Vec<_> = requests.iter().map(size).collect();
         let largest = sizes.iter().copied().max().unwrap_or_default();
         let capacity = match self.capacities.get(connection, subject, largest).await {
             Ok(capacity) => capacity,
@@ -157,8 +157,11 @@ impl Sink for Nats {
             let reason = format!("invalid subject {start:?}: {problem}");
             return Ok(vec![Outcome::unsendable(reason); batch.len()]);
         }
-        let connection = self.connector.monitor.connection();
-        let connection = connection.ok_or_else(|| BatchError::unavailable("not connected"))?;
+        let connection = self
+            .connector
+            .monitor
+            .connection()
+            .ok_or_else(|| BatchError::unavailable("not connected"))?;
         // A stream may refuse one message and store the next, so an order allows no pipelining.
         let window = if batch[0].is_ordered { 1 } else { batch.len() };
         let mut replies = Vec::with_capacity(batch.len());

@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn partial_line_is_completed_after_disk_full() {
-        let (lines, mut remainder) = ("one\ntwo\n", Vec::new());
+        let lines = "one\ntwo\n";
+        let mut remainder = Vec::new();
         for capacity in 0..lines.len() {
             let text = Vec::new();
             let mut disk = Disk { text, capacity };

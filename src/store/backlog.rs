@@ -68,7 +68,7 @@ pub(crate) trait Backlog: Send + Sync {
 /// Returns the ranges of all names other than `names`. Both bounds are exclusive, and the last
 /// range has no end.
 pub(super) fn ranges_between<'a>(names: &[&'a str]) -> Vec<(&'a str, Option<&'a str>)> {
-    let names = BTreeSet::from_iter(names.iter().copied());
+    let names: BTreeSet<_> = names.iter().copied().collect();
     let starts = [""].into_iter().chain(names.iter().copied());
     let ends = names.iter().copied().map(Some).chain([None]);
     starts.zip(ends).collect()

@@ -102,7 +102,7 @@ fn all_lanes() -> Vec<u8> {
 }
 
 fn sorted(items: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
-    let mut items = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
+    let mut items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     items.sort();
     items
 }
@@ -133,7 +133,8 @@ async fn tick() -> DateTime {
 
 /// Returns the ids of all rows, in the cursor's order.
 async fn drain(cursor: Result<Box<dyn RowCursor>>) -> Vec<String> {
-    let (mut cursor, mut ids) = (cursor.unwrap(), Vec::new());
+    let mut cursor = cursor.unwrap();
+    let mut ids = Vec::new();
     while let Some(mut batch) = cursor.next_batch().await.unwrap() {
         ids.extend(batch.rows().map(id_of));
     }

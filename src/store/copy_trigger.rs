@@ -42,7 +42,8 @@ impl Identifier {
             let (name, rest) = text.split_at(text.find(|c| !is_plain(c)).unwrap_or(text.len()));
             return Ok((Self::new(name).map_err(|_| EXPECTED_NAME)?, rest));
         };
-        let (mut parts, mut rest) = (Vec::new(), text);
+        let mut parts = Vec::new();
+        let mut rest = text;
         while let Some(quoted) = rest.strip_prefix(quote) {
             let part;
             (part, rest) = quoted.split_once(quote).ok_or("expected a closing quote")?;
@@ -143,7 +144,7 @@ pub(crate) struct CopyTrigger {
 impl CopyTrigger {
     /// Returns each column that the trigger reads, once.
     pub(crate) fn columns(&self) -> Vec<&Identifier> {
-        let mut columns = Vec::from_iter(self.headers.iter().map(|it| &it.column));
+        let mut columns: Vec<_> = self.headers.iter().map(|it| &it.column).collect();
         let optional = [&self.name, &self.key, &self.headers_from, &self.not_before];
         columns.extend(optional.into_iter().flatten());
         columns.push(&self.payload);

@@ -168,8 +168,11 @@ impl RowSummary {
 
     /// Returns `(is_dead, route, last_error)` for each entry of `deliveries` and `dead`.
     pub(crate) fn unfinished(&self) -> impl Iterator<Item = (bool, &RouteId, Option<&str>)> {
-        let outstanding = self.outstanding.iter().flatten();
-        let outstanding = outstanding.map(|entry| (false, &entry.route, entry.error.as_deref()));
+        let outstanding = self
+            .outstanding
+            .iter()
+            .flatten()
+            .map(|entry| (false, &entry.route, entry.error.as_deref()));
         let dead = self.dead.iter();
         outstanding.chain(dead.map(|dead| (true, &dead.route, Some(&*dead.error))))
     }

@@ -71,15 +71,17 @@ impl LogThrottle {
 /// such as a command that the server echoes.
 fn fingerprint(text: &str) -> String {
     let mut depth = 0_usize;
-    let stripped = text.chars().filter(|&c| {
-        match c {
-            '{' => depth += 1,
-            '}' => depth = depth.saturating_sub(1),
-            _ => return depth == 0,
-        }
-        false
-    });
-    let stripped: String = stripped.collect();
+    let stripped: String = text
+        .chars()
+        .filter(|&c| {
+            match c {
+                '{' => depth += 1,
+                '}' => depth = depth.saturating_sub(1),
+                _ => return depth == 0,
+            }
+            false
+        })
+        .collect();
     let words = stripped.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c));
     let stable: Vec<&str> = words.filter(|word| !is_number(word)).collect();
     stable.join(" ")

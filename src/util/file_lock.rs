@@ -11,8 +11,11 @@ pub(crate) struct FileLock(File);
 impl FileLock {
     /// Locks `path` without waiting, creating the file if necessary.
     pub(crate) fn try_acquire(path: &Path) -> Result<Self, TryLockError> {
-        let file = OpenOptions::new().create(true).append(true).open(path);
-        let file = file.map_err(TryLockError::Error)?;
+        let file = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(path)
+            .map_err(TryLockError::Error)?;
         file.try_lock()?;
         Ok(Self(file))
     }

@@ -85,7 +85,8 @@ impl Plan<'_> {
         stop: &CancellationToken,
         mut report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
     ) -> Result<()> {
-        let (terms, is_replay) = (self.operator.terms, self.operation == Operation::Replay);
+        let terms = self.operator.terms;
+        let is_replay = self.operation == Operation::Replay;
         let needs_whole_row = SkipReason::NeedsWholeRow(terms.sink);
         let mut hold = Hold::new(self.sinks_to_hold());
         let mut started = Instant::now();
@@ -113,11 +114,13 @@ impl Plan<'_> {
             let registry = &self
                 .registry
                 .registered_routes(item.store.outbox(), &Routes::default());
-            let routes = Vec::from_iter(item.steps.iter().map(|(route, _)| route.clone()));
-            let (outbox, name) = (item.store.outbox(), item.name.as_deref());
+            let routes: Vec<_> = item.steps.iter().map(|(route, _)| route.clone()).collect();
+            let outbox = item.store.outbox();
+            let name = item.name.as_deref();
             let unreadable = item.problem.clone().map(SkipReason::Unreadable);
             for steps in by_delivery(&item.steps, name) {
-                let (mut changed, mut skipped) = (None, None);
+                let mut changed = None;
+                let mut skipped = None;
                 for (route, step) in steps {
                     let transition = step.transition(is_replay, route, &routes, registry);
                     let rows = std::slice::from_ref(&item.stored);

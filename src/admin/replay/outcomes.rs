@@ -40,7 +40,8 @@ impl Plan<'_> {
         let changed = self.items.iter().filter(|item| !item.changed.is_empty());
         let mut pending: Vec<_> = changed.collect();
         pending.sort_by_key(|item| item.store.outbox());
-        let (mut total, mut last_progress) = (Outcomes::default(), Instant::now());
+        let mut total = Outcomes::default();
+        let mut last_progress = Instant::now();
         while !pending.is_empty() && !stop.is_cancelled() && last_progress.elapsed() < idle_timeout
         {
             sleep(POLL_INTERVAL).await;

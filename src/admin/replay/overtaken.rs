@@ -75,11 +75,12 @@ impl Overtaken {
             return;
         }
         // A warning must not prevent the replay.
-        let history = History::load(outbox, registry, events).await;
-        let history = history.unwrap_or_else(|error| {
-            tracing::debug!(%error, "failed to read the later events of replayed keys");
-            History::default()
-        });
+        let history = History::load(outbox, registry, events)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::debug!(%error, "failed to read the later events of replayed keys");
+                History::default()
+            });
         let routes = Vec::from_iter(registry.route_ids(outbox.name()));
         let replayed = HashSet::<_>::from_iter(
             (events.iter()).flat_map(|event| event.sinks.iter().map(|sink| (event.id, *sink))),
@@ -164,7 +165,8 @@ impl History {
             timeout: Some(QUERY_TIMEOUT),
             ..Filter::default()
         };
-        let (outboxes, mut examined) = (slice::from_ref(outbox), 0);
+        let outboxes = slice::from_ref(outbox);
+        let mut examined = 0;
         let mut matches = scan(outboxes, registry, &filter).await?;
         while let Some((_, matched)) = matches.next().await? {
             examined += 1;

@@ -149,7 +149,8 @@ fn discard_steps(
     registry: &RegistrySnapshot,
     terms: &Terms,
 ) -> Vec<(RouteId, Step)> {
-    let (row, routes) = (&stored.row, row_routes(stored, registry));
+    let row = &stored.row;
+    let routes = row_routes(stored, registry);
     let is_unreadable =
         stored.problem.is_some() && !(row.is_published && row.published_at.is_some());
     let is_scheduled = row.scheduled_for().is_some();
@@ -199,10 +200,10 @@ fn discard_steps(
         }
         RouteState::Delivered => None,
     };
-    let steps = routes
+    let mut steps: Vec<_> = routes
         .iter()
-        .filter_map(|&route| Some((route.clone(), step(route)?)));
-    let mut steps: Vec<_> = steps.collect();
+        .filter_map(|&route| Some((route.clone(), step(route)?)))
+        .collect();
     if !(is_unreadable || is_scheduled && filter.sink.is_none()) {
         return steps;
     }
@@ -213,7 +214,7 @@ fn discard_steps(
             RouteState::Delivered | RouteState::Skipped(_)
         )
     };
-    let mut unfinished = Vec::from_iter(routes.iter().copied().filter(is_unfinished));
+    let mut unfinished: Vec<_> = routes.iter().copied().filter(is_unfinished).collect();
     let is_selected = if unfinished.is_empty() {
         // The row does not tell which routes it is outstanding on, or none is registered yet.
         unfinished.extend(registry.route_ids(&stored.outbox));
@@ -242,7 +243,8 @@ fn replay_steps(
     stored: &RowMatch,
     registry: &RegistrySnapshot,
 ) -> Vec<(RouteId, Step)> {
-    let (row, state) = (&stored.row, filter.state());
+    let row = &stored.row;
+    let state = filter.state();
     let selects =
         |candidate| [candidate, StateFilter::All, StateFilter::Unreadable].contains(&state);
     // An id alone replays only unfinished deliveries, so other sinks get no duplicates.
@@ -326,7 +328,8 @@ async fn drop_empty_resends(
         RouteState::Skipped(skipped) => skipped.cause == SkipCause::Abandoned,
         _ => false,
     };
-    let (store, id) = (&outbox.store, std::slice::from_ref(&stored.stored.id));
+    let store = &outbox.store;
+    let id = std::slice::from_ref(&stored.stored.id);
     let stored = store.describe(id).await?.pop();
     if let Some(Ok((row, _))) = stored.map(|it| it.fetched) {
         let is_empty = |route: &RouteId| render(outbox, &row, route).is_empty();

@@ -31,7 +31,8 @@ pub(super) fn run(options: &Options) -> CliResult {
     }
     for (section, title) in [("sinks", "sink"), ("components", "component")] {
         for table in summary[section].as_array().into_iter().flatten() {
-            let (name, origin) = (format_plain(&table["name"]), format_plain(&table["origin"]));
+            let name = format_plain(&table["name"]);
+            let origin = format_plain(&table["origin"]);
             let name = match &table["namespace"] {
                 Value::String(namespace) => format!("{namespace}.{name}"),
                 _ => name,
@@ -56,7 +57,8 @@ pub(super) fn run(options: &Options) -> CliResult {
 }
 
 fn summarize(config: &Config) -> Value {
-    let (settings, process) = (&config.settings, &config.process);
+    let settings = &config.settings;
+    let process = &config.process;
     let tokens = process.console_tokens.iter();
     let masked = |text: Option<&str>| json!(text.map(mask_uris));
     let duration = |duration| json!(format_duration(duration));

@@ -51,12 +51,11 @@ pub(super) async fn run(events: Option<usize>, options: &Options) -> CliResult {
 }
 
 async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
-    let (mut signals, is_unattended) = (Signals::new(), count.is_some());
+    let mut signals = Signals::new();
+    let is_unattended = count.is_some();
     let dir = tempfile::tempdir()?;
-    let (path, events) = (
-        dir.path().join("shop.db"),
-        shop::events(count.unwrap_or(DEFAULT_EVENTS)),
-    );
+    let path = dir.path().join("shop.db");
+    let events = shop::events(count.unwrap_or(DEFAULT_EVENTS));
     let warehouse = watch::Sender::new(Warehouse::new(&events));
     let token = hex::encode(rand::random::<[u8; 16]>());
     let config = configure(
@@ -101,7 +100,8 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
     })?;
 
     let warehouse = warehouse.borrow();
-    let (delivered, missing) = (warehouse.delivered(), warehouse.missing());
+    let delivered = warehouse.delivered();
+    let missing = warehouse.missing();
     if missing > 0 {
         print(&format!(
             "\nStopped with {} undelivered. Run the demo again to start over.",

@@ -18,7 +18,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs `search`, and reports on stderr how far it is if it takes long.
 pub(super) async fn with_progress<T>(progress: &Progress, search: impl Future<Output = T>) -> T {
-    let (mut search, mut reported) = (pin!(search), 0);
+    let mut search = pin!(search);
+    let mut reported = 0;
     loop {
         match timeout(PROGRESS_INTERVAL, &mut search).await {
             Ok(result) => return result,

@@ -278,7 +278,8 @@ impl Init {
         database: &DatabaseRef,
         snapshot: &RegistrySnapshot,
     ) -> CliResult {
-        let (id, outbox_name) = (outbox.component.id(), outbox.component.outbox_name());
+        let id = outbox.component.id();
+        let outbox_name = outbox.component.outbox_name();
         let is_named = self.name.is_some()
             || !matches!(outbox.component.origin, Origin::Discovered)
             || snapshot.stored_name(&outbox_name).is_some();
@@ -314,7 +315,8 @@ impl Init {
         snapshot: &RegistrySnapshot,
     ) -> Result<Vec<Selected>, Error> {
         let declared = locate_all(database, &config.components, snapshot).await?;
-        let (mut names, is_filtered) = (self.outboxes.clone(), self.target.is_filtered());
+        let mut names = self.outboxes.clone();
+        let is_filtered = self.target.is_filtered();
         if names.is_empty() && !is_filtered {
             names.extend(declared.iter().map(Component::outbox_name));
         }
@@ -324,8 +326,9 @@ impl Init {
         let mut selected = Vec::new();
         let known = snapshot.names(declared.iter().map(Component::table_and_name));
         for name in &names {
-            let table = known.table(name);
-            let table = table.map_err(|problem| invalid_arg("OUTBOX", name, problem))?;
+            let table = known
+                .table(name)
+                .map_err(|problem| invalid_arg("OUTBOX", name, problem))?;
             selected.push(Selected {
                 component: find_component(table, &declared, snapshot)?,
                 is_chosen: true,
@@ -353,10 +356,12 @@ impl Init {
         database: &DatabaseRef,
         snapshot: &RegistrySnapshot,
     ) -> Result<(Value, Vec<String>), Error> {
-        let (component, registry) = (&outbox.component, Registry::new(database));
+        let component = &outbox.component;
+        let registry = Registry::new(database);
         let outbox_name = &component.outbox_name();
         let store = database.store(outbox_name, StoreOptions::default());
-        let (ordered, max_size) = (self.ordered, self.max_size);
+        let ordered = self.ordered;
+        let max_size = self.max_size;
         registry.refuse_hazards(&*store).await?;
         let before = snapshot.manifest(outbox_name);
         let pending = migration::after(before.map_or(0, |it| it.version));
@@ -570,8 +575,8 @@ fn find_component(
     }
     let suggestion = declared
         .iter()
-        .find(|component| component.entity_collection() == name);
-    let suggestion = suggestion.map_or_else(|| suggest_name(name), Component::outbox_name);
+        .find(|component| component.entity_collection() == name)
+        .map_or_else(|| suggest_name(name), Component::outbox_name);
     let expected = format!(
         "neither declared in a [[component]] nor named like an outbox; did you mean {suggestion}?"
     );

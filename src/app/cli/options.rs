@@ -160,7 +160,8 @@ impl Options {
     }
 
     fn layer(&self) -> Result<Layer, Error> {
-        let (options, mut layer) = (json!(self), Layer::default());
+        let options = json!(self);
+        let mut layer = Layer::default();
         for key in accepted_keys().filter(|key| !options[key].is_null()) {
             let flag = format!("--{}", key.replace('_', "-"));
             layer.insert(
@@ -247,8 +248,11 @@ impl Config {
     /// Returns `None` unless the URL was read from a file. A `store` setting can override that.
     fn store_file(&self) -> Option<PathBuf> {
         let name = |key| self.layer.origins.get(key).map(|origin| &origin.name);
-        let path = self.layer.values.get("store_file");
-        let path = path.filter(|_| name("store") == name("store_file"))?;
+        let path = self
+            .layer
+            .values
+            .get("store_file")
+            .filter(|_| name("store") == name("store_file"))?;
         path.clone().into_string().ok().map(PathBuf::from)
     }
 

@@ -58,7 +58,10 @@ impl Output {
 
     /// Prints tab-separated values.
     pub(super) fn fields(&mut self, fields: &[String]) -> io::Result<()> {
-        let fields = Vec::from_iter(fields.iter().map(|field| Escaped(field).to_string()));
+        let fields: Vec<_> = fields
+            .iter()
+            .map(|field| Escaped(field).to_string())
+            .collect();
         self.verbatim(fields.join("\t"))
     }
 
@@ -140,8 +143,10 @@ impl Output {
         items: impl IntoIterator<Item = &'a T>,
     ) -> io::Result<()> {
         let bound = |cell: &String| abbreviate(cell, MAX_CELL_CHARS).into_owned();
-        let rows = items.into_iter().map(|item| cells(item, columns));
-        let rows = rows.map(|row| row.iter().map(bound).collect());
+        let rows = items
+            .into_iter()
+            .map(|item| cells(item, columns))
+            .map(|row| row.iter().map(bound).collect());
         let lines: Vec<Vec<String>> = [names(columns)].into_iter().chain(rows).collect();
         let width = |column: usize| {
             let cells = lines.iter().map(|line| line[column].chars().count());
@@ -172,15 +177,16 @@ pub(super) fn progress_bar(total: u64, unit: &str) -> ProgressBar {
     let style =
         format!("{{spinner}} {{pos}}{total_suffix} {unit}, {{per_sec}}, {{elapsed}} {{msg}}");
     let style = ProgressStyle::with_template(&style);
-    let bar = ProgressBar::new(total);
-    let bar = bar.with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+    let bar =
+        ProgressBar::new(total).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     bar.enable_steady_tick(TICK_INTERVAL);
     bar
 }
 
 fn align(cells: &[String], widths: &[usize]) -> String {
-    let cells = cells.iter().zip(widths);
     let cells: Vec<String> = cells
+        .iter()
+        .zip(widths)
         .map(|(cell, &width)| format!("{cell:<width$}"))
         .collect();
     cells.join("  ").trim_end().to_owned()

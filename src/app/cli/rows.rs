@@ -136,8 +136,9 @@ fn format_state(item: &RowMatch) -> String {
 fn format_undelivered(row: &RowSummary) -> String {
     let routes = row.unfinished().map(|(is_dead, route, error)| {
         let dead = if is_dead { "dead: " } else { "" };
-        let reason = error.or(row.is_parked(route).then_some(WAITING_FOR_KEY));
-        let reason = reason.map_or_else(String::new, |reason| format!(" ({reason})"));
+        let reason = error
+            .or(row.is_parked(route).then_some(WAITING_FOR_KEY))
+            .map_or_else(String::new, |reason| format!(" ({reason})"));
         format!("{dead}{}{reason}", row.display_route(route))
     });
     let skipped = row.skipped.iter().map(|entry| {

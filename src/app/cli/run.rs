@@ -41,7 +41,8 @@ use crate::{
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 
 pub(super) async fn run(options: &Options) -> CliResult {
-    let (mut signals, sighup) = (Signals::new(), SighupListener::new());
+    let mut signals = Signals::new();
+    let sighup = SighupListener::new();
     let mut config = options.load_config()?;
     config.process.may_create = config.settings.auto_migrate && !config.components.is_empty();
     let config = Arc::new(config);
@@ -78,8 +79,10 @@ pub(super) async fn start(
     };
     let mut workers = Workers::default();
     for sink in &config.sinks {
-        let started = sink.target.start();
-        let started = started.map_err(|error| config.layer.locate(&sink.table, error))?;
+        let started = sink
+            .target
+            .start()
+            .map_err(|error| config.layer.locate(&sink.table, error))?;
         workers.add(&sink.name, started, sink.options.clone(), &config.settings);
     }
     let privacy = Privacy::new(config.process.console_payloads);
@@ -90,8 +93,8 @@ pub(super) async fn start(
     let server = http.map(|(listener, metrics, console)| {
         health::serve(listener, health.clone(), metrics, console, shutdown.clone())
     });
-    let relay = run_relay(config, workers, &health, signals, server.is_some());
-    let relay = relay.inspect(|_| shutdown.cancel());
+    let relay = run_relay(config, workers, &health, signals, server.is_some())
+        .inspect(|_| shutdown.cancel());
     let (result, _) = join!(relay, OptionFuture::from(server));
     result
 }
@@ -124,7 +127,8 @@ async fn run_relay(
         () = signals.next() => return Ok(()),
     };
     let database = connections.rows.clone();
-    let (version, name) = (env!("CARGO_PKG_VERSION"), database.name());
+    let version = env!("CARGO_PKG_VERSION");
+    let name = database.name();
     let sinks: Vec<&str> = config.sinks.iter().map(|sink| &*sink.name).collect();
     let sinks = sinks.join(" ");
     tracing::info!(version, database = name, sinks, "starting toa-outbox");

@@ -114,7 +114,8 @@ async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) ->
     let config = options.load_config()?;
     let may_be_new = may_be_new || config.selectors().any(|(sink, _)| sink == name);
     let (pause, is_new) = sinks::pause(&config.connect().await?, name, reason, may_be_new).await?;
-    let (circuit, reason) = (&pause.circuit, &pause.reason);
+    let circuit = &pause.circuit;
+    let reason = &pause.reason;
     let document = json!({ "sink": name, "circuit": circuit, "reason": reason, "done": is_new });
     let status = if is_new {
         "paused, instances stop within TOA_OUTBOX_INTERVAL".to_owned()

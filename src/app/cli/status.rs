@@ -69,7 +69,8 @@ pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliRes
     }
     let is_complete = observed.outboxes.iter().all(|it| it.error.is_none());
     let status = Status::new(&outboxes.handles, backlogs, observed, None).await?;
-    let (health, mut output) = (&status.health, Output::new(options.json));
+    let health = &status.health;
+    let mut output = Output::new(options.json);
     if output.is_json {
         output.json_lines(&status.outboxes)?;
         output.json_lines(&health.sinks)?;
@@ -79,7 +80,8 @@ pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliRes
             output.json(&json!({ "failure": failure }))?;
         }
         for (outbox, reason) in &outboxes.skipped {
-            let (name, reason) = (outboxes.names.get(outbox).name, reason.to_string());
+            let name = outboxes.names.get(outbox).name;
+            let reason = reason.to_string();
             output.json(&json!({ "outbox": outbox, "component": name, "skipReason": reason }))?;
         }
         for issue in &health.issues {
@@ -199,7 +201,8 @@ fn print_report(
     all: bool,
 ) -> io::Result<()> {
     let health = &status.health;
-    let (verdict, tally) = (health.verdict().text, health.tally());
+    let verdict = health.verdict().text;
+    let tally = health.tally();
     if tally.is_empty() {
         output.line(verdict)?;
     } else {
@@ -232,7 +235,9 @@ fn print_report(
     print_table(output, &FAILURE_COLUMNS, Vec::from_iter(&status.failures))?;
     output.line("")?;
     for node in limiter.select(broker, MAX_LINES, |node| node.state != "up") {
-        let (address, sink, state) = (&node.address, &node.broker, &node.state);
+        let address = &node.address;
+        let sink = &node.broker;
+        let state = &node.state;
         output.line(format_args!("broker {address} (sink {sink}): {state}"))?;
     }
     broker_note.map_or(Ok(()), |note| output.line(note))?;
@@ -263,12 +268,15 @@ impl LineLimiter {
         needs_attention: impl Fn(&T) -> bool,
     ) -> Vec<&'a T> {
         let mut others = 0;
-        let selected = Vec::from_iter(items.iter().filter(|item| {
-            self.all || needs_attention(item) || {
-                others += 1;
-                others <= max
-            }
-        }));
+        let selected: Vec<_> = items
+            .iter()
+            .filter(|item| {
+                self.all || needs_attention(item) || {
+                    others += 1;
+                    others <= max
+                }
+            })
+            .collect();
         self.omitted += items.len() - selected.len();
         selected
     }

@@ -57,11 +57,11 @@ impl Tail {
     ) -> CliResult {
         let outboxes = Outboxes::find(database, config, &self.target.names).await?;
         let watch_all = config.components.is_empty() && !self.target.is_filtered();
-        let names = outboxes
+        let names: Vec<String> = outboxes
             .handles
             .iter()
-            .map(|it| outboxes.names.get(it.name()).to_string());
-        let names: Vec<String> = names.collect();
+            .map(|it| outboxes.names.get(it.name()).to_string())
+            .collect();
         let mut stream = match RowTail::open(&outboxes, watch_all, self.state).await {
             Err(Error::Unsupported { database, problem }) => {
                 return Err(CliError::Failed(format!(
@@ -114,7 +114,8 @@ struct CommittedRow {
 impl RowTail {
     /// Watches `outboxes` from now on or, with `watch_all`, every current and future outbox.
     async fn open(outboxes: &Outboxes, watch_all: bool, with_state: bool) -> Result<Self> {
-        let (database, handles) = (&outboxes.database, outboxes.handles.iter());
+        let database = &outboxes.database;
+        let handles = outboxes.handles.iter();
         let components: Vec<_> = handles.map(|outbox| outbox.component.clone()).collect();
         let watched = if watch_all {
             OutboxSet::All
@@ -135,7 +136,8 @@ impl RowTail {
         let Some(inserted) = self.stream.next().await? else {
             return Ok(None);
         };
-        let (database, outbox) = (&self.database, &*inserted.outbox);
+        let database = &self.database;
+        let outbox = &*inserted.outbox;
         let declared = self
             .components
             .iter()

@@ -59,13 +59,12 @@ pub(super) fn build_all(
     labels: &Selector,
     default_fields: &EntityFields,
 ) -> Result<(Vec<Component>, Vec<Source>)> {
-    let (mut ids, mut outboxes) = (HashSet::new(), HashSet::new());
+    let mut ids = HashSet::new();
+    let mut outboxes = HashSet::new();
     let build = |(index, table): (usize, &ComponentTable)| {
         let section = root.element("component", index);
-        let (mut component, origin) = (
-            table.build(&section, default_fields)?,
-            section.location("name"),
-        );
+        let mut component = table.build(&section, default_fields)?;
+        let origin = section.location("name");
         let problem = if !ids.insert(component.id()) {
             Some("declared twice; remove one declaration".to_owned())
         } else if !outboxes.insert(component.outbox_name()) {
@@ -84,7 +83,8 @@ pub(super) fn build_all(
             }
         };
         if let Some(problem) = problem {
-            let (component, problem) = (component.id(), format!("{problem} ({origin})"));
+            let component = component.id();
+            let problem = format!("{problem} ({origin})");
             return Err(Error::Component { component, problem });
         }
         let raw_keys = json!({ "label": table.label });
@@ -101,9 +101,12 @@ impl ComponentTable {
     fn build(&self, section: &Section<'_>, default_fields: &EntityFields) -> Result<Component> {
         section.require("namespace", &self.namespace)?;
         section.require("name", &self.name)?;
-        let custom = self.label.iter().enumerate();
-        let custom = custom.map(|(index, table)| table.build(&section.element("label", index)));
-        let custom = custom.collect::<Result<Vec<_>>>()?;
+        let custom = self
+            .label
+            .iter()
+            .enumerate()
+            .map(|(index, table)| table.build(&section.element("label", index)))
+            .collect::<Result<Vec<_>>>()?;
         let mut component = Component::new(&self.namespace, &self.name).integrity(self.integrity);
         component = match &self.toa_events {
             Some(events) => self.take_over(component, events, custom, section)?,
@@ -142,7 +145,7 @@ impl ComponentTable {
             return Err(section.error("toa_events", problem));
         }
         let is_missing = |label: &&&str| events.iter().all(|name| name != **label);
-        let missing = Vec::from_iter(labels.iter().filter(is_missing));
+        let missing: Vec<_> = labels.iter().filter(is_missing).collect();
         if !missing.is_empty() {
             let problem = format!(
                 "the list is incomplete, it lacks {missing:?}; list Toa's built-in events and \

@@ -95,8 +95,10 @@ impl Config {
             return Ok(Vec::new());
         }
         let uses_others = |outbox: &OutboxHandle| {
-            let registered = registry.sinks_for(outbox.name());
-            let mut registered = registered.filter(|sink| !sink.is_removed()).peekable();
+            let mut registered = registry
+                .sinks_for(outbox.name())
+                .filter(|sink| !sink.is_removed())
+                .peekable();
             (has_sinks || registered.peek().is_some())
                 && registered.all(|sink| sink.sink != DEFAULT_SINK)
         };

@@ -54,7 +54,8 @@ fn parse(file: &str, text: &str) -> Result<Layer> {
     for (key, value) in table.get_ref() {
         let key: &str = key.get_ref();
         if !known.contains(&key) {
-            let (origin, problem) = (location(value.span().start), unknown_name(key, &known));
+            let origin = location(value.span().start);
+            let problem = unknown_name(key, &known);
             return Err(Error::setting(mask_key(key), origin, "…", problem));
         }
         let value = convert(&mut layer, key, key, value, &location)?;
@@ -88,7 +89,8 @@ fn convert(
         DeValue::Array(items) => {
             let mut array = Vec::new();
             for (index, item) in items.iter().enumerate() {
-                let (path, name) = (format!("{path}[{index}]"), format!("{name}[{index}]"));
+                let path = format!("{path}[{index}]");
+                let name = format!("{name}[{index}]");
                 array.push(convert(layer, &path, &name, item, location)?);
             }
             array.into()
@@ -97,7 +99,8 @@ fn convert(
             let mut table = Map::new();
             for (key, value) in entries {
                 let key: &str = key.get_ref();
-                let (path, name) = (join(path, key), join(name, mask_key(key)));
+                let path = join(path, key);
+                let name = join(name, mask_key(key));
                 table.insert(
                     key.to_owned(),
                     convert(layer, &path, &name, value, location)?,
@@ -171,7 +174,8 @@ mod tests {
 
     fn validate(text: &str) -> Result<()> {
         let layer = parse("page", text)?;
-        let (settings, root) = (Settings::load(&layer)?, Section::root(&layer));
+        let settings = Settings::load(&layer)?;
+        let root = Section::root(&layer);
         let fields = layer.deserialize::<ProcessConfig>()?.entity_fields;
         let tables: Tables = layer.deserialize()?;
         let labels = default_selector(&settings);
@@ -204,11 +208,11 @@ mod tests {
             }
 
             // The secret files and variables do not exist here.
-            let text = text
+            let mut text = text
                 .replace("client_secret_file", "client_secret")
                 .replace("secret_file", "#")
-                .replace("credentials_file", "#");
-            let mut text = text.replace("password_file", "password");
+                .replace("credentials_file", "#")
+                .replace("password_file", "password");
             while let Some((before, variable)) = text.split_once("${") {
                 text = format!("{before}{}", variable.replacen('}', "", 1));
             }

@@ -213,7 +213,8 @@ pub(crate) fn validate_files(sinks: &[SinkConfig], layer: &Layer) -> Result<()> 
 }
 
 fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
-    let (layer, path) = (section.layer, &section.path);
+    let layer = section.layer;
+    let path = &section.path;
     let common: SinkTable = layer.deserialize_value(path, table.clone())?;
     let keys: Map<String, RawValue> = layer.deserialize_value(path, table.clone())?;
     let kind = KINDS.iter().find(|kind| kind.name == common.kind);
@@ -227,14 +228,17 @@ fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<
     }
     // A misspelled `kind` key is reported as such, not as a missing one.
     if kind.is_some() || common.kind.is_empty() {
-        let mut keys = Vec::from_iter(keys.keys());
+        let mut keys: Vec<_> = keys.keys().collect();
         keys.sort();
         keys.into_iter()
             .try_for_each(|key| check_key(key, kind, section))?;
     }
     section.require("name", &common.name)?;
     let kind = kind.ok_or_else(|| {
-        let names = Vec::from_iter(KINDS.iter().map(|kind| format!("`{}`", kind.name)));
+        let names: Vec<_> = KINDS
+            .iter()
+            .map(|kind| format!("`{}`", kind.name))
+            .collect();
         section.error("kind", format!("expected one of {}", names.join(", ")))
     })?;
     common.build(kind, table, section, settings)
@@ -353,7 +357,8 @@ impl SinkTable {
             return Err(section.error("start", START_NEEDS_CURSOR));
         }
         if start != default_start && start != Start::Now {
-            let (default, order) = (json!(default_start), json!(order));
+            let default = json!(default_start);
+            let order = json!(order);
             let problem = format!("expected {default}, the default with order = {order}");
             return Err(section.error("start", problem));
         }

@@ -230,7 +230,8 @@ async fn start(console: Arc<Console>, user: &str, fields: Fields) -> Result<Stri
         result: None,
     };
     console.audit_log.begin(&action).await?;
-    let (id, progress) = (action.id.clone(), Arc::new(Progress::default()));
+    let id = action.id.clone();
+    let progress = Arc::new(Progress::default());
     lock(&console.running).insert(id.clone(), progress.clone());
     let task = tokio::spawn(execute(console, action, kind, search, fields, progress));
     // The task keeps running after the timeout.
@@ -259,8 +260,12 @@ async fn execute(
         has_failed: result.is_err(),
         outcome: result.unwrap_or_else(|error| error.to_string()),
     };
-    let (id, user, kind) = (&action.id, action.actor, action.action);
-    let (subject, affected, outcome) = (action.subject, completion.affected, &completion.outcome);
+    let id = &action.id;
+    let user = action.actor;
+    let kind = action.action;
+    let subject = action.subject;
+    let affected = completion.affected;
+    let outcome = &completion.outcome;
     tracing::info!(
         user,
         kind,
@@ -350,10 +355,12 @@ async fn apply(
     let unreached = plan.selected - summary.deliveries - summary.skipped;
     counts.push((unreached, "remaining"));
     counts.retain(|(number, _)| *number > 0);
-    let parts = counts
+    let mut parts: Vec<String> = counts
         .iter()
-        .map(|(number, text)| format!("{} {text}", format_count(*number, false)));
-    let mut parts: Vec<String> = parts.chain(warnings).chain(order_warning).collect();
+        .map(|(number, text)| format!("{} {text}", format_count(*number, false)))
+        .chain(warnings)
+        .chain(order_warning)
+        .collect();
     if summary.truncated {
         let max = format_count(MAX_ROWS.into(), false);
         parts.push(format!(
@@ -382,7 +389,9 @@ async fn pause_sink(console: &Console, fields: &Fields) -> Result<String> {
 
 async fn resume_sink(console: &Console, fields: &Fields, progress: &Progress) -> Result<String> {
     let field = |name| fields.get(name).unwrap_or_default();
-    let (sink, circuit, limits) = (field("sink"), field("circuit"), parse_limits(fields)?);
+    let sink = field("sink");
+    let circuit = field("circuit");
+    let limits = parse_limits(fields)?;
     let outboxes = console.outboxes().await?;
     let is_resumed = resume(outboxes.operator(), sink, circuit, &limits, &progress.stop).await?;
     Ok(if is_resumed {
@@ -426,7 +435,8 @@ impl View for Review {
             warnings: Vec::new(),
         };
         if !kind.targets_rows() {
-            let (status, name) = (console.status().await?, fields.get("sink"));
+            let status = console.status().await?;
+            let name = fields.get("sink");
             let sinks = status.health.sinks.iter().map(|sink| &sink.status);
             for sink in sinks.filter(|sink| Some(sink.sink.as_str()) == name) {
                 review.count += sink.outstanding;
@@ -457,8 +467,10 @@ impl View for Review {
 
     fn render(&self, session: &Session) -> Markup {
         let (wording, [_, deliveries]) = (self.wording(), deliveries_name(&self.search));
-        let options = self.params.iter();
-        let options = options.filter(|(name, _)| *name != "selection" && !Search::is_param(name));
+        let options = self
+            .params
+            .iter()
+            .filter(|(name, _)| *name != "selection" && !Search::is_param(name));
         let params = options.chain(self.search.params().iter());
         html! {
             p.lead { (wording.summary) }
@@ -497,10 +509,8 @@ impl Review {
             deliveries_name(&self.search),
             describe_subject(&self.search),
         );
-        let (selected, rows) = (
-            counted(&number, delivery, deliveries),
-            plural(&number, "outstanding row"),
-        );
+        let selected = counted(&number, delivery, deliveries);
+        let rows = plural(&number, "outstanding row");
         let is_resend = self.search.filter().state() == StateFilter::Delivered;
         match self.kind {
             ActionKind::Replay if is_resend => Wording {

@@ -129,7 +129,8 @@ impl Session {
         headers: &HeaderMap,
         fields: &Fields,
     ) -> Result<&str, HttpError> {
-        let (login, token) = (self.login.as_ref(), fields.get("csrf_token"));
+        let login = self.login.as_ref();
+        let token = fields.get("csrf_token");
         let is_csrf_valid = login.is_none_or(|it| it.csrf_token.matches(token.unwrap_or_default()));
         let reason = match &self.name {
             None => SIGNED_OUT_MESSAGE,

@@ -42,10 +42,14 @@ struct RootCause<'a> {
 
 /// Returns the causes, worst first.
 fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
-    let mut causes = Vec::from_iter(status.failures.iter().map(|failure| RootCause {
-        failure: Some(failure),
-        issues: Vec::new(),
-    }));
+    let mut causes: Vec<_> = status
+        .failures
+        .iter()
+        .map(|failure| RootCause {
+            failure: Some(failure),
+            issues: Vec::new(),
+        })
+        .collect();
     let health = &status.health;
     let is_symptom = |issue: &Issue| match issue.kind {
         IssueKind::Lagging => true,
@@ -62,7 +66,7 @@ fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
         }
         _ => false,
     };
-    let mut issues = Vec::from_iter(health.issues.iter());
+    let mut issues: Vec<_> = health.issues.iter().collect();
     issues.retain(|it| it.severity > Severity::Note);
     // A symptom can only join a cause that is already known.
     issues.sort_by_key(|it| is_symptom(it));
@@ -79,7 +83,8 @@ fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
         let is_new = related.is_empty();
         related.into_iter().for_each(|it| it.issues.push(issue));
         if is_new {
-            let (failure, issues) = (None, vec![issue]);
+            let failure = None;
+            let issues = vec![issue];
             causes.push(RootCause { failure, issues });
         }
     }
@@ -93,7 +98,8 @@ fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
 /// Returns `true` if `issue` reports the deliveries of `failure`, or follows from them.
 fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
     use IssueKind::*;
-    let (stats, is_paused) = (&failure.reason, failure.likely_cause == LikelyCause::Paused);
+    let stats = &failure.reason;
+    let is_paused = failure.likely_cause == LikelyCause::Paused;
     if issue.kind == UnreadableRows || Fault::of(&issue.cause) == Some(Fault::Row) {
         return failure.likely_cause == LikelyCause::Row;
     }
@@ -188,7 +194,8 @@ impl RootCause<'_> {
 
 /// Renders the causes, and then the notes, which are folded into one line.
 pub(super) fn render_causes(status: &Status, session: &Session) -> Markup {
-    let (causes, health) = (find_causes(status), &status.health);
+    let causes = find_causes(status);
+    let health = &status.health;
     let mut notes = Vec::from_iter(&health.issues);
     notes.retain(|it| it.severity == Severity::Note);
     html! {
@@ -262,15 +269,16 @@ fn render_text(text: &str) -> Markup {
 
 /// Renders the button for the safest remedy of `issue` and those `alike`, if the console has one.
 fn remedy(issue: &Issue, alike: &[&Issue], session: &Session) -> Markup {
-    let outboxes = BTreeSet::from_iter(alike.iter().map(|it| &it.outbox));
+    let outboxes: BTreeSet<_> = alike.iter().map(|it| &it.outbox).collect();
     let outbox = issue.outbox.as_deref().filter(|_| outboxes.len() == 1);
     let scope = [
         ("outbox", outbox),
         ("sink", issue.sink.as_deref()),
         ("partition", issue.partition.as_deref()),
     ];
-    let scope = scope.into_iter();
-    let scope = scope.filter_map(|(name, value)| Some((name, value?)));
+    let scope = scope
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value?)));
     let rows = |state| {
         button(
             &url("/rows", scope.clone().chain([("state", state)])),

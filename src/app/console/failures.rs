@@ -53,7 +53,8 @@ impl View for Failures {
     }
 
     fn render(&self, session: &Session) -> Markup {
-        let (failures, health) = (&self.0.failures, &self.0.health);
+        let failures = &self.0.failures;
+        let health = &self.0.health;
         // These explain why an outbox's failures are missing.
         let mut gaps = Vec::from_iter(&health.issues);
         gaps.retain(|it| it.kind == IssueKind::Unobservable);

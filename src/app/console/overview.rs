@@ -94,18 +94,24 @@ impl View for Overview {
 }
 
 fn stat_tiles(status: &Status) -> Markup {
-    let (outboxes, health) = (&status.outboxes, &status.health);
+    let outboxes = &status.outboxes;
+    let health = &status.health;
     let sinks = || health.sinks.iter().map(|sink| &sink.status);
     let has_issue = |kind| health.issues.iter().any(|issue| issue.kind == kind);
     let unpublished = outboxes
         .iter()
         .map(|it| (it.unpublished, it.unpublished_more))
         .chain([(0, has_issue(IssueKind::Unobservable))]);
-    let oldest = outboxes.iter().filter_map(|outbox| outbox.oldest_seconds);
-    let oldest = oldest.max().filter(|&seconds| seconds > 0);
+    let oldest = outboxes
+        .iter()
+        .filter_map(|outbox| outbox.oldest_seconds)
+        .max()
+        .filter(|&seconds| seconds > 0);
     let retrying = format_sum(sinks().map(|it| (it.retrying, it.retrying_more)));
-    let unregistered = status.unregistered_dead.iter();
-    let unregistered = unregistered.map(|&count| (count, is_truncated(count)));
+    let unregistered = status
+        .unregistered_dead
+        .iter()
+        .map(|&count| (count, is_truncated(count)));
     let dead = format_sum(
         sinks()
             .map(|it| (it.dead, it.dead_more))
@@ -140,7 +146,7 @@ fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
         @if states.is_empty() { (empty_state(sinks::NO_SINKS)) } @else {
             ul.flow {
                 @for (name, state) in states {
-                    @let sources = Vec::from_iter(health.sinks.iter().filter(|it| it.status.sink == name));
+                    @let sources: Vec<_> = health.sinks.iter().filter(|it| it.status.sink == name).collect();
                     @let backlog = sources.iter().map(|it| (it.status.outstanding, it.status.outstanding_more));
                     li data-sink=(name) {
                         div.sources { (render_sources(&sources)) }
@@ -167,7 +173,7 @@ const MAX_SOURCES: usize = 6;
 
 /// Renders the outboxes of a sink, with the largest backlog first.
 fn render_sources(sources: &[&SinkHealth]) -> Markup {
-    let mut sources = Vec::from_iter(sources.iter().map(|it| &it.status));
+    let mut sources: Vec<_> = sources.iter().map(|it| &it.status).collect();
     sources.sort_by_key(|it| std::cmp::Reverse(it.outstanding));
     html! {
         @if sources.is_empty() { small { "no outbox" } }

@@ -66,7 +66,8 @@ impl View for Rows {
         let show_payloads = console.privacy.show_payloads;
         let page_index = parse_page(fields)?;
         let search = Search::parse(fields, "outstanding", show_payloads)?.resolve(&outboxes)?;
-        let (selected, filter) = (search.outboxes(&outboxes), list_filter(&search, fields));
+        let selected = search.outboxes(&outboxes);
+        let filter = list_filter(&search, fields);
         let query = console.privacy.resolve(selected, &filter).await?;
         let page = load_page(selected, &registry, &query, page_index).await?;
         let page = console.privacy.apply(page);
@@ -105,8 +106,10 @@ impl View for Rows {
 /// would mistake an empty page for the end of the results.
 fn parse_page(fields: &Fields) -> Result<usize> {
     let parse = |text: &str| {
-        let number = text.parse().ok();
-        let number = number.filter(|number| (1..=MAX_PAGES).contains(number));
+        let number = text
+            .parse()
+            .ok()
+            .filter(|number| (1..=MAX_PAGES).contains(number));
         number.ok_or_else(|| {
             format!(
                 "expected 1 to {MAX_PAGES}; for more rows, narrow the search or run `toa-outbox list --limit 0`"
@@ -140,16 +143,20 @@ impl Rows {
 
     fn search_form(&self) -> Markup {
         let param = |name: &'static str| self.params.get(name);
-        let outboxes = self.outboxes.handles.iter();
-        let outboxes = outboxes.map(|outbox| self.outboxes.names.get(outbox.name()));
-        let outboxes = Vec::from_iter(outboxes.map(|name| (name.to_string(), name)));
-        let outboxes = outboxes
+        let outboxes = self
+            .outboxes
+            .handles
+            .iter()
+            .map(|outbox| self.outboxes.names.get(outbox.name()));
+        let outboxes = Vec::from_iter(outboxes.map(|name| (name.to_string(), name)))
             .iter()
             .map(|(text, name)| (name.selector(), &**text));
         let sinks = self.sinks.iter().map(|name| (&**name, &**name));
-        let states = StateFilter::VALUES.map(StateFilter::as_str);
-        let states = states.map(|name| (name, name[..1].to_uppercase() + &name[1..]));
-        let states = states.iter().map(|(name, title)| (*name, title.as_str()));
+        let states = StateFilter::VALUES
+            .map(StateFilter::as_str)
+            .map(|name| (name, name[..1].to_uppercase() + &name[1..]))
+            .iter()
+            .map(|(name, title)| (*name, title.as_str()));
         html! {
             form.search action="/rows" {
                 label { "State" (self.dropdown("state", None, states)) }
@@ -239,7 +246,8 @@ impl Rows {
     }
 
     fn pagination(&self) -> Markup {
-        let (index, is_last) = (self.page_index, self.page_index + 1 == MAX_PAGES);
+        let index = self.page_index;
+        let is_last = self.page_index + 1 == MAX_PAGES;
         let page_url = |page: usize| self.params.with("page", &page.to_string()).url("/rows");
         html! {
             nav.pagination aria-label="Pagination" {
@@ -252,8 +260,11 @@ impl Rows {
 
     fn render_dead(&self, session: &Session) -> Markup {
         // The checkboxes replace any selection in the URL.
-        let params = self.search.params().iter();
-        let params = params.filter(|(name, _)| *name != "dead_letter");
+        let params = self
+            .search
+            .params()
+            .iter()
+            .filter(|(name, _)| *name != "dead_letter");
         let cells = |item: &RowMatch, dead: &DeadDelivery| {
             let id = &item.row.id;
             let route = item.row.display_route(&dead.route);

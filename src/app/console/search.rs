@@ -170,7 +170,8 @@ impl Search {
 
     /// Describes every parameter except the state, for the audit log and the confirmation page.
     pub(super) fn describe(&self) -> Vec<String> {
-        let (dead_letters, ids) = (&self.filter.dead_letters, &self.filter.ids);
+        let dead_letters = &self.filter.dead_letters;
+        let ids = &self.filter.ids;
         let rows = match (dead_letters.as_slice(), ids.as_slice()) {
             ([], []) => None,
             ([], [id]) => Some(format!("row {id}")),
@@ -178,9 +179,11 @@ impl Search {
             ([(_, row, route)], _) => Some(format!("row {row} to {route}")),
             (selected, _) => Some(format!("{} dead letters", selected.len())),
         };
-        let others = self.params.iter();
-        let others = others.filter(|(name, _)| !matches!(*name, "id" | "dead_letter" | "state"));
-        let others = others.map(|(name, value)| format!("{name} {value}"));
+        let others = self
+            .params
+            .iter()
+            .filter(|(name, _)| !matches!(*name, "id" | "dead_letter" | "state"))
+            .map(|(name, value)| format!("{name} {value}"));
         rows.into_iter().chain(others).collect()
     }
 }
@@ -210,7 +213,8 @@ pub(super) async fn find_row_or_key(
 }
 
 async fn has_row(console: &Console, id: &str) -> Result<bool> {
-    let (outboxes, ids) = (console.outboxes().await?, StoredId::candidates(id));
+    let outboxes = console.outboxes().await?;
+    let ids = StoredId::candidates(id);
     for outbox in &outboxes.handles {
         if !outbox.store.summaries(&ids).await?.is_empty() {
             return Ok(true);

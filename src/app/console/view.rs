@@ -69,8 +69,9 @@ pub(super) trait View: Sized + Send {
 /// Serves `V` as HTML at `path` and as JSON at `api`.
 pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Arc<Console>> {
     let json = async |State(console): State<Arc<Console>>, _: Session, fields: Fields| {
-        let view = load::<V>(&console, &fields).await;
-        let view = view.map_err(HttpError::into_json)?;
+        let view = load::<V>(&console, &fields)
+            .await
+            .map_err(HttpError::into_json)?;
         Ok::<_, Response>(json_response(&view.to_json()))
     };
     Router::new()
@@ -255,8 +256,12 @@ pub(super) fn button(href: &str, text: &str) -> Markup {
 /// Formats a count with thousands separators, and a `+` suffix if it is a lower bound.
 pub(super) fn format_count(number: u64, truncated: bool) -> String {
     let digits = number.to_string();
-    let groups = digits.as_bytes().rchunks(3).rev();
-    let groups: Vec<_> = groups.map(String::from_utf8_lossy).collect();
+    let groups: Vec<_> = digits
+        .as_bytes()
+        .rchunks(3)
+        .rev()
+        .map(String::from_utf8_lossy)
+        .collect();
     let suffix = if truncated { "+" } else { "" };
     format!("{}{suffix}", groups.join("\u{202f}"))
 }

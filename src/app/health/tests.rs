@@ -44,7 +44,8 @@ struct TestServer {
 
 impl TestServer {
     async fn start() -> Self {
-        let (brokers, mut workers) = (<[FakeBroker; 2]>::default(), Workers::default());
+        let brokers = <[FakeBroker; 2]>::default();
+        let mut workers = Workers::default();
         for (name, broker) in ["amqp", "second"].into_iter().zip(brokers.clone()) {
             workers.add(
                 name,

@@ -22,7 +22,8 @@ impl Outbox {
     /// Abort the transaction after [`Error::Store`]. Returns [`Error::Unsupported`] if `session`
     /// has no open transaction, and on a standalone server, which stores no rows.
     pub async fn cancel(&self, session: &mut ClientSession, id: &RowId) -> Result<Cancellation> {
-        let (inner, store) = (&self.inner, &self.inner.store);
+        let inner = &self.inner;
+        let store = &self.inner.store;
         if self.is_inline() {
             let reason = "stores no rows, so events cannot be cancelled";
             return Err(Error::standalone(&inner.database, reason));

@@ -143,7 +143,8 @@ impl Drop for TransactionGuard {
         if !self.is_finished
             && let Ok(runtime) = Handle::try_current()
         {
-            let (session, collection) = (self.session.clone(), self.collection.clone());
+            let session = self.session.clone();
+            let collection = self.collection.clone();
             runtime.spawn(abort_dropped(session, collection, self.timeout));
         }
     }

@@ -83,11 +83,13 @@ impl Outbox {
     where
         F: FnMut(&mut Document, &mut Document) -> Result<()>,
     {
-        let (id, input) = (id.into(), input.into());
+        let id = id.into();
+        let input = input.into();
         for attempt in 0..MAX_ATTEMPTS {
             let entity = self.find(equals("_id", &id)).await?;
             let origin = entity.ok_or_else(|| self.not_found(&id))?;
-            let (mut state, mut trailers) = (origin.clone(), Document::new());
+            let mut state = origin.clone();
+            let mut trailers = Document::new();
             update(&mut state, &mut trailers)?;
             state.insert("_id", id.clone());
             let field = self.version_field();

@@ -68,20 +68,27 @@ impl Builder<Database> {
         + Sync
         + 'static,
     ) -> Self {
-        let (name, handler, context) = (name.into(), Arc::new(handler), self.context.0.subscribe());
+        let name = name.into();
+        let handler = Arc::new(handler);
+        let context = self.context.0.subscribe();
         let consumer = name.clone();
         self.consume(name, pattern, move |message| {
-            let (consumer, handler) = (consumer.clone(), handler.clone());
+            let consumer = consumer.clone();
+            let handler = handler.clone();
             let mut context = context.clone();
             async move {
-                let context = context.wait_for(Option::is_some).await;
-                let context = context.ok().and_then(|context| context.clone());
-                let context = context.and_then(|(outbox, inbox)| Some((outbox.upgrade()?, inbox)));
+                let context = context
+                    .wait_for(Option::is_some)
+                    .await
+                    .ok()
+                    .and_then(|context| context.clone())
+                    .and_then(|(outbox, inbox)| Some((outbox.upgrade()?, inbox)));
                 let Some((inner, inbox)) = context else {
                     return Err(BatchError::unavailable("the outbox is closed").into());
                 };
                 let has_run = Arc::new(AtomicBool::new(false));
-                let (tx_inbox, ran) = (inbox.clone(), has_run.clone());
+                let tx_inbox = inbox.clone();
+                let ran = has_run.clone();
                 let body = async move |tx: &mut Transaction| -> Result<(), BoxError> {
                     let key = dedup_key(&consumer, &message)?;
                     if !tx_inbox.insert_key(tx.session(), &key).await? {

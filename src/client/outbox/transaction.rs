@@ -166,8 +166,9 @@ impl Transaction {
                 continue;
             }
             let (outbox, event, id) = self.unwritten.remove(index);
-            let staged = outbox.write_row(&mut self.session, event, id, self.bypass_limit);
-            let staged = staged.await?;
+            let staged = outbox
+                .write_row(&mut self.session, event, id, self.bypass_limit)
+                .await?;
             self.staged.extend(staged.map(|staged| (outbox, staged)));
         }
         Ok(())

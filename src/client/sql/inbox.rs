@@ -165,13 +165,11 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         + 'static,
     ) -> Self {
         self.needs_inbox = true;
-        let (name, table) = (
-            name.into(),
-            TableName {
-                schema: None,
-                table: DEFAULT_TABLE.into(),
-            },
-        );
+        let name = name.into();
+        let table = TableName {
+            schema: None,
+            table: DEFAULT_TABLE.into(),
+        };
         let shared = Arc::new((
             name.clone(),
             handler_budget(&self.database),

@@ -80,7 +80,8 @@ impl Serializer for ValueSerializer {
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> Result<Value> {
-        let (subtype, bytes) = (BinarySubtype::Generic, bytes.to_vec());
+        let subtype = BinarySubtype::Generic;
+        let bytes = bytes.to_vec();
         scalar(Binary { subtype, bytes })
     }
 

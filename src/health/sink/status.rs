@@ -164,7 +164,8 @@ impl OutboxCounts {
         let toa = store.toa_outbox().await?;
         // Each of the other counts would scan all the rows that Toa retains.
         let is_indexed = toa.is_none_or(|it| it.has_our_indexes);
-        let (mut partial, mut unregistered_dead) = (BacklogStats::default(), BTreeMap::new());
+        let mut partial = BacklogStats::default();
+        let mut unregistered_dead = BTreeMap::new();
         if is_indexed {
             partial = store.stats(RowFilter::Partial, max).await?;
             unregistered_dead = count_unregistered_dead(store, sinks).await?;
@@ -278,8 +279,11 @@ async fn count_unroutable(
     }
 
     // Rows store the name in this form. A sink without partitions is expected to have a consumer.
-    let expected = registry.consumers(&sink.sink).expected();
-    let expected: Vec<_> = expected.map(|name| sanitize_error(name)).collect();
+    let expected: Vec<_> = registry
+        .consumers(&sink.sink)
+        .expected()
+        .map(|name| sanitize_error(name))
+        .collect();
     let partitions: Vec<_> = expected.iter().map(|name| &**name).chain([""]).collect();
     let counts = store.count_dropped(&sink.sink, &partitions, MAX_COUNT);
     Ok(BTreeMap::from_iter(counts.await?))
@@ -306,10 +310,10 @@ impl SinkStatus {
             .filter(|entry| !membership.is_covered(&sink.outbox, &entry.route))
             .map(|entry| entry.route.label.to_string())
             .collect();
-        let serving = routes
+        let mut serving: BTreeSet<&str> = routes
             .iter()
-            .flat_map(|registration| membership.served_by(&sink.outbox, &registration.route));
-        let mut serving: BTreeSet<&str> = serving.collect();
+            .flat_map(|registration| membership.served_by(&sink.outbox, &registration.route))
+            .collect();
         // A discovering sidecar claims the routes of a new outbox only once it has a row.
         let record = snapshot.outbox(&sink.outbox);
         let is_unused = outstanding.rows == 0 && record.is_none_or(|it| !it.is_used());
@@ -331,7 +335,7 @@ impl SinkStatus {
             !is_replaced && orphaned.iter().all(|it| it != label)
         };
         let reported = snapshot.issues(&sink.outbox, &sink.sink, membership);
-        let mut used = Vec::from_iter(routes.iter().map(|it| it.route.clone()));
+        let mut used: Vec<_> = routes.iter().map(|it| it.route.clone()).collect();
         retain_used(&mut used, &counts.unused);
         let selectors = snapshot.live_selectors(&sink.sink, membership);
         let is_selected = |selector: &&RouteId| snapshot.selects(selector, &sink.outbox);

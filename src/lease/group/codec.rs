@@ -62,8 +62,11 @@ pub(crate) fn apply(
         return Ok((Response::Unmatched, None));
     };
     let heartbeat_at = |id: &str| {
-        let members = stored.and_then(|it| it.get_array("members").ok());
-        let mut members = members.into_iter().flatten().filter_map(Bson::as_document);
+        let mut members = stored
+            .and_then(|it| it.get_array("members").ok())
+            .into_iter()
+            .flatten()
+            .filter_map(Bson::as_document);
         let is_renewed = matches!(request, Request::Heartbeat { id: sender } if **sender == *id);
         match members.find(|member| member.get_str("id").ok() == Some(id)) {
             Some(previous) if !is_renewed => previous.get("heartbeatAt").cloned(),

@@ -46,13 +46,16 @@ impl<'a> Owners<'a> {
             }
         };
         let prefix = route_name(outbox, RouteId::new(sink, NAMED_PREFIX));
-        let patterns = group.members.iter().flat_map(|member| {
-            let names = member
-                .routes
-                .range::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
-            names.take_while(|name| name.starts_with(&prefix))
-        });
-        let patterns = patterns.collect();
+        let patterns = group
+            .members
+            .iter()
+            .flat_map(|member| {
+                let names = member
+                    .routes
+                    .range::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
+                names.take_while(|name| name.starts_with(&prefix))
+            })
+            .collect();
         Self {
             group,
             preferred,
@@ -74,10 +77,8 @@ impl<'a> Owners<'a> {
         }
         // Ranks by id like `GroupState::slot`, so that equal members get their usual lanes.
         let rank = self.preferred.iter().filter(|it| *it.id < *member_id);
-        let (rank, count) = (
-            u8::try_from(rank.count()),
-            u8::try_from(self.preferred.len()),
-        );
+        let rank = u8::try_from(rank.count());
+        let count = u8::try_from(self.preferred.len());
         Slot::new(rank.ok()?, count.ok()?).filter(|_| self.prefers(member_id))
     }
 
@@ -98,8 +99,10 @@ fn widest<'a>(group: &'a GroupState, outbox: &str) -> Vec<(&'a Member, Vec<Route
     let prefix = route_name(outbox, "");
     let routes_of = |member: &Member| -> Vec<RouteId> {
         let from = (Bound::Included(&*prefix), Bound::Unbounded);
-        let names = member.routes.range::<str, _>(from);
-        let names = names.map_while(|name| name.strip_prefix(&prefix));
+        let names = member
+            .routes
+            .range::<str, _>(from)
+            .map_while(|name| name.strip_prefix(&prefix));
         names.filter_map(RouteId::parse).collect()
     };
     let served: Vec<Vec<RouteId>> = group.members.iter().map(routes_of).collect();
@@ -161,7 +164,8 @@ mod tests {
 
     /// Returns the members that own a cursor.
     fn owners(labels: [&[&str]; 3]) -> Vec<usize> {
-        let (group, outboxes) = (group(labels), outboxes());
+        let group = group(labels);
+        let outboxes = outboxes();
         let owns_cursor = |member: &usize| {
             let owners = |outbox: &String| Owners::new(&group, outbox, "hook", Order::Commit);
             outboxes
@@ -174,12 +178,15 @@ mod tests {
     #[test]
     fn key_order_splits_lanes_among_the_widest_members() {
         let slots = |labels: [&[&str]; 3], label: &str| {
-            let (group, route) = (group(labels), RouteId::new("hook", label));
+            let group = group(labels);
+            let route = RouteId::new("hook", label);
             let owners = Owners::new(&group, "outbox0", "hook", Order::Key);
             let route = route_name("outbox0", route).into();
             ["0", "1", "2"].map(|member| owners.slot(member, &route))
         };
-        let (old, new, other) = (["b"], ["a", "b"], ["b", "c"]);
+        let old = ["b"];
+        let new = ["a", "b"];
+        let other = ["b", "c"];
         let thirds = [0, 1, 2].map(|index| Slot::new(index, 3));
         assert_eq!(slots([&old, &old, &old], "b"), thirds);
         let halves = [Slot::new(0, 2), None, Slot::new(1, 2)];
@@ -209,7 +216,8 @@ mod tests {
 
     #[test]
     fn owner_covers_the_most_routes() {
-        let (old, new) = (["b"], ["a", "b"]);
+        let old = ["b"];
+        let new = ["a", "b"];
         assert_eq!(owners([&old, &old, &[]]), [0, 1]);
         assert_eq!(owners([&old, &new, &old]), [1]);
         assert_eq!(owners([&old, &["a"], &new]), [2]);

@@ -60,8 +60,11 @@ impl MembershipSnapshot {
     /// The last members of a retired sink are never evicted, so groups without a live member are
     /// returned only if there is no other.
     pub(crate) fn groups_for(&self, outbox: &str) -> Vec<(&str, &Group)> {
-        let groups = self.groups.iter().map(|(sink, group)| (&**sink, group));
-        let groups = groups.filter(|(_, group)| group.serving(outbox).next().is_some());
+        let groups = self
+            .groups
+            .iter()
+            .map(|(sink, group)| (&**sink, group))
+            .filter(|(_, group)| group.serving(outbox).next().is_some());
         let (live, dead): (Vec<_>, Vec<_>) = groups.partition(|(_, group)| group.live_count() > 0);
         if live.is_empty() { dead } else { live }
     }
@@ -117,9 +120,11 @@ impl MembershipSnapshot {
         let prefixes = [declaration_name(outbox, ""), route_name(outbox, "")];
         let members = self.groups.get(sink).into_iter().flat_map(Group::live);
         let declarations = members.filter_map(|member| {
-            let names = member.routes.iter();
-            let names = names.filter(|name| prefixes.iter().any(|it| name.starts_with(it)));
-            let names: Vec<_> = names.collect();
+            let names: Vec<_> = member
+                .routes
+                .iter()
+                .filter(|name| prefixes.iter().any(|it| name.starts_with(it)))
+                .collect();
             (!names.is_empty()).then_some(names)
         });
         declarations.collect::<BTreeSet<_>>().len()
@@ -162,7 +167,8 @@ impl Group {
 
     /// Returns the members that serve a route of the outbox.
     pub(crate) fn serving(&self, outbox: &str) -> impl Iterator<Item = &Member> {
-        let (prefix, members) = (route_name(outbox, ""), self.state.members.iter());
+        let prefix = route_name(outbox, "");
+        let members = self.state.members.iter();
         members.filter(move |member| member.routes.iter().any(|route| route.starts_with(&prefix)))
     }
 

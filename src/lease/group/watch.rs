@@ -94,8 +94,11 @@ impl GroupWatcher {
 
 /// Returns the fields whose changes matter. Heartbeats leave them unchanged.
 fn watched_fields(group: &Document) -> Document {
-    let members = group.get_array("members").into_iter().flatten();
-    let members = members.filter_map(Bson::as_document);
+    let members = group
+        .get_array("members")
+        .into_iter()
+        .flatten()
+        .filter_map(Bson::as_document);
     let members = Vec::from_iter(members.map(|it| doc! { "ackedEpoch": it.get("ackedEpoch") }));
     doc! { "protocol": group.get("protocol"), "epoch": group.get("epoch"), "members": members }
 }

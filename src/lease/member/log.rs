@@ -244,7 +244,8 @@ impl MembershipLog {
             return;
         };
         let previous = std::mem::replace(&mut self.held_until, until);
-        let (sink, now) = (&*self.sink, now.0.as_nanos() as u64);
+        let sink = &*self.sink;
+        let now = now.0.as_nanos() as u64;
         match until {
             Some(until) if previous != Some(until) => {
                 let until = until.0.as_nanos() as u64;
@@ -266,7 +267,8 @@ impl MembershipLog {
 
     pub(super) fn on_timing_change(&mut self, timing: Timing, is_slow: bool) {
         self.lease = timing.lease;
-        let (sink, lease) = (&*self.sink, format_duration(timing.lease));
+        let sink = &*self.sink;
+        let lease = format_duration(timing.lease);
         if is_slow {
             tracing::warn!(
                 sink,

@@ -99,7 +99,8 @@ impl RequestRunner {
             timeout = timeout.max(self.pace.max_latency());
         }
 
-        let (store, group) = (self.store.clone(), self.group.clone());
+        let store = self.store.clone();
+        let group = self.group.clone();
         let future = async move {
             let response = store.execute_request(&group, &request, timeout);
             let outcome = match tokio::time::timeout(timeout, response).await {
@@ -129,7 +130,8 @@ impl RequestRunner {
         self.probe.take_if(|probe| probe.id == finished.id);
         self.record_latency(&finished);
 
-        let (now, timing) = (BootInstant::now(), self.timing());
+        let now = BootInstant::now();
+        let timing = self.timing();
         match &finished.outcome {
             Ok(Response::Written(_)) => {
                 (self.last_reply, self.last_write) = (now, now);

@@ -44,7 +44,8 @@ impl Peers {
             previous.clear();
         }
         for member in peers {
-            let (heartbeat, lease) = (member.heartbeat, member.lease);
+            let heartbeat = member.heartbeat;
+            let lease = member.lease;
             let since = match previous.get(&member.id) {
                 Some(peer) if peer.heartbeat == heartbeat => peer.since,
                 _ => now,

@@ -120,7 +120,8 @@ fn read(protocol: &mut Protocol, millis: u64, document: &GroupState) -> Option<(
 
 #[test]
 fn joiner_waits_only_for_members_of_its_first_read() {
-    let (mut protocol, mut document) = (new_protocol(), peer_group(true));
+    let mut protocol = new_protocol();
+    let mut document = peer_group(true);
     assert_eq!(read(&mut protocol, 0, &document), None);
     assert_eq!(read(&mut protocol, 500, &document), None);
     document.members[0].heartbeat += 1;
@@ -134,7 +135,8 @@ fn joiner_waits_only_for_members_of_its_first_read() {
 
 #[test]
 fn joiner_evicts_dead_member_after_one_lease() {
-    let (mut protocol, document) = (new_protocol(), peer_group(true));
+    let mut protocol = new_protocol();
+    let document = peer_group(true);
     for millis in (0..6000).step_by(500) {
         assert_eq!(read(&mut protocol, millis, &document), None);
     }

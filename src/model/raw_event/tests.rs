@@ -32,7 +32,8 @@ fn parse(fields: Document) -> RawEvent {
 }
 
 fn bytes() -> bson::Binary {
-    let (subtype, bytes) = (BinarySubtype::Generic, vec![0, 255]);
+    let subtype = BinarySubtype::Generic;
+    let bytes = vec![0, 255];
     bson::Binary { subtype, bytes }
 }
 

@@ -308,7 +308,8 @@ impl RowState {
     }
 
     fn dead_letter(&mut self, route: &RouteId, attempt: Attempt, error: &str, at: Date) {
-        let (route, error) = (route.clone(), error.to_owned());
+        let route = route.clone();
+        let error = error.to_owned();
         self.dead.retain(|dead| dead.route != route);
         self.dead.push(DeadDelivery {
             route,
@@ -383,8 +384,11 @@ impl RowState {
         let dead = self.dead.iter().map(|it| (&it.route, it.attempt.replays));
         let skipped = self.skipped.iter().map(|it| (&it.route, it.replays));
         let reopened = self.reopened.iter().map(|(route, count)| (route, *count));
-        let counts = outstanding.chain(dead).chain(skipped).chain(reopened);
-        let counts = counts.filter_map(|(other, count)| (other == route).then_some(count));
+        let counts = outstanding
+            .chain(dead)
+            .chain(skipped)
+            .chain(reopened)
+            .filter_map(|(other, count)| (other == route).then_some(count));
         let replays = counts.max().unwrap_or(0) + 1;
         self.clear(route);
         self.push_delivery(route, Some(now.0), replays);

@@ -44,7 +44,8 @@ fn complete(registry: &RegisteredRoutes, updates: &[(RouteId, DeliveryUpdate)]) 
 
 #[test]
 fn row_is_published_from_its_due_time_until_the_snapshot_is_stale() {
-    let (registry, mut row) = (&registry(), new_row());
+    let registry = &registry();
+    let mut row = new_row();
     row.not_before = Some(Date(1100));
     let matches = |now| {
         Transition::Publish { registry }
@@ -68,7 +69,7 @@ fn row_records_its_routes() {
 fn routes_that_the_writer_does_not_serve_are_due_at_once() {
     let registry = registry().for_writer(|it| *it == route("hook"));
     let deliveries = complete(&registry, &[]).deliveries.unwrap();
-    let due = Vec::from_iter(deliveries.iter().map(|it| it.next_attempt_at));
+    let due: Vec<_> = deliveries.iter().map(|it| it.next_attempt_at).collect();
     assert_eq!(due, [Some(5000), Some(1000)]);
 }
 
@@ -91,14 +92,16 @@ fn row_can_be_discarded_until_it_is_finished() {
             .apply(&row, Date(2000))
             .is_some()
     };
-    let (attempt, error) = (Attempt::default(), "HTTP 422".into());
+    let attempt = Attempt::default();
+    let error = "HTTP 422".into();
     assert!(matches(DeliveryUpdate::Parked) && matches(DeliveryUpdate::Dead { attempt, error }));
     assert!(!matches(DeliveryUpdate::Delivered));
 }
 
 #[test]
 fn only_an_unroutable_delivery_is_discarded_as_one() {
-    let (attempt, partition) = (Attempt::default(), "tea".into());
+    let attempt = Attempt::default();
+    let partition = "tea".into();
     let updates = [
         (
             route("hook"),
@@ -108,7 +111,12 @@ fn only_an_unroutable_delivery_is_discarded_as_one() {
     ];
     let row = complete(&registry(), &updates);
     let discard = |sink| Transition::DiscardDropped(&route(sink)).apply(&row, Date(2000));
-    let causes = Vec::from_iter(discard("hook").unwrap().skipped.iter().map(|it| it.cause));
+    let causes: Vec<_> = discard("hook")
+        .unwrap()
+        .skipped
+        .iter()
+        .map(|it| it.cause)
+        .collect();
     assert_eq!(causes, [SkipCause::Filtered, SkipCause::Discarded]);
     assert_eq!(discard("log"), None);
 }

@@ -138,8 +138,10 @@ impl Watermark {
             // An unreadable outbox may have rows.
             store.has_rows().await.unwrap_or(true).then_some(name)
         };
-        let names = stream::iter(log.list_names().await?).map(keep_non_empty);
-        let names = names.buffered(CONCURRENCY).filter_map(ready);
+        let names = stream::iter(log.list_names().await?)
+            .map(keep_non_empty)
+            .buffered(CONCURRENCY)
+            .filter_map(ready);
         Ok(Self {
             start,
             non_empty: names.collect().await,

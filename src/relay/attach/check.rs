@@ -145,7 +145,10 @@ impl DryRun<'_> {
         {
             shared.push((IssueKind::Database, error));
         }
-        let mut all = Vec::from_iter(shared.into_iter().map(|(kind, error)| (None, kind, error)));
+        let mut all: Vec<_> = shared
+            .into_iter()
+            .map(|(kind, error)| (None, kind, error))
+            .collect();
         for checked in &self.outboxes {
             for (kind, error) in self.outbox_failures(checked).await {
                 all.push((Some(checked.store.outbox().to_owned()), kind, error));
@@ -155,7 +158,8 @@ impl DryRun<'_> {
     }
 
     fn requests(&self) -> Vec<RegistrationRequest> {
-        let (settings, mut requests) = (self.settings, Vec::new());
+        let settings = self.settings;
+        let mut requests = Vec::new();
         let outboxes = self.outboxes.iter();
         let outboxes = Vec::from_iter(outboxes.map(|it| (it.store.outbox(), it.routes)));
         for &(sink, options) in &self.sinks {
@@ -171,7 +175,8 @@ impl DryRun<'_> {
     }
 
     async fn outbox_failures(&self, checked: &CheckedOutbox<'_>) -> Vec<(IssueKind, Error)> {
-        let (store, ordered_sink) = (checked.store, checked.ordered_sink.as_deref());
+        let store = checked.store;
+        let ordered_sink = checked.ordered_sink.as_deref();
         let mut failures = Vec::new();
         if let Err(error) = routes(checked.component, checked.routes, self.snapshot) {
             failures.push((IssueKind::Unattached, error));

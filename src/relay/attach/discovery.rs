@@ -87,19 +87,26 @@ impl Discovery {
         attacher: &mut Attacher,
         selector: impl Fn(&str) -> Selector,
     ) -> Result<(Activation, Found)> {
-        let (database, snapshot) = (attacher.database().clone(), attacher.cache.snapshot());
+        let database = attacher.database().clone();
+        let snapshot = attacher.cache.snapshot();
         check::formats(&database, &snapshot).await?;
         let request = |Worker { name, options, .. }: &Worker| {
             let routes = vec![selector(name).to_route(name)];
             registration::request(name, options, None, routes, &attacher.settings)
         };
-        let requests = Vec::from_iter(attacher.workers.iter().map(|worker| request(worker)));
+        let requests: Vec<_> = attacher
+            .workers
+            .iter()
+            .map(|worker| request(worker))
+            .collect();
         check::orders(&requests, &snapshot)?;
         // Watermarks stand in for the cursors that do not exist yet, so they too must precede the
         // registration.
         let workers = attacher.workers.iter();
-        let ordered = workers.filter(|it| it.options.order.has_cursor());
-        let ordered: Vec<_> = ordered.map(|sink| sink.name.clone()).collect();
+        let ordered: Vec<_> = workers
+            .filter(|it| it.options.order.has_cursor())
+            .map(|sink| sink.name.clone())
+            .collect();
         if let Some(sink) = ordered.first() {
             check::streams(&database, sink).await?;
         }
@@ -117,7 +124,8 @@ impl Discovery {
             if is_passed_over && snapshot.newer_format(&outbox).is_none() {
                 // Without a manifest, the rows that this finishes would pass for someone's history.
                 let store = open_store(&database, component);
-                let (registry, retention) = (&attacher.cache.registry, attacher.settings.retention);
+                let registry = &attacher.cache.registry;
+                let retention = attacher.settings.retention;
                 registry
                     .write_manifest(&*store, &snapshot, Author::Discovery, retention)
                     .await?;
@@ -133,7 +141,8 @@ impl Discovery {
 
     /// Returns the outboxes that are not prepared yet. Logs each skipped one once.
     pub(crate) async fn find(&self, attacher: &Attacher) -> Result<Found> {
-        let (database, snapshot) = (attacher.database(), attacher.cache.snapshot());
+        let database = attacher.database();
+        let snapshot = attacher.cache.snapshot();
         let is_known = |name: &str| {
             lock(&self.prepared).contains(name)
                 || lock(&self.unmatched).get(name).is_some_and(|known| {
@@ -145,7 +154,8 @@ impl Discovery {
         let is_local = |sink: &String| attacher.workers.iter().any(|it| *it.name == **sink);
         let mut found = Found::default();
         for outbox in discover(database, is_known).await? {
-            let (name, component) = (outbox.component.outbox_name(), outbox.component);
+            let name = outbox.component.outbox_name();
+            let component = outbox.component;
             match outbox.sidecar_skip_reason {
                 None => found.components.push(component),
                 Some(SkipReason::Renamed(renamed)) => {
@@ -186,7 +196,8 @@ impl Discovery {
         found: Found,
         routes: impl Fn(&Component) -> Result<Routes>,
     ) -> (Vec<PlannedOutbox>, Vec<AttachFailure>) {
-        let (mut outboxes, mut failures) = (Vec::new(), found.failures);
+        let mut outboxes = Vec::new();
+        let mut failures = found.failures;
         // The cached snapshot may lack the component name that a new outbox's writer declared.
         if !found.components.is_empty()
             && let Err(error) = attacher.cache.refresh().await
@@ -194,7 +205,8 @@ impl Discovery {
             failures.push(error.into());
             return (outboxes, failures);
         }
-        let (snapshot, starting) = (&attacher.cache.snapshot(), &found.starting);
+        let snapshot = &attacher.cache.snapshot();
+        let starting = &found.starting;
         let prepare = |component| {
             let planned =
                 routes(component).and_then(|routes| attacher.plan_if_routed(component, routes));
@@ -206,7 +218,7 @@ impl Discovery {
                 Ok::<_, Error>(planned)
             }
         };
-        let prepared = Vec::from_iter(found.components.iter().map(prepare));
+        let prepared: Vec<_> = found.components.iter().map(prepare).collect();
         let results: Vec<_> = stream::iter(prepared).buffered(CONCURRENCY).collect().await;
         for (component, result) in found.components.iter().zip(results) {
             let name = component.outbox_name();

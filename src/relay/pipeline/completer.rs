@@ -95,7 +95,8 @@ impl Completer {
         mut receiver: mpsc::UnboundedReceiver<Vec<Completion>>,
         drained: CancellationToken,
     ) {
-        let (mut batch, mut rejected) = (Batch::default(), RejectedQueue::default());
+        let mut batch = Batch::default();
+        let mut rejected = RejectedQueue::default();
         let mut buffer = Vec::with_capacity(BATCH_SIZE);
         loop {
             let is_drained = drained.is_cancelled() && receiver.is_empty();
@@ -106,8 +107,10 @@ impl Completer {
                 (PARTIAL_LINGER, self.linger)
             };
             let is_blocked = rejected.is_full();
-            let due = (!is_blocked).then(|| batch.take_due(partial_linger, batch_linger));
-            let (due, is_retry_due) = (due.flatten(), rejected.is_due());
+            let due = (!is_blocked)
+                .then(|| batch.take_due(partial_linger, batch_linger))
+                .flatten();
+            let is_retry_due = rejected.is_due();
             if due.is_some() || is_retry_due {
                 let mut write = pin!(async {
                     if let Some(completions) = due {
@@ -132,9 +135,12 @@ impl Completer {
             if is_drained {
                 return;
             }
-            let deadline = batch.next_deadline(partial_linger, batch_linger);
-            let deadline = deadline.filter(|_| !is_blocked).into_iter();
-            let deadline = deadline.chain(rejected.retry_at()).min();
+            let deadline = batch
+                .next_deadline(partial_linger, batch_linger)
+                .filter(|_| !is_blocked)
+                .into_iter()
+                .chain(rejected.retry_at())
+                .min();
             tokio::select! {
                 biased;
                 _ = receiver.recv_many(&mut buffer, BATCH_SIZE), if !receiver.is_closed() || !receiver.is_empty() => {
@@ -157,7 +163,8 @@ impl Completer {
                 batch.push_ready(completion);
                 continue;
             }
-            let (routes, unattempted) = (completion.attempts.routes, completion.unattempted());
+            let routes = completion.attempts.routes;
+            let unattempted = completion.unattempted();
             let is_last = claims.mark_sent(&completion.row, routes, unattempted);
             if !unattempted.is_empty() && completion.reread_in.is_none() {
                 self.timer.wake();
@@ -171,7 +178,8 @@ impl Completer {
             if is_last {
                 batch.push_ready(completion);
             } else {
-                let (row, now) = (completion.row.clone(), Instant::now());
+                let row = completion.row.clone();
+                let now = Instant::now();
                 batch.partial_since.get_or_insert(now);
                 batch.partial.insert(row, (now, completion));
             }
@@ -242,7 +250,9 @@ impl Completer {
     ///
     /// Sets the operation's error on a transient failure. The caller must clear it.
     async fn complete(&self, batch: &[&Completion]) -> Vec<(RowRef, bool)> {
-        let (mut chunks, mut refused, mut backoff) = (vec![batch], Vec::new(), retry_delays());
+        let mut chunks = vec![batch];
+        let mut refused = Vec::new();
+        let mut backoff = retry_delays();
         while let Some(chunk) = chunks.pop() {
             match (self.try_complete(chunk).await, chunk) {
                 (Ok(true), _) => {}
@@ -274,7 +284,8 @@ impl Completer {
 
     /// Runs the updates. Returns `false` if the server may have refused them for a stale snapshot.
     async fn try_complete(&self, batch: &[&Completion]) -> Result<bool> {
-        let (outbox, snapshot) = (self.store.outbox(), self.registry.fresh_snapshot().await?);
+        let outbox = self.store.outbox();
+        let snapshot = self.registry.fresh_snapshot().await?;
         let mut registry = snapshot.registered_routes(outbox, &self.routes);
         if batch.iter().all(|it| it.outcome.by_writer) {
             registry = registry.for_writer(|route| self.routes.index_of(route).is_some());
@@ -283,7 +294,10 @@ impl Completer {
         // wrong place. They stay outstanding for the instances that follow the declaration.
         let served = snapshot.served(outbox, &self.routes);
         let (mut finished, mut groups) = self.group(batch, served, &registry);
-        let rows = Vec::from_iter(finished.iter().flat_map(|it| it.rows.iter().cloned()));
+        let rows: Vec<_> = finished
+            .iter()
+            .flat_map(|it| it.rows.iter().cloned())
+            .collect();
         let publish = Transition::Publish {
             registry: &registry,
         };
@@ -305,7 +319,8 @@ impl Completer {
         served: RouteSet,
         registry: &RegisteredRoutes,
     ) -> (Vec<UpdateGroup>, Vec<UpdateGroup>) {
-        let (mut by_outcome, mut by_updates) = (HashMap::new(), HashMap::new());
+        let mut by_outcome = HashMap::new();
+        let mut by_updates = HashMap::new();
         let mut groups: Vec<(bool, UpdateGroup)> = Vec::new();
         // The cheap update comes first, so it must not finish the end of a run without its start.
         let mut unfinished_run = None;
@@ -323,7 +338,8 @@ impl Completer {
                     && registered.all(|entry| self.is_done(&outcome, &entry.route));
                 let key = (is_finished, self.route_updates(&outcome, registry));
                 Some(*by_updates.entry(key).or_insert_with_key(|(_, updates)| {
-                    let (rows, updates) = (Vec::new(), updates.clone());
+                    let rows = Vec::new();
+                    let updates = updates.clone();
                     groups.push((is_finished, UpdateGroup { rows, updates }));
                     groups.len() - 1
                 }))
@@ -334,8 +350,10 @@ impl Completer {
                 unfinished_run = (!*is_finished).then_some(ack).or(unfinished_run);
             }
         }
-        let finished = groups.extract_if(.., |(is_finished, _)| *is_finished);
-        let finished = finished.map(|(_, group)| group).collect();
+        let finished = groups
+            .extract_if(.., |(is_finished, _)| *is_finished)
+            .map(|(_, group)| group)
+            .collect();
         (finished, groups.into_iter().map(|it| it.1).collect())
     }
 
@@ -369,9 +387,9 @@ impl Completer {
             .iter()
             .map(|route| (route, DeliveryUpdate::Delivered));
         let indexed = done.chain(outcome.failures.iter().cloned());
-        let updates = indexed
-            .filter_map(|(route, update)| Some((self.routes.list.get(route)?.id.clone(), update)));
-        let mut updates: Vec<_> = updates.collect();
+        let mut updates: Vec<_> = indexed
+            .filter_map(|(route, update)| Some((self.routes.list.get(route)?.id.clone(), update)))
+            .collect();
         let Some(EventKey::Named(name)) = &outcome.event else {
             return updates;
         };
@@ -415,7 +433,7 @@ fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
         round.or_default().push(completion);
         *next += 1;
     }
-    let mut rounds = Vec::from_iter(rounds.into_values());
+    let mut rounds: Vec<_> = rounds.into_values().collect();
     for round in &mut rounds {
         round.sort_by_key(|it| ack_id(it));
     }

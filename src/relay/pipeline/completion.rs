@@ -125,8 +125,10 @@ impl Completion {
 
     pub(super) fn written(&self, is_refused: bool) -> Written {
         let failures = self.outcome.failures.iter();
-        let dead = failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Dead { .. }));
-        let dead = dead.map(|(route, _)| *route).collect();
+        let dead = failures
+            .filter(|(_, update)| matches!(update, DeliveryUpdate::Dead { .. }))
+            .map(|(route, _)| *route)
+            .collect();
         if is_refused {
             Written::Refused
         } else if self.outstanding().difference(dead).is_empty() {
@@ -188,9 +190,10 @@ impl Completion {
     /// Returns the attempts that were used up, leaving out those that were skipped or postponed.
     pub(super) fn spent_attempts(&self) -> Attempts {
         let failures = self.outcome.failures.iter();
-        let postponed =
-            failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Postponed { .. }));
-        let postponed = postponed.map(|(route, _)| *route).collect();
+        let postponed = failures
+            .filter(|(_, update)| matches!(update, DeliveryUpdate::Postponed { .. }))
+            .map(|(route, _)| *route)
+            .collect();
         self.attempts
             .restrict(self.outcome.routes().difference(postponed))
     }
@@ -202,7 +205,8 @@ impl Completion {
             .difference(other.attempts.routes)
             .union(unreported);
         self.attempts.merge(&other.attempts);
-        let (outcome, later) = (&mut self.outcome, other.outcome);
+        let outcome = &mut self.outcome;
+        let later = other.outcome;
         outcome.done = outcome.done.union(later.done);
         outcome.failures.extend(later.failures);
         outcome.by_writer &= later.by_writer;

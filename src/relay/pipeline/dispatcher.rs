@@ -192,11 +192,16 @@ impl Dispatcher {
         if let Err(error) = snapshot.check_format(outbox) {
             return tracing::error!(%error, "stopped serving the outbox");
         }
-        let withheld = self.routes.ids(RouteSet::all().difference(served));
-        let withheld: BTreeSet<&str> = withheld.iter().map(|route| &*route.sink).collect();
+        let withheld: BTreeSet<&str> = self
+            .routes
+            .ids(RouteSet::all().difference(served))
+            .iter()
+            .map(|route| &*route.sink)
+            .collect();
         let records = snapshot.records(outbox);
         for record in records.iter().filter(|it| withheld.contains(&*it.sink)) {
-            let (sink, option) = (&record.sink, snapshot.names([]).get(outbox).option());
+            let sink = &record.sink;
+            let option = snapshot.names([]).get(outbox).option();
             tracing::warn!(
                 outbox = self.store.name(),
                 sink,
@@ -295,7 +300,8 @@ impl Dispatcher {
         candidate: &Candidate,
         source: Source<'_>,
     ) -> RouteSet {
-        let (row, routes) = (&candidate.row, candidate.keyed_routes(sink));
+        let row = &candidate.row;
+        let routes = candidate.keyed_routes(sink);
         let (Some(sequencer), Some(lease)) = (&sink.sequencer, candidate.lease_for(routes)) else {
             return routes;
         };
@@ -329,11 +335,15 @@ impl Dispatcher {
     /// for. A numbered row is only offered to key-ordered sinks.
     pub(crate) fn dispatch(&self, candidates: &[Candidate], source: Source<'_>) -> usize {
         let is_fresh = !matches!(source, Source::Pump(_));
-        let mut intakes = Vec::from_iter(self.sinks.iter().map(|sink| Intake {
-            is_available: sink.worker.driver.is_available(),
-            keys: sink.sequencer.as_ref().map(|it| lock(&it.keys)),
-            job: JobBuilder::new(sink, is_fresh),
-        }));
+        let mut intakes: Vec<_> = self
+            .sinks
+            .iter()
+            .map(|sink| Intake {
+                is_available: sink.worker.driver.is_available(),
+                keys: sink.sequencer.as_ref().map(|it| lock(&it.keys)),
+                job: JobBuilder::new(sink, is_fresh),
+            })
+            .collect();
         let (mut claims, mut count) = (self.in_flight.lock(), 0);
         for candidate in candidates {
             if count > 0 && !is_ready(&intakes, candidate) {
@@ -349,7 +359,8 @@ impl Dispatcher {
             if routes.is_empty() {
                 continue;
             }
-            let (attempts, mut is_duplicate) = (candidate.attempts.restrict(routes), true);
+            let attempts = candidate.attempts.restrict(routes);
+            let mut is_duplicate = true;
             let leased = candidate.leases.iter().any(|lease| !lease.by_writer);
             claims.claim(&candidate.row.to_ref(), &attempts, source, leased, |free| {
                 is_duplicate = false;
@@ -363,7 +374,10 @@ impl Dispatcher {
         }
         drop(claims);
         // Release every lock first, because a job that cannot be sent drops its permit.
-        let jobs = Vec::from_iter(intakes.into_iter().filter_map(|it| it.job.build()));
+        let jobs: Vec<_> = intakes
+            .into_iter()
+            .filter_map(|it| it.job.build())
+            .collect();
         jobs.into_iter().for_each(|job| job.send());
         let sequencers = self.sinks.iter().filter_map(|sink| sink.sequencer.as_ref());
         sequencers.for_each(|sequencer| sequencer.offered.notify_one());
@@ -374,7 +388,8 @@ impl Dispatcher {
     /// all are slow. Returns `false` if no sink is available. Cancel safe.
     pub(crate) async fn wait_capacity(&self, candidate: &Candidate) -> bool {
         self.in_flight.wait_capacity().await;
-        let (mut routes, mut sequencers) = (leased_routes(&candidate.leases), Vec::new());
+        let mut routes = leased_routes(&candidate.leases);
+        let mut sequencers = Vec::new();
         for sink in &self.sinks {
             if let (Some(sequencer), Some(key)) = (&sink.sequencer, candidate.key_for(sink)) {
                 routes = routes.difference(sink.routes);

@@ -243,7 +243,8 @@ impl Driver {
     /// Keeps [`availability`](Self::availability) current as the sink's readiness changes and
     /// backoffs elapse. Never returns.
     pub(crate) async fn monitor(&self) {
-        let (mut readiness, mut availability) = (self.readiness.clone(), self.availability());
+        let mut readiness = self.readiness.clone();
+        let mut availability = self.availability();
         loop {
             let probe_at = self.notify();
             let readiness_changed = async { readiness.as_mut()?.changed().await.ok() };
@@ -374,7 +375,9 @@ impl Driver {
             return Err(Blocked::Busy(now));
         }
 
-        let (mut size, mut bytes, mut load) = (0, 0, Load::default());
+        let mut size = 0;
+        let mut bytes = 0;
+        let mut load = Load::default();
         for (message, added) in messages.take(capacity) {
             let used = partition.load + load;
             let is_full = used.messages >= self.partition_share.messages
@@ -581,7 +584,8 @@ impl Driver {
             has_metrics,
             ..
         } = state.partitions.entry(name);
-        let (sink, partition) = (self.name(), (name != WHOLE_SINK).then_some(name));
+        let sink = self.name();
+        let partition = (name != WHOLE_SINK).then_some(name);
 
         match signal {
             Signal::Recovered => {
@@ -770,7 +774,8 @@ impl Driver {
         if *self.pause_state.borrow() != PauseState::Running {
             return;
         }
-        let (sink, circuit) = (self.name(), &pause.circuit);
+        let sink = self.name();
+        let circuit = &pause.circuit;
         tracing::error!(
             sink,
             circuit,
@@ -840,7 +845,8 @@ impl Slot<'_> {
         batch: &[Message],
         result: Option<Result<Vec<Outcome>, BatchError>>,
     ) -> Result<Vec<Outcome>, BatchError> {
-        let (driver, now) = (self.driver, Instant::now());
+        let driver = self.driver;
+        let now = Instant::now();
         let state = &mut *lock(&driver.state);
         let mut ended = self.end(state, now);
         let name = &self.partition;
@@ -856,7 +862,8 @@ impl Slot<'_> {
 
         let is_mixed = batch.iter().any(|it| it.partition() != name);
         if is_mixed && let Err(error) = &result {
-            let (sink, reason) = (driver.name(), error.to_string());
+            let sink = driver.name();
+            let reason = error.to_string();
             tracing::debug!(sink, reason, "mixed batch failed, splitting it");
             return Err(BatchError::Failed(reason));
         }
@@ -880,7 +887,9 @@ impl Slot<'_> {
             && batch.len() > 1
         {
             partition.shrink(batch.len());
-            let (sink, messages, batch_size) = (driver.name(), batch.len(), partition.batch_size);
+            let sink = driver.name();
+            let messages = batch.len();
+            let batch_size = partition.batch_size;
             state.log_throttle.log_similar(reason, |count| {
                 tracing::warn!(
                     sink,

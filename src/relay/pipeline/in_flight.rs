@@ -397,7 +397,8 @@ impl Claims<'_> {
         leased: bool,
         acquire: impl FnOnce(RouteSet) -> RouteSet,
     ) -> RouteSet {
-        let (state, none) = (&mut *self.state, RouteSet::default());
+        let state = &mut *self.state;
+        let none = RouteSet::default();
         match source {
             Source::Listener if !state.accept_streamed(id) => return none,
             Source::Pump(read) if read.started_at < state.min_valid_read => return none,

@@ -153,9 +153,11 @@ impl InFlightLimit {
 
 impl State {
     fn admits(&self, is_fresh: bool) -> bool {
-        let (capacity, total, backlog) = (self.capacity, self.total, self.backlog);
-        let (backlog_rows, backlog_bytes) =
-            ((capacity.rows * 3 / 4).max(1), capacity.bytes / 4 * 3);
+        let capacity = self.capacity;
+        let total = self.total;
+        let backlog = self.backlog;
+        let backlog_rows = (capacity.rows * 3 / 4).max(1);
+        let backlog_bytes = capacity.bytes / 4 * 3;
         let has_bytes = if is_fresh {
             // The backlog's excess must not use up the reserve.
             total.bytes - backlog.bytes.saturating_sub(backlog_bytes) < capacity.bytes

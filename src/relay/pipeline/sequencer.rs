@@ -58,7 +58,8 @@ pub(crate) fn load(
     routes: &Routes,
     now: i64,
 ) -> Result<Loaded<Sendable>, String> {
-    let (mut attempts, mut error) = (Attempts::default(), None);
+    let mut attempts = Attempts::default();
+    let mut error = None;
     match remaining {
         RemainingRoutes::All => attempts = Attempts::first(lease.routes),
         RemainingRoutes::Only(deliveries) => {

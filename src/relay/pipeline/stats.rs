@@ -52,7 +52,8 @@ pub(crate) struct StatsCollector(Arc<Mutex<BTreeMap<Key, Bucket>>>);
 impl StatsCollector {
     /// Counts a batch that was sent. `outcomes` is empty if the batch failed as a whole.
     pub(super) fn record_batch(&self, sink: &Arc<str>, batch: &[Message], outcomes: &[Outcome]) {
-        let (now, mut counts) = (now_millis(), Counts::default());
+        let now = now_millis();
+        let mut counts = Counts::default();
         for (message, outcome) in batch.iter().zip(outcomes) {
             if *outcome == Outcome::Delivered {
                 counts.delivered += 1;
@@ -208,7 +209,8 @@ mod tests {
 
     #[test]
     fn only_changed_minutes_are_written_with_cumulative_counts() {
-        let (collector, sink) = (StatsCollector::default(), Arc::<str>::from("shop"));
+        let collector = StatsCollector::default();
+        let sink = Arc::<str>::from("shop");
         collector.record_lag("shop", Duration::ZERO);
         assert!(collector.unwritten().is_empty());
 
@@ -225,7 +227,8 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_while_writes_fail() {
-        let (collector, sink) = (StatsCollector::default(), Arc::<str>::from("shop"));
+        let collector = StatsCollector::default();
+        let sink = Arc::<str>::from("shop");
         for minute in 0..1000 {
             collector.record(&sink, minute * MINUTE_MS, counts(1, 0));
         }

@@ -71,7 +71,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pump_defers_recent_rows_to_lagging_listener() {
-        let (progress, interval) = (StreamProgress::default(), Duration::from_secs(5));
+        let progress = StreamProgress::default();
+        let interval = Duration::from_secs(5);
         let cutoff = |now| progress.poll_cutoff("pots", now, interval);
         let commit_time = Some(Timestamp {
             time: 100,

@@ -132,9 +132,12 @@ impl Worker {
     pub(crate) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
         let sequencers = lock(&self.sequencers).clone().into_iter();
         let of_keys = sequencers.filter_map(|it| Some(it.upgrade()?.health_issues()));
-        let issues = self.driver.health_issues().into_iter();
-        let issues = issues.chain(of_keys.flatten());
-        let issues = issues.map(|issue| (issue.scope, sanitize_error(&issue.reason)));
+        let issues = self
+            .driver
+            .health_issues()
+            .into_iter()
+            .chain(of_keys.flatten())
+            .map(|issue| (issue.scope, sanitize_error(&issue.reason)));
         issues.collect()
     }
 
@@ -167,9 +170,12 @@ impl Worker {
 
     /// Processes jobs until `stop` is cancelled, then drains the queued and in-flight ones.
     async fn run(self: Arc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>, stop: CancellationToken) {
-        let (mut changes, mut aborts) = (self.driver.changes(), self.driver.aborts());
-        let (mut monitor, mut stopped) = (pin!(self.driver.monitor()), pin!(stop.cancelled()));
-        let (mut queues, mut sending) = (Queues::new(&self.driver), FuturesUnordered::new());
+        let mut changes = self.driver.changes();
+        let mut aborts = self.driver.aborts();
+        let mut monitor = pin!(self.driver.monitor());
+        let mut stopped = pin!(stop.cancelled());
+        let mut queues = Queues::new(&self.driver);
+        let mut sending = FuturesUnordered::new();
         loop {
             changes.mark_unchanged();
             let wake_at =
@@ -203,7 +209,8 @@ fn receive(queues: &mut Queues<'_>, first: Option<Job>, jobs: &mut mpsc::Unbound
     for job in first.into_iter().chain(rest) {
         queues.jobs.push(job);
     }
-    let (until, mut rows) = (Instant::now() + RENDER_SLICE, 0);
+    let until = Instant::now() + RENDER_SLICE;
+    let mut rows = 0;
     while queues.jobs.needs_rendering() && rows < RENDER_ROWS && Instant::now() < until {
         queues.render_next();
         rows += 1;

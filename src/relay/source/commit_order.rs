@@ -147,7 +147,8 @@ impl CommitOrderDelivery {
 
     /// Completes the snapshot phase. A sink that starts now gets only rows that are outstanding.
     async fn snapshot(&self) -> Result<(), StopReason> {
-        let (registry, outbox) = (&self.dispatcher.registry, self.dispatcher.store.outbox());
+        let registry = &self.dispatcher.registry;
+        let outbox = self.dispatcher.store.outbox();
         let served = registry.snapshot().served(outbox, self.routes());
         if served.intersection(self.sink.routes).is_empty() {
             // The cursor belongs to a declaration, whose routes may differ from ours.
@@ -178,9 +179,13 @@ impl CommitOrderDelivery {
 
     /// Returns the sink's registered routes that this instance does not have.
     fn remote_routes(&self) -> Vec<RouteId> {
-        let (snapshot, routes) = (self.dispatcher.registry.snapshot(), self.routes());
-        let registered = snapshot.registered_routes(self.dispatcher.store.outbox(), routes);
-        let registered = registered.routes.into_iter().map(|entry| entry.route);
+        let snapshot = self.dispatcher.registry.snapshot();
+        let routes = self.routes();
+        let registered = snapshot
+            .registered_routes(self.dispatcher.store.outbox(), routes)
+            .routes
+            .into_iter()
+            .map(|entry| entry.route);
         registered
             .filter(|route| route.sink == self.sink.worker.name && routes.index_of(route).is_none())
             .collect()
@@ -200,7 +205,8 @@ impl CommitOrderDelivery {
             StopReason::HistoryLost(reason) => reason.clone(),
             StopReason::Failed(error) => return self.operation.set_error(Some(error)),
         };
-        let (outbox, sink) = (self.dispatcher.store.name(), self.driver().name());
+        let outbox = self.dispatcher.store.name();
+        let sink = self.driver().name();
         log_throttle.log_similar(&message, |count| {
             tracing::warn!(
                 outbox,

@@ -117,10 +117,12 @@ impl KeyOrderDelivery {
     }
 
     async fn deliver(&self, sending: &mut FuturesUnordered<BoxFuture<'static, Sent>>) {
-        let (sequencer, worker) = (&*self.sequencer, &*self.sink.worker);
-        let (mut lookup, mut limit) = (pin!(Fuse::terminated()), MAX_LOOKUP_ROWS);
-        let (mut parking, mut availability) =
-            (FuturesUnordered::new(), worker.driver.availability());
+        let sequencer = &*self.sequencer;
+        let worker = &*self.sink.worker;
+        let mut lookup = pin!(Fuse::terminated());
+        let mut limit = MAX_LOOKUP_ROWS;
+        let mut parking = FuturesUnordered::new();
+        let mut availability = worker.driver.availability();
         loop {
             let (needs_permit, needs_lookup) = {
                 let (lanes, keys) = (self.lanes.lanes(), &mut *lock(&sequencer.keys));
@@ -160,7 +162,8 @@ impl KeyOrderDelivery {
         keys: &mut Keys<Sendable>,
         sending: &FuturesUnordered<BoxFuture<'static, Sent>>,
     ) {
-        let (sink, is_available) = (&self.sink, self.sink.worker.driver.is_available());
+        let sink = &self.sink;
+        let is_available = self.sink.worker.driver.is_available();
         let mut job = JobBuilder::new(sink, false);
         while let Some(next) = keys.peek_run() {
             if !is_available || !next.row.lease.deadline.is_valid() {
@@ -252,7 +255,8 @@ impl KeyOrderDelivery {
             let routes = lanes.leases(*lane).pop()?.routes;
             Some(Completion::uniform(row, routes, &DeliveryUpdate::Parked))
         });
-        let (written, count) = (self.sink.submit_awaited(completions.collect()), rows.len());
+        let written = self.sink.submit_awaited(completions.collect());
+        let count = rows.len();
         written.map(move |_| count)
     }
 
@@ -279,7 +283,8 @@ impl KeyOrderDelivery {
     /// Activates the keys of all routed rows in the owned lanes. Returns how long the queries took,
     /// or `None` if no lane is owned.
     async fn scan(&self) -> Result<Option<Duration>> {
-        let (sequencer, lanes) = (&*self.sequencer, self.lanes.lanes());
+        let sequencer = &*self.sequencer;
+        let lanes = self.lanes.lanes();
         let owned = lanes.list();
         if owned.is_empty() {
             lock(&sequencer.keys).clear_blocked();
@@ -289,8 +294,10 @@ impl KeyOrderDelivery {
         sequencer.offered.notify_one();
         let routes = self.dispatcher.routes.ids(lanes.routes_for(&owned));
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
-        let (store, sink) = (&self.dispatcher.store, &self.sink.worker.name);
-        let (mut after, mut busy) = (Arc::from(""), Duration::ZERO);
+        let store = &self.dispatcher.store;
+        let sink = &self.sink.worker.name;
+        let mut after = Arc::from("");
+        let mut busy = Duration::ZERO;
         loop {
             sequencer.wait_until(Keys::has_capacity).await;
             let started = Instant::now();

@@ -86,7 +86,8 @@ impl ChangeListener {
         match result {
             Ok(None) => {}
             Ok(Some(refusal)) => {
-                let (min, max) = (POLL_INTERVAL, POLL_INTERVAL);
+                let min = POLL_INTERVAL;
+                let max = POLL_INTERVAL;
                 self.dispatchers.set_polling(Some(PollRange { min, max }));
                 self.operation.fail(&refusal, "; polling instead");
                 tokio::time::sleep(REFUSED_INTERVAL).await;
@@ -131,7 +132,8 @@ impl ChangeListener {
         // The pumps find the rows committed before the stream opened.
         self.dispatchers.progress.mark_caught_up();
         self.wake_pumps();
-        let (mut fences, mut is_first) = (FenceTracker::default(), true);
+        let mut fences = FenceTracker::default();
+        let mut is_first = true;
         loop {
             fences.refresh(&*self.source, &self.dispatchers).await?;
             let started = Instant::now();

@@ -126,7 +126,9 @@ pub(crate) async fn run(pump: Arc<Mutex<Pump>>) {
     let mut scheduled = dispatcher.timer.scheduled.subscribe();
     let mut polling = dispatcher.timer.polling.subscribe();
     let [mut polled_at, mut full_at, mut next_full_at] = [Instant::now(); 3];
-    let (mut wake_at, mut delay, mut has_failed) = (None, Duration::ZERO, false);
+    let mut wake_at = None;
+    let mut delay = Duration::ZERO;
+    let mut has_failed = false;
     loop {
         // Keep a wakeup until a full poll has covered it, even if the timer has replaced it.
         let times = wake_at.into_iter().chain(*scheduled.borrow_and_update());
@@ -289,8 +291,10 @@ impl Pump {
         lanes: &[u8],
         owned: &Lanes,
     ) -> Result<(u64, Option<u8>)> {
-        let (dispatcher, mut rows) = (self.dispatcher.clone(), 0);
-        let (in_flight, sinks) = (&dispatcher.in_flight, Vec::from_iter(self.sinks().cloned()));
+        let dispatcher = self.dispatcher.clone();
+        let mut rows = 0;
+        let in_flight = &dispatcher.in_flight;
+        let sinks = Vec::from_iter(self.sinks().cloned());
         // Begin the reads before querying. A document that did not fit in one batch is returned
         // unchanged in the next, so each batch is attributed to the previous batch's read.
         let mut previous_read = in_flight.begin_read();
@@ -324,7 +328,9 @@ impl Pump {
                 batches = self.query_due(lanes).await?;
                 continue;
             }
-            let (mut fetched, mut scheduled, mut stopped_at) = (batch.rows(), Vec::new(), None);
+            let mut fetched = batch.rows();
+            let mut scheduled = Vec::new();
+            let mut stopped_at = None;
             while stopped_at.is_none()
                 && let Some(candidates) = self.decode(&mut fetched, owned, &mut scheduled).await
             {
@@ -373,7 +379,8 @@ impl Pump {
         owned: &Lanes,
         scheduled: &mut Vec<RowRef>,
     ) -> Option<Vec<Candidate>> {
-        let (mut candidates, mut bytes) = (Vec::new(), 0);
+        let mut candidates = Vec::new();
+        let mut bytes = 0;
         while candidates.len() < DECODE_ROWS
             && bytes < DECODE_BYTES
             && let Some(fetched) = rows.next()
@@ -397,7 +404,8 @@ impl Pump {
     /// Dispatches `candidates` as the sinks have room, and returns how many precede the one at
     /// which the poll has to stop.
     async fn send(&self, candidates: &[Candidate], read: &ReadGuard) -> usize {
-        let (dispatcher, mut sent) = (&self.dispatcher, 0);
+        let dispatcher = &self.dispatcher;
+        let mut sent = 0;
         while sent < candidates.len() && dispatcher.wait_capacity(&candidates[sent]).await {
             let mut count = 0;
             // A key-ordered sink would accept the rows of an expired read.
@@ -437,10 +445,12 @@ impl Pump {
 
     async fn query_due(&self, lanes: &[u8]) -> Result<Box<dyn RowCursor>> {
         let dispatcher = &self.dispatcher;
-        let (store, now) = (&dispatcher.store, dispatcher.registry.now());
+        let store = &dispatcher.store;
+        let now = dispatcher.registry.now();
         match &self.sink {
             None => {
-                let (progress, interval) = (&dispatcher.progress, dispatcher.interval);
+                let progress = &dispatcher.progress;
+                let interval = dispatcher.interval;
                 let cutoff = progress.poll_cutoff(store.outbox(), now, interval);
                 store.find_due(lanes, cutoff, self.read_size.limit).await
             }
@@ -448,8 +458,12 @@ impl Pump {
                 let owned = dispatcher.lanes.lanes().routes_for(lanes);
                 let route_ids = dispatcher.routes.ids(self.routes().intersection(owned));
                 let labels: Vec<&str> = route_ids.iter().map(|route| &*route.label).collect();
-                let order = self.sinks().next().map(|it| it.worker.options.order);
-                let (order, size) = (order.unwrap_or_default(), self.read_size.limit);
+                let order = self
+                    .sinks()
+                    .next()
+                    .map(|it| it.worker.options.order)
+                    .unwrap_or_default();
+                let size = self.read_size.limit;
                 let query = store.find_due_for_sink(sink, &labels, order, now, lanes, size);
                 query.await
             }

@@ -59,7 +59,9 @@ pub(super) async fn abandon_route(
     let outbox = store.outbox();
     let mut batches = store.scan(class).await?;
     while let Some(mut batch) = batches.next_batch().await? {
-        let (mut unselected, mut skipped, mut dead) = (Vec::new(), Vec::new(), Vec::new());
+        let mut unselected = Vec::new();
+        let mut skipped = Vec::new();
+        let mut dead = Vec::new();
         for fetched in batch.rows() {
             let rows = match &fetched {
                 Ok((row, _)) if !carries(route, row.event.name().map(|it| &**it)) => {
@@ -127,7 +129,11 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
             let Some(name) = row.event.name().filter(|name| matches_name(from, name)) else {
                 continue;
             };
-            let to = Vec::from_iter(to.iter().filter(|it| matches_name(it, name)).cloned());
+            let to: Vec<_> = to
+                .iter()
+                .filter(|it| matches_name(it, name))
+                .cloned()
+                .collect();
             let is_listed = to.contains(from) && to.iter().all(|it| remaining.contains(it));
             if !to.is_empty() && !is_listed {
                 groups.entry(to).or_default().push(row.to_ref());
@@ -157,7 +163,8 @@ pub(crate) async fn release_route(
         return Ok(false);
     }
     let rows = store.summaries(&ids).await?;
-    let (outbox, mut snapshot) = (store.outbox(), registry.load().await?);
+    let outbox = store.outbox();
+    let mut snapshot = registry.load().await?;
     snapshot.include(outbox);
     if snapshot.registration(outbox, route).is_some() {
         return Ok(false);
@@ -170,7 +177,12 @@ pub(crate) async fn release_route(
     }
     let mut groups = HashMap::<_, Vec<_>>::new();
     for id in ids {
-        let to = Vec::from_iter(carriers.get(&id.to_string()).into_iter().flatten().cloned());
+        let to: Vec<_> = carriers
+            .get(&id.to_string())
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect();
         groups.entry(to).or_default().push(RowRef::any(id));
     }
     for (to, rows) in &groups {

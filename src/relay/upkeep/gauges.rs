@@ -136,7 +136,8 @@ impl Gauges {
 
     /// Returns `true` if every outbox was counted.
     async fn refresh(&mut self) -> bool {
-        let (started, snapshot) = (Instant::now(), self.cache.snapshot());
+        let started = Instant::now();
+        let snapshot = self.cache.snapshot();
         let dispatchers = self.dispatchers.list();
         for dispatcher in &dispatchers {
             let metrics = || BacklogMetrics::new(dispatcher.routes.component());

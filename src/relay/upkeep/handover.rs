@@ -75,12 +75,13 @@ impl Handover {
     }
 
     fn registered(&self) -> Registered {
-        let (store, routes) = (&self.dispatcher.store, &self.dispatcher.routes);
+        let store = &self.dispatcher.store;
+        let routes = &self.dispatcher.routes;
         let snapshot = self.dispatcher.registry.snapshot();
         let served = snapshot.served(store.outbox(), routes);
         let served = routes.ids(served.intersection(self.sink.routes));
-        let records = snapshot.records(store.outbox());
-        let records = records
+        let records = snapshot
+            .records(store.outbox())
             .iter()
             .filter(|it| *it.sink == *self.sink.worker.name);
         let mut registered = Registered::default();
@@ -139,7 +140,7 @@ impl Handover {
     async fn try_reassign(&self, registered: &Registered) -> Result<()> {
         for from in registered.others.union(&registered.removed) {
             // Keep the entry under `from`, for the instances that may still have that pattern.
-            let to = Vec::from_iter(registered.own.iter().chain([from]).cloned());
+            let to: Vec<_> = registered.own.iter().chain([from]).cloned().collect();
             reassign_route(&self.dispatcher.store, from, &to).await?;
         }
         Ok(())

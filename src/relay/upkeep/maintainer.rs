@@ -96,12 +96,17 @@ impl RegistryMaintainer {
             let workers = &self.dispatchers.workers;
             let consumers_due = async {
                 sleep_until(store_consumers_at).await;
-                let found =
-                    Vec::from_iter(workers.iter().map(|it| it.driver.consumer_found.notified()));
+                let found: Vec<_> = workers
+                    .iter()
+                    .map(|it| it.driver.consumer_found.notified())
+                    .collect();
                 first_of(found).await;
             };
             let pause_due = async {
-                let pauses = Vec::from_iter(workers.iter().map(|it| it.driver.pause_requested()));
+                let pauses: Vec<_> = workers
+                    .iter()
+                    .map(|it| it.driver.pause_requested())
+                    .collect();
                 first_of(pauses).await;
                 if let Some((_, retry_at)) = self.pause_backoff {
                     sleep_until(retry_at).await;
@@ -163,13 +168,15 @@ impl RegistryMaintainer {
         let is_prune_due = self.pruned_at.elapsed() >= self.settings.interval * PRUNE_INTERVALS;
         for dispatcher in self.usable_outboxes(snapshot) {
             let outbox = dispatcher.store.outbox();
-            let operation = self.cleanups.entry(outbox.to_owned());
-            let operation = operation.or_insert_with(|| {
-                let name = format!("cleaning up {}", dispatcher.store.name());
-                let scope = IssueScope::Maintenance(Some(outbox.to_owned()));
-                self.operations.add_for_all(name, scope)
-            });
-            let operation = operation.clone();
+            let operation = self
+                .cleanups
+                .entry(outbox.to_owned())
+                .or_insert_with(|| {
+                    let name = format!("cleaning up {}", dispatcher.store.name());
+                    let scope = IssueScope::Maintenance(Some(outbox.to_owned()));
+                    self.operations.add_for_all(name, scope)
+                })
+                .clone();
             let result = async {
                 for sink in snapshot.sinks_for(outbox) {
                     self.clean_up(&dispatcher, sink, deadline).await?;
@@ -189,7 +196,8 @@ impl RegistryMaintainer {
 
     /// Returns the attached outboxes whose format this release supports, and reports the others.
     fn usable_outboxes(&self, snapshot: &RegistrySnapshot) -> Vec<Arc<Dispatcher>> {
-        let (mut usable, mut error) = (Vec::new(), None);
+        let mut usable = Vec::new();
+        let mut error = None;
         for dispatcher in self.dispatchers.list() {
             match snapshot.check_format(dispatcher.store.outbox()) {
                 Ok(()) => usable.push(dispatcher),

@@ -130,7 +130,8 @@ impl Rebalance {
     /// Waits until `count` has been zero for `sink` in every outbox.
     async fn wait_none(&self, sink: &str, count: impl Fn(RouteCounts) -> usize) {
         for dispatcher in self.dispatchers.list() {
-            let (in_flight, routes) = (&dispatcher.in_flight, dispatcher.routes.for_sink(sink));
+            let in_flight = &dispatcher.in_flight;
+            let routes = dispatcher.routes.for_sink(sink);
             in_flight
                 .wait_until(|_| count(in_flight.counts_for(routes)) == 0)
                 .await;

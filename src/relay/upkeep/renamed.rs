@@ -39,7 +39,8 @@ async fn check(dispatchers: &Dispatchers, cache: &RegistryCache) -> Result<()> {
         return Ok(());
     }
     let is_declared = |name: &str| declared.iter().any(|it| it.store.outbox() == name);
-    let (database, snapshot) = (cache.registry.database(), cache.snapshot());
+    let database = cache.registry.database();
+    let snapshot = cache.snapshot();
     for renamed in RenamedOutbox::find_all(database, &snapshot).await? {
         if is_declared(&renamed.former)
             && !is_declared(&renamed.outbox)

@@ -37,7 +37,8 @@ impl Reporter {
         let workers = self.workers.iter();
         let reports = workers.map(|worker| join(self.report(worker), self.store_streak(worker)));
         stop.run_until_cancelled(join_all(reports)).await;
-        let (registry, workers) = (&self.cache.registry, self.workers.iter());
+        let registry = &self.cache.registry;
+        let workers = self.workers.iter();
         let deletions = workers.map(|it| registry.delete_report(&it.name, &self.instance));
         // Best effort: readers ignore reports older than `ISSUE_TTL`.
         let _ = timeout(CLEANUP_TIMEOUT, join_all(deletions)).await;
@@ -45,8 +46,10 @@ impl Reporter {
 
     /// Stores the sink's results if they change its streak, which those of a healthy sink do not.
     async fn store_streak(&self, worker: &Worker) {
-        let (sink, mut tick) = (&worker.name, ticker(CHECK_INTERVAL));
-        let (mut recent, mut written) = (Streak::default(), None);
+        let sink = &worker.name;
+        let mut tick = ticker(CHECK_INTERVAL);
+        let mut recent = Streak::default();
+        let mut written = None;
         let name = format!("storing the delivery results of sink {sink}");
         let operation = self
             .operations
@@ -72,8 +75,10 @@ impl Reporter {
 
     /// Stores the sink's issues when they change, and renews them before they expire.
     async fn report(&self, worker: &Worker) {
-        let (sink, mut tick) = (&worker.name, ticker(CHECK_INTERVAL));
-        let (mut stored, mut renew_at) = (Vec::new(), Instant::now());
+        let sink = &worker.name;
+        let mut tick = ticker(CHECK_INTERVAL);
+        let mut stored = Vec::new();
+        let mut renew_at = Instant::now();
         let name = format!("storing the health report of sink {sink}");
         let operation = self
             .operations

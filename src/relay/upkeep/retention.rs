@@ -60,7 +60,8 @@ impl Cleaner {
             Some(Retention::For(retention)) if self.store.has_expired(retention).await? => {}
             _ => return Ok(()),
         }
-        let (registry, outbox) = (&self.registry.registry, self.store.outbox());
+        let registry = &self.registry.registry;
+        let outbox = self.store.outbox();
         let is_held = || registry.is_backfilling(outbox).boxed();
         // The cached retention may have just been raised.
         let mut snapshot = self.registry.refresh().await?;

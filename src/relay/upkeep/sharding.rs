@@ -15,8 +15,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Repeats the startup check of an outbox's sharding, which can change while the relay runs.
 pub(crate) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operations: Operations) {
-    let ordered = sinks.iter().find(|it| it.worker.options.order.has_cursor());
-    let ordered = ordered.map(|sink| &*sink.worker.name);
+    let ordered = sinks
+        .iter()
+        .find(|it| it.worker.options.order.has_cursor())
+        .map(|sink| &*sink.worker.name);
     let scope = IssueScope::Sharding(store.outbox().to_owned());
     let name = format!("checking the sharding of {}", store.name());
     let verdict = operations.add_for(name.clone(), names_of(&sinks), scope);

@@ -118,7 +118,8 @@ pub(super) fn spend(steps: usize) -> Result<(), ExecutionError> {
 
 /// Counts the conversion of a part of the event, which also raises the budget.
 pub(super) fn record_input(value: &dyn Val) {
-    let (mut budget, size) = (BUDGET.get(), deep_size(value));
+    let mut budget = BUDGET.get();
+    let size = deep_size(value);
     budget.input = budget.input.saturating_add(size);
     BUDGET.set(budget);
     record(size);

@@ -62,7 +62,8 @@ pub(super) fn is_decimal(value: &dyn Val) -> bool {
 ///
 /// A double counts as its shortest decimal form, so the literal `9.99` equals the decimal 9.99.
 pub(super) fn compare(left: &dyn Val, right: &dyn Val) -> Option<Ordering> {
-    let (left, right) = (Normalized::new(left)?, Normalized::new(right)?);
+    let left = Normalized::new(left)?;
+    let right = Normalized::new(right)?;
     let magnitude = (left.exponent, &left.digits).cmp(&(right.exponent, &right.digits));
     Some(left.sign.cmp(&right.sign).then(if left.sign < 0 {
         magnitude.reverse()
@@ -112,8 +113,7 @@ impl Normalized {
         }
         let (mantissa, exponent) = text.split_once('E').unwrap_or((text, "0"));
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let digits = format!("{whole}{fraction}");
-        let digits = digits.trim_start_matches('0');
+        let digits = format!("{whole}{fraction}").trim_start_matches('0');
         if digits.is_empty() {
             return Some(Self::default());
         }

@@ -55,16 +55,19 @@ pub(super) fn parse(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
     }
     let thread = thread::Builder::new().stack_size(PARSER_STACK_SIZE);
     thread::scope(|scope| {
-        let handle = thread.spawn_scoped(scope, || parse_and_check(text, extra));
-        let handle = handle.map_err(|error| format!("failed to start the CEL parser: {error}"))?;
+        let handle = thread
+            .spawn_scoped(scope, || parse_and_check(text, extra))
+            .map_err(|error| format!("failed to start the CEL parser: {error}"))?;
         let parsed = handle.join();
         parsed.unwrap_or_else(|_| Err("the CEL parser panicked; rewrite the expression".into()))
     })
 }
 
 fn parse_and_check(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
-    let parsed = STDLIB.parser().parse(text);
-    let mut parsed = parsed.map_err(|errors| format_parse_error(&errors))?;
+    let mut parsed = STDLIB
+        .parser()
+        .parse(text)
+        .map_err(|errors| format_parse_error(&errors))?;
     scope::check_names(&parsed, extra)?;
     budget::meter(&mut parsed);
     let depth = scope::depth(&parsed);
@@ -106,8 +109,8 @@ pub(super) fn evaluate(expression: &IdedExpr, variables: &Variables<'_>) -> Resu
     let mut context = Context::with_env(STDLIB.clone());
     context.set_variable_resolver(&resolver);
     let result = budget::enforce(|| {
-        let result = Value::resolve_val(expression, &context);
-        let result = result.map_err(|error| format_execution_error(&error))?;
+        let result = Value::resolve_val(expression, &context)
+            .map_err(|error| format_execution_error(&error))?;
         value::to_bson(result.as_ref())
     });
     regex::clear();
@@ -175,7 +178,8 @@ impl VariableResolver for Resolver<'_> {
             FieldRef::Text(text) => value::from_str(text),
         };
         budget::record_input(&*value);
-        let (path, next) = (name.to_owned(), OnceLock::new());
+        let path = name.to_owned();
+        let next = OnceLock::new();
         let converted = slot.get_or_init(|| Box::new(Converted { path, value, next }));
         Some(CowVal::Borrowed(&*converted.value))
     }

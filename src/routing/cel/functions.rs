@@ -71,7 +71,8 @@ pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     });
     add_operator(&mut env, IN, |args| Ok(boolean(is_in(&args)?)));
     add_operator(&mut env, MATCHES, matches);
-    let (string, timestamp) = (replacement(STRING), replacement(TIMESTAMP));
+    let string = replacement(STRING);
+    let timestamp = replacement(TIMESTAMP);
     add(&mut env, &string, vec![DYN_TYPE], to_string);
     add(&mut env, &timestamp, vec![DYN_TYPE], to_timestamp);
     add(&mut env, "double", vec![DECIMAL_TYPE.to_owned()], to_double);
@@ -152,7 +153,8 @@ fn optional_value(value: &dyn Val) -> Option<&dyn Val> {
 }
 
 fn compare(operator: &str, args: &[CowVal<'_, '_>]) -> Result<Ordering, ExecutionError> {
-    let (left, right) = (&*args[0], &*args[1]);
+    let left = &*args[0];
+    let right = &*args[1];
     let ordering = if is_decimal(left) || is_decimal(right) {
         decimal::compare(left, right)
     } else {
@@ -163,7 +165,8 @@ fn compare(operator: &str, args: &[CowVal<'_, '_>]) -> Result<Ordering, Executio
 
 fn is_in(args: &[CowVal<'_, '_>]) -> Result<bool, ExecutionError> {
     budget::spend(0)?;
-    let (value, container) = (&*args[0], &*args[1]);
+    let value = &*args[0];
+    let container = &*args[1];
     if let Some(list) = container.downcast_ref::<CelList<'_>>() {
         return Ok(list.inner().iter().any(|item| equals(&**item, value)));
     }
@@ -238,9 +241,11 @@ fn quote<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     }
     let bytes = args[0].downcast_ref::<CelBytes>();
     let base64 = bytes.map(|it| BASE64.encode(it.inner()));
-    let text = args[0].downcast_ref::<CelString>().map(|it| it.inner());
-    let text = text.or(base64.as_deref());
-    let text = text.ok_or_else(|| no_overload("quote", &args))?;
+    let text = args[0]
+        .downcast_ref::<CelString>()
+        .map(|it| it.inner())
+        .or(base64.as_deref())
+        .ok_or_else(|| no_overload("quote", &args))?;
     let mut json = String::from('"');
     for c in text.chars() {
         match c {

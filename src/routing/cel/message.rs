@@ -71,7 +71,8 @@ impl Expression {
 
     /// Returns the error for a null result where text is needed.
     pub(crate) fn null_error(&self) -> String {
-        let (source, example) = (&self.source, with_default(&self.source));
+        let source = &self.source;
+        let example = with_default(&self.source);
         format!("`{source}` is null in this row; supply a default, as in {example}")
     }
 }
@@ -85,8 +86,10 @@ fn is_path(source: &str) -> bool {
 /// Returns a template with a default for `source`, or for an example unless that is a plain path.
 fn with_default(source: &str) -> String {
     let path = if is_path(source) { source } else { "payload.a" };
-    let guard = path.contains('.').then(|| format!("has({path}) && "));
-    let guard = guard.unwrap_or_default();
+    let guard = path
+        .contains('.')
+        .then(|| format!("has({path}) && "))
+        .unwrap_or_default();
     format!("{{{guard}{path} != null ? {path} : 'none'}}")
 }
 

@@ -31,11 +31,11 @@ pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Res
             Ok(document.into())
         }
         Expr::List(list) if list.optional_indices.is_empty() => {
-            let values = list
+            let values: Result<Vec<Bson>, String> = list
                 .elements
                 .iter()
-                .map(|value| eval_payload(value, variables));
-            let values: Result<Vec<Bson>, String> = values.collect();
+                .map(|value| eval_payload(value, variables))
+                .collect();
             values.map(Bson::Array)
         }
         Expr::Call(call) if call.func_name == operators::CONDITIONAL => {

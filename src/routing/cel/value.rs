@@ -65,8 +65,8 @@ pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
 }
 
 pub(super) fn from_document(document: &Document) -> BoxVal<'_> {
-    let entries = document.iter();
-    let entries: HashMap<CelMapKey<'_>, BoxVal<'_>> = entries
+    let entries: HashMap<CelMapKey<'_>, BoxVal<'_>> = document
+        .iter()
         .map(|(key, value)| (CelMapKey::from(key.as_str()), from_bson(value)))
         .collect();
     Box::new(CelMap::from(entries))
@@ -104,14 +104,19 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
         Ok(Value::Float(number)) => number.into(),
         Ok(Value::Bool(value)) => value.into(),
         Ok(Value::Bytes(bytes)) => {
-            let (subtype, bytes) = (BinarySubtype::Generic, Arc::unwrap_or_clone(bytes));
+            let subtype = BinarySubtype::Generic;
+            let bytes = Arc::unwrap_or_clone(bytes);
             Binary { subtype, bytes }.into()
         }
         Ok(Value::Timestamp(date)) => bson::DateTime::from_millis(date.timestamp_millis()).into(),
         Ok(Value::Null) => Bson::Null,
         _ => {
-            let kind = cel_type.name().rsplit('.').next();
-            let kind = kind.unwrap_or_default().to_lowercase();
+            let kind = cel_type
+                .name()
+                .rsplit('.')
+                .next()
+                .unwrap_or_default()
+                .to_lowercase();
             return Err(format!(
                 "a {kind} cannot be published; convert it with string(…)"
             ));

@@ -75,7 +75,8 @@ fn values() -> impl Strategy<Value = Bson> {
         Bson::from(Binary { subtype, bytes })
     };
     let regex = |(pattern, options): (String, String)| {
-        let (pattern, options) = (pattern.try_into().unwrap(), options.try_into().unwrap());
+        let pattern = pattern.try_into().unwrap();
+        let options = options.try_into().unwrap();
         Bson::from(Regex { pattern, options })
     };
     let constants = vec![Bson::Null, Bson::Undefined, Bson::MinKey, Bson::MaxKey];

@@ -14,9 +14,12 @@ use crate::{
 /// Returns the routes of `tea.pots` to each sink, for patterns that leave out the component.
 pub(crate) fn routes(sinks: &[(&str, &[&str])]) -> Routes {
     let pots = Component::new("tea", "pots").labels([Label::created(), Label::deleted()]);
-    let selectors = Vec::from_iter(sinks.iter().map(|(_, patterns)| {
-        Selector::Patterns(patterns.iter().map(|it| format!("tea.pots.{it}")).collect())
-    }));
+    let selectors: Vec<_> = sinks
+        .iter()
+        .map(|(_, patterns)| {
+            Selector::Patterns(patterns.iter().map(|it| format!("tea.pots.{it}")).collect())
+        })
+        .collect();
     build_routes(&pots, sinks.iter().map(|it| it.0).zip(&selectors)).unwrap()
 }
 
@@ -56,7 +59,8 @@ fn route_set_iterates_in_order() {
 
 #[test]
 fn route_set_is_a_set() {
-    let (left, right) = (RouteSet::from_iter([0, 1, 1]), RouteSet::from_iter([1, 2]));
+    let left = RouteSet::from_iter([0, 1, 1]);
+    let right = RouteSet::from_iter([1, 2]);
     assert_eq!(Vec::from_iter(left.union(right).iter()), [0, 1, 2]);
     assert_eq!(left.intersection(right), RouteSet::single(1));
     assert_eq!(left.difference(right), RouteSet::single(0));
@@ -153,7 +157,8 @@ fn label_lists_must_name_known_components_and_valid_events() {
 
 #[test]
 fn message_is_filtered_if_the_filter_is_false() {
-    let (routes, row) = (routes(&[("hook", &["*"])]), event_message(created()).row);
+    let routes = routes(&[("hook", &["*"])]);
+    let row = event_message(created()).row;
     for is_wanted in [false, true] {
         let renderer = Renderer {
             filter: Some(Filter {

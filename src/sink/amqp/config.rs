@@ -89,7 +89,8 @@ impl Table for AmqpTable {
 #[async_trait]
 impl Target for Broker {
     fn summary(&self) -> Value {
-        let (table, uris) = (&self.table, self.settings.amqp.iter());
+        let table = &self.table;
+        let uris = self.settings.amqp.iter();
         json!({
             "to": Vec::from_iter(uris.map(|uri| mask_uris(uri))).join(" "),
             "exchange": table.exchange.as_deref().unwrap_or(EVENT_NAME),
@@ -200,7 +201,8 @@ impl AmqpTable {
     /// Only the default sink inherits the top-level `amqp*` settings, so that one broker's
     /// credentials are never sent to another.
     fn settings(&self, context: &Context<'_>) -> Result<Settings> {
-        let (section, mut settings) = (context.section, context.settings.clone());
+        let section = context.section;
+        let mut settings = context.settings.clone();
         if context.name != DEFAULT_SINK {
             settings.amqp.clear();
             (settings.amqp_ca, settings.amqp_cert, settings.amqp_key) = (None, None, None);

@@ -130,7 +130,8 @@ impl Connector {
 
     /// Follows the state of the connection until the session has to end.
     async fn watch(&mut self, session: &Session, stop: &CancellationToken) -> CloseReason {
-        let (shared, address) = (self.shared.clone(), session.address.as_str());
+        let shared = self.shared.clone();
+        let address = session.address.as_str();
         let on_blocked = |reason: &str| {
             tracing::warn!(address, reason, "broker blocked the connection");
             shared.monitor.on_blocked(reason);

@@ -79,7 +79,10 @@ pub(super) async fn check_destinations(
         return Ok(Vec::new());
     };
     let mut session = Session::open(&Node::from_settings(settings)?[node]).await;
-    let (mut findings, mut found, mut missing, sink) = (Vec::new(), 0, 0, check.sink);
+    let mut findings = Vec::new();
+    let mut found = 0;
+    let mut missing = 0;
+    let sink = check.sink;
     let is_queue = addressing.is_default_exchange();
     let (noun, prefix) = if is_queue {
         ("queue", QUEUE_PREFIX)
@@ -125,7 +128,8 @@ pub(super) async fn check_destinations(
             ),
             Err(reason) => {
                 let cause = format!("failed to inspect it: {reason} (sink {sink})");
-                let (kind, remedy) = (IssueKind::Unobservable, "run the check again");
+                let kind = IssueKind::Unobservable;
+                let remedy = "run the check again";
                 findings.push(Finding::error(kind, subject, cause, remedy));
                 break;
             }

@@ -68,12 +68,15 @@ impl PublishArgs {
         message: &Message,
         frame_max: usize,
     ) -> Result<Self, String> {
-        let (mut headers, mut size) = (FieldTable::default(), 0);
-        let entries = addressing.headers(message);
-        let entries = entries.map_err(|error| error.to_string())?;
-        let entries = entries.iter().filter(|(name, _)| {
-            !ROUTING_HEADERS.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
-        });
+        let mut headers = FieldTable::default();
+        let mut size = 0;
+        let entries = addressing
+            .headers(message)
+            .map_err(|error| error.to_string())?
+            .iter()
+            .filter(|(name, _)| {
+                !ROUTING_HEADERS.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
+            });
         for (name, value) in entries {
             if let Some((value, length)) = encode_header(name, value)? {
                 // Six bytes cover the type tag and the length prefixes.

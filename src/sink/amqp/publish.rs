@@ -76,9 +76,10 @@ impl Shared {
         addressing: &Addressing,
         batch: &[Message],
     ) -> Result<Vec<Outcome>, BatchError> {
-        let session = self.monitor.connection();
-        let session =
-            session.ok_or_else(|| BatchError::unavailable("not connected to the broker"))?;
+        let session = self
+            .monitor
+            .connection()
+            .ok_or_else(|| BatchError::unavailable("not connected to the broker"))?;
         let exchange = batch[0].destination();
         let runs = || batch.chunk_by(|a, b| a.destination() == b.destination());
         let is_mixed = runs().nth(1).is_some();
@@ -222,8 +223,9 @@ impl Shared {
         }
         let responses = self.wait_for_confirms(session, publishes).await;
 
-        let errors = responses.iter();
-        let errors = errors.filter_map(|(_, response)| response.as_ref()?.as_ref().err());
+        let errors = responses
+            .iter()
+            .filter_map(|(_, response)| response.as_ref()?.as_ref().err());
         // A channel error explains the errors that follow it.
         let rank =
             |error: &&lapin::Error| (!error.is_amqp_soft_error(), !error.is_amqp_hard_error());
@@ -234,7 +236,8 @@ impl Shared {
             session.put_channel(channel);
             self.metrics.publish_latency.record(sent_at.elapsed());
         } else if session.is_open() {
-            let (address, exchange) = (session.address.as_str(), first);
+            let address = session.address.as_str();
+            let exchange = first;
             tracing::warn!(
                 address,
                 exchange,
@@ -368,8 +371,9 @@ impl Shared {
             };
             while count_done() != count_done() {}
         }
-        let responses = publishes.into_iter();
-        let responses = responses.map(|(index, mut it)| (index, it.as_mut().take_output()));
+        let responses = publishes
+            .into_iter()
+            .map(|(index, mut it)| (index, it.as_mut().take_output()));
         responses.collect()
     }
 }
@@ -381,11 +385,15 @@ impl Shared {
 /// confirmed. Until then, a confirm that carries a return may have left its own one pending.
 fn outcomes(batch: &[Message], responses: &[Response]) -> Vec<Outcome> {
     let is_complete = responses.iter().all(|(_, response)| response.is_some());
-    let returns = responses.iter().filter_map(|(_, response)| match response {
-        Some(Ok(Confirmation::Ack(returned) | Confirmation::Nack(returned))) => returned.as_ref(),
-        _ => None,
-    });
-    let returns: Vec<_> = returns.collect();
+    let returns: Vec<_> = responses
+        .iter()
+        .filter_map(|(_, response)| match response {
+            Some(Ok(Confirmation::Ack(returned) | Confirmation::Nack(returned))) => {
+                returned.as_ref()
+            }
+            _ => None,
+        })
+        .collect();
 
     let mut outcomes = vec![None; batch.len()];
     for (index, response) in responses {

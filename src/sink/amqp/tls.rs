@@ -151,10 +151,8 @@ mod tests {
     #[test]
     fn invalid_file_error_names_setting_without_contents() {
         let (dir, (cert, key), (_, other)) = (TestDir::new(), self_signed(), self_signed());
-        let (cert_file, key_file) = (
-            dir.file("cert", &cert),
-            dir.file("key", key.serialize_pem()),
-        );
+        let cert_file = dir.file("cert", &cert);
+        let key_file = dir.file("key", key.serialize_pem());
         let empty = dir.file("empty", "");
         let truncated = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n";
         let secret = "-----BEGIN PRIVATE KEY-----\nhunter2!\n-----END PRIVATE KEY-----\n";

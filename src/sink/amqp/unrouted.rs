@@ -49,8 +49,7 @@ impl Unrouted {
 
     pub(super) fn health_issues(&self) -> Vec<HealthIssue> {
         let state = lock(&self.0);
-        let issues = state.issues.iter();
-        let issues = issues.map(|(exchange, reason)| HealthIssue {
+        let issues = state.issues.iter().map(|(exchange, reason)| HealthIssue {
             scope: IssueScope::Dropping(exchange.clone()),
             reason: format!("exchange {exchange}: {reason}, its messages are dropped"),
         });

@@ -24,8 +24,9 @@ pub(in crate::sink) fn headers<'a>(
     message: &'a Message,
     cloud_events: Option<&str>,
 ) -> Result<Vec<Header<'a>>, BoxError> {
-    let attributes = cloud_events.map(|prefix| binary_headers(message, prefix));
-    let attributes = attributes.transpose()?;
+    let attributes = cloud_events
+        .map(|prefix| binary_headers(message, prefix))
+        .transpose()?;
     let mut headers = Vec::with_capacity(8);
     let copied_type = message.copied_type();
     for (name, value) in attributes.as_ref().unwrap_or(message.headers()) {
@@ -63,7 +64,10 @@ mod tests {
             ..Change::created(doc! {})
         });
         let headers = headers(&message, None).unwrap();
-        let headers = Vec::from_iter(headers.iter().map(|(name, value)| (&**name, &**value)));
+        let headers: Vec<_> = headers
+            .iter()
+            .map(|(name, value)| (&**name, &**value))
+            .collect();
         let expected = [
             ("n", "1"),
             ("content-type", "application/json"),

@@ -33,7 +33,8 @@ where
     let stagger = timeout / addresses.len().max(1) as u32;
     let deadline = Instant::now() + timeout;
     let mut last_error = io::Error::other("the host name resolved to no addresses");
-    let (mut addresses, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
+    let mut addresses = addresses.into_iter();
+    let mut attempts = FuturesUnordered::new();
     loop {
         attempts.extend(addresses.next().map(&connect));
         tokio::select! {

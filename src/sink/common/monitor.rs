@@ -56,7 +56,8 @@ impl<C> ConnectionMonitor<C> {
     ) -> Self {
         // Register the gauges before the first connection.
         adjust_gauges(0, 0);
-        let (since, reason) = (Instant::now(), reason.to_owned());
+        let since = Instant::now();
+        let reason = reason.to_owned();
         Self {
             broker,
             readiness: watch::Sender::new(false),
@@ -172,7 +173,8 @@ impl<C> ConnectionMonitor<C> {
 
     /// Sleeps until the connection has been usable for `duration` without a break. Cancel safe.
     pub(in crate::sink) async fn timeout(&self, duration: Duration) {
-        let (start, mut remaining) = (Instant::now(), duration);
+        let start = Instant::now();
+        let mut remaining = duration;
         while !remaining.is_zero() {
             tokio::time::sleep(remaining).await;
             remaining = duration.saturating_sub(self.elapsed(start));

@@ -95,7 +95,8 @@ impl Login {
 
     /// Returns the password, which is empty if none is set.
     pub(in crate::sink) fn password(&self, origin: &'static str) -> Secret {
-        let (text, path) = (self.password.clone(), self.password_file.as_deref());
+        let text = self.password.clone();
+        let path = self.password_file.as_deref();
         Secret::either(origin, "password", text, path)
     }
 }

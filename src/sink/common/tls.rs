@@ -94,7 +94,8 @@ impl Tls {
 
     fn files(&self, origin: &'static str, prefix: &str) -> [Option<PemFile<'_>>; 3] {
         [("ca", &self.ca), ("cert", &self.cert), ("key", &self.key)].map(|(field, path)| {
-            let (name, path) = (format!("{prefix}{field}"), path.as_deref()?);
+            let name = format!("{prefix}{field}");
+            let path = path.as_deref()?;
             Some(PemFile { name, origin, path })
         })
     }
@@ -159,8 +160,9 @@ impl PemFile<'_> {
 pub(in crate::sink) fn provider_builder()
 -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
     // Choose explicitly, because rustls panics if the application compiles in a second provider.
-    let provider = CryptoProvider::get_default().cloned();
-    let provider = provider.unwrap_or_else(|| Arc::new(aws_lc_rs::default_provider()));
+    let provider = CryptoProvider::get_default()
+        .cloned()
+        .unwrap_or_else(|| Arc::new(aws_lc_rs::default_provider()));
     ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
 }
 

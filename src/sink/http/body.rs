@@ -121,7 +121,8 @@ mod tests {
                 "toadelivery": "live", "datacontenttype": "application/json", "data": data,
             })
         };
-        let (a, b) = (event("a", json!({ "x": 1 })), event("b", json!([])));
+        let a = event("a", json!({ "x": 1 }));
+        let b = event("b", json!([]));
         let batch = (json!([a, b]), "application/cloudevents-batch+json".into());
         assert_eq!(encode(true, true, &messages), batch);
         let single = (a, "application/cloudevents+json".into());

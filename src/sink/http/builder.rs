@@ -310,10 +310,12 @@ mod tests {
     #[test]
     fn invalid_settings_fail_without_leaking_secrets() {
         let dir = tempfile::tempdir().unwrap();
-        let (empty, junk) = (dir.path().join("empty"), dir.path().join("junk"));
+        let empty = dir.path().join("empty");
+        let junk = dir.path().join("junk");
         fs::write(&empty, "\n").unwrap();
         fs::write(&junk, "whsec_aGk=\nhunter2\n").unwrap();
-        let (plain, secure) = (|| Http::builder(URL), || Http::builder("https://a/hunter2"));
+        let plain = || Http::builder(URL);
+        let secure = || Http::builder("https://a/hunter2");
         let twice = plain().header("Authorization", "hunter2");
         for (builder, name, reason) in [
             (Http::builder("hunter2"), "url", "http://"),

@@ -59,7 +59,8 @@ impl Table for HttpConfig {
 #[async_trait]
 impl Target for HttpBuilder {
     fn summary(&self) -> Value {
-        let (config, batching) = (&self.config, self.config.batching);
+        let config = &self.config;
+        let batching = self.config.batching;
         // The path and the query may contain a token.
         let address = parse_url(&config.url).map(|url| url.origin().ascii_serialization());
         json!({

@@ -237,8 +237,9 @@ impl CredentialSources {
         self.tls
             .forbid(ORIGIN, "", "certificates require an https:// URL")?;
         // Plain HTTP must work on a system without root certificates.
-        let builder = provider_builder().map_err(|it| invalid_setting("url", it.to_string()))?;
-        let builder = builder.with_root_certificates(RootCertStore::empty());
+        let builder = provider_builder()
+            .map_err(|it| invalid_setting("url", it.to_string()))?
+            .with_root_certificates(RootCertStore::empty());
         Ok(builder.with_no_client_auth())
     }
 }

@@ -57,7 +57,8 @@ enum Dispositions {
 
 impl Response {
     pub(super) async fn read(mut response: reqwest::Response) -> Self {
-        let (headers, mut body) = (std::mem::take(response.headers_mut()), Vec::new());
+        let headers = std::mem::take(response.headers_mut());
+        let mut body = Vec::new();
         let end = loop {
             match response.chunk().await {
                 Ok(None) => break BodyEnd::Complete,
@@ -294,8 +295,10 @@ enum DispositionKind {
 
 impl Disposition {
     fn into_outcome(self, excerpt: &str) -> Outcome {
-        let delay = self.retry_after.filter(|&seconds| seconds > 0);
-        let delay = delay.map(Duration::from_secs);
+        let delay = self
+            .retry_after
+            .filter(|&seconds| seconds > 0)
+            .map(Duration::from_secs);
         let reason = |kind: &str, hint: &str| {
             format!("the destination returned disposition `{kind}`{hint}{excerpt}")
         };

@@ -19,7 +19,8 @@ pub(super) fn parse_secret(secret: &str) -> Option<hmac::Key> {
 
 /// Returns the value of `webhook-signature`: one signature per key, separated by spaces.
 pub(super) fn sign(keys: &[hmac::Key], id: &str, timestamp: u64, body: &[u8]) -> String {
-    let (prefix, mut signatures) = (format!("{id}.{timestamp}."), String::new());
+    let prefix = format!("{id}.{timestamp}.");
+    let mut signatures = String::new();
     for key in keys {
         let mut context = hmac::Context::with_key(key);
         context.update(prefix.as_bytes());
@@ -52,7 +53,8 @@ mod tests {
     #[test]
     fn signature_matches_the_spec() {
         let keys = [parse_secret("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap()];
-        let (id, body) = ("msg_p5jXN8AQM9LWM0D4loKWxJek", br#"{"test": 2432232314}"#);
+        let id = "msg_p5jXN8AQM9LWM0D4loKWxJek";
+        let body = br#"{"test": 2432232314}"#;
         let signature = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
         assert_eq!(sign(&keys, id, 1_614_265_330, body), signature);
         assert_ne!(sign(&keys, id, 1_614_265_331, body), signature);
@@ -75,7 +77,8 @@ mod tests {
 
     #[test]
     fn batch_id_depends_only_on_message_ids() {
-        let (a, b) = (message("a", "{}"), message("b", "[]"));
+        let a = message("a", "{}");
+        let b = message("b", "[]");
         let both = batch_id(&[a.clone(), b.clone()]);
         assert_eq!(both, batch_id(&[b.clone(), a.clone()]));
         assert_ne!(both, batch_id(&[a]));

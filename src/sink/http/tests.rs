@@ -154,10 +154,8 @@ async fn captured_response_omits_echoed_credentials() {
 
 #[tokio::test]
 async fn reload_keeps_previous_secrets_while_a_file_is_invalid() {
-    let (server, file) = (
-        WebhookServer::start().await,
-        tempfile::NamedTempFile::new().unwrap(),
-    );
+    let server = WebhookServer::start().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, "whsec_b2xk\n").unwrap();
     let http = builder(&server).secret_file(file.path()).build().unwrap();
     let count_signatures = async || {

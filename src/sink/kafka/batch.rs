@@ -79,7 +79,8 @@ impl<'a> Record<'a> {
 
     /// Returns the names of the headers that are sent without a value, as Debezium sends them.
     pub(super) fn null_headers(&self) -> impl Iterator<Item = &str> {
-        let (source, headers) = (self.message.row.event.source(), self.message.headers());
+        let source = self.message.row.event.source();
+        let headers = self.message.headers();
         let names = source.into_iter().flat_map(|it| &it.null_headers);
         let is_null = |name: &&String| headers.get(name) == Some(&bson::Bson::Null);
         names.filter(is_null).map(String::as_str)
@@ -95,7 +96,8 @@ fn is_null(message: &Message) -> bool {
 pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
     let is_ordered = batch.iter().any(|message| message.is_ordered);
     let mut outcomes = vec![None; batch.len()];
-    let (mut pending, mut rejected_runs) = (Vec::with_capacity(batch.len()), RunKeys::default());
+    let mut pending = Vec::with_capacity(batch.len());
+    let mut rejected_runs = RunKeys::default();
     for (index, message) in batch.iter().enumerate() {
         match Record::new(index, message, kafka) {
             _ if rejected_runs.contains(message) => {}
@@ -128,7 +130,8 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
     let mut is_known = false;
     // Without an order to keep, everything goes in one round until a record is refused.
     let mut since_refusal: Option<RoundLimits> = None;
-    let (mut was_refused, mut was_purged) = (false, false);
+    let mut was_refused = false;
+    let mut was_purged = false;
     // The outcome of the records that have none when the rounds end.
     let mut rest = Outcome::throttled(WITHHELD, Some(Duration::ZERO));
     loop {
@@ -170,7 +173,8 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             len = fit.count().max(1);
         }
         is_known |= gapless_now.is_some() && len == eligible;
-        let (round, is_exclusive) = (&pending[..len], len == 1 && was_refused);
+        let round = &pending[..len];
+        let is_exclusive = len == 1 && was_refused;
         let _locks = producer.topic_locks.acquire(round, is_exclusive).await;
         if !round.iter().all(|it| it.message.deadline.is_valid()) {
             rest = Outcome::throttled(LEASE_ENDED, None);
@@ -198,7 +202,9 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             let limits = since_refusal.get_or_insert_default();
             limits.update(round, &reports);
         }
-        let (mut failure, mut is_blocked, mut failed_runs) = (None, false, RunKeys::default());
+        let mut failure = None;
+        let mut is_blocked = false;
+        let mut failed_runs = RunKeys::default();
         for (record, report) in round.iter().zip(reports) {
             if failed_runs.contains(record.message) {
                 continue;
@@ -244,7 +250,8 @@ fn withhold_stalled(
     is_alone: bool,
 ) -> Option<String> {
     let (stalls, now) = (lock(&kafka.monitor.stalls), Instant::now());
-    let (mut first_reason, mut stalled_runs) = (None, RunKeys::default());
+    let mut first_reason = None;
+    let mut stalled_runs = RunKeys::default();
     records.retain_mut(|record| {
         let message = record.message;
         if message.is_ordered && first_reason.is_some() || stalled_runs.contains(message) {
@@ -351,7 +358,8 @@ fn is_missing_topic(code: Code) -> bool {
 
 /// Explains why `record` was refused when it was sent alone.
 fn rejection(record: &Record<'_>, code: Code) -> String {
-    let (topic, size) = (record.message.destination(), record.size);
+    let topic = record.message.destination();
+    let size = record.size;
     match code {
         Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => format!(
             "a message of {size} bytes is too large for topic {topic}; raise `max.message.bytes` \

@@ -114,7 +114,8 @@ fn flatten(
 #[async_trait]
 impl Target for KafkaBuilder {
     fn summary(&self) -> Value {
-        let (config, limits) = (&self.config, self.config.limits());
+        let config = &self.config;
+        let limits = self.config.limits();
         let properties = BTreeMap::from_iter(config.properties.iter().map(|it| (&it.0, "…")));
         let mut summary = json!({
             "to": config.brokers.join(" "),
@@ -170,7 +171,8 @@ impl Target for KafkaBuilder {
         if !check.nodes.iter().any(NodeStatus::is_reachable) {
             return Ok(Vec::new());
         }
-        let (config, sink) = (self.config.clone(), check.sink.to_owned());
+        let config = self.config.clone();
+        let sink = check.sink.to_owned();
         let topics = check.destinations.clone();
         let task =
             tokio::task::spawn_blocking(move || probe::check_topics(&config, &sink, &topics));

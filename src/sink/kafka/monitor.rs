@@ -239,8 +239,10 @@ impl Monitor {
         let state = lock(&self.state);
         let credentials = state.reload_error.iter().chain(&state.token_error);
         issues.extend(credentials.cloned().map(HealthIssue::credentials));
-        let gapless = state.gapless_error.as_ref();
-        let gapless = gapless.filter(|(at, _)| at.elapsed() < GAPLESS_ERROR_TTL);
+        let gapless = state
+            .gapless_error
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < GAPLESS_ERROR_TTL);
         let is_slow = state.was_ever_up && !*self.readiness.borrow();
         let reasons = [
             gapless.map(|(_, reason)| &**reason),

@@ -105,8 +105,9 @@ impl OAuth {
     }
 
     fn url(&self) -> Result<Url> {
-        let url = Url::parse(self.oauth_token_url.as_deref().unwrap_or_default()).ok();
-        let url = url.filter(|it| matches!(it.scheme(), "https" | "http"));
+        let url = Url::parse(self.oauth_token_url.as_deref().unwrap_or_default())
+            .ok()
+            .filter(|it| matches!(it.scheme(), "https" | "http"));
         let expected = "expected an https:// or http:// URL without credentials";
         url.filter(|it| !it.authority().contains('@'))
             .ok_or_else(|| invalid_setting("oauth_token_url", expected))
@@ -124,7 +125,8 @@ impl OAuth {
             .timeout(REQUEST_TIMEOUT)
             .build()
             .map_err(|error| invalid_setting("oauth_token_url", error.to_string()))?;
-        let (text, path) = (&self.oauth_client_secret, &self.oauth_client_secret_file);
+        let text = &self.oauth_client_secret;
+        let path = &self.oauth_client_secret_file;
         let secret = Secret::either(ORIGIN, "oauth_client_secret", text.clone(), path.as_deref());
         let encode = |text: &str| utf8_percent_encode(text, RESERVED).to_string();
         let mut form = String::from("grant_type=client_credentials");
@@ -148,7 +150,8 @@ impl OAuth {
         if let Some(path) = &self.oauth_token_file {
             return read_token(path.clone()).map_err(|error| error.to_string());
         }
-        let (request, started_at) = (self.request().map_err(|it| it.to_string())?, Instant::now());
+        let request = self.request().map_err(|it| it.to_string())?;
+        let started_at = Instant::now();
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().map_err(|it| it.to_string())?;
         let response = runtime.block_on(async {
@@ -157,8 +160,9 @@ impl OAuth {
         });
         let (status, body) = response.map_err(|error: reqwest::Error| {
             // `error` itself contains the URL.
-            let cause = successors(error.source(), |&it| it.source()).last();
-            let cause = cause.map_or_else(|| "no response".into(), ToString::to_string);
+            let cause = successors(error.source(), |&it| it.source())
+                .last()
+                .map_or_else(|| "no response".into(), ToString::to_string);
             format!("cannot reach `oauth_token_url`: {cause}; check it, and `oauth_ca`")
         })?;
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
@@ -235,7 +239,8 @@ impl Tokens {
             _ => true,
         };
         if is_due && state.renewal.is_none() {
-            let (settings, thread) = (self.settings.clone(), thread::Builder::new());
+            let settings = self.settings.clone();
+            let thread = thread::Builder::new();
             match thread.name("oauth".into()).spawn(move || settings.fetch()) {
                 Ok(renewal) => state.renewal = Some(renewal),
                 Err(error) => state.last = Some((now, Some(error.to_string()))),

@@ -217,7 +217,8 @@ impl Producer {
     pub(super) async fn produce(&self, records: &[Record<'_>], max_wait: Duration) -> Vec<Report> {
         let mut guard = CloseOnDrop(Some(self));
         let (receivers, error) = self.enqueue(records);
-        let (deadline, mut is_complete) = (tokio::time::Instant::now() + max_wait, true);
+        let deadline = tokio::time::Instant::now() + max_wait;
+        let mut is_complete = true;
         let mut reports = Vec::from_iter(error.map(Err));
         // The last report usually arrives last, so starting there saves wakeups.
         for receiver in receivers.into_iter().rev() {
@@ -237,7 +238,8 @@ impl Producer {
             return (receivers, Some(Code::PurgeQueue));
         }
         for record in records {
-            let (message, headers) = (record.message, &record.headers);
+            let message = record.message;
+            let headers = &record.headers;
             let empty = OwnedHeaders::new_with_capacity(headers.len());
             let nulls = record.null_headers().fold(empty, |headers, key| {
                 headers.insert::<[u8]>(Header { key, value: None })

@@ -164,8 +164,10 @@ impl KafkaConfig {
         if self.uses_tls() && !properties.contains_key("ssl.ca.pem") {
             // A statically linked OpenSSL looks for the roots where it was built. With `probe`,
             // librdkafka tries the usual locations, but ignores OpenSSL's variables.
-            let roots = env::var("SSL_CERT_FILE").or_else(|_| env::var("SSL_CERT_DIR"));
-            let roots = roots.ok().filter(|path| Path::new(path).exists());
+            let roots = env::var("SSL_CERT_FILE")
+                .or_else(|_| env::var("SSL_CERT_DIR"))
+                .ok()
+                .filter(|path| Path::new(path).exists());
             properties.insert("ssl.ca.location".into(), roots.unwrap_or("probe".into()));
         }
         Ok(properties)

@@ -86,7 +86,8 @@ impl TopicLocks {
         round: &[Record<'_>],
         is_exclusive: bool,
     ) -> Vec<OwnedSemaphorePermit> {
-        let (count, mut permits) = (if is_exclusive { ALL_PERMITS } else { 1 }, Vec::new());
+        let count = if is_exclusive { ALL_PERMITS } else { 1 };
+        let mut permits = Vec::new();
         let new = || Arc::new(Semaphore::new(ALL_PERMITS as usize));
         // Sorted, so that rounds with several topics cannot deadlock.
         let topics: BTreeSet<&str> = round.iter().map(|it| it.message.destination()).collect();

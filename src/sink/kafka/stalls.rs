@@ -202,7 +202,8 @@ impl Stalls {
                         has_records,
                     };
                     let stalls = &mut self.topics.entry(name.clone()).or_default().stalls;
-                    let (cause, last) = (stall.cause(), stalls.insert(id, stall));
+                    let cause = stall.cause();
+                    let last = stalls.insert(id, stall);
                     // Purging again and again would keep a slow partition from making progress.
                     let is_recent = |it: Stall| now - it.seen_at < EVIDENCE_TTL;
                     if has_records && (leader < 0 || !last.is_some_and(is_recent)) {
@@ -270,8 +271,10 @@ impl Stalls {
     /// Returns the stalls that batches are still waiting for. The relay reports the others.
     pub(super) fn issues(&self, now: Instant) -> Vec<HealthIssue> {
         let issues = self.topics.iter().flat_map(|(topic, it)| {
-            let stalls = it.stalls.iter();
-            let stalls = stalls.filter(|(_, stall)| stall.has_records && stall.is_active(now));
+            let stalls = it
+                .stalls
+                .iter()
+                .filter(|(_, stall)| stall.has_records && stall.is_active(now));
             stalls.map(move |(&id, stall)| {
                 let name = partition_name(topic, id);
                 HealthIssue {

@@ -47,7 +47,8 @@ impl Ack {
                 _ => Outcome::Delivered,
             });
         };
-        let (code, description) = (error.err_code, &error.description);
+        let code = error.err_code;
+        let description = &error.description;
         let reason = format!("stream {stream} refused the message: {description} ({code})");
         match code {
             // The body or the headers are too large.
@@ -95,7 +96,7 @@ pub(super) fn outcomes(
         Err(error @ NoReply::Denied) => Err(format!("{error}; allow the user to publish to it")),
         Err(NoReply::Closed(reason)) => Err(reason),
     };
-    let results = Vec::from_iter(replies.into_iter().map(classify));
+    let results: Vec<_> = replies.into_iter().map(classify).collect();
     match &results[..] {
         [Err(reason), rest @ ..] if rest.iter().all(Result::is_err) => {
             Err(BatchError::unavailable(reason))

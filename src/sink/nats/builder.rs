@@ -221,7 +221,8 @@ impl NatsBuilder {
             is_cloud_events: config.cloud_events,
         };
         let connector = Arc::new(Connector::new(config));
-        let (stop, run) = (CancellationToken::new(), connector.clone().run());
+        let stop = CancellationToken::new();
+        let run = connector.clone().run();
         tokio::spawn(stop.clone().run_until_cancelled_owned(run));
         Ok(Nats {
             connector,
@@ -267,7 +268,8 @@ mod tests {
     fn invalid_settings_fail_without_leaking_secrets() {
         let junk = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&junk, "hunter2").unwrap();
-        let (junk, nats) = (junk.path(), || Nats::builder("nats://a"));
+        let junk = junk.path();
+        let nats = || Nats::builder("nats://a");
         let header = |name| nats().header(name, Template::literal("hunter2"));
         let twice = Nats::builder("nats://me:hunter2@a").token("hunter2");
         for (builder, name, reason) in [

@@ -50,7 +50,7 @@ pub(super) async fn subjects(servers: Vec<Server>, input: &Check<'_>) -> Vec<Fin
     };
     let connection = open(server).await;
     let pattern = |prefix: &String| format!("{}>", prefix.trim_end_matches(|c| c != '.'));
-    let patterns = BTreeSet::from_iter(input.prefixes.iter().map(pattern));
+    let patterns: BTreeSet<_> = input.prefixes.iter().map(pattern).collect();
     let known = input.destinations.iter().map(|subject| (subject, true));
     let mut checks = Vec::new();
     for (subject, is_known) in known.chain(patterns.iter().map(|subject| (subject, false))) {

@@ -61,7 +61,8 @@ impl Table for NatsConfig {
 #[async_trait]
 impl Target for NatsBuilder {
     fn summary(&self) -> Value {
-        let (config, limits) = (&self.config, self.config.limits());
+        let config = &self.config;
+        let limits = self.config.limits();
         // An unreadable `url_file` is reported by `validate`.
         let addresses = config.addresses().unwrap_or_default();
         json!({

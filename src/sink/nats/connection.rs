@@ -95,7 +95,8 @@ pub(super) fn diagnose(cause: impl ToString) -> ConnectFailure {
 
 impl From<ConnectError> for ConnectFailure {
     fn from(error: ConnectError) -> Self {
-        let (kind, cause) = (error.kind(), error.to_string());
+        let kind = error.kind();
+        let cause = error.to_string();
         // The client reports a rejected certificate as an I/O error.
         let is_tls = cause.contains("certificate") || cause.contains("fatal alert");
         if cause.contains("corrupt message") {
@@ -159,7 +160,8 @@ impl Connection {
             Value::Null => Bytes::new(),
             request => request.to_string().into(),
         };
-        let (subject, request) = (format!("$JS.API.{endpoint}"), Ok((HeaderMap::new(), body)));
+        let subject = format!("$JS.API.{endpoint}");
+        let request = Ok((HeaderMap::new(), body));
         let parse = |reply: &[u8]| serde_json::from_slice(reply).ok();
         self.request(&subject, vec![request], parse).await.remove(0)
     }
@@ -180,11 +182,13 @@ impl Connection {
         requests: Vec<Result<(HeaderMap, Bytes), NoReply>>,
         parse: fn(&[u8]) -> Option<T>,
     ) -> Vec<Result<T, NoReply>> {
-        let (client, call) = (&self.client, self.next_call.fetch_add(1, Relaxed));
+        let client = &self.client;
+        let call = self.next_call.fetch_add(1, Relaxed);
         let (sender, mut replies) = mpsc::unbounded_channel();
         lock(&self.shared.calls).insert(call, (subject.to_owned(), sender));
         let close_guard = self.shared.closed.clone().drop_guard();
-        let (mut results, mut bodies) = (Vec::new(), Vec::new());
+        let mut results = Vec::new();
+        let mut bodies = Vec::new();
         for (index, request) in requests.into_iter().enumerate() {
             let (headers, body) = match request {
                 Ok(request) => request,
@@ -195,7 +199,8 @@ impl Connection {
                 }
             };
             bodies.push(body.clone());
-            let (subject, reply) = (subject.to_owned(), format!("{}.{call}.{index}", self.inbox));
+            let subject = subject.to_owned();
+            let reply = format!("{}.{call}.{index}", self.inbox);
             let sent = client.publish_with_reply_and_headers(subject, reply, headers, body);
             // Any other error means that the connection is closed.
             let is_too_large =
@@ -284,7 +289,8 @@ impl Shared {
         Server { address, options }: Server,
         timeout: Duration,
     ) -> Result<(Client, String, Subscriber), ConnectFailure> {
-        let (attempts, shared) = (AtomicU64::new(0), self.clone());
+        let attempts = AtomicU64::new(0);
+        let shared = self.clone();
         // Unlike the event that reports a disconnect, this call cannot be lost.
         let delay_connect = move |_| {
             if attempts.fetch_add(1, Relaxed) == 0 {
@@ -319,7 +325,8 @@ impl Shared {
     /// Passes `reply` to its call, or returns `None` if that has ended.
     fn forward(&self, reply: async_nats::Message) -> Option<()> {
         let mut tokens = reply.subject.rsplit('.');
-        let (index, call) = (tokens.next()?.parse().ok()?, tokens.next()?.parse().ok()?);
+        let index = tokens.next()?.parse().ok()?;
+        let call = tokens.next()?.parse().ok()?;
         lock(&self.calls).get(&call)?.1.send((index, reply)).ok()
     }
 

@@ -28,8 +28,10 @@ impl Connector {
 
     /// Never returns.
     pub(super) async fn run(self: Arc<Self>) {
-        let (mut backoff, mut log_throttle) = (MIN_BACKOFF, LogThrottle::default());
-        let (mut next_server, _guard) = (0, DisconnectOnDrop(&self));
+        let mut backoff = MIN_BACKOFF;
+        let mut log_throttle = LogThrottle::default();
+        let mut next_server = 0;
+        let _guard = DisconnectOnDrop(&self);
         loop {
             let reason = match self.connect(&mut next_server).await {
                 Ok(connection) => {
@@ -77,8 +79,9 @@ impl Connector {
     /// Tries each server once, starting after the one that was used last.
     async fn connect(&self, next_server: &mut usize) -> Result<Arc<Connection>, String> {
         let config = self.config.clone();
-        let servers = spawn_blocking(move || config.load().map_err(|it| it.to_string())).await;
-        let mut servers = servers.map_err(|error| error.to_string())??;
+        let mut servers = spawn_blocking(move || config.load().map_err(|it| it.to_string()))
+            .await
+            .map_err(|error| error.to_string())??;
         let first = *next_server % servers.len();
         servers.rotate_left(first);
         let mut failures = Vec::new();

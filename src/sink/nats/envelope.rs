@@ -106,7 +106,8 @@ pub(super) fn syntax_error(subject: &str) -> Option<&'static str> {
 
 /// Returns `true` if some subject matches both patterns.
 pub(super) fn overlap(a: &str, b: &str) -> bool {
-    let (mut a, mut b) = (a.split('.'), b.split('.'));
+    let mut a = a.split('.');
+    let mut b = b.split('.');
     loop {
         match (a.next(), b.next()) {
             (None, None) | (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,

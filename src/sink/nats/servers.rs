@@ -75,8 +75,11 @@ impl NatsConfig {
             url.parse().ok().filter(|it| is_address && is_valid(it))
         };
         let text = self.urls().read()?;
-        let urls = text.split(|c: char| c == ',' || c.is_whitespace());
-        let urls: Option<Vec<_>> = urls.filter(|url| !url.is_empty()).map(parse).collect();
+        let urls: Option<Vec<_>> = text
+            .split(|c: char| c == ',' || c.is_whitespace())
+            .filter(|url| !url.is_empty())
+            .map(parse)
+            .collect();
         let urls = urls.filter(|urls| !urls.is_empty());
         urls.ok_or_else(|| self.urls().invalid(EXPECTED_URL))
     }
@@ -97,7 +100,8 @@ impl NatsConfig {
         } else if let Some(user) = &self.login.username {
             Ok(options.user_and_password(user.clone(), self.login.password(ORIGIN).read()?))
         } else if has_token {
-            let (text, path) = (self.token.clone(), self.token_file.as_deref());
+            let text = self.token.clone();
+            let path = self.token_file.as_deref();
             Ok(options.token(Secret::either(ORIGIN, "token", text, path).read()?))
         } else if let Some(path) = &self.credentials_file {
             let file = Secret::file(ORIGIN, "credentials_file", path.clone());

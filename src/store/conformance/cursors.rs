@@ -14,7 +14,8 @@ fn row_id(id: &str) -> RowRef {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn new_owner_fences_the_previous_one() {
     let fixture = Fixture::new().await;
-    let (store, row) = (fixture.cursor("a"), &row_id("blocking"));
+    let store = fixture.cursor("a");
+    let row = &row_id("blocking");
     let acquire = async || store.acquire().await.unwrap().unwrap();
     assert!(store.acquire().await.unwrap().is_none());
     join_all((0..4).map(async |_| store.create(Start::Now).await.unwrap())).await;
@@ -48,7 +49,8 @@ async fn new_owner_fences_the_previous_one() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn snapshot_makes_existing_rows_outstanding_once() {
     let fixture = Fixture::new().await;
-    let (store, ids) = (fixture.cursor("c"), fixture.fill(MANY).await);
+    let store = fixture.cursor("c");
+    let ids = fixture.fill(MANY).await;
     let mut routes = Routes {
         list: Component::new("tea", "pots").sink_routes(&"c".into(), &["*".into()]),
         ..Routes::default()
@@ -89,7 +91,8 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn feed_follows_commit_order_while_rows_are_routed() {
     let fixture = Fixture::new().await;
-    let (store, mut registry) = (fixture.cursor("a"), registry(&["a", "b"]));
+    let store = fixture.cursor("a");
+    let mut registry = registry(&["a", "b"]);
     registry.routes[0].has_cursor = true;
     let cursor = backlog_cursor(&fixture, "a").await;
     let mut feed = store.feed(cursor, feed_options(&[route("a")], 2));
@@ -99,7 +102,8 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
         ..row(index.to_string())
     }));
     let write = async {
-        let (registry, updates) = (&registry, &[(route("b"), DeliveryUpdate::Delivered)]);
+        let registry = &registry;
+        let updates = &[(route("b"), DeliveryUpdate::Delivered)];
         for pair in rows.chunks(2) {
             fixture.insert(pair).await;
             fixture
@@ -114,7 +118,8 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn feed_reports_the_rows_that_bypass_it() {
     let fixture = Fixture::new().await;
-    let (store, routes) = (fixture.cursor("a"), &[RouteId::new("a", "*:boil*")]);
+    let store = fixture.cursor("a");
+    let routes = &[RouteId::new("a", "*:boil*")];
     fixture.insert(&[row("remote")]).await;
     fixture
         .apply(
@@ -149,7 +154,8 @@ async fn feed_reports_the_rows_that_bypass_it() {
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn lookups_see_the_latest_state() {
-    let (fixture, ids) = (Fixture::new().await, ["discarded", "new", "published"]);
+    let fixture = Fixture::new().await;
+    let ids = ["discarded", "new", "published"];
     let store = fixture.cursor("a");
     fixture.insert(&ids.map(row)).await;
     fixture.publish(&["published"]).await;

@@ -253,7 +253,8 @@ impl Fixture {
         sink: &str,
         update: DeliveryUpdate,
     ) {
-        let (registry, updates) = (&registry(&["a", "b"]), &[(route(sink), update)]);
+        let registry = &registry(&["a", "b"]);
+        let updates = &[(route(sink), update)];
         let matched = self
             .apply(ids, Transition::Complete { registry, updates })
             .await;

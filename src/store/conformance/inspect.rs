@@ -318,7 +318,7 @@ async fn failures_are_grouped_and_selected_by_cause() {
             ..Filter::default()
         };
         let first = group.row.unwrap().parse::<usize>().unwrap() % 4;
-        let expected = Vec::from_iter(ids.iter().skip(first).step_by(4).cloned());
+        let expected: Vec<_> = ids.iter().skip(first).step_by(4).cloned().collect();
         assert_eq!(fixture.query(&filter).await, expected, "{filter:?}");
     }
 }

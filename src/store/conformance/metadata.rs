@@ -41,7 +41,8 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
                 .0
         };
         let record = |kind: &str| doc! { "_id": id, "kind": kind, "z": [1, 1_i64, 0.1, null], "at": Date(PAST) };
-        let (lower, upper) = (Some(&record("$a")), Some(&record("$A")));
+        let lower = Some(&record("$a"));
+        let upper = Some(&record("$A"));
         let mut current = None;
         for (old, new) in [
             (None, None),
@@ -130,7 +131,8 @@ async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn contended_swap_has_one_winner() {
     let fixture = Fixture::new().await;
-    let (database, id) = (&fixture.database, &doc! { "sink": "a" });
+    let database = &fixture.database;
+    let id = &doc! { "sink": "a" };
     let mut current = None;
     // Creates, replaces and deletes the record in turn.
     for round in 0..15 {
@@ -145,7 +147,7 @@ async fn contended_swap_has_one_winner() {
             );
             swap.await.unwrap().then_some(new)
         });
-        let winners = Vec::from_iter(join_all(tasks).await.into_iter().flatten());
+        let winners: Vec<_> = join_all(tasks).await.into_iter().flatten().collect();
         current = database
             .get_document(OPERATION, Key::Registry(id))
             .await
@@ -168,7 +170,8 @@ fn member(id: &str) -> Member {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn membership_requests_are_atomic() {
     let fixture = Fixture::new().await;
-    let (database, ids) = (&fixture.database, ["a", "b", "c", "d", "e", "f"]);
+    let database = &fixture.database;
+    let ids = ["a", "b", "c", "d", "e", "f"];
     let execute = async |request: Request| {
         database
             .execute_request("g", &request, TIMEOUT)
@@ -260,8 +263,10 @@ async fn membership_requests_are_atomic() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn repeated_or_delayed_statistics_change_nothing() {
     let fixture = Fixture::new().await;
-    let (database, minute) = (&fixture.database, minute_of(now_millis()));
-    let (first, second) = (ObjectId::new(), ObjectId::new());
+    let database = &fixture.database;
+    let minute = minute_of(now_millis());
+    let first = ObjectId::new();
+    let second = ObjectId::new();
     for (instance, count) in [(first, 1), (first, 5), (first, 5), (first, 2), (second, 10)] {
         let counts = Counts {
             delivered: count,

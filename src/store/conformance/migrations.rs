@@ -12,7 +12,8 @@ const COUNT_NOTES: &str = "SELECT count(*) FROM tea_pots_outbox_notes";
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn migration_is_repeatable_and_keeps_the_rows() {
     let fixture = Fixture::new().await;
-    let (ids, schema) = (fixture.fill(2).await, &fixture.store);
+    let ids = fixture.fill(2).await;
+    let schema = &fixture.store;
     for _ in 0..2 {
         let options = InitOptions {
             migrations: &[FUTURE_MIGRATION],

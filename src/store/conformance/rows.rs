@@ -21,7 +21,9 @@ async fn next_insert(feed: &mut dyn InsertFeed) -> Insert {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn schema_is_created_concurrently_and_discovered() {
     let fixture = Fixture::empty().await;
-    let (database, store, settings) = (&fixture.database, &fixture.store, Settings::default());
+    let database = &fixture.database;
+    let store = &fixture.store;
+    let settings = Settings::default();
     let drift = async |retention| {
         Vec::from_iter(
             store
@@ -90,7 +92,8 @@ async fn schema_is_created_concurrently_and_discovered() {
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn similar_ids_and_keys_stay_distinct() {
-    let (fixture, longest) = (Fixture::new().await, "€".repeat(85));
+    let fixture = Fixture::new().await;
+    let longest = "€".repeat(85);
     let store = &fixture.store;
     let names = sorted([
         "e", "E", "e ", "e\t", "é", "e\u{301}", "ß", "ss", "🫖", "🍵", "1", "01", "'?$0$%",
@@ -118,7 +121,7 @@ async fn similar_ids_and_keys_stay_distinct() {
             .describe(&to_ids(&[name, name, "missing"]))
             .await
             .unwrap();
-        let found = Vec::from_iter(found.into_iter().map(|it| it.fetched));
+        let found: Vec<_> = found.into_iter().map(|it| it.fetched).collect();
         let [found] = <[Fetched; 1]>::try_from(found).unwrap();
         let (row, _) = found.unwrap();
         assert_eq!(row.id.to_string(), name);
@@ -146,7 +149,8 @@ async fn similar_ids_and_keys_stay_distinct() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn scans_page_through_equal_times() {
     let fixture = Fixture::new().await;
-    let (store, ids) = (&fixture.store, fixture.fill(MANY).await);
+    let store = &fixture.store;
+    let ids = fixture.fill(MANY).await;
     assert_eq!(fixture.due().await, ids);
     assert_eq!(list_due(&**store).await, ids);
     let batch = store.first_ids(RowClass::Unrouted).await.unwrap();
@@ -166,7 +170,8 @@ async fn scans_page_through_equal_times() {
     assert_eq!(store.count_dead("a", 7).await.unwrap(), 7);
     assert_eq!(store.size(BacklogLimit::Rows(7)).await.unwrap(), 7);
 
-    let (route, mut cancelled) = (&route("b"), 0);
+    let route = &route("b");
+    let mut cancelled = 0;
     while cancelled < MANY as u64 {
         let batch = from_ids(store.first_ids(RowClass::OutstandingOn(route)).await);
         assert!((1..MANY).contains(&batch.len()));
@@ -243,7 +248,8 @@ async fn sequenced_rows_have_no_gap_while_they_are_routed() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn batches_are_bounded_in_bytes() {
     const MIB: usize = 1 << 20;
-    let (fixture, ids) = (Fixture::new().await, sorted(0..17));
+    let fixture = Fixture::new().await;
+    let ids = sorted(0..17);
     for id in &ids {
         fixture
             .insert(&[NewRow {
@@ -252,16 +258,15 @@ async fn batches_are_bounded_in_bytes() {
             }])
             .await;
     }
-    let (mut cursor, mut read) = (
-        fixture
-            .store
-            .find_due(&[0], None, ReadLimit::rows(100))
-            .await
-            .unwrap(),
-        Vec::new(),
-    );
+    let mut cursor = fixture
+        .store
+        .find_due(&[0], None, ReadLimit::rows(100))
+        .await
+        .unwrap();
+    let mut read = Vec::new();
     while let Some(mut batch) = cursor.next_batch().await.unwrap() {
-        let (size, ids) = (batch.size(), Vec::from_iter(batch.rows().map(id_of)));
+        let size = batch.size();
+        let ids = Vec::from_iter(batch.rows().map(id_of));
         assert!((ids.len() * MIB..=16 * MIB).contains(&size));
         read.extend(ids);
     }
@@ -310,7 +315,8 @@ async fn poll_reads_lazily_and_ends_while_rows_arrive() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn late_commit_is_invisible_and_then_found() {
     let fixture = Fixture::new().await;
-    let (store, cursor) = (&fixture.store, fixture.cursor("a"));
+    let store = &fixture.store;
+    let cursor = fixture.cursor("a");
     let position = backlog_cursor(&fixture, "a").await;
     let mut ordered = cursor.feed(position, feed_options(&[route("a")], 10));
     let mut inserts = store.watch().await.unwrap();
@@ -358,7 +364,8 @@ async fn late_commit_is_invisible_and_then_found() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn feeds_return_rows_as_they_were_inserted() {
     let fixture = Fixture::new().await;
-    let (database, store) = (&fixture.database, &fixture.store);
+    let database = &fixture.database;
+    let store = &fixture.store;
     fixture.insert(&[row("before")]).await;
     let start = store.position().await.unwrap();
     let mut feeds = [
@@ -383,7 +390,8 @@ async fn feeds_return_rows_as_they_were_inserted() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn retention_deletes_only_finished_rows() {
     let fixture = Fixture::new().await;
-    let (store, kept) = (&fixture.store, ["dead", "new", "partial", "reopened"]);
+    let store = &fixture.store;
+    let kept = ["dead", "new", "partial", "reopened"];
     fixture.insert(&kept.map(row)).await;
     fixture
         .complete(&["dead", "partial"], "a", DeliveryUpdate::Delivered)
@@ -399,7 +407,8 @@ async fn retention_deletes_only_finished_rows() {
     store.set_retention(Retention::Forever).await.unwrap();
     assert_eq!(store.finished_rows().await.unwrap(), FinishedRows::Retained);
     let not_held = || futures::FutureExt::boxed(async { Ok(false) });
-    let (hour, second) = (Duration::from_secs(3600), Duration::from_secs(1));
+    let hour = Duration::from_secs(3600);
+    let second = Duration::from_secs(1);
     assert!(!store.has_expired(hour).await.unwrap());
     assert!(!store.delete_expired(hour, not_held()).await.unwrap());
     assert_eq!(fixture.summaries(&finished[..5]).await.len(), 5);

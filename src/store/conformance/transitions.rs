@@ -102,7 +102,7 @@ impl Arguments {
         // Callers reopen or dead-letter only a route that carries the row's event.
         let route = RouteId::new(pick(rng, &SINKS), pick(rng, &LABELS[..2]));
         let routes = subset(rng, 0.6, all);
-        let mut letters = Vec::from_iter(model.0.iter().flat_map(|(_, it)| it.dead.clone()));
+        let mut letters: Vec<_> = model.0.iter().flat_map(|(_, it)| it.dead.clone()).collect();
         letters.push(DeadDelivery {
             route: route.clone(),
             attempt: Attempt::default(),
@@ -196,27 +196,30 @@ struct Model(Vec<(Row, RowState)>);
 impl Model {
     async fn load(store: &dyn Store, ids: &[String]) -> Self {
         let rows = store.describe(&to_ids(ids)).await.unwrap();
-        let mut rows = Vec::from_iter(rows.into_iter().map(|stored| {
-            let ((row, remaining), summary) = (stored.fetched.unwrap(), stored.summary);
-            let state = RowState {
-                kind: Some(EventKind::Named),
-                pending: Some(row.pending),
-                not_before: row.not_before.map(Date),
-                is_toa_managed: false,
-                has_malformed_dead: false,
-                is_published: summary.is_published,
-                deliveries: match remaining {
-                    RemainingRoutes::All => None,
-                    RemainingRoutes::Only(deliveries) => Some(deliveries),
-                },
-                dead: summary.dead,
-                skipped: summary.skipped,
-                reopened: summary.reopened,
-                routed: summary.evidence.routed,
-                published_at: summary.published_at,
-            };
-            (Arc::unwrap_or_clone(row), normalize(state))
-        }));
+        let mut rows: Vec<_> = rows
+            .into_iter()
+            .map(|stored| {
+                let ((row, remaining), summary) = (stored.fetched.unwrap(), stored.summary);
+                let state = RowState {
+                    kind: Some(EventKind::Named),
+                    pending: Some(row.pending),
+                    not_before: row.not_before.map(Date),
+                    is_toa_managed: false,
+                    has_malformed_dead: false,
+                    is_published: summary.is_published,
+                    deliveries: match remaining {
+                        RemainingRoutes::All => None,
+                        RemainingRoutes::Only(deliveries) => Some(deliveries),
+                    },
+                    dead: summary.dead,
+                    skipped: summary.skipped,
+                    reopened: summary.reopened,
+                    routed: summary.evidence.routed,
+                    published_at: summary.published_at,
+                };
+                (Arc::unwrap_or_clone(row), normalize(state))
+            })
+            .collect();
         rows.sort_by_key(|(row, _)| row.id.clone());
         assert_eq!(rows.len(), ids.len());
         Self(rows)
@@ -246,7 +249,8 @@ impl Model {
         let matched = fixture.apply(ids, transition).await;
         let times = started - CLOCK_MARGIN..=now_millis() + CLOCK_MARGIN;
         let next = Self::load(&*fixture.store, &self.ids(|_, _| true)).await;
-        let (mut expected_matches, mut has_changed) = (0, false);
+        let mut expected_matches = 0;
+        let mut has_changed = false;
         for ((row, before), (stored, after)) in self.0.iter().zip(&next.0) {
             assert_eq!(stored, row);
             let apply = |now| transition.apply(before, Date(now)).map(normalize);
@@ -270,7 +274,8 @@ impl Model {
 
     async fn check_polls(&self, store: &dyn Store, sink: &str, rng: &mut StdRng) {
         let share = pick(rng, &[0.0, 0.6, 0.6, 1.0, 1.0, 1.0]);
-        let (lanes, labels) = (subset(rng, share, all_lanes()), subset(rng, 0.8, LABELS));
+        let lanes = subset(rng, share, all_lanes());
+        let labels = subset(rng, 0.8, LABELS);
         let until = pick(rng, &[None, Some(PAST), Some(FUTURE)]);
         let expected = self.ids(|row, state| {
             is_due(state) && lanes.contains(&row.lane) && until.is_none_or(|it| row.pending <= it)
@@ -320,10 +325,8 @@ impl Model {
     }
 
     async fn check_keys(&self, store: &dyn Store, sink: &str, rng: &mut StdRng) {
-        let (labels, keys) = (
-            subset(rng, 0.8, LABELS),
-            subset(rng, 0.8, KEYS.map(Arc::from)),
-        );
+        let labels = subset(rng, 0.8, LABELS);
+        let keys = subset(rng, 0.8, KEYS.map(Arc::from));
         let is_waiting = |state| {
             has_delivery(state, |it| {
                 *it.route.sink == *sink
@@ -354,11 +357,10 @@ impl Model {
         let after = pick(rng, &["", "", "K", "k"]);
         numbered.retain(|(it, _, state)| *it.key > *after && is_waiting(state));
         numbered.dedup_by_key(|(it, ..)| it.key.clone());
-        let expected = Vec::from_iter(
-            numbered
-                .into_iter()
-                .map(|(it, row, _)| (it, Some(row.lane))),
-        );
+        let expected: Vec<_> = numbered
+            .into_iter()
+            .map(|(it, row, _)| (it, Some(row.lane)))
+            .collect();
         assert_eq!(
             store.scan_keys(sink, &labels, after).await.unwrap(),
             expected
@@ -410,8 +412,9 @@ impl Model {
     }
 
     async fn check_cursor(&self, fixture: &Fixture, sink: &str, position: Cursor) {
-        let (cursor, routes) = (fixture.cursor(sink), routes_of(sink));
-        let all = Vec::from_iter(self.0.iter().map(|(row, _)| row.to_ref()));
+        let cursor = fixture.cursor(sink);
+        let routes = routes_of(sink);
+        let all: Vec<_> = self.0.iter().map(|(row, _)| row.to_ref()).collect();
         let queued = self.ids(|row, state| {
             is_new(state) && row.not_before.is_none()
                 || has_delivery(state, |it| {
@@ -440,7 +443,8 @@ impl Model {
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn random_transitions_match_the_model() {
-    let (seeds, mut effective) = (seeds(SEEDS), HashSet::new());
+    let seeds = seeds(SEEDS);
+    let mut effective = HashSet::new();
     for seed in seeds.start.. {
         if seed >= seeds.end && effective.len() == VARIANTS {
             break;
@@ -449,7 +453,8 @@ async fn random_transitions_match_the_model() {
             seed < seeds.end + 50,
             "only these had an effect: {effective:?}"
         );
-        let (fixture, rng) = (Fixture::new().await, &mut StdRng::seed_from_u64(seed));
+        let fixture = Fixture::new().await;
+        let rng = &mut StdRng::seed_from_u64(seed);
         let store = &*fixture.store;
         let mut rows = Vec::from_iter((0..ROWS).map(|index| {
             NewRow {
@@ -481,7 +486,8 @@ async fn random_transitions_match_the_model() {
             let (arguments, ids) = loop {
                 let arguments = Arguments::new(rng, &model);
                 let ids = subset(rng, 0.3, all[..ROWS].to_vec());
-                let (transition, now) = (arguments.transitions()[variant], Date(now_millis()));
+                let transition = arguments.transitions()[variant];
+                let now = Date(now_millis());
                 let matching = model.ids(|_, state| transition.apply(state, now).is_some());
                 if matching.iter().any(|id| ids.contains(id)) || retries.next().is_none() {
                     break (arguments, ids);
@@ -507,7 +513,8 @@ async fn random_transitions_match_the_model() {
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn stale_snapshot_matches_nothing() {
-    let (fixture, ids) = (Fixture::new().await, ["new", "routed"]);
+    let fixture = Fixture::new().await;
+    let ids = ["new", "routed"];
     fixture.insert(&ids.map(row)).await;
     fixture.complete(&["routed"], "b", failed("503")).await;
     let (_, now) = fixture
@@ -520,7 +527,8 @@ async fn stale_snapshot_matches_nothing() {
         read_at,
         ..registry(&["a", "b"])
     };
-    let (updates, routes) = (&[(route("a"), DeliveryUpdate::Delivered)], &[route("a")]);
+    let updates = &[(route("a"), DeliveryUpdate::Delivered)];
+    let routes = &[route("a")];
     let route = &routes[0];
     let mut model = Model::load(&*fixture.store, &sorted(ids)).await;
     for transition in [
@@ -545,11 +553,10 @@ async fn stale_snapshot_matches_nothing() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn each_group_gets_its_own_updates() {
     let fixture = Fixture::new().await;
-    let (store, ids) = (&*fixture.store, fixture.fill(60).await);
-    let (mut model, rng) = (
-        Model::load(store, &ids).await,
-        &mut StdRng::seed_from_u64(1),
-    );
+    let store = &*fixture.store;
+    let ids = fixture.fill(60).await;
+    let mut model = Model::load(store, &ids).await;
+    let rng = &mut StdRng::seed_from_u64(1);
     for count in [7, 1, 2, 30, 7] {
         let mut registry = Arguments::new(rng, &model).registry;
         registry.read_at = FUTURE;
@@ -569,7 +576,8 @@ async fn each_group_gets_its_own_updates() {
         for ((row, before), (_, after)) in model.0.iter().zip(&next.0) {
             let group = groups.iter().find(|it| it.rows.contains(&row.to_ref()));
             let apply = |now| {
-                let (registry, updates) = (&registry, &group?.updates);
+                let registry = &registry;
+                let updates = &group?.updates;
                 Transition::Complete { registry, updates }.apply(before, Date(now))
             };
             let mut expected = times.clone().map(|now| apply(now).map(normalize));
@@ -586,13 +594,18 @@ async fn each_group_gets_its_own_updates() {
 #[store_test(mongodb, core)]
 async fn groups_may_exceed_the_size_of_a_command() {
     let fixture = Fixture::new().await;
-    let (store, ids) = (&*fixture.store, fixture.fill(40).await);
+    let store = &*fixture.store;
+    let ids = fixture.fill(40).await;
     let error = |row: &Row| format!("{}{}", row.to_ref(), " ".repeat(512 << 10));
     let model = Model::load(store, &ids).await;
-    let groups = Vec::from_iter(model.0.iter().map(|(row, _)| UpdateGroup {
-        rows: vec![row.to_ref()],
-        updates: vec![(route("a"), dead(&error(row)))],
-    }));
+    let groups: Vec<_> = model
+        .0
+        .iter()
+        .map(|(row, _)| UpdateGroup {
+            rows: vec![row.to_ref()],
+            updates: vec![(route("a"), dead(&error(row)))],
+        })
+        .collect();
 
     assert!(store.complete(&groups, &registry(&["a"])).await.unwrap());
 
@@ -603,8 +616,10 @@ async fn groups_may_exceed_the_size_of_a_command() {
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn concurrent_transitions_lose_no_update() {
-    let (fixture, sinks) = (Fixture::new().await, ["a", "b", "c", "d", "e", "f"]);
-    let (ids, registry) = (fixture.fill(40).await, &registry(&sinks));
+    let fixture = Fixture::new().await;
+    let sinks = ["a", "b", "c", "d", "e", "f"];
+    let ids = fixture.fill(40).await;
+    let registry = &registry(&sinks);
     let tasks = sinks.iter().enumerate().map(async |(index, sink)| {
         // Different orders provoke deadlocks.
         let mut ids = ids.clone();
@@ -637,11 +652,9 @@ async fn concurrent_transitions_lose_no_update() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn competing_transitions_have_one_winner_per_row() {
     let fixture = Fixture::new().await;
-    let (ids, routes, registry) = (
-        fixture.fill(60).await,
-        &[route("a")],
-        &registry(&["a", "b"]),
-    );
+    let ids = fixture.fill(60).await;
+    let routes = &[route("a")];
+    let registry = &registry(&["a", "b"]);
     for rivals in [
         [
             Transition::SkipOutstanding {

@@ -48,14 +48,13 @@ pub(crate) fn of(error: &str) -> String {
         // The last word may be the start of an id.
         rest = rest.trim_end_matches(|c| is_word_char(c) || c == ELLIPSIS);
     }
-    let (mut cause, mut previous) = (String::new(), "");
+    let mut cause = String::new();
+    let mut previous = "";
     while let Some(start) = rest.find(is_word_char) {
         let (gap, text) = rest.split_at(start);
         cause.push_str(gap);
-        let (word, value_len) = (
-            first_word(text),
-            delimited_value(&cause, previous, gap, text),
-        );
+        let word = first_word(text);
+        let value_len = delimited_value(&cause, previous, gap, text);
         if value_len.is_some() || is_value(word) && !is_code(previous, gap, text) {
             push_wildcard(&mut cause);
         } else {
@@ -75,7 +74,8 @@ pub(crate) fn brief(error: &str) -> String {
         return error.to_owned();
     };
     let (head, body) = rest.split_once(RESPONSE_MARKER).unwrap_or((rest, ""));
-    let (status, body) = (head.split(';').next().unwrap_or(head), body.trim());
+    let status = head.split(';').next().unwrap_or(head);
+    let body = body.trim();
     // The body may be truncated or contain wildcards, so only the one string is parsed.
     let field = |name: &&str| {
         let (_, value) = body.split_once(&format!("\"{name}\":"))?;
@@ -252,7 +252,8 @@ mod tests {
     fn truncated_cause_covers_its_continuations() {
         let cause =
             |id: &str, text: &str| of(&sanitize_error(&format!("order {id}: {}", text.repeat(50))));
-        let (short, long) = (cause("1234567890123", "no tea "), cause("1", "no tea "));
+        let short = cause("1234567890123", "no tea ");
+        let long = cause("1", "no tea ");
         assert!(short != long && covers(&short, &long));
         assert!(sort_key(&short) < sort_key(&long));
         assert!(!covers(&short, &cause("1", "no cup ")));

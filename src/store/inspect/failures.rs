@@ -70,7 +70,8 @@ pub(crate) fn merge_by_cause<T>(
 ) {
     groups.sort_by(|a, b| stats(a).sort_key().cmp(&stats(b).sort_key()));
     groups.dedup_by(|next, group| {
-        let (ours, theirs) = (stats(group), stats(next));
+        let ours = stats(group);
+        let theirs = stats(next);
         let is_same = (ours.is_dead, &ours.sink) == (theirs.is_dead, &theirs.sink)
             && cause::covers(&ours.cause, &theirs.cause);
         if is_same {

@@ -303,9 +303,9 @@ impl Filter {
             .filter(|known| matched.had_route(known) && self.matches(row, &known.route, None))
             .map(|known| &known.route);
         let is_implied = !self.restricts_routes() || implied.clone().next().is_some();
-        let unfinished = row.unfinished();
-        let mut unfinished =
-            unfinished.filter(|(_, route, error)| self.matches(row, route, *error));
+        let mut unfinished = row
+            .unfinished()
+            .filter(|(_, route, error)| self.matches(row, route, *error));
         let mut skipped = row
             .skipped
             .iter()

@@ -218,8 +218,10 @@ pub(crate) fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'s
         return Ok(None);
     }
     let number = get_i64(raw, "seq").filter(|&number| number > 0);
-    let key = raw.get_str("key").ok();
-    let key = key.filter(|key| (1..=MAX_KEY_LEN).contains(&key.len()));
+    let key = raw
+        .get_str("key")
+        .ok()
+        .filter(|key| (1..=MAX_KEY_LEN).contains(&key.len()));
     Ok(Some(Sequence {
         number: number.ok_or("seq is not a positive integer")?,
         key: key.ok_or("key is not a string of 1 to 255 bytes")?.into(),
@@ -352,7 +354,8 @@ mod tests {
     #[test]
     fn sequence_and_schedule_round_trip() {
         let numbered = row_with_all(doc! { "key": "k", "seq": 2.0 }).unwrap();
-        let (key, number) = ("k".into(), 2);
+        let key = "k".into();
+        let number = 2;
         assert_eq!(numbered.sequence, Some(Sequence { key, number }));
         let date = bson::DateTime::from_millis(5);
         let scheduled = row_with_all(doc! { "key": "k", "seq": 2, "notBefore": date }).unwrap();

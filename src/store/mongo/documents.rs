@@ -108,8 +108,10 @@ impl MongoDatabase {
         let fields = REGISTRY_FIELDS.iter().map(|&it| (it.into(), 1.into()));
         let mut projection = Document::from_iter(fields);
         projection.insert("now", "$$NOW");
-        let query = sinks.find(filter).projection(projection);
-        let query = query.read_concern(ReadConcern::majority());
+        let query = sinks
+            .find(filter)
+            .projection(projection)
+            .read_concern(ReadConcern::majority());
         let documents = fetch_all(&sinks, operation, query).await?;
         let now = match documents.last().and_then(query_time) {
             Some(now) => now,
@@ -297,7 +299,8 @@ fn routes_filter(outbox: &str) -> Document {
         let bound = |sink: Bson| doc! { "collection": outbox, "sink": sink };
         doc! { "_id": { "$gte": bound(Bson::MinKey), "$lte": bound(Bson::MaxKey) } }
     };
-    let (declared, discovered) = (scope(Some(outbox)), scope(None));
+    let declared = scope(Some(outbox));
+    let discovered = scope(None);
     doc! { "$or": [declared, discovered, { "_id": outbox_id(outbox) }] }
 }
 

@@ -43,8 +43,9 @@ fn has_id(ids: &[StoredId]) -> Document {
 impl Inspector for MongoStore {
     async fn summaries(&self, ids: &[StoredId]) -> Result<Vec<RowSummary>> {
         let collection = &self.rows();
-        let query = collection.find(has_id(ids));
-        let query = query.projection(summary_projection());
+        let query = collection
+            .find(has_id(ids))
+            .projection(summary_projection());
         let rows = fetch_all(collection, "reading row summaries", query).await?;
         Ok(rows.iter().map(|raw| summarize(raw)).collect())
     }
@@ -74,11 +75,14 @@ impl Inspector for MongoStore {
         if self.read_toa_outbox().await?.is_some() {
             return Ok(vec![EventKind::Change, EventKind::Named]);
         }
-        let (collection, mut kinds) = (&self.rows(), Vec::new());
+        let collection = &self.rows();
+        let mut kinds = Vec::new();
         for direction in [-1, 1] {
-            let query = collection.find(doc! {}).limit(KIND_SAMPLE_ROWS);
-            let query = query.sort(doc! { "$natural": direction });
-            let query = query.projection(doc! { "event.name": 1 });
+            let query = collection
+                .find(doc! {})
+                .limit(KIND_SAMPLE_ROWS)
+                .sort(doc! { "$natural": direction })
+                .projection(doc! { "event.name": 1 });
             for row in fetch_all(collection, "sampling rows", query).await? {
                 let kind = match row.get_document("event").map(|it| it.get_str("name")) {
                     Ok(Ok(_)) => EventKind::Named,

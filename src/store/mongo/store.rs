@@ -91,8 +91,9 @@ impl Store for MongoStore {
         let mut delivery = doc! { "sink": sink, "label": { "$in": labels } };
         // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
         let others = [None, Some(PARKED)].into_iter();
-        let others = others.filter(|&time| order.is_due(time, now));
-        let others = others.map(|time| doc! { "nextAttemptAt": time });
+        let others = others
+            .filter(|&time| order.is_due(time, now))
+            .map(|time| doc! { "nextAttemptAt": time });
         let due = others.chain([doc! { "nextAttemptAt": { "$lte": now } }]);
         delivery.insert("$or", due.collect::<Vec<_>>());
         let filter = doc! {
@@ -164,9 +165,12 @@ impl Store for MongoStore {
         routed.insert("deliveries", has_delivery(sink, labels));
         let filter = doc! { "$or": [new, routed] };
         let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
-            let rows = collection.find(filter.clone()).optional(hint, Find::hint);
-            let rows = rows.sort(doc! { "key": 1, "seq": 1 });
-            let rows = rows.limit(limit.into()).batch_size(limit);
+            let rows = collection
+                .find(filter.clone())
+                .optional(hint, Find::hint)
+                .sort(doc! { "key": 1, "seq": 1 })
+                .limit(limit.into())
+                .batch_size(limit);
             rows.read_concern(ReadConcern::snapshot()).batch()
         });
         let cursor = timed(collection, "querying the next rows of keys", query).await?;
@@ -183,8 +187,11 @@ impl Store for MongoStore {
         let mut filter = self.exclude_toa_managed(is_sequenced(doc! { "$gt": after }, 0));
         filter.insert("deliveries", has_delivery(sink, labels));
         let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
-            let rows = collection.find(filter.clone()).optional(hint, Find::hint);
-            let rows = rows.sort(doc! { "key": 1, "seq": 1 }).limit(KEY_PAGE_SIZE);
+            let rows = collection
+                .find(filter.clone())
+                .optional(hint, Find::hint)
+                .sort(doc! { "key": 1, "seq": 1 })
+                .limit(KEY_PAGE_SIZE);
             rows.projection(doc! { "_id": 0, "key": 1, "seq": 1, "lane": 1 })
         });
         let rows = fetch_all(collection, "scanning for waiting keys", query).await?;
@@ -205,8 +212,8 @@ impl MongoStore {
             None => update,
         };
         let operation = "updating delivery state";
-        let modifications = bson::serialize_to_bson(&update.update);
-        let modifications = modifications.map_err(|error| self.error(operation, error.into()))?;
+        let modifications = bson::serialize_to_bson(&update.update)
+            .map_err(|error| self.error(operation, error.into()))?;
         let statement =
             doc! { "q": update.filter, "u": modifications, "multi": true, "hint": { "_id": 1 } };
         run_update(&self.rows(), operation, statement).await

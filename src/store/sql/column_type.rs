@@ -216,8 +216,12 @@ fn unix_micros(text: &str) -> Option<i64> {
     let (year, rest) = split_year(text)?;
     let (date, time) = rest.split_once(' ').unwrap_or((rest, "00:00:00"));
     let (month, day) = date.split_once('-')?;
-    let date = DateTime::builder().year(year).month(month.parse().ok()?);
-    let date = date.day(day.parse().ok()?).build().ok()?;
+    let date = DateTime::builder()
+        .year(year)
+        .month(month.parse().ok()?)
+        .day(day.parse().ok()?)
+        .build()
+        .ok()?;
     let micros = date.timestamp_millis().checked_mul(1000)?;
     micros.checked_add(time_micros(time)?)
 }

@@ -138,7 +138,8 @@ impl Dialect {
 
     /// Like [`indexed`](Self::indexed), but takes the whole name of the index.
     pub(super) fn hint(self, table: &str, index: &str) -> String {
-        let (quoted, index) = (self.quote(table), self.quote(index));
+        let quoted = self.quote(table);
+        let index = self.quote(index);
         match self {
             Self::Postgres => quoted,
             Self::MySql => format!("{quoted} FORCE INDEX ({index})"),

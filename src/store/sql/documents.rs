@@ -95,7 +95,8 @@ impl SqlDatabase {
             self.dialect.now(),
             self.dialect.is_read_only(),
         );
-        let (mut documents, mut now) = (Vec::new(), 0);
+        let mut documents = Vec::new();
+        let mut now = 0;
         for record in session.query(&sql, params).await? {
             // The registry of a former primary may lack a sink.
             if record.int(3) != 0 && self.pool.connector.needs_primary() {
@@ -124,8 +125,9 @@ impl SqlDatabase {
         params: &Params,
     ) -> Result<(Vec<Document>, i64)> {
         let mut session = self.session(operation, META).await?;
-        let result = self.select(&mut session, operation, (kind, clauses), params);
-        let result = result.await;
+        let result = self
+            .select(&mut session, operation, (kind, clauses), params)
+            .await;
         drop(session);
         let (documents, now) = self.explain(result).await?;
         Ok((documents.into_iter().map(|it| it.0).collect(), now))
@@ -333,7 +335,8 @@ impl Documents for SqlDatabase {
                 "failed": old.failed.max(new.failed),
                 "lagMillis": old.lag_millis.max(new.lag_millis),
             };
-            let (sink, minute) = (&entry.sink, entry.minute);
+            let sink = &entry.sink;
+            let minute = entry.minute;
             *stored = Some(doc! { "sink": sink, "minute": minute, "counts": counts, "_id": &name });
         };
         self.modify("writing delivery statistics", (STATS, &name), raise)

@@ -75,7 +75,8 @@ impl Inspector for Table {
         }
         scans.push((true, self.marked(self.scan_dead(None)).await?));
         let [name, id] = ["name", "event_id"].map(|column| self.lookup(column, "TRUE"));
-        let (mut failures, mut seen) = (Vec::new(), HashSet::new());
+        let mut failures = Vec::new();
+        let mut seen = HashSet::new();
         for (is_dead, scan) in scans {
             let sql = format!(
                 "SELECT sink, error, attempts, dead_at, {name}, {id}, due FROM ({}) {} WHERE error IS NOT NULL",
@@ -93,8 +94,9 @@ impl Inspector for Table {
                 }
                 let error = super::text::decode(&text(1));
                 let dead_at = record.int_opt(3).map(Date);
-                let due = record.int_opt(6);
-                let due = due.filter(|due| ![UNSCHEDULED, PARKED].contains(due));
+                let due = record
+                    .int_opt(6)
+                    .filter(|due| ![UNSCHEDULED, PARKED].contains(due));
                 failures.push(FailureStats {
                     sink: text(0),
                     cause: cause::of(&error),
@@ -114,7 +116,8 @@ impl Inspector for Table {
     }
 
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
-        let (started, mut report) = (Instant::now(), UnreadableReport::default());
+        let started = Instant::now();
+        let mut report = UnreadableReport::default();
         let (states, limit): (&[_], _) = match depth {
             ScanDepth::Sample => (&[NEW, PARTIAL], SAMPLE_ROWS as usize),
             ScanDepth::Full { .. } => (&[NEW, PARTIAL, DEAD], usize::MAX),
@@ -125,8 +128,10 @@ impl Inspector for Table {
                 ScanDepth::Sample => self.marked_state(state).await?,
                 ScanDepth::Full { .. } => self.scan_state(state),
             };
-            let rows = self.read([scan], Projection::Full);
-            let (mut rows, mut scanned) = (rows.limit(ReadLimit::rows(SAMPLE_ROWS)), 0);
+            let mut rows = self
+                .read([scan], Projection::Full)
+                .limit(ReadLimit::rows(SAMPLE_ROWS));
+            let mut scanned = 0;
             while scanned < limit
                 && let Some(batch) = rows.next().await?
             {
@@ -164,9 +169,13 @@ impl Inspector for Table {
             filter.select(matched, routes).filter(|_| has_key)
         };
         if !filter.ids.is_empty() {
-            let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| StoredId::candidates(id)));
+            let ids: Vec<_> = filter
+                .ids
+                .iter()
+                .flat_map(|id| StoredId::candidates(id))
+                .collect();
             let rows = self.read_by_ids(&ids, Projection::Full).await?;
-            let mut rows = Vec::from_iter(rows.into_iter().filter_map(to_match));
+            let mut rows: Vec<_> = rows.into_iter().filter_map(to_match).collect();
             rows.sort_by_key(|matched| filter.sort_key(&matched.row));
             return Ok(vec![stream::iter(rows).map(Ok).boxed()]);
         }
@@ -177,8 +186,10 @@ impl Inspector for Table {
         };
         let streams = self.searches(filter).await?.into_iter().map(|search| {
             // A row has one entry for each of its dead letters.
-            let (may_repeat, mut seen) = (filter.state() == StateFilter::Dead, HashSet::new());
-            let (rows, to_match) = (search.into_stream(projection), to_match.clone());
+            let may_repeat = filter.state() == StateFilter::Dead;
+            let mut seen = HashSet::new();
+            let rows = search.into_stream(projection);
+            let to_match = to_match.clone();
             rows.try_filter_map(move |record| {
                 let id = record.int(column::ID);
                 ready(Ok(

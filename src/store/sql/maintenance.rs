@@ -72,7 +72,8 @@ impl Schema for Table {
     }
 
     async fn init(&self, options: InitOptions) -> Result<Option<String>> {
-        let (database, name) = (&self.database, self.name.as_str());
+        let database = &self.database;
+        let name = self.name.as_str();
         for migration in options.migrations.chunks(1) {
             database.migrate(Section::Meta, META, migration).await?;
             database.migrate(Section::Outbox, name, migration).await?;
@@ -113,7 +114,8 @@ impl Schema for Table {
     }
 
     async fn drift(&self, _: Option<Retention>) -> Result<Vec<Drift>> {
-        let (database, name) = (&self.database, self.name.as_str());
+        let database = &self.database;
+        let name = self.name.as_str();
         let presence = database.presence(Section::Outbox, name).await?;
         let is_complete = presence == Presence::Complete;
         let problem = match presence {

@@ -59,8 +59,10 @@ impl Table {
 
     /// Returns up to `limit` rows that finished more than `retention` ago.
     async fn find_expired(&self, retention: Duration, limit: i64) -> Result<Vec<Record>> {
-        let scan = self.marked_state(FINISHED).await?;
-        let scan = scan.and(format!("done_at < {}", self.cutoff(retention)));
+        let scan = self
+            .marked_state(FINISHED)
+            .await?
+            .and(format!("done_at < {}", self.cutoff(retention)));
         self.poll("finding expired rows", &scan.select("id", limit), NO_PARAMS)
             .await
     }
@@ -140,7 +142,8 @@ impl Store for Table {
             let entries = inserts::poll(self, tail).await?;
             self.record_activity(!entries.is_empty());
             if entries.len() < tail::PAGE_SIZE {
-                let (now, lanes) = (self.dialect().now(), in_lanes(lanes));
+                let now = self.dialect().now();
+                let lanes = in_lanes(lanes);
                 let rows = self.read_entries(entries, Projection::Full).limit(limit);
                 return Ok(Box::new(rows.matching(format!(
                     "state + 0 = {NEW} AND pending + 0 <= {now} AND {lanes}"
@@ -167,7 +170,8 @@ impl Store for Table {
         } else {
             0
         };
-        let (mut scans, mut params) = (Vec::new(), Params::default());
+        let mut scans = Vec::new();
+        let mut params = Params::default();
         let labels = named(labels);
         let ranges = labels
             .iter()
@@ -186,8 +190,10 @@ impl Store for Table {
                 scans.push(route.starting_at(PARKED));
             }
         }
-        let rows = self.read(scans, Projection::Full).limit(limit);
-        let rows = rows.side_by_side(params);
+        let rows = self
+            .read(scans, Projection::Full)
+            .limit(limit)
+            .side_by_side(params);
         Ok(Box::new(rows.matching(format!("state + 0 = {PARTIAL}"))))
     }
 
@@ -212,7 +218,8 @@ impl Store for Table {
         after: i64,
         limit: u32,
     ) -> Result<Box<dyn RowCursor>> {
-        let (mut params, labels) = (Params::default(), named(labels));
+        let mut params = Params::default();
+        let labels = named(labels);
         let keys = format!("msg_key IN ({}) AND seq > {after}", params.bind_all(keys));
         let source = self.dialect().indexed(&self.deliveries(), "by_key");
         let columns = format!("row_id, {} AS bytes", self.lookup("size", "TRUE"));
@@ -228,17 +235,19 @@ impl Store for Table {
         let records = self
             .fetch("querying the next rows of keys", &sql, &params)
             .await?;
-        let sorted = BTreeSet::from_iter(
-            records
-                .iter()
-                .map(|it| (it.text(0), it.int(1), (it.int(2), it.int(3)))),
-        );
+        let sorted: BTreeSet<_> = records
+            .iter()
+            .map(|it| (it.text(0), it.int(1), (it.int(2), it.int(3))))
+            .collect();
         let rows = self.read_entries(
             sorted.into_iter().take(limit as usize).map(|it| it.2),
             Projection::Full,
         );
         // Omitting a row that has finished since the snapshot cannot break the order.
-        let routes = Vec::from_iter(labels.iter().map(|label| RouteId::new(sink, label)));
+        let routes: Vec<_> = labels
+            .iter()
+            .map(|label| RouteId::new(sink, label))
+            .collect();
         Ok(Box::new(rows.filter(move |record| {
             codec::is_outstanding(record, |it| {
                 it.attempt.replays == 0 && routes.contains(&it.route)
@@ -252,7 +261,8 @@ impl Store for Table {
         labels: &[&str],
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
-        let (source, mut params) = (self.marked_deliveries("by_key").await?, Params::default());
+        let source = self.marked_deliveries("by_key").await?;
+        let mut params = Params::default();
         let after = format!("msg_key > {}", params.bind(after));
         let lane = self.lookup("lane", "TRUE");
         let sql = self.select_sequenced(&lane, &source, sink, labels, &after, &mut params);
@@ -260,14 +270,17 @@ impl Store for Table {
         let records = self
             .poll("scanning for waiting keys", &sql, &params)
             .await?;
-        let mut keys = Vec::from_iter(records.iter().filter_map(|it| {
-            let sequence = Sequence {
-                key: it.text(0)?.into(),
-                number: it.int(1),
-            };
-            let lane = it.int_opt(2).and_then(|lane| u8::try_from(lane).ok());
-            Some((sequence, lane))
-        }));
+        let mut keys: Vec<_> = records
+            .iter()
+            .filter_map(|it| {
+                let sequence = Sequence {
+                    key: it.text(0)?.into(),
+                    number: it.int(1),
+                };
+                let lane = it.int_opt(2).and_then(|lane| u8::try_from(lane).ok());
+                Some((sequence, lane))
+            })
+            .collect();
         keys.dedup_by(|(later, _), (first, _)| later.key == first.key);
         Ok(keys)
     }

@@ -55,7 +55,8 @@ mod tests {
             sink.deduplicated.increment(1);
             sink.record_completed(2);
             sink.malformed.increment(1);
-            let (mut kept, mut dropped) = (sink.track_in_flight(), sink.track_in_flight());
+            let mut kept = sink.track_in_flight();
+            let mut dropped = sink.track_in_flight();
             kept.resize(1);
             dropped.resize(3);
             drop((dropped, sink.time_poll()));
@@ -117,7 +118,10 @@ mod tests {
             }
         });
         let text = recorder.handle().render();
-        let series = Vec::from_iter(text.lines().filter(|line| line.starts_with(PUBLISHED)));
+        let series: Vec<_> = text
+            .lines()
+            .filter(|line| line.starts_with(PUBLISHED))
+            .collect();
         assert_eq!(series.len(), MAX_EVENT_NAMES + 1, "{text}");
         for end in ["event=\"event-0\"} 2", "event=\"*other\"} 5"] {
             assert!(series.iter().any(|line| line.ends_with(end)), "{text}");

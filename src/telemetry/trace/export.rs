@@ -34,7 +34,7 @@ fn is_requested() -> bool {
         return Variable::otlp("ENDPOINT").is_some();
     };
     let names = exporters.value.to_ascii_lowercase();
-    let names = Vec::from_iter(names.split(',').map(str::trim));
+    let names: Vec<_> = names.split(',').map(str::trim).collect();
     if names.iter().any(|name| !["otlp", "none"].contains(name)) {
         exporters.warn("the only exporters are `otlp` and `none`; others are ignored");
     }

@@ -38,7 +38,8 @@ impl Default for CertAuthority {
 impl CertAuthority {
     /// Creates a self-signed CA.
     pub fn new() -> Self {
-        let (name, key) = (unique("authority"), KeyPair::generate().expect("a key"));
+        let name = unique("authority");
+        let key = KeyPair::generate().expect("a key");
         let cert = ca_params(&name)
             .self_signed(&key)
             .expect("a CA certificate");

@@ -25,7 +25,8 @@ pub struct OtelCollector {
 impl OtelCollector {
     /// With `tls`, serves a certificate of that authority, and requires one from clients.
     pub async fn start(tls: Option<&CertAuthority>) -> Self {
-        let (dir, port) = (child_process::create_dir(), ports::allocate(2));
+        let dir = child_process::create_dir();
+        let port = ports::allocate(2);
         let receiver = |port: u16| {
             let endpoint = format!("127.0.0.1:{port}");
             let mut receiver = json!({ "endpoint": endpoint, "include_metadata": true });
@@ -79,7 +80,10 @@ impl OtelCollector {
     pub fn spans(&self) -> Vec<CollectedSpan> {
         let text = fs::read_to_string(self.node.process.dir().join("spans")).unwrap_or_default();
         // The last line may be incomplete.
-        let requests = Vec::from_iter(text.lines().flat_map(serde_json::from_str::<Value>));
+        let requests: Vec<_> = text
+            .lines()
+            .flat_map(serde_json::from_str::<Value>)
+            .collect();
         let mut spans = Vec::new();
         for group in requests.iter().flat_map(|it| items(&it["resourceSpans"])) {
             for span in items(&group["scopeSpans"]).flat_map(|it| items(&it["spans"])) {
@@ -100,7 +104,7 @@ impl OtelCollector {
         filter: impl Fn(&CollectedSpan) -> bool,
     ) -> Vec<CollectedSpan> {
         eventually(TIMEOUT, &format!("{count} spans arrive"), async || {
-            let spans = Vec::from_iter(self.spans().into_iter().filter(&filter));
+            let spans: Vec<_> = self.spans().into_iter().filter(&filter).collect();
             let found = spans.len();
             (found >= count).then_some(spans).ok_or(format!("{found}"))
         })

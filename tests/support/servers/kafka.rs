@@ -111,8 +111,12 @@ impl Kafka {
     /// Waits until every partition of `topic` is in sync on every node.
     pub async fn wait_in_sync(&self, topic: &str) {
         eventually(TIMEOUT, "all replicas are in sync", async || {
-            let partitions = self.query("describe", topic).await;
-            let mut partitions = partitions.as_array().into_iter().flatten();
+            let mut partitions = self
+                .query("describe", topic)
+                .await
+                .as_array()
+                .into_iter()
+                .flatten();
             partitions.all(|partition| partition["in_sync"] == self.nodes.len())
         })
         .await;
@@ -194,8 +198,12 @@ impl Kafka {
     /// Returns all committed records of `topic`, ordered by partition and offset.
     pub async fn read(&self, topic: &str) -> Vec<Record> {
         let records = self.query("read", topic).await;
-        let records = records.as_array().expect("a list of records");
-        let mut records: Vec<Record> = records.iter().map(Record::parse).collect();
+        let mut records: Vec<Record> = records
+            .as_array()
+            .expect("a list of records")
+            .iter()
+            .map(Record::parse)
+            .collect();
         records.sort_by_key(|record| (record.partition, record.offset));
         records
     }

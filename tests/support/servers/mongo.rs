@@ -72,7 +72,8 @@ impl Mongo {
 
     /// Returns a URI that connects directly to this server.
     pub fn uri(&self) -> String {
-        let (port, tls) = (self.port, &self.tls);
+        let port = self.port;
+        let tls = &self.tls;
         format!("mongodb://127.0.0.1:{port}/?directConnection=true{tls}")
     }
 

@@ -202,8 +202,11 @@ impl Rabbit {
 
     /// Counts the channel closures that the broker logged because `exchange` was missing.
     pub fn missing_exchange_errors(&self, exchange: &str) -> usize {
-        let log = self.process.dir().join("log");
-        let log = log.join(format!("toa{}@localhost.log", self.port));
+        let log = self
+            .process
+            .dir()
+            .join("log")
+            .join(format!("toa{}@localhost.log", self.port));
         let log = fs::read_to_string(log).expect("the broker's log");
         log.matches(&format!("no exchange '{exchange}'")).count()
     }

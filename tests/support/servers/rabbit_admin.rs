@@ -19,8 +19,9 @@ pub struct BrokerAdmin {
 
 impl BrokerAdmin {
     pub async fn connect(uri: &str) -> Self {
-        let connection = Connection::connect(uri, ConnectionProperties::default());
-        let connection = connection.await.unwrap();
+        let connection = Connection::connect(uri, ConnectionProperties::default())
+            .await
+            .unwrap();
         let channel = connection.create_channel().await.unwrap();
         Self {
             _connection: connection,

@@ -47,10 +47,8 @@ impl ReplicaSet {
     /// Starts one member that requires TLS and a client certificate signed by `ca`. Its URI
     /// authenticates with `client`.
     pub async fn start_tls(ca: &Path, server: &Identity, client: &Identity) -> Self {
-        let (ca, server) = (
-            ca.display().to_string(),
-            server.bundle.display().to_string(),
-        );
+        let ca = ca.display().to_string();
+        let server = server.bundle.display().to_string();
         let args = [
             ["--tlsMode", "requireTLS"],
             ["--tlsCAFile", &ca],
@@ -78,7 +76,9 @@ impl ReplicaSet {
 
     /// Returns the URI of the whole set.
     pub fn uri(&self) -> String {
-        let (hosts, name, tls) = (self.hosts().join(","), &self.name, &self.tls);
+        let hosts = self.hosts().join(",");
+        let name = &self.name;
+        let tls = &self.tls;
         format!("mongodb://{hosts}/?replicaSet={name}{tls}")
     }
 

@@ -132,8 +132,10 @@ impl ShardedCluster {
     }
 
     async fn last_chunk(&self, collection: &Namespace) -> Document {
-        let entry = self.catalog_entry(collection).await;
-        let entry = entry.expect("a sharded collection");
+        let entry = self
+            .catalog_entry(collection)
+            .await
+            .expect("a sharded collection");
         let config = self.client().await.database("config");
         let chunks = config.collection::<Document>("chunks");
         let filter = doc! { "uuid": entry.get("uuid").expect("a collection UUID") };

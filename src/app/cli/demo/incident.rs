@@ -104,7 +104,9 @@ The warehouse is fixed now, and nothing is lost.\n"
 
 Waiting for you. Press Ctrl-C to stop.\n"
         ))?;
-        let (mut updates, mut reported, mut is_resolved) = (self.warehouse.subscribe(), 0, false);
+        let mut updates = self.warehouse.subscribe();
+        let mut reported = 0;
+        let mut is_resolved = false;
         loop {
             let (arrivals, missing) = {
                 let warehouse = updates.wait_for(|it| it.arrivals.len() > reported).await?;
@@ -130,7 +132,8 @@ Waiting for you. Press Ctrl-C to stop.\n"
             approval: Some("demo".into()),
             ..Limits::default()
         };
-        let (operator, stop) = (self.outboxes.operator(), CancellationToken::new());
+        let operator = self.outboxes.operator();
+        let stop = CancellationToken::new();
         for state in [StateFilter::Dead, StateFilter::Retrying] {
             let filter = Filter {
                 state: Some(state),
@@ -158,7 +161,8 @@ Waiting for you. Press Ctrl-C to stop.\n"
 
 /// Polls the number of events that the relay has yet to handle, until there are none.
 async fn wait_for_zero(remaining: impl AsyncFn() -> Result<usize>) -> Result<()> {
-    let (mut lowest, mut last_progress) = (usize::MAX, Instant::now());
+    let mut lowest = usize::MAX;
+    let mut last_progress = Instant::now();
     loop {
         match remaining().await? {
             0 => return Ok(()),

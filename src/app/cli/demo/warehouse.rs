@@ -59,13 +59,16 @@ impl Warehouse {
             self.failed_attempts += 1;
             return failure(fault);
         }
-        let (order, step) = (event.order, event.step);
+        let order = event.order;
+        let step = event.step;
         let is_new = self.received.insert((order, step));
         if is_new && (1..step).any(|earlier| !self.received.contains(&(order, earlier))) {
             self.out_of_order += 1;
         }
         if self.is_fixed {
-            let (key, name, again) = (event.key(), event.name, if is_new { "" } else { " again" });
+            let key = event.key();
+            let name = event.name;
+            let again = if is_new { "" } else { " again" };
             self.arrivals
                 .push(format!("received {key} #{step} {name}{again}"));
         }

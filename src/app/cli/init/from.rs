@@ -131,14 +131,17 @@ impl FromTable {
             Field::AggregateId,
             Field::Type,
         ];
-        let mut headers = Vec::from_iter(fields.into_iter().filter_map(|field| {
-            Some(Header {
-                name: field.name()?,
-                column: column(field)?,
-                is_in_record: field == Field::Id,
-                is_key: field == Field::AggregateId,
+        let mut headers: Vec<_> = fields
+            .into_iter()
+            .filter_map(|field| {
+                Some(Header {
+                    name: field.name()?,
+                    column: column(field)?,
+                    is_in_record: field == Field::Id,
+                    is_key: field == Field::AggregateId,
+                })
             })
-        }));
+            .collect();
         for (name, column) in &self.headers {
             let is_replaced = |it: &mut Header| {
                 it.name == *name || is_content_type(&it.name) && is_content_type(name)
@@ -193,9 +196,11 @@ impl FromTable {
             return warnings;
         }
         for (name, _) in self.headers.iter().filter(|it| !is_content_type(&it.0)) {
-            let (name, mut sinks) = (name.as_str(), config.sinks.iter());
-            let configured = sinks.find(|sink| !sink.target.forwards_header(name));
-            let configured = configured.map(|sink| format!("sink {}", sink.name));
+            let name = name.as_str();
+            let mut sinks = config.sinks.iter();
+            let configured = sinks
+                .find(|sink| !sink.target.forwards_header(name))
+                .map(|sink| format!("sink {}", sink.name));
             let sinks = dropping_sinks(name)
                 .into_iter()
                 .chain(configured.as_deref());

@@ -60,7 +60,9 @@ impl Removal {
         kept: &[RouteId],
     ) -> Result<Self> {
         let store = store_with_rows(&outboxes.database, record).await?;
-        let (mut outstanding, mut scheduled, mut dead) = (0, 0, 0);
+        let mut outstanding = 0;
+        let mut scheduled = 0;
+        let mut dead = 0;
         if let Some(store) = &store {
             dead = store.count_dead(&record.sink, MAX_COUNT).await?;
             scheduled = count_scheduled(store, &routes, kept).await?;

@@ -68,7 +68,8 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
         output.print(removal, removal.describe("removed", dead_action))?;
     }
     if removals.is_empty() {
-        let (name, would) = (&args.name, if args.dry_run { "would be " } else { "" });
+        let name = &args.name;
+        let would = if args.dry_run { "would be " } else { "" };
         let text = format!("{name}: {would}removed, no outbox is affected");
         output.print(&json!({ "sink": name, "done": !args.dry_run }), text)?;
     }
@@ -85,7 +86,8 @@ impl RemoveArgs {
         outboxes: &Outboxes,
         snapshot: &RegistrySnapshot,
     ) -> Result<(Vec<Removal>, Vec<RouteId>)> {
-        let (database, name) = (&outboxes.database, &self.name);
+        let database = &outboxes.database;
+        let name = &self.name;
         require_sink(name, snapshot, database)?;
 
         let (only, selectors) = match &self.outbox {

@@ -40,7 +40,8 @@ impl Throttle {
             return false;
         }
         self.window_start.get_or_insert(now);
-        let (key, hash) = (self.key(client), self.hasher.hash_one(token));
+        let key = self.key(client);
+        let hash = self.hasher.hash_one(token);
         self.failures.entry(key).or_default().insert(hash)
     }
 
@@ -61,7 +62,8 @@ mod tests {
 
     #[test]
     fn distinct_failures_block_one_network_for_one_window() {
-        let (mut throttle, now) = (Throttle::default(), Instant::now());
+        let mut throttle = Throttle::default();
+        let now = Instant::now();
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let client = ip("2001:db8::1");
         for attempt in 0..100 {
@@ -77,7 +79,8 @@ mod tests {
 
     #[test]
     fn memory_is_bounded() {
-        let (mut throttle, now) = (Throttle::default(), Instant::now());
+        let mut throttle = Throttle::default();
+        let now = Instant::now();
         for number in 0..3000_u32 {
             let client = IpAddr::from(number.to_be_bytes());
             throttle.record_failure(client, &number.to_string(), now);

@@ -240,7 +240,8 @@ fn crash_loop_gap(mutation: Mutation, period: Duration, bits: u8, seed: u64) -> 
     (0..2).for_each(|i| sim.inject(Event::Start(i)));
     sim.run(HEARTBEAT * 6 + Duration::from_millis(seed * 67 % 2000))
         .expect("one owner");
-    let (mut owned_at, mut gap) = ([sim.now; 128], Duration::ZERO);
+    let mut owned_at = [sim.now; 128];
+    let mut gap = Duration::ZERO;
     for _ in 0..12 {
         sim.inject(Event::Crash(2));
         // The last request of the previous process lands before the next one has started.
@@ -273,7 +274,8 @@ fn crash_loop_does_not_stall_group() {
         runs.map(|(period, seed)| crash_loop_gap(Mutation::Correct, period, bits, seed))
             .fold(0.0, f64::max)
     };
-    let (shared, disjoint) = (worst(0b11), worst(0b10));
+    let shared = worst(0b11);
+    let disjoint = worst(0b10);
     println!("longest gap in a crash loop: same routes {shared:.2} s, others {disjoint:.2} s");
     assert!(shared < 2.0 * lease);
     assert!(disjoint < 1.0);

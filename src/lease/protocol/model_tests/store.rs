@@ -150,7 +150,8 @@ fn write(
             Some(())
         }
         (Mutation::AckCurrent, Request::Ack { id, .. }) => {
-            let (id, epoch) = (id.clone(), document.epoch.clone());
+            let id = id.clone();
+            let epoch = document.epoch.clone();
             document.apply(&Request::Ack { id, epoch })
         }
         (

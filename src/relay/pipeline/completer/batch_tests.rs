@@ -61,7 +61,8 @@ async fn waiting_sender_ends_the_batch() {
 async fn partial_row_stops_waiting_for_its_other_outcomes() {
     let mut batch = Batch::default();
     for id in ["a", "b"] {
-        let (partial, now) = (delivered(id), Instant::now());
+        let partial = delivered(id);
+        let now = Instant::now();
         batch.partial_since.get_or_insert(now);
         batch.partial.insert(partial.row.clone(), (now, partial));
         advance(PARTIAL_LINGER / 2).await;

@@ -89,7 +89,8 @@ fn flaky_network(
 ) -> crate::store::mongo::Interceptor {
     let rng = Arc::new(Mutex::new(StdRng::seed_from_u64(seed)));
     Arc::new(move |transition: RowUpdate| {
-        let (rows, rng) = (rows.clone(), rng.clone());
+        let rows = rows.clone();
+        let rng = rng.clone();
         Box::pin(async move {
             let transition = mutate(transition, mutation);
             let (delay, duplicate) = {
@@ -235,8 +236,8 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
         };
         let Some(id) = candidate else { continue };
         let read = in_flight.begin_read();
-        let found = rows.clone_with_type::<bson::RawDocumentBuf>();
-        let found = found
+        let found = rows
+            .clone_with_type::<bson::RawDocumentBuf>()
             .find_one(doc! { "_id": &id, "published": false })
             .await
             .unwrap();
@@ -333,10 +334,8 @@ impl Simulation {
         let mut number = 0;
         while !self.stop.load(Relaxed) {
             number += 1;
-            let (id, pending) = (
-                format!("{number}"),
-                bson::DateTime::now().timestamp_millis(),
-            );
+            let id = format!("{number}");
+            let pending = bson::DateTime::now().timestamp_millis();
             let started = Instant::now();
             let event = match number % 3 {
                 0 => doc! { "name": "boiled", "payload": number },
@@ -354,19 +353,22 @@ impl Simulation {
         let store: &dyn Store = &MongoStore::new(&self.database, OUTBOX);
         let rows = self.database.collection::<bson::RawDocumentBuf>(OUTBOX);
         while !self.stop.load(Relaxed) {
-            let dead = rows
+            let dead: Vec<bson::RawDocumentBuf> = rows
                 .find(doc! { "dead": { "$exists": true } })
                 .limit(60)
                 .await
+                .unwrap()
+                .try_collect()
+                .await
                 .unwrap();
-            let dead: Vec<bson::RawDocumentBuf> = dead.try_collect().await.unwrap();
             for row in dead {
                 let id = row.get_str("_id").unwrap().to_owned();
                 let letters = state::parse_dead(&row);
                 let letter: &DeadDelivery = letters.choose(&mut rng).unwrap();
                 let key = (id.clone(), letter.route.clone());
                 self.check_replay(&key, letter);
-                let (requested_at, id) = (Instant::now(), [RowRef::any(RowId::Text(id))]);
+                let requested_at = Instant::now();
+                let id = [RowRef::any(RowId::Text(id))];
                 let apply = async |transition| store.apply(&id, &transition).await.unwrap() > 0;
                 if rng.random_bool(0.6) {
                     if apply(Transition::Replay(letter)).await {
@@ -414,7 +416,8 @@ impl Simulation {
             .into_iter()
             .map(|row| (row.get_str("_id").unwrap().to_owned(), row))
             .collect();
-        let (base, new) = (routes(&["hook", "ware", "amqp2"]), routes(&["new"]));
+        let base = routes(&["hook", "ware", "amqp2"]);
+        let new = routes(&["new"]);
         let mut history = self.history.lock().unwrap();
         for (id, inserted_at) in std::mem::take(&mut history.inserted) {
             let row = &documents[&id];

@@ -95,8 +95,11 @@ impl Completer {
         let mut size = 1;
         queue.retry_at = None;
         while queue.retry_at.is_none() && !queue.results.is_empty() {
-            let batch = queue.results.drain(..size.min(queue.results.len()));
-            let batch = batch.map(|it| it.completion).collect();
+            let batch = queue
+                .results
+                .drain(..size.min(queue.results.len()))
+                .map(|it| it.completion)
+                .collect();
             queue.extend(self.write(batch).await);
             size *= 2;
         }

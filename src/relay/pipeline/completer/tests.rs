@@ -84,7 +84,8 @@ fn deliver(
 ) {
     let attempts = Attempts::first(RouteSet::single(0));
     for _ in 0..rows {
-        let (row, read) = (RowRef::any(RowId::new()), in_flight.begin_read());
+        let row = RowRef::any(RowId::new());
+        let read = in_flight.begin_read();
         in_flight
             .lock()
             .claim(&row, &attempts, Source::Pump(&read), true, |free| free);
@@ -123,7 +124,8 @@ async fn full_batches_are_written_concurrently() {
     };
     let (completer, in_flight) = completer(|store| store.with_interceptor(Arc::new(meet))).await;
     let (sender, mut receiver) = mpsc::unbounded_channel();
-    let (rows, mut batch) = (CONCURRENCY * BATCH_SIZE, Batch::default());
+    let rows = CONCURRENCY * BATCH_SIZE;
+    let mut batch = Batch::default();
     deliver(rows, &in_flight, &sender);
     drop(sender);
     while let Some(completion) = receiver.recv().await {
@@ -164,10 +166,8 @@ async fn stream_update_keeps_pump_claim() {
     let (completer, in_flight) = completer(|store| store.with_interceptor(Arc::new(gated))).await;
     let (sender, receiver) = mpsc::unbounded_channel();
     let task = tokio::spawn(completer.run(receiver, CancellationToken::new()));
-    let (row, attempts) = (
-        RowRef::any(RowId::new()),
-        Attempts::first(RouteSet::single(0)),
-    );
+    let row = RowRef::any(RowId::new());
+    let attempts = Attempts::first(RouteSet::single(0));
     let claim = || {
         let read = in_flight.begin_read();
         in_flight
@@ -227,7 +227,7 @@ fn run_is_never_written_ahead_of_its_start() {
     let rows = (0..=BATCH_SIZE).map(|id| new(id, Some(&run)));
     let completions = Vec::from_iter([new(0, None)].into_iter().chain(rows));
     let sizes = |round: &Vec<&Completion>| Vec::from_iter(chunks(round).map(<[_]>::len));
-    let rounds = Vec::from_iter(rounds(&completions).iter().map(sizes));
+    let rounds: Vec<_> = rounds(&completions).iter().map(sizes).collect();
     assert_eq!(rounds, [[1], [BATCH_SIZE + 1]]);
 }
 
@@ -299,10 +299,8 @@ async fn foreign_route_is_finished_only_if_it_needs_no_message_of_its_own() {
 
     let (mut completer, _) = completer(|store| store).await;
     completer.routes = Arc::new(routes(&[("hook", &["b*", "p*"])]));
-    let (boiled, change) = (
-        &Some(EventKey::Named("boiled".into())),
-        &Some(EventKey::Change),
-    );
+    let boiled = &Some(EventKey::Named("boiled".into()));
+    let change = &Some(EventKey::Change);
     for (event, own, foreign, is_finished, update) in [
         (boiled, Delivered, "log/*", false, None),
         (boiled, Delivered, "log/*:p*", true, Some(Delivered)),
@@ -319,10 +317,8 @@ async fn foreign_route_is_finished_only_if_it_needs_no_message_of_its_own() {
         // A route that does not match the event is reported as delivered.
         let mut completion = completion("a", &[(0, own), (1, Delivered)]);
         completion.outcome.event.clone_from(event);
-        let (route, mut registry) = (
-            RouteId::parse(foreign).unwrap(),
-            RegisteredRoutes::default(),
-        );
+        let route = RouteId::parse(foreign).unwrap();
+        let mut registry = RegisteredRoutes::default();
         registry.routes.push(RegisteredRoute {
             route: route.clone(),
             has_cursor: false,
@@ -349,10 +345,8 @@ async fn rejected_row_blocks_no_other_and_completes_once_it_is_allowed() {
     rows.insert_many(["b", "c", "d"].map(named)).await.unwrap();
     reject(&rows, "b").await;
     let (completer, _) = completer(|_| store).await;
-    let (invalid, oversized) = (
-        completer.rejections.invalid.clone(),
-        completer.rejections.oversized.clone(),
-    );
+    let invalid = completer.rejections.invalid.clone();
+    let oversized = completer.rejections.oversized.clone();
     let (sender, receiver) = mpsc::unbounded_channel();
     let [a, mut b, c, d] = ["a", "b", "c", "d"].map(|id| {
         let (ack, acked) = Ack::new(1);
@@ -469,7 +463,8 @@ async fn unattempted_route_wakes_the_pump_before_and_after_the_update() {
         true,
         |free| free,
     );
-    let (mut batch, mut wakeups) = (Batch::default(), completer.timer.wakeups.subscribe());
+    let mut batch = Batch::default();
+    let mut wakeups = completer.timer.wakeups.subscribe();
 
     completer.enqueue(&mut batch, [partial]);
     assert!(wakeups.borrow_and_update().has_changed());

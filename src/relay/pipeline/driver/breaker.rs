@@ -114,8 +114,9 @@ impl Breaker {
         let backoff = self.next_backoff(self.outage);
         // An earlier batch may have requested a longer delay while the probe was in flight.
         let requested = self.outage.map(|outage| outage.probe_at - now);
-        let delay = retry_after.unwrap_or(backoff);
-        let delay = delay.max(requested.unwrap_or_default());
+        let delay = retry_after
+            .unwrap_or(backoff)
+            .max(requested.unwrap_or_default());
 
         self.start_outage(now + delay, backoff);
         delay

@@ -28,8 +28,10 @@ pub(super) async fn call(
 ) -> Option<Result<Vec<Outcome>, BatchError>> {
     let mut send = PanicSafe(sink.send(batch));
     let send = AssertUnwindSafe(&mut send.0).catch_unwind();
-    let result = tokio::time::timeout(timeout, send).await.ok()?;
-    let result = result.unwrap_or_else(|_| Err(BatchError::failed("the sink panicked")));
+    let result = tokio::time::timeout(timeout, send)
+        .await
+        .ok()?
+        .unwrap_or_else(|_| Err(BatchError::failed("the sink panicked")));
 
     Some(match result {
         Ok(outcomes) => validate(batch, outcomes),
@@ -48,10 +50,8 @@ fn clamp(retry_after: &mut Option<Duration>) {
 
 fn validate(batch: &[Message], mut outcomes: Vec<Outcome>) -> Result<Vec<Outcome>, BatchError> {
     if outcomes.len() != batch.len() {
-        let (actual, expected) = (
-            plural(outcomes.len(), "outcome"),
-            plural(batch.len(), "message"),
-        );
+        let actual = plural(outcomes.len(), "outcome");
+        let expected = plural(batch.len(), "message");
         let reason = format!("the sink returned {actual} for {expected}");
         return Err(BatchError::Failed(reason));
     }

@@ -193,7 +193,8 @@ mod tests {
 
     #[test]
     fn retry_of_the_only_hanging_request_is_alone() {
-        let (now, timeout) = (Instant::now(), Duration::from_secs(30));
+        let now = Instant::now();
+        let timeout = Duration::from_secs(30);
         let limits = Limits {
             concurrency: 32,
             ..Limits::default()

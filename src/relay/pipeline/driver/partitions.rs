@@ -69,8 +69,10 @@ impl Partitions {
 
     /// Evicts a quarter of the partitions: the healthy ones first, and those idle for longest.
     fn evict(&mut self) {
-        let idle = self.by_name.iter();
-        let idle = idle.filter(|(name, it)| *name != WHOLE_SINK && it.concurrency.in_flight() == 0);
+        let idle = self
+            .by_name
+            .iter()
+            .filter(|(name, it)| *name != WHOLE_SINK && it.concurrency.in_flight() == 0);
         let rank = |it: &Partition| (it.is_failing(), it.progress_at);
         let mut idle = Vec::from_iter(idle.map(|(name, it)| (rank(it), name.clone())));
         idle.sort_unstable();
@@ -142,7 +144,8 @@ mod tests {
 
     #[test]
     fn busy_and_failing_partitions_outlast_eviction() {
-        let (second, now) = (Duration::from_secs(1), Instant::now());
+        let second = Duration::from_secs(1);
+        let now = Instant::now();
         let mut partitions = Partitions::new("sink", Limits::default(), second, second);
         let busy = partitions.entry("busy");
         busy.begin(&message("a", "{}"), 1, Default::default(), now);
@@ -157,7 +160,8 @@ mod tests {
 
     #[test]
     fn number_of_issues_is_bounded() {
-        let (second, now) = (Duration::from_secs(1), Instant::now());
+        let second = Duration::from_secs(1);
+        let now = Instant::now();
         let mut partitions = Partitions::new("sink", Limits::default(), second, second);
         for index in 0..MAX_ISSUES + 5 {
             partitions

@@ -22,8 +22,11 @@ impl Spans {
         let Some(tracer) = DeliveryTracer::get() else {
             return Self(Vec::new());
         };
-        let spans = batch.iter().map(|message| start(tracer, sink, message));
-        let spans = spans.enumerate().filter(|(_, span)| span.is_recording());
+        let spans = batch
+            .iter()
+            .map(|message| start(tracer, sink, message))
+            .enumerate()
+            .filter(|(_, span)| span.is_recording());
         Self(spans.collect())
     }
 

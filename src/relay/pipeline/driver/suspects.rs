@@ -56,8 +56,10 @@ impl Suspects {
         if self.by_message.len() == MAX_SUSPECTS {
             self.by_message.clear();
         }
-        let suspect = self.by_message.entry(message);
-        let suspect = suspect.or_insert(Suspect { since, strikes: 0 });
+        let suspect = self
+            .by_message
+            .entry(message)
+            .or_insert(Suspect { since, strikes: 0 });
         suspect.since = suspect.since.min(since);
         if self.last_delivery <= suspect.since.max(self.last_outage) {
             return Cause::Destination;

@@ -121,7 +121,8 @@ fn stale_read_cannot_reclaim_written_row() {
 #[test]
 fn slow_read_is_invalidated() {
     let in_flight = InFlight::new(10);
-    let (slow_read, first) = (in_flight.begin_read(), single(FIRST, 0));
+    let slow_read = in_flight.begin_read();
+    let first = single(FIRST, 0);
     for name in 0..11 {
         claim(&in_flight, &name.to_string(), &first);
         complete(&in_flight, &name.to_string(), &first);
@@ -189,7 +190,8 @@ fn lagging_listener_is_refused_until_next_fence() {
 #[test]
 fn listener_and_pump_have_separate_capacity() {
     let in_flight = InFlight::new(2);
-    let (first, none) = (single(FIRST, 0), RouteSet::default());
+    let first = single(FIRST, 0);
+    let none = RouteSet::default();
     let listener_ready = || in_flight.has_capacity();
     let pump_ready = || in_flight.wait_capacity().now_or_never().is_some();
     in_flight.open_listener();

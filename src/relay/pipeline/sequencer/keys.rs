@@ -206,7 +206,8 @@ impl<T> Keys<T> {
 
     /// Lets polls wait for as long as a fast sink would take for `rows`.
     fn extend_wait(&mut self, rows: usize) {
-        let (now, refill) = (Instant::now(), WAIT_REFILL.mul_f64(rows as f64));
+        let now = Instant::now();
+        let refill = WAIT_REFILL.mul_f64(rows as f64);
         self.wait_until = (self.wait_until.max(now) + refill).min(now + self.max_wait);
     }
 
@@ -214,7 +215,8 @@ impl<T> Keys<T> {
     /// up.
     pub(crate) fn offer(&mut self, offer: Offer<'_, T>) {
         let Offer { lane, poll, .. } = offer;
-        let (name, number) = (&offer.sequence.key, offer.sequence.number);
+        let name = &offer.sequence.key;
+        let number = offer.sequence.number;
         let is_new = !self.active.contains_key(name);
         let mut last = None;
         if is_new {
@@ -285,7 +287,8 @@ impl<T> Keys<T> {
     pub(crate) fn recheck(&mut self) {
         self.forget_idle();
         let heads = self.blocked.iter().map(|(key, blocked)| {
-            let (key, number) = (key.clone(), blocked.number);
+            let key = key.clone();
+            let number = blocked.number;
             (Sequence { key, number }, blocked.lane)
         });
         for (head, lane) in heads.collect::<Vec<_>>() {
@@ -342,7 +345,8 @@ impl<T> Keys<T> {
                         continue;
                     }
                     (Some(group), None) => {
-                        let (keys, after) = (vec![name], key.after);
+                        let keys = vec![name];
+                        let after = key.after;
                         selection = Some(Selection {
                             group,
                             keys,
@@ -382,9 +386,11 @@ impl<T> Keys<T> {
         if self.blocked.get(&name).map(|it| it.number) != rows.first().map(|row| row.number) {
             self.blocked.remove(&name);
         }
-        let (found, mut bytes) = (rows.len(), 0);
+        let found = rows.len();
+        let mut bytes = 0;
         for row in rows {
-            let (len, total) = (key.queue.len(), bytes + row.bytes);
+            let len = key.queue.len();
+            let total = bytes + row.bytes;
             let is_share = len == 0 || len < SHARE_ROWS && total <= SHARE_BYTES;
             if !is_share && (len >= key.capacity() || self.bytes + total > self.budget / 2) {
                 break;
@@ -397,7 +403,8 @@ impl<T> Keys<T> {
                 break;
             }
         }
-        let (queued, noted) = (key.queue.len(), key.polled.len());
+        let queued = key.queue.len();
+        let noted = key.polled.len();
         let is_long = has_more || queued < found;
         // End with a lookup from the start, which finds rows that a restore has brought back.
         key.has_more |= is_long || key.after > 0;
@@ -425,7 +432,8 @@ impl<T> Keys<T> {
         mut send: impl FnMut(Loaded<T>) -> bool,
     ) -> Option<(Arc<str>, usize)> {
         let name = self.ready.pop_front()?;
-        let (key, mut len) = (self.active.get_mut(&name)?, 0);
+        let key = self.active.get_mut(&name)?;
+        let mut len = 0;
         while let Some(row) = key.queue.pop_front() {
             (len, self.bytes) = (len + 1, self.bytes - row.bytes);
             if !send(row) || len == key.window {

@@ -76,7 +76,8 @@ fn loaded(number: usize) -> Loaded<()> {
 /// Offers a row. `read_at` is when its poll began, if it was polled.
 fn offer(keys: &mut Keys<()>, key: usize, number: usize, read_at: Option<Instant>) {
     let id = || RowRef::any(RowId::Text(format!("{key} {number}")));
-    let (key, row) = (name(key), loaded(number));
+    let key = name(key);
+    let row = loaded(number);
     let number = row.number;
     keys.offer(Offer {
         sequence: &Sequence { key, number },
@@ -194,7 +195,8 @@ impl Simulation {
         self.keys.recheck();
         for key in 0..KEYS {
             if let Some(index) = self.rows[key].iter().position(|it| *it == State::Parked) {
-                let (key, number) = (name(key), index as i64 + 1);
+                let key = name(key);
+                let number = index as i64 + 1;
                 self.keys.activate(&Sequence { key, number }, 0);
             }
         }
@@ -226,7 +228,8 @@ impl Simulation {
         let outstanding = rows.filter(|(_, state)| **state != State::Delivered);
         let outstanding = Vec::from_iter(outstanding.skip(is_torn.into()));
         if let Some(&(number, State::BackingOff)) = outstanding.first() {
-            let (number, reason) = (number as i64, String::new());
+            let number = number as i64;
+            let reason = String::new();
             return Found::Blocked { number, reason };
         }
         let rows = outstanding
@@ -314,7 +317,8 @@ fn row_offered_during_a_lookup_causes_another() {
 
 #[test]
 fn only_an_unknown_head_or_a_gap_needs_a_lookup() {
-    let (mut keys, read_at) = (Keys::new(10, BUDGET, MAX_WAIT), Some(Instant::now()));
+    let mut keys = Keys::new(10, BUDGET, MAX_WAIT);
+    let read_at = Some(Instant::now());
     for run in [vec![1, 2, 3], vec![4]] {
         run.iter().for_each(|&it| offer(&mut keys, 0, it, read_at));
         assert_eq!(pop_run(&mut keys), Some((name(0), run.clone())));
@@ -334,7 +338,8 @@ fn key_sends_single_rows_after_a_failure() {
     pop_run(&mut keys);
     keys.failed(name(0));
     keys.start_lookup(1, |_| Some(()));
-    let (rows, has_more) = ((1..=11).map(loaded).collect(), false);
+    let rows = (1..=11).map(loaded).collect();
+    let has_more = false;
     keys.loaded(name(0), Found::Rows { rows, has_more });
     let lengths = std::iter::from_fn(|| {
         let (key, run) = pop_run(&mut keys)?;
@@ -346,7 +351,8 @@ fn key_sends_single_rows_after_a_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn poll_waits_for_a_full_key_only_while_keys_progress() {
-    let (mut keys, read_at) = (Keys::new(1, BUDGET, MAX_WAIT), Some(Instant::now()));
+    let mut keys = Keys::new(1, BUDGET, MAX_WAIT);
+    let read_at = Some(Instant::now());
     (1..=SHARE_ROWS).for_each(|number| offer(&mut keys, 0, number, read_at));
     assert!(!keys.is_ready("0") && keys.is_ready("1"));
 
@@ -366,7 +372,8 @@ async fn poll_waits_for_a_full_key_only_while_keys_progress() {
 #[tokio::test(start_paused = true)]
 async fn poll_waits_in_proportion_to_the_queued_rows() {
     for (count, expected) in [(1, MAX_WAIT / 8), (100, MAX_WAIT)] {
-        let (mut keys, read_at) = (Keys::new(1, BUDGET, MAX_WAIT), Some(Instant::now()));
+        let mut keys = Keys::new(1, BUDGET, MAX_WAIT);
+        let read_at = Some(Instant::now());
         for key in 0..count {
             (1..=SHARE_ROWS).for_each(|number| offer(&mut keys, key, number, read_at));
         }
@@ -377,7 +384,8 @@ async fn poll_waits_in_proportion_to_the_queued_rows() {
 
 #[test]
 fn long_keys_leave_room_for_new_ones() {
-    let (mut keys, read_at) = (Keys::new(1, BUDGET, Duration::ZERO), Some(Instant::now()));
+    let mut keys = Keys::new(1, BUDGET, Duration::ZERO);
+    let read_at = Some(Instant::now());
     for key in 0..500 {
         (2..100).for_each(|number| offer(&mut keys, key, number, read_at));
     }

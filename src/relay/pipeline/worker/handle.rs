@@ -72,7 +72,8 @@ impl SinkHandle {
             let Some(route) = self.all_routes.list.get(index) else {
                 return Ok(Rendering::Unmatched);
             };
-            let (worker, attempt) = (&self.worker, attempts.get(index));
+            let worker = &self.worker;
+            let attempt = attempts.get(index);
             let mut rendering = route.render(row, &worker.renderer, attempt, deadline)?;
             if let Rendering::Message(message) = &mut rendering {
                 message.is_waiting = attempts.waiting.contains(index);
@@ -137,7 +138,8 @@ impl SinkHandle {
         let worker = &*self.worker;
         let route = self.all_routes.list.get(route);
         let label = name.or(route.map(|route| &*route.id.label));
-        let (sink, label) = (&*worker.name, label.unwrap_or_default());
+        let sink = &*worker.name;
+        let label = label.unwrap_or_default();
         let row = Escaped(row);
         match outcome {
             Outcome::Delivered | Outcome::Unroutable => {}

@@ -207,8 +207,9 @@ impl Jobs {
         if should_submit {
             self.submit(row);
         }
-        let messages = messages.into_iter();
-        let messages = messages.map(|(routes, message)| (message, Reply { row, routes }));
+        let messages = messages
+            .into_iter()
+            .map(|(routes, message)| (message, Reply { row, routes }));
         let Some(mut run) = self.run.take().or_else(|| has_follower.then(Run::new)) else {
             return messages.for_each(|message| enqueue(message, Run::new()));
         };
@@ -227,7 +228,8 @@ impl Jobs {
         let ActiveRow {
             job, completion, ..
         } = &mut self.rows[reply.row];
-        let (sink, row) = (&self.jobs[*job].job.sink, &message.row);
+        let sink = &self.jobs[*job].job.sink;
+        let row = &message.row;
         let name = row.event.name().map(|it| &**it);
         for (index, route) in reply.routes.iter().enumerate() {
             let attempt = completion.attempts.get(route);
@@ -307,7 +309,8 @@ fn record_unsent(
         completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
     }
     for (route, error) in rendered.failed {
-        let (name, attempt) = (row.event.name().map(|it| &**it), attempts.get(route));
+        let name = row.event.name().map(|it| &**it);
+        let attempt = attempts.get(route);
         let outcome = Outcome::unrenderable(row, error.to_string());
         let update = sink.resolve(&row.id, name, route, "", attempt, &outcome);
         completion.record(route, update);

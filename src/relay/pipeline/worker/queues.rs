@@ -341,7 +341,8 @@ impl Queue {
         turn: Turn<'_>,
         start: &mut impl FnMut(Batch<'a>),
     ) -> Option<Instant> {
-        let (partition, now) = (turn.partition, Instant::now());
+        let partition = turn.partition;
+        let now = Instant::now();
         loop {
             let queued_at = self.entries.front()?.queued_at;
             let fill_until = queued_at + FILL_DELAY;
@@ -416,7 +417,8 @@ impl Queue {
     /// Defers all messages for as long as the driver expects the first to be held up.
     fn postpone(&mut self, driver: &Driver, jobs: &mut Jobs, default_reason: &str) {
         if let Some(Entry { message, .. }) = self.entries.front() {
-            let (reason, delay) = (driver.last_error(message), driver.deferral(message));
+            let reason = driver.last_error(message);
+            let delay = driver.deferral(message);
             self.defer(jobs, reason.as_deref().unwrap_or(default_reason), delay);
         }
     }

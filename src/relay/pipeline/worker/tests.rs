@@ -117,8 +117,11 @@ fn poisoned(
 
 /// Returns the longest time from commit to delivery among the selected rows.
 fn max_latency(outbox: &Simulation, is_selected: impl Fn(usize) -> bool) -> Duration {
-    let rows = outbox.rows().into_iter().enumerate();
-    let rows = rows.filter(|(index, _)| is_selected(*index));
+    let rows = outbox
+        .rows()
+        .into_iter()
+        .enumerate()
+        .filter(|(index, _)| is_selected(*index));
     let latencies = rows.map(|(_, row)| row.delivered_at.unwrap_or(DAY) - row.created_at);
     latencies.max().unwrap()
 }
@@ -130,7 +133,7 @@ fn calls_before(outbox: &Simulation, end: Duration) -> usize {
 /// Returns the rows that were sent at or after `start`, sorted and including duplicates.
 fn rows_since(outbox: &Simulation, start: Duration) -> Vec<usize> {
     let calls = outbox.calls().into_iter().filter(|call| call.at >= start);
-    let mut rows = Vec::from_iter(calls.flat_map(|call| call.rows));
+    let mut rows: Vec<_> = calls.flat_map(|call| call.rows).collect();
     rows.sort_unstable();
     rows
 }
@@ -234,7 +237,8 @@ async fn probes_back_off_and_recovery_starts_slowly() {
     let times: Vec<Duration> = outbox.calls()[31..].iter().map(|call| call.at).collect();
     let (probes, later) = times.split_at(times.partition_point(|at| *at < secs(30)));
     for (doublings, pair) in probes.windows(2).enumerate() {
-        let (backoff, gap) = (secs(5).min(ms(100 << doublings)), pair[1] - pair[0]);
+        let backoff = secs(5).min(ms(100 << doublings));
+        let gap = pair[1] - pair[0];
         assert!((backoff..=backoff + ms(150)).contains(&(gap - LATENCY)));
     }
     let rounds = later.chunk_by(|a, b| a == b).map(<[_]>::len);
@@ -269,7 +273,8 @@ async fn successive_refusals_cost_no_attempts() {
         }
     });
     for round in 0..6 {
-        let (start, rows) = (ROUND * round as u32, round * 6..(round + 1) * 6);
+        let start = ROUND * round as u32;
+        let rows = round * 6..(round + 1) * 6;
         outbox.commit(6, ms(10)).await;
         sleep(start + ROUND - outbox.now()).await;
         assert!(calls_before(&outbox, start + OUTAGE) > calls_before(&outbox, start) + 6);

@@ -119,8 +119,10 @@ impl Checkpoint {
         }
         cursor.toa_row = cursor.toa_row.take().max(this.toa_row);
         if this.lost > 0 {
-            let (stream, rows) = (owner.stream, this.lost);
-            let (outbox, sink) = (stream.dispatcher.store.name(), stream.driver().name());
+            let stream = owner.stream;
+            let rows = this.lost;
+            let outbox = stream.dispatcher.store.name();
+            let sink = stream.driver().name();
             tracing::error!(
                 outbox,
                 sink,
@@ -130,7 +132,8 @@ impl Checkpoint {
             cursor.record_deleted(rows);
         }
         let phase = this.phase.unwrap_or(cursor.phase);
-        let (age, has_row) = (last_save.at.elapsed(), this.row.is_some());
+        let age = last_save.at.elapsed();
+        let has_row = this.row.is_some();
         let is_due = match (phase, &this.token) {
             (_, Some(_)) => has_row || age >= IDLE_SAVE_INTERVAL,
             // The feed has no positions, so the rows already record all progress.
@@ -142,7 +145,8 @@ impl Checkpoint {
         }
         (cursor.phase, last_save.at) = (phase, Instant::now());
         last_save.has_failure &= !has_row;
-        let (row, token) = (this.row.as_ref(), this.token.as_ref());
+        let row = this.row.as_ref();
+        let token = this.token.as_ref();
         let mut backoff = retry_delays();
         let saves = &owner.stream.saves;
         loop {
@@ -171,7 +175,8 @@ impl Owner<'_> {
     /// Reschedules rows that the stream has passed but that are still outstanding.
     async fn reschedule(&self, rows: &[RowRef]) -> Result<(), StopReason> {
         let sink_routes = self.stream.sink.routes;
-        let (cursors, routes) = (&self.stream.cursors, self.stream.routes().ids(sink_routes));
+        let cursors = &self.stream.cursors;
+        let routes = self.stream.routes().ids(sink_routes);
         let outstanding = cursors.rows.filter(rows, Unsent::Queued(&routes)).await?;
         // Due immediately, so the pump delivers it (a malformed row only once it is fixed).
         let update = DeliveryUpdate::Postponed {

@@ -83,7 +83,8 @@ impl<'a> DeliveryLoop<'a> {
     ) -> Self {
         let stream = owner.stream;
         let (sender, items) = mpsc::channel(stream.order.batch_size);
-        let (reader, deadline) = (stream.clone(), owner.deadline.clone());
+        let reader = stream.clone();
+        let deadline = owner.deadline.clone();
         let mut reader_task = JoinSet::new();
         reader_task.spawn(reader.read(cursor.clone(), deadline, sender));
         let last_save = LastSave {
@@ -122,10 +123,8 @@ impl<'a> DeliveryLoop<'a> {
             self.push(item);
         }
         self.collect();
-        let (now, is_reading) = (
-            Instant::now(),
-            !self.items.is_closed() || !self.items.is_empty(),
-        );
+        let now = Instant::now();
+        let is_reading = !self.items.is_closed() || !self.items.is_empty();
         // Deliver what the reader has left, unless the head may need a neighbour to get unstuck.
         if !is_reading && self.queue.len() <= usize::from(self.stall.is_some()) {
             return Err(self.stop_reason().await);
@@ -181,7 +180,8 @@ impl<'a> DeliveryLoop<'a> {
         is_reading: bool,
         deadline: Option<Instant>,
     ) -> Result<(), StopReason> {
-        let (can_receive, created_at) = (is_reading && self.has_capacity(), self.created_at());
+        let can_receive = is_reading && self.has_capacity();
+        let created_at = self.created_at();
         let next = async {
             tokio::select! {
                 item = self.items.recv(), if can_receive => item,
@@ -221,7 +221,8 @@ impl<'a> DeliveryLoop<'a> {
     }
 
     async fn write_checkpoint(&mut self) -> Result<(), StopReason> {
-        let (queue, last_save) = (&self.queue, &mut self.last_save);
+        let queue = &self.queue;
+        let last_save = &mut self.last_save;
         let write = self
             .checkpoint
             .write(self.owner, queue, self.cursor, last_save);
@@ -230,7 +231,8 @@ impl<'a> DeliveryLoop<'a> {
 
     /// Sends one request. Returns `true` if the neighbour must follow without delay.
     async fn send(&mut self) -> Result<bool, StopReason> {
-        let (stream, policy) = (self.owner.stream, self.stall.as_ref().map(|it| &it.policy));
+        let stream = self.owner.stream;
+        let policy = self.stall.as_ref().map(|it| &it.policy);
         let is_neighbour = policy.is_some_and(|policy| policy.step == Step::Neighbour);
         let has_failed = policy.is_some_and(|policy| policy.requests() > 0);
         let attempt = Attempt {
@@ -314,7 +316,8 @@ impl<'a> DeliveryLoop<'a> {
         outcomes: &[Outcome],
         attempt: Attempt,
     ) -> Option<usize> {
-        let (stream, mut failed) = (self.owner.stream, None);
+        let stream = self.owner.stream;
+        let mut failed = None;
         // Go backwards, so that finishing a message does not shift those still to be handled.
         for (position, (&index, outcome)) in indexes.iter().zip(outcomes).enumerate().rev() {
             let offset = position - indexes.partition_point(|&other| other < index);
@@ -345,7 +348,8 @@ impl<'a> DeliveryLoop<'a> {
         outcome: &Outcome,
         is_refused: bool,
     ) -> Result<bool, StopReason> {
-        let (stream, driver) = (self.owner.stream, self.owner.stream.driver());
+        let stream = self.owner.stream;
+        let driver = self.owner.stream.driver();
         let interval = stream.dispatcher.interval;
         // A rejected neighbour has to make way for the next, which a row of Toa cannot.
         let is_testable = |item: &Item| item.blocked.is_none() && !item.is_toa_managed;
@@ -374,7 +378,8 @@ impl<'a> DeliveryLoop<'a> {
             _ if policy.step == Step::Neighbour => policy.on_neighbour(outcome),
             _ => policy.on_head_failure(outcome, has_neighbour, retry, interval),
         };
-        let (attempts, reason) = (policy.failures.saturating_sub(1), outcome.error());
+        let attempts = policy.failures.saturating_sub(1);
+        let reason = outcome.error();
         match (decision, reason) {
             (Decision::Continue, _) => driver.skip_backoff(message),
             (Decision::Retry(delay), Some(reason)) => self.block(delay, reason).await?,
@@ -411,14 +416,16 @@ impl<'a> DeliveryLoop<'a> {
 
     /// Retries the head after `delay`. Logs the reason and stores it in the cursor for operators.
     async fn block(&mut self, delay: Duration, reason: &str) -> Result<(), StopReason> {
-        let (stream, now) = (self.owner.stream, Instant::now());
+        let stream = self.owner.stream;
+        let now = Instant::now();
         self.write_checkpoint().await?;
         let Some(stall) = self.stall() else {
             return Ok(());
         };
         stall.retry_at = now + delay;
         stall.reload_at = now + delay.min(stream.dispatcher.interval);
-        let (row, failures) = (stall.row.clone(), stall.policy.failures);
+        let row = stall.row.clone();
+        let failures = stall.policy.failures;
         let outbox = stream.dispatcher.store.name();
         let blockage = format!("ordered delivery from {outbox} is blocked by row {row}: {reason}");
         stall.blockage = Some(stream.sink.worker.report_blockage(&blockage));
@@ -485,10 +492,17 @@ impl<'a> DeliveryLoop<'a> {
     /// Drops the queued messages that were discarded, or whose rows were deleted, since they were
     /// read. Returns `true` if there were any.
     async fn drop_withdrawn(&mut self) -> Result<bool, StopReason> {
-        let (stream, now) = (self.owner.stream, now_millis());
+        let stream = self.owner.stream;
+        let now = now_millis();
         let rows: Vec<RowRef> = self.queue.iter().filter_map(|it| it.row.clone()).collect();
-        let existing = stream.cursors.rows.find_existing(&rows).await?;
-        let existing: HashMap<_, _> = existing.iter().map(|it| (&it.0.id, it)).collect();
+        let existing: HashMap<_, _> = stream
+            .cursors
+            .rows
+            .find_existing(&rows)
+            .await?
+            .iter()
+            .map(|it| (&it.0.id, it))
+            .collect();
         let mut has_changed = false;
         for item in &mut self.queue {
             item.checked_at = Some(now);

@@ -113,7 +113,8 @@ impl Item {
             self.results.clear();
         }
         let finished: RouteSet = self.results.iter().map(|(route, ..)| *route).collect();
-        let (unsent, results) = (&mut current.unsent, &mut current.results);
+        let unsent = &mut current.unsent;
+        let results = &mut current.results;
         unsent.retain(|(routes, _)| !routes.difference(finished).is_empty());
         results.retain(|(route, ..)| !finished.contains(*route));
         self.results.append(results);
@@ -132,14 +133,19 @@ impl Item {
 
     pub(super) fn to_completion(&self, sink: &SinkHandle) -> Option<Completion> {
         let has_results = !self.results.is_empty() || !self.filtered.is_empty();
-        let row = self.row.as_ref();
-        let row = row.filter(|_| has_results && !self.is_toa_managed)?;
+        let row = self
+            .row
+            .as_ref()
+            .filter(|_| has_results && !self.is_toa_managed)?;
         let mut completion = Completion::new(row, Attempts::default());
         completion.outcome.event = self.event.clone();
         for (route, attempt, result) in &self.results {
             completion.attempts.add(*route, *attempt);
-            let partition = self.partitions.iter().find(|it| it.0.contains(*route));
-            let partition = partition.map_or("", |(_, name)| name);
+            let partition = self
+                .partitions
+                .iter()
+                .find(|it| it.0.contains(*route))
+                .map_or("", |(_, name)| name);
             let update = sink.resolve(
                 &row.id,
                 self.event_name(),

@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn neighbour_is_tested_less_often_during_outage() {
-        let (mut head, mut tests) = (HeadPolicy::new(5), Vec::new());
+        let mut head = HeadPolicy::new(5);
+        let mut tests = Vec::new();
         while head.failures < 200 {
             if fail(&mut head, true) == Decision::Continue {
                 tests.push(head.failures);
@@ -234,7 +235,8 @@ mod tests {
 
     #[test]
     fn refused_head_uses_attempts_once_its_neighbour_is_delivered() {
-        let (mut head, policy) = (HeadPolicy::new(0), RetryPolicy::backoff());
+        let mut head = HeadPolicy::new(0);
+        let policy = RetryPolicy::backoff();
         for _ in 0..10 {
             assert!(!head.on_refusal(true, &policy, MIN_REFUSAL_TIME / 2));
             assert!(!head.on_refusal(false, &policy, MIN_REFUSAL_TIME));
@@ -252,7 +254,8 @@ mod tests {
 
     #[test]
     fn refused_neighbour_is_tested_less_often() {
-        let (mut head, mut tests) = (HeadPolicy::new(0), Vec::new());
+        let mut head = HeadPolicy::new(0);
+        let mut tests = Vec::new();
         let policy = RetryPolicy::backoff();
         while head.requests() < 40 {
             if head.on_refusal(true, &policy, MIN_REFUSAL_TIME) {
@@ -265,7 +268,8 @@ mod tests {
 
     #[test]
     fn policy_without_dead_letters_retries_only_the_head() {
-        let (mut head, policy) = (HeadPolicy::new(0), RetryPolicy::forever());
+        let mut head = HeadPolicy::new(0);
+        let policy = RetryPolicy::forever();
         let mut fail = |outcome| head.on_head_failure(&outcome, true, &policy, INTERVAL);
         let seconds = Duration::from_secs;
         assert_eq!(fail(failure()), Decision::Retry(seconds(1)));

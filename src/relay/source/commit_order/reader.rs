@@ -47,7 +47,8 @@ impl CommitOrderDelivery {
             now: &|| self.dispatcher.registry.now(),
         };
         let mut feed = self.cursors.feed(cursor, options);
-        let (mut is_first, mut yielded_at) = (true, Instant::now());
+        let mut is_first = true;
+        let mut yielded_at = Instant::now();
         loop {
             if yielded_at.elapsed() >= RENDER_SLICE {
                 yield_now().await;
@@ -92,7 +93,8 @@ impl CommitOrderDelivery {
     ) -> Item {
         let mut item = Item::new(phase, fetched_ref(&fetched), token);
         item.is_toa_managed = is_toa_managed(&fetched);
-        let (metrics, dead_letters) = (&self.sink.metrics, self.policy(&item).dead_letters());
+        let metrics = &self.sink.metrics;
+        let dead_letters = self.policy(&item).dead_letters();
         let (row, remaining) = match fetched {
             Ok(decoded) => decoded,
             // Skip the row. The scan finds it once it is fixed, unless its id is unsupported.
@@ -142,8 +144,10 @@ impl CommitOrderDelivery {
 
 /// Waits until `row` fits in the stream's byte budget.
 async fn reserve(budget: &Arc<Semaphore>, row: &Fetched) -> Option<OwnedSemaphorePermit> {
-    let bytes = row.as_ref().map_or(0, |(row, _)| row.event.size());
-    let bytes = bytes.min(MAX_ROW_BYTES as usize) as u32;
+    let bytes = row
+        .as_ref()
+        .map_or(0, |(row, _)| row.event.size())
+        .min(MAX_ROW_BYTES as usize) as u32;
     // Cannot fail, because the semaphore is never closed.
     budget.clone().acquire_many_owned(bytes).await.ok()
 }

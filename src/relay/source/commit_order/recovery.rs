@@ -19,7 +19,8 @@ impl Owner<'_> {
         reason: &str,
     ) -> Result<(), StopReason> {
         let stream = self.stream;
-        let (outbox, sink) = (stream.dispatcher.store.name(), stream.driver().name());
+        let outbox = stream.dispatcher.store.name();
+        let sink = stream.driver().name();
         let routes = stream.routes().ids(stream.sink.routes);
         let pauses = stream.order.pauses_on_order_loss;
         let recovery = stream.cursors.recover(cursor, &routes, reason, pauses);
@@ -54,10 +55,8 @@ impl Owner<'_> {
         if !self.stream.order.pauses_on_order_loss || !cursor.is_out_of_order() {
             return Ok(());
         }
-        let (registry, sink) = (
-            &self.stream.dispatcher.registry,
-            self.stream.driver().name(),
-        );
+        let registry = &self.stream.dispatcher.registry;
+        let sink = self.stream.driver().name();
         registry.refresh().await?;
         self.stream.operation.set_error(None);
         let resumed = async {

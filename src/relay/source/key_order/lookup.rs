@@ -32,13 +32,17 @@ impl Lookup {
         dispatcher: &Dispatcher,
         sink: &str,
     ) -> Result<(Vec<Found<Sendable>>, bool)> {
-        let (store, routes) = (&dispatcher.store, dispatcher.routes.ids(self.lease.routes));
+        let store = &dispatcher.store;
+        let routes = dispatcher.routes.ids(self.lease.routes);
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
         let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
         let query = store.find_sequenced(sink, &labels, &self.keys, self.after, limit);
         let mut batches = query.await?;
-        let (mut found, mut last_key) = (HashMap::new(), None);
-        let (mut count, mut read_bytes, mut kept_bytes) = (0, 0, 0);
+        let mut found = HashMap::new();
+        let mut last_key = None;
+        let mut count = 0;
+        let mut read_bytes = 0;
+        let mut kept_bytes = 0;
         while read_bytes.max(kept_bytes) < self.max_bytes
             && let Some(mut batch) = batches.next_batch().await?
         {

@@ -47,7 +47,8 @@ pub(super) fn provide_tokens(credential: &mut Credential) {
     };
     credential.mechanism_properties = None;
     credential.oidc_callback = Callback::machine(move |_| {
-        let (identity, resource) = (identity.clone(), resource.clone());
+        let identity = identity.clone();
+        let resource = resource.clone();
         async move {
             let token = identity.fetch_token(&resource).await.map_err(|error| {
                 DriverError::custom(format!(
@@ -110,8 +111,11 @@ async fn get(
         .with_safe_default_protocol_versions()?
         .with_root_certificates(RootCertStore::empty())
         .with_no_client_auth();
-    let client = Client::builder().tls_backend_preconfigured(tls);
-    let client = client.no_proxy().timeout(TIMEOUT).build()?;
+    let client = Client::builder()
+        .tls_backend_preconfigured(tls)
+        .no_proxy()
+        .timeout(TIMEOUT)
+        .build()?;
     let response = client.get(url).header(header.0, header.1).send().await?;
     Ok(response.error_for_status()?.text().await?)
 }

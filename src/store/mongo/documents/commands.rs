@@ -293,7 +293,8 @@ mod tests {
     #[test]
     fn writes_filter_on_their_preconditions() {
         let (id, nonce): (UniqueId, UniqueId) = ("a.1".into(), "x.2".into());
-        let (current, next) = (epoch(2), doc! { "number": 3_i64, "nonce": "x.2" });
+        let current = epoch(2);
+        let next = doc! { "number": 3_i64, "nonce": "x.2" };
         let epoch_filter = doc! { "epoch.number": 2_i64, "epoch.nonce": "x.1" };
         let filter_with = |member: Document| {
             let mut filter = member;

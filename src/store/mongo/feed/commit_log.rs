@@ -58,7 +58,8 @@ impl CommitLog for MongoDatabase {
     ) -> Result<Option<RowId>> {
         let outbox =
             MongoStore::open(self.clone(), outbox.outbox()).with_options(outbox.options().clone());
-        let (store, mut first) = (SinkRows::new(&outbox, sink), None);
+        let store = SinkRows::new(&outbox, sink);
+        let mut first = None;
         let mut scan = store.scan_outstanding(routes, i64::MAX);
         while let Some(rows) = scan.next_batch(codec::read_ref).await? {
             let queued = store.filter(&rows, Unsent::Queued(routes)).await?;
@@ -88,7 +89,8 @@ impl CommitLog for MongoDatabase {
         phase: Option<Phase>,
         fields: Document,
     ) -> Result<()> {
-        let (cursors, update) = (&self.registry(), doc! { "$set": fields });
+        let cursors = &self.registry();
+        let update = doc! { "$set": fields };
         let Some(phase) = phase else {
             return upsert(cursors, operation, doc! { "_id": id }, update)
                 .await

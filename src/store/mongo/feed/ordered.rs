@@ -81,7 +81,8 @@ impl OrderedRows for SinkRows {
         rows: &[RowRef<StoredId>],
         transition: &Transition<'_>,
     ) -> Result<Option<u64>> {
-        let (cursors, collection) = (&self.cursors(), &self.outbox.rows());
+        let cursors = &self.cursors();
+        let collection = &self.outbox.rows();
         let id = cursor_id(&self.outbox.collection, &self.sink);
         let cursor = doc! { "_id": id, "phase": Phase::Snapshot.as_str() };
         let transaction = async {
@@ -119,9 +120,10 @@ impl OrderedRows for SinkRows {
         };
         let collection = &self.outbox.rows();
         filter.extend(is_one_of(&stored_refs(rows)));
-        let query = collection.find(self.outbox.exclude_toa_managed(filter));
-        let query = query.read_concern(ReadConcern::majority());
-        let query = query.projection(ref_projection());
+        let query = collection
+            .find(self.outbox.exclude_toa_managed(filter))
+            .read_concern(ReadConcern::majority())
+            .projection(ref_projection());
         let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;
         Ok(rows.iter().filter_map(|row| codec::read_ref(row)).collect())
     }
@@ -130,8 +132,9 @@ impl OrderedRows for SinkRows {
     /// primary may lack the row, which would pass for a deletion.
     async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow> {
         let collection = &self.outbox.rows();
-        let query = collection.find_one(is_one_of(&stored_refs(std::slice::from_ref(row))));
-        let query = query.read_concern(ReadConcern::local());
+        let query = collection
+            .find_one(is_one_of(&stored_refs(std::slice::from_ref(row))))
+            .read_concern(ReadConcern::local());
         let raw = timed(&self.cursors(), READ_OPERATION, query).await?;
         Ok(match raw {
             None => StoredRow::Deleted,
@@ -146,7 +149,8 @@ impl OrderedRows for SinkRows {
 
     async fn find_existing(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
         let collection = &self.outbox.rows();
-        let (filter, mut projection) = (is_one_of(&stored_refs(rows)), ref_projection());
+        let filter = is_one_of(&stored_refs(rows));
+        let mut projection = ref_projection();
         projection.insert("skipped", 1);
         let query = collection.find(filter).projection(projection);
         let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;
@@ -251,7 +255,8 @@ impl Feed<'_> {
             }
         }
         let pointer = stream.next().await?;
-        let (event, position) = (pointer.event.as_ref(), pointer.position);
+        let event = pointer.event.as_ref();
+        let position = pointer.position;
         if event.is_some() || self.fenced.is_none() || position != self.last_advance.0 {
             self.last_advance = (position, pointer.received_at);
         } else if pointer.received_at >= self.last_advance.1 + STALL_TIMEOUT {

@@ -63,8 +63,8 @@ impl<'a> PointerStream<'a> {
             .token
             .clone()
             .map(bson::deserialize_from_bson)
-            .transpose();
-        let token = token.map_err(|error| FeedError::HistoryLost(error.to_string()))?;
+            .transpose()
+            .map_err(|error| FeedError::HistoryLost(error.to_string()))?;
         // Boxed, so that the future for each row stays small.
         let result = Box::pin(InsertStream::resume_outbox(outbox, start.time, token)).await;
         let stream = result.map_err(|error| classify(error, false))?;
@@ -84,7 +84,8 @@ impl<'a> PointerStream<'a> {
             if let Some(pointer) = self.ready.pop_front() {
                 return Ok(pointer);
             }
-            let (mut next, mut bytes) = (self.unread.recv().await, 0);
+            let mut next = self.unread.recv().await;
+            let mut bytes = 0;
             if next.is_none() {
                 return Err(self.failure().await);
             }
@@ -113,15 +114,21 @@ impl<'a> PointerStream<'a> {
     /// Reads the primary's latest data, because the majority snapshot of a new primary may lack a
     /// row. One that is missed anyway stays outstanding, and the feed's scan finds it.
     async fn read_rows(&mut self) -> Result<()> {
-        let targets = Vec::from_iter(self.ready.iter().map(Pointer::target));
-        let ids = Vec::from_iter(targets.iter().flatten().map(|it| id::to_bson(&it.id)));
+        let targets: Vec<_> = self.ready.iter().map(Pointer::target).collect();
+        let ids: Vec<_> = targets
+            .iter()
+            .flatten()
+            .map(|it| id::to_bson(&it.id))
+            .collect();
         if ids.is_empty() {
             return Ok(());
         }
-        let (collection, read_at) = (&self.outbox.rows(), now_millis());
-        let query = collection.find(doc! { "_id": { "$in": ids } });
-        let query = query.batch_size(MAX_ROWS as u32 + 1);
-        let query = query.read_concern(ReadConcern::local());
+        let collection = &self.outbox.rows();
+        let read_at = now_millis();
+        let query = collection
+            .find(doc! { "_id": { "$in": ids } })
+            .batch_size(MAX_ROWS as u32 + 1)
+            .read_concern(ReadConcern::local());
         let rows = fetch_all(collection, "reading the rows of an ordered sink", query).await?;
         let by_id =
             |raw: RawDocumentBuf| codec::read_ref(&raw).map(|it| (it.id.clone(), (it, raw)));

@@ -179,8 +179,11 @@ impl IdScan<'_> {
                 return Ok(None);
             };
             let rows = &self.store.outbox.rows();
-            let query = rows.find(filter).projection(ref_projection()).sort(sort);
-            let query = query.read_concern(ReadConcern::majority());
+            let query = rows
+                .find(filter)
+                .projection(ref_projection())
+                .sort(sort)
+                .read_concern(ReadConcern::majority());
             self.cursor = Some(timed(&self.store.cursors(), READ_OPERATION, query).await?);
         }
     }

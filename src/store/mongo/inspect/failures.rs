@@ -31,8 +31,9 @@ impl MongoStore {
                 (RowFilter::Partial, "deliveries"),
             ] {
                 let stages = pipeline(field, max_rows);
-                let groups = self.run_pipeline(kind, &stages, None).await?;
-                let groups = groups
+                let groups = self
+                    .run_pipeline(kind, &stages, None)
+                    .await?
                     .iter()
                     .filter_map(|group| FailureStats::from_raw(group, field == "dead"));
                 failures.extend(groups);
@@ -72,17 +73,20 @@ impl FailureStats {
         let key = group.get_document("_id").ok()?;
         let sink = key.get_str("sink").ok()?;
         let error = key.get_str("error").ok()?;
-        let labels = group.get_array("labels").ok()?.into_iter();
-        let labels = labels.filter_map(|entry| {
-            let entry = entry.ok()?.as_document()?;
-            let route = RouteId::new(sink, entry.get_str("label").ok()?);
-            Some(
-                route
-                    .for_event(entry.get_str("name").ok())
-                    .label
-                    .to_string(),
-            )
-        });
+        let labels = group
+            .get_array("labels")
+            .ok()?
+            .into_iter()
+            .filter_map(|entry| {
+                let entry = entry.ok()?.as_document()?;
+                let route = RouteId::new(sink, entry.get_str("label").ok()?);
+                Some(
+                    route
+                        .for_event(entry.get_str("name").ok())
+                        .label
+                        .to_string(),
+                )
+            });
         let next_attempt = codec::get_i64(group, "next").filter(|&at| at != PARKED);
         let get_date = |field| group.get_datetime(field).ok().map(Date::from);
         Some(Self {

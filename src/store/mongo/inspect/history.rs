@@ -42,10 +42,12 @@ impl MongoStore {
     /// Returns `None` if there is no such index, if the key may be a document, which it cannot look
     /// up, or if the key has too many rows to sort in one request.
     pub(super) async fn indexed_history(&self, key: &str) -> Result<Option<Document>> {
-        let (collection, mut rows) = (&self.rows(), has_key(key));
+        let collection = &self.rows();
+        let mut rows = has_key(key);
         rows.insert("published", true);
-        let count = collection.count_documents(rows.clone());
-        let count = count.hint(Hint::Name(HISTORY_INDEX.into()));
+        let count = collection
+            .count_documents(rows.clone())
+            .hint(Hint::Name(HISTORY_INDEX.into()));
         let max = SCAN_WINDOW as u64;
         match timed(collection, "counting the rows of a key", count.limit(max)).await {
             Err(error) if is_unusable_hint(&error) => Ok(None),
@@ -67,7 +69,8 @@ impl MongoStore {
         };
         let progress = filter.progress.clone();
         try_unfold(Some(rows.clone()), move |rest| {
-            let (rows, progress) = (rows.clone(), progress.clone());
+            let rows = rows.clone();
+            let progress = progress.clone();
             async move {
                 let Some(rest) = rest else { return Ok(None) };
                 let end = self.nth_published_at(rest.clone(), direction, SCAN_WINDOW);

@@ -117,8 +117,8 @@ impl MongoStore {
                 let options = FindOptions::builder()
                     .max_time(depth.timeout())
                     .limit(limit);
-                let (mut rows, mut scanned) =
-                    (self.open_cursor(filter, index, options.build()).await?, 0);
+                let mut rows = self.open_cursor(filter, index, options.build()).await?;
+                let mut scanned = 0;
                 let operation = "scanning for unreadable rows";
                 while timed(&self.rows(), operation, rows.advance()).await? {
                     if started.elapsed() > depth.timeout() || report.count() >= MAX_UNREADABLE {

@@ -91,14 +91,15 @@ impl Scan {
 impl Filter {
     fn time_range(&self, field: &str) -> Document {
         let bounds = [("$gte", self.since), ("$lt", self.until)].into_iter();
-        let bounds = bounds.filter_map(|(operator, time)| {
-            let time = match field {
-                "pending" => Bson::from(time?.0),
-                _ => Bson::from(time?),
-            };
-            Some((operator.to_owned(), time))
-        });
-        let bounds: Document = bounds.collect();
+        let bounds: Document = bounds
+            .filter_map(|(operator, time)| {
+                let time = match field {
+                    "pending" => Bson::from(time?.0),
+                    _ => Bson::from(time?),
+                };
+                Some((operator.to_owned(), time))
+            })
+            .collect();
         if bounds.is_empty() {
             return bounds;
         }
@@ -114,7 +115,10 @@ impl Filter {
         if self.sink.is_none() && self.labels.is_empty() {
             return Some(doc! {});
         }
-        let branches = Vec::from_iter(routes.iter().filter_map(|it| self.carries(&it.route)));
+        let branches: Vec<_> = routes
+            .iter()
+            .filter_map(|it| self.carries(&it.route))
+            .collect();
         (!branches.is_empty()).then(|| doc! { "$or": branches })
     }
 
@@ -317,7 +321,11 @@ impl Filter {
         // Named rows take one lookup by `_id`. Without further conditions it also finds rows that
         // are too malformed for any scan.
         let is_any = self.state() == StateFilter::All && self.since.or(self.until).is_none();
-        let ids = Vec::from_iter(self.ids.iter().flat_map(|id| value_candidates(id)));
+        let ids: Vec<_> = self
+            .ids
+            .iter()
+            .flat_map(|id| value_candidates(id))
+            .collect();
         let branches = scans
             .iter()
             .map(|scan| doc! { "$and": [&scan.base, &scan.residual] })
@@ -468,8 +476,11 @@ struct Matches<'a> {
 
 impl Matches<'_> {
     async fn next(&mut self) -> Result<Option<RowMatch>> {
-        let (store, query) = (self.store, &*self.query);
-        let (component, filter, routes) = (&query.component, &query.filter, &query.routes);
+        let store = self.store;
+        let query = &*self.query;
+        let component = &query.component;
+        let filter = &query.filter;
+        let routes = &query.routes;
         loop {
             let Some(raw) = timed(&store.rows(), "reading rows", self.cursor.try_next()).await?
             else {

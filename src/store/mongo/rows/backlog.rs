@@ -102,7 +102,8 @@ impl Backlog for MongoStore {
         let query = async {
             let group = stats_group(kind, &self.is_toa_managed_expr());
             let totals = self.aggregate_totals(kind, max, group, None).await?;
-            let (mut stats, now) = (read_stats(&totals, max), get_i64(&totals, "now"));
+            let mut stats = read_stats(&totals, max);
+            let now = get_i64(&totals, "now");
             if stats.rows >= max && matches!(kind, RowFilter::New) {
                 let oldest = stats.oldest.into_iter().chain(self.find_oldest(now).await?);
                 stats.oldest = oldest.min_by_key(|oldest| oldest.since);
@@ -121,8 +122,10 @@ impl Backlog for MongoStore {
             with_hint(Some(kind.index()), move |hint| {
                 let mut filter = filter.clone();
                 filter.insert("lane", i32::from(lane));
-                let options = FindOneOptions::builder().hint(hint);
-                let options = options.projection(doc! { "_id": 1 }).build();
+                let options = FindOneOptions::builder()
+                    .hint(hint)
+                    .projection(doc! { "_id": 1 })
+                    .build();
                 collection.find_one(filter).with_options(options)
             })
         };
@@ -151,7 +154,9 @@ impl Backlog for MongoStore {
         // Toa's rows have no dead letters, and all of them would be scanned.
         let has_dead_index = self.toa_outbox().await?.is_none_or(|it| it.has_our_indexes);
         let query = async {
-            let (mut backlog, mut is_complete, mut server_time) = (LaneBacklog::default(), true, 0);
+            let mut backlog = LaneBacklog::default();
+            let mut is_complete = true;
+            let mut server_time = 0;
             for kind in [RowFilter::New, RowFilter::Partial] {
                 let before = backlog.unpublished;
                 let lanes = self.run_pipeline(kind, &stages, None).await?;
@@ -172,8 +177,9 @@ impl Backlog for MongoStore {
                 let is_only_dead =
                     doc! { "$cond": [{ "$eq": ["$published", true] }, 1_i64, 0_i64] };
                 let group = doc! { "_id": null, "rows": { "$sum": 1_i64 }, "only": { "$sum": is_only_dead } };
-                let dead = self.aggregate_totals(RowFilter::AnyDead, max, group, None);
-                let dead = dead.await?;
+                let dead = self
+                    .aggregate_totals(RowFilter::AnyDead, max, group, None)
+                    .await?;
                 (backlog.dead, only_dead) = (get_u64(&dead, "rows"), get_u64(&dead, "only"));
                 backlog.dead_truncated = backlog.dead >= max;
             }
@@ -321,8 +327,9 @@ impl MongoStore {
         }
         // Unlike `$$NOW`, a literal gives index bounds that include rows with an invalid `pending`.
         let hello = self.database().run_command(doc! { "hello": 1 }).await?;
-        let now = hello.get_datetime("localTime");
-        let now = now.map_or_else(|_| now_millis(), |now| now.timestamp_millis());
+        let now = hello
+            .get_datetime("localTime")
+            .map_or_else(|_| now_millis(), |now| now.timestamp_millis());
         let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon())) };
         let after_now = doc! { "$gt": DateTime::from_millis(now) };
         filter.extend(match kind {
@@ -360,7 +367,8 @@ impl MongoStore {
     async fn estimate_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
         let query = self.aggregate_totals(kind, SAMPLE_SIZE, size_group(), Some(COUNT_TIMEOUT));
         let totals = query.await?;
-        let (rows, bytes) = (get_u64(&totals, "rows"), get_u64(&totals, "bytes"));
+        let rows = get_u64(&totals, "rows");
+        let bytes = get_u64(&totals, "bytes");
         if rows < SAMPLE_SIZE || bytes >= max {
             return Ok(bytes);
         }
@@ -416,7 +424,8 @@ impl LaneBacklog {
 }
 
 fn read_stats(totals: &RawDocument, max: u64) -> BacklogStats {
-    let (first, now) = (totals.get_document("first").ok(), get_i64(totals, "now"));
+    let first = totals.get_document("first").ok();
+    let now = get_i64(totals, "now");
     let [rows, toa_rows, failed] = ["rows", "toa", "failed"].map(|field| get_u64(totals, field));
     BacklogStats {
         rows: rows - toa_rows,

@@ -72,8 +72,10 @@ impl MongoStore {
         let is_unhinted = AtomicBool::new(false);
         let query = with_hint(Some(name.as_str()), |hint| {
             is_unhinted.fetch_or(hint.is_none(), Ordering::Relaxed);
-            let rows = collection.find(filter.clone()).optional(hint, Find::hint);
-            let rows = rows.batch_size(batch_size);
+            let rows = collection
+                .find(filter.clone())
+                .optional(hint, Find::hint)
+                .batch_size(batch_size);
             rows.read_concern(ReadConcern::majority()).batch()
         });
         let cursor = timed(collection, "querying due rows", query).await?;
@@ -90,8 +92,9 @@ impl MongoStore {
 
     /// Remembers the name under which the definition of `index` exists, or reports it as missing.
     async fn resolve_index(&self, index: &str) {
-        let existing = timed(&self.rows(), "listing indexes", self.indexes()).await;
-        let existing = existing.unwrap_or_default();
+        let existing = timed(&self.rows(), "listing indexes", self.indexes())
+            .await
+            .unwrap_or_default();
         if let Some(name) = drift::real_name(&existing, index) {
             lock(&self.index_names).insert(index.to_owned(), name);
             return;

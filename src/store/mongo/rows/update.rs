@@ -75,9 +75,12 @@ impl RowUpdate {
 
     /// Returns the updates that complete `groups`: one, unless it would be too large.
     pub(crate) fn complete(groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Vec<Self> {
-        let (mut updates, mut remaining) = (Vec::new(), groups);
+        let mut updates = Vec::new();
+        let mut remaining = groups;
         while let Some(first) = remaining.first() {
-            let (mut rows, mut indexes, mut changes) = (Vec::new(), Vec::new(), Vec::new());
+            let mut rows = Vec::new();
+            let mut indexes = Vec::new();
+            let mut changes = Vec::new();
             let mut bytes = 0;
             for (index, group) in (0..).zip(remaining) {
                 let stages = complete(&group.updates);
@@ -156,7 +159,8 @@ pub(crate) fn is_one_of(rows: &[RowRef<StoredId>]) -> Document {
         let times = Vec::from_iter(BTreeSet::from_iter(parts.map(|(_, (time, _))| time)));
         // Stamps hold whole milliseconds, so a fractional time is matched by range. Truncating it
         // in an `$expr` would slow down every update. `times` is not empty, as `stamped` is not.
-        let (after, before) = (times[0] - 1, times[times.len() - 1] + 1);
+        let after = times[0] - 1;
+        let before = times[times.len() - 1] + 1;
         let is_fractional =
             doc! { "pending": { "$type": ["double", "decimal"], "$gt": after, "$lt": before } };
         vec![doc! { "pending": { "$in": times } }, is_fractional]
@@ -310,7 +314,8 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             (None, vec![change])
         }
         Transition::DiscardUnconfirmed(route) => {
-            let (is_route, entry) = (matches_route(route), discarded_entry(route));
+            let is_route = matches_route(route);
+            let entry = discarded_entry(route);
             let change = doc! {
                 "deliveries": without("$deliveries", &is_route),
                 "skipped": { "$concatArrays": [without("$skipped", &is_route), [entry]] },
@@ -368,7 +373,7 @@ fn by_group(
     };
     // An id that is not found has the position -1, which selects the last element.
     indexes.push(-1);
-    let ids = Vec::from_iter(rows.iter().map(|row| row.id.to_bson()));
+    let ids: Vec<_> = rows.iter().map(|row| row.id.to_bson()).collect();
     let position = doc! { "$indexOfArray": [{ "$literal": ids }, "$_id"] };
     let group = doc! { "$arrayElemAt": [{ "$literal": indexes }, position] };
     let mut stages = vec![doc! { GROUP_FIELD: group }];
@@ -379,7 +384,8 @@ fn by_group(
 }
 
 fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
-    let (mut delivered, mut changes) = (Vec::new(), Vec::new());
+    let mut delivered = Vec::new();
+    let mut changes = Vec::new();
     for (route, update) in updates {
         let is_current = |attempt: &Attempt| matches_attempt(route, *attempt);
         let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;

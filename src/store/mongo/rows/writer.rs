@@ -77,8 +77,12 @@ impl MongoStore {
         session: &mut ClientSession,
         row: &RawDocumentBuf,
     ) -> Result<()> {
-        let result = self.rows().insert_one(row).session(session).await;
-        let result = result.map_err(|error| self.error("inserting a row", error));
+        let result = self
+            .rows()
+            .insert_one(row)
+            .session(session)
+            .await
+            .map_err(|error| self.error("inserting a row", error));
         result.map(drop)
     }
 
@@ -106,9 +110,9 @@ impl MongoStore {
             }
             let query = collection
                 .find_one(filter.clone())
-                .projection(doc! { "_id": 1 });
-            let query = query.hint(Hint::Keys(doc! { "_id": 1 }));
-            let query = query.read_concern(ReadConcern::majority());
+                .projection(doc! { "_id": 1 })
+                .hint(Hint::Keys(doc! { "_id": 1 }))
+                .read_concern(ReadConcern::majority());
             if timed(collection, "reading a row", query).await?.is_some() {
                 return Ok(true);
             }
@@ -121,8 +125,9 @@ impl MongoStore {
     pub(crate) async fn max_transaction_duration(&self) -> Result<Duration> {
         let database = &self.database();
         let admin = database.client().database("admin");
-        let command = admin.run_command(doc! { "getParameter": 1, LIFETIME_PARAMETER: 1 });
-        let command = command.selection_criteria(primary());
+        let command = admin
+            .run_command(doc! { "getParameter": 1, LIFETIME_PARAMETER: 1 })
+            .selection_criteria(primary());
         let operation = "reading the transaction lifetime limit";
         let seconds = match timed(&self.rows(), operation, command).await {
             Ok(reply) => reply.get(LIFETIME_PARAMETER).and_then(|limit| {
@@ -151,8 +156,10 @@ impl MongoStore {
             "$expr": { "$gt": ["$notBefore", { "$add": ["$$NOW", millis(margin)] }] },
         };
         let request = collection.delete_one(self.exclude_toa_managed(filter));
-        let result = request.session(session).await;
-        let result = result.map_err(|error| self.error("cancelling a scheduled row", error))?;
+        let result = request
+            .session(session)
+            .await
+            .map_err(|error| self.error("cancelling a scheduled row", error))?;
         Ok(result.deleted_count > 0)
     }
 }

@@ -68,16 +68,22 @@ impl CollectionInfo {
 /// Returns other databases with a collection named like an outbox. Best effort: ignores errors, and
 /// checks at most [`MAX_DATABASES`].
 pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
-    let names = database.client().list_database_names().await;
-    let mut names = names.unwrap_or_default();
+    let mut names = database
+        .client()
+        .list_database_names()
+        .await
+        .unwrap_or_default();
     names.retain(|name| name != database.name() && !SYSTEM_DATABASES.contains(&name.as_str()));
     names.truncate(MAX_DATABASES);
-    let sampled = stream::iter(names).map(async |name| {
-        let other = database.client().database(&name);
-        let collections = list_collections(&other, outbox_filter()).await.ok()?;
-        (!collections.is_empty()).then_some(name)
-    });
-    let sampled: Vec<_> = sampled.buffered(CONCURRENCY).collect().await;
+    let sampled: Vec<_> = stream::iter(names)
+        .map(async |name| {
+            let other = database.client().database(&name);
+            let collections = list_collections(&other, outbox_filter()).await.ok()?;
+            (!collections.is_empty()).then_some(name)
+        })
+        .buffered(CONCURRENCY)
+        .collect()
+        .await;
     sampled.into_iter().flatten().collect()
 }
 
@@ -143,8 +149,11 @@ pub(crate) async fn sample_contents(database: &Database, name: &str) -> Result<S
     }
     let mut contents = SampledContents::Empty;
     for order in [1, -1] {
-        let sample = collection.find(doc! {}).sort(doc! { "$natural": order });
-        let sample = sample.limit(SAMPLE_SIZE).projection(types.clone());
+        let sample = collection
+            .find(doc! {})
+            .sort(doc! { "$natural": order })
+            .limit(SAMPLE_SIZE)
+            .projection(types.clone());
         for document in fetch_all(&collection, "sampling documents", sample).await? {
             let mut missing = REQUIRED_FIELDS.to_vec();
             missing.retain(|field| matches!(document.get_str(field), Ok("missing")));

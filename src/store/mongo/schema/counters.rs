@@ -54,7 +54,8 @@ impl MongoStore {
 
     /// Creates the collection if it is missing. Transactions that create it conflict at commit.
     pub(super) async fn create_counters(&self) -> Result<()> {
-        let (database, counters) = (self.database(), self.counters());
+        let database = self.database();
+        let counters = self.counters();
         let create = database.create_collection(counters.name());
         // The first commit that uses the collection waits for a majority.
         let create = create.write_concern(WriteConcern::nodes(1));
@@ -66,7 +67,8 @@ impl MongoStore {
 
     /// Looks at the newest rows for up to [`SCAN_TIMEOUT`].
     pub(super) async fn counter_drift(&self) -> Result<Option<Drift>> {
-        let (counters, started) = (self.counters(), Instant::now());
+        let counters = self.counters();
+        let started = Instant::now();
         let Some(mut rows) = self.numbered_rows().await? else {
             return Ok(None);
         };
@@ -148,11 +150,13 @@ impl MongoStore {
     async fn next_behind(&self, rows: &mut Cursor<RawDocumentBuf>) -> Result<Option<Latest>> {
         let page = rows.take(BATCH_SIZE as usize).try_collect::<Vec<_>>();
         let page = timed(&self.rows(), OPERATION, page).await?;
-        let (mut behind, counters) = (latest(&page), self.counters());
+        let mut behind = latest(&page);
+        let counters = self.counters();
         // Counters only rise, so reading them after the rows needs no snapshot.
-        let keys = Vec::from_iter(behind.keys().map(|key| &**key));
-        let query = counters.find(doc! { "_id": { "$in": keys } });
-        let query = query.selection_criteria(primary());
+        let keys: Vec<_> = behind.keys().map(|key| &**key).collect();
+        let query = counters
+            .find(doc! { "_id": { "$in": keys } })
+            .selection_criteria(primary());
         for counter in fetch_all(&counters, OPERATION, query).await? {
             if let Ok(key) = counter.get_str("_id")
                 && behind.get(key).map(|it| it.0) <= codec::get_i64(&counter, "seq")

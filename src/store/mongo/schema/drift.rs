@@ -231,8 +231,9 @@ fn is_equivalent(index: &IndexModel, expected: &IndexModel) -> bool {
 
 /// Returns the name and the expiry of each TTL index on `publishedAt`.
 pub(crate) fn ttl_indexes(indexes: &[IndexModel]) -> impl Iterator<Item = (String, Duration)> {
-    let indexes = indexes.iter();
-    let indexes = indexes.filter(|index| index.keys.contains_key("publishedAt"));
+    let indexes = indexes
+        .iter()
+        .filter(|index| index.keys.contains_key("publishedAt"));
     indexes.filter_map(|index| {
         let options = index.options.as_ref()?;
         options.name.clone().zip(options.expire_after)
@@ -242,7 +243,8 @@ pub(crate) fn ttl_indexes(indexes: &[IndexModel]) -> impl Iterator<Item = (Strin
 /// Compares the TTL indexes on `publishedAt` with `retention`. Our own index is never requested
 /// next to a foreign one.
 pub(super) fn ttl_drift(indexes: &[IndexModel], retention: Option<Retention>) -> Vec<SchemaDrift> {
-    let (mut actual, mut drift) = (Retention::Forever, Vec::new());
+    let mut actual = Retention::Forever;
+    let mut drift = Vec::new();
     for (name, expiry) in ttl_indexes(indexes) {
         if name == ddl::TTL_INDEX {
             actual = Retention::For(expiry);
@@ -305,7 +307,8 @@ mod tests {
     fn foreign_ttl_index_is_only_reported() {
         let indexes = initialized_with(foreign_index(Some(DAY)));
         for retention in [None, Some(For(HOUR)), Some(Forever)] {
-            let (name, expiry) = ("publishedAt_1".into(), DAY);
+            let name = "publishedAt_1".into();
+            let expiry = DAY;
             let expected = [SchemaDrift::ForeignTtl { name, expiry }];
             assert_eq!(ttl_drift(&indexes, retention), expected);
         }

@@ -14,7 +14,8 @@ use crate::{
 
 impl MongoStore {
     pub(super) async fn find_hazards(&self) -> Result<Vec<Hazard>> {
-        let (rows, name) = (&self.rows(), &*self.collection);
+        let rows = &self.rows();
+        let name = &*self.collection;
         let collection = self.collection_info();
         let collection = unless_refused(timed(rows, "listing collections", collection).await)?;
         let indexes = unless_refused(timed(rows, "listing indexes", self.indexes()).await)?;
@@ -60,10 +61,8 @@ fn of_options(options: &Document, collection: &str) -> Option<Hazard> {
 /// Only finished rows have a `publishedAt`. `published: true` also matches dead letters.
 fn of_index(index: &IndexModel, collection: &str) -> Option<Hazard> {
     let options = index.options.as_ref()?;
-    let (name, expiry) = (
-        options.name.as_ref()?,
-        format_duration(options.expire_after?),
-    );
+    let name = options.name.as_ref()?;
+    let expiry = format_duration(options.expire_after?);
     let field = index.keys.keys().next()?;
     let filter = options.partial_filter_expression.as_ref();
     let condition = filter.and_then(|filter| filter.get_document("publishedAt").ok());

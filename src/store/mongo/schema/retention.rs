@@ -40,8 +40,8 @@ impl MongoStore {
             return Ok(FinishedRows::Expiring(retention));
         }
         let query = with_hint(None, |hint| {
-            let query = collection.find_one(doc! { "published": true });
-            let query = query
+            let query = collection
+                .find_one(doc! { "published": true })
                 .optional(hint, FindOne::hint)
                 .projection(doc! { "_id": 1 });
             query.max_time(SCAN_TIMEOUT)

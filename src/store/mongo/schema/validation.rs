@@ -35,7 +35,8 @@ impl MongoStore {
     /// The level `moderate` allows updates of existing invalid rows. Otherwise, one of them would
     /// fail a whole batch.
     pub(super) async fn install_validator(&self) -> Result<()> {
-        let (database, name) = (self.database(), &*self.collection);
+        let database = self.database();
+        let name = &*self.collection;
         let to_error = |error| self.error("installing the validator", error);
         // Unlike `collMod`, this needs only the role `readWrite`.
         if self.collection_info().await.map_err(to_error)?.is_none() {
@@ -69,8 +70,9 @@ impl MongoStore {
             result => result?,
         };
         let is_tried = rejected.is_some();
-        let obstruction = rejected.filter(|it| !it.is_empty());
-        let obstruction = obstruction.map(|it| SchemaDrift::Obstruction(it.join(", ")));
+        let obstruction = rejected
+            .filter(|it| !it.is_empty())
+            .map(|it| SchemaDrift::Obstruction(it.join(", ")));
         let foreign = SchemaDrift::ForeignValidator { is_tried };
         Ok(obstruction.into_iter().chain([foreign]).collect())
     }

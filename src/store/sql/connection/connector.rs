@@ -87,7 +87,8 @@ impl Connector {
         if let [host] = &hosts[..] {
             return self.open(host, self.needs_primary()).await;
         }
-        let (first, mut failures) = (self.primary.load(Relaxed), Vec::new());
+        let first = self.primary.load(Relaxed);
+        let mut failures = Vec::new();
         for index in (0..hosts.len()).map(|offset| (first + offset) % hosts.len()) {
             match self.open(&hosts[index], true).await {
                 Ok(physical) => {
@@ -134,8 +135,13 @@ impl Connector {
         must_write: bool,
     ) -> Result<(), BoxError> {
         let greeting = settings::greeting(self.dialect);
-        let server = physical.connection().run(&greeting).await?.records().pop();
-        let server = server.unwrap_or_default();
+        let server = physical
+            .connection()
+            .run(&greeting)
+            .await?
+            .records()
+            .pop()
+            .unwrap_or_default();
         if let Some(file) = &self.file {
             physical.files = Some(file.opened());
             return Ok(());

@@ -142,7 +142,7 @@ impl Output {
 
 /// Joins numbers or placeholders for an `IN` list. An empty list matches nothing.
 pub(crate) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
-    let items = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
+    let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     or_null((!items.is_empty()).then(|| items.join(", ")))
 }
 
@@ -312,13 +312,15 @@ macro_rules! impl_driver {
 
             async fn send(&mut self, statement: Statement) -> sqlx::Result<Output> {
                 // The text consists of constants, integers, literals and validated identifiers.
-                let (sql, params) = (AssertSqlSafe(statement.sql), &statement.params);
+                let sql = AssertSqlSafe(statement.sql);
+                let params = &statement.params;
                 let mut results = if params.values.is_empty() {
                     self.fetch_many(sqlx::raw_sql(sql))
                 } else {
                     self.fetch_many(bind::<sqlx::$driver>(sql, params))
                 };
-                let (mut output, mut records) = (Output::default(), Vec::new());
+                let mut output = Output::default();
+                let mut records = Vec::new();
                 while let Some(result) = results.try_next().await? {
                     match result {
                         Either::Right(row) => records.push(to_record(&row, $bytes)?),

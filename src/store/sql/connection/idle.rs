@@ -42,7 +42,7 @@ impl SqlDatabase {
 
     async fn run_combined(&self, polls: Vec<Poll>) {
         let request = async {
-            let queries = Vec::from_iter(polls.iter().map(|poll| &*poll.sql));
+            let queries: Vec<_> = polls.iter().map(|poll| &*poll.sql).collect();
             let mut session = self.session("polling", "*").await?;
             session.query_all(&queries).await
         };

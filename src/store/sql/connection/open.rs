@@ -82,7 +82,8 @@ impl SqlDatabase {
         /// Keyed by the address of the caller's pool, which the value keeps alive.
         static POOLS: sync::Mutex<Vec<(usize, Weak<Pool>)>> = sync::Mutex::new(Vec::new());
 
-        let (key, options) = (ptr::from_ref(pool.options()).addr(), pool.connect_options());
+        let key = ptr::from_ref(pool.options()).addr();
+        let options = pool.connect_options();
         let (name, path) = DB::locate(&options);
         let mut pools = lock(&POOLS);
         pools.retain(|(_, own)| own.strong_count() > 0);

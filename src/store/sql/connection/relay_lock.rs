@@ -41,7 +41,8 @@ impl SqlDatabase {
     /// Waits up to `timeout`, because the previous relay may still be shutting down.
     pub(crate) async fn lock(&self, file: &DatabaseFile, timeout: Duration) -> Result<FileLock> {
         let path = self.lock_path(file)?;
-        let (started, mut result) = (Instant::now(), FileLock::try_acquire(&path));
+        let started = Instant::now();
+        let mut result = FileLock::try_acquire(&path);
         if matches!(result, Err(TryLockError::WouldBlock)) {
             tracing::info!(lock = %path.display(), timeout = format_duration(timeout), "waiting for another relay to stop");
         }

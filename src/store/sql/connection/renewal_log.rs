@@ -40,8 +40,10 @@ pub(crate) struct Renewal {
 impl Renewals {
     /// Returns the current body of a row, given the `stored` one.
     pub(crate) fn apply<'a>(&'a self, kind: &str, name: &str, stored: &'a str) -> &'a str {
-        let renewal = self.0.get(&format!("{kind}/{name}"));
-        let renewal = renewal.filter(|it| it.stored == stored);
+        let renewal = self
+            .0
+            .get(&format!("{kind}/{name}"))
+            .filter(|it| it.stored == stored);
         renewal.map_or(stored, |it| &it.renewed)
     }
 
@@ -98,7 +100,8 @@ impl RenewalLog {
 
 /// Atomically replaces `path` with a file that the users of `database` can read.
 fn replace(path: &Path, database: &Path, renewals: &Renewals) -> io::Result<()> {
-    let (metadata, draft) = (fs::metadata(database)?, path.with_extension("new"));
+    let metadata = fs::metadata(database)?;
+    let draft = path.with_extension("new");
     // Another user may own the directory, so never follow a link. The draft is usually absent.
     let _ = fs::remove_file(&draft);
     let mut file = fs::File::create_new(&draft)?;

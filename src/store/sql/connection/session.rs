@@ -136,9 +136,10 @@ impl Session {
     /// the server busy.
     async fn request(&mut self, sql: &str, params: &Params) -> Result<Output> {
         let to_error = |error: BoxError| Error::store(self.operation, &self.target, error);
-        let checkout = self.checkout.take();
-        let mut checkout =
-            checkout.ok_or_else(|| to_error("the previous request was cancelled".into()))?;
+        let mut checkout = self
+            .checkout
+            .take()
+            .ok_or_else(|| to_error("the previous request was cancelled".into()))?;
         let mut statement = match self.dialect {
             Dialect::Postgres => NO_PARAMS.prepare(&params.inline(sql, self.dialect), self.dialect),
             Dialect::MySql | Dialect::Sqlite => params.prepare(sql, self.dialect),

@@ -62,8 +62,11 @@ fn split_scheme(url: &str) -> Option<(Dialect, bool, &str)> {
 fn split_hosts(scheme: &str, rest: &str) -> Result<Vec<String>, &'static str> {
     let rest = rest.strip_prefix("//").ok_or(INVALID_URL)?;
     // After a path, an `@` belongs to a parameter, as in Azure's `?user=me@server`.
-    let address = rest.split_once('?').map(|(address, _)| address);
-    let address = address.filter(|it| it.contains('/')).unwrap_or(rest);
+    let address = rest
+        .split_once('?')
+        .map(|(address, _)| address)
+        .filter(|it| it.contains('/'))
+        .unwrap_or(rest);
     let (userinfo, rest) = rest.split_at(address.rfind('@').map_or(0, |at| at + 1));
     let (hosts, tail) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
     // With an unescaped `/`, `?` or `#`, part of a password would pass for the database name. So
@@ -95,7 +98,8 @@ impl Target {
             }
             #[cfg(feature = "postgres")]
             Some((Dialect::Postgres, _, rest)) => {
-                let (mut hosts, mut schema) = (Vec::new(), None);
+                let mut hosts = Vec::new();
+                let mut schema = None;
                 for url in split_hosts("postgres", rest)? {
                     let options;
                     (options, schema) = postgres::parse(&url)?;

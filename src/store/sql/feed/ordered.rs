@@ -142,7 +142,8 @@ impl OrderedRows for SinkRows {
         rows: &[RowRef<StoredId>],
         transition: &Transition<'_>,
     ) -> Result<Option<u64>> {
-        let (table, mut params) = (&self.table, Params::default());
+        let table = &self.table;
+        let mut params = Params::default();
         // The lock keeps the phase from changing until the commit.
         let sql = &format!(
             "SELECT body FROM {META} WHERE kind = '{REGISTRY}' AND name = {} {}",
@@ -220,7 +221,8 @@ impl Feed<'_> {
     /// Polls, unless that is expensive and unlikely to find a row. A poll cannot start from a mark,
     /// because later rows would overtake one that is behind it.
     async fn poll_sparingly(&mut self) -> Result<Vec<Entry>> {
-        let (table, drained_until) = (self.table, self.drained_until.take());
+        let table = self.table;
+        let drained_until = self.drained_until.take();
         let Some(mark) = table.marked_state(NEW).await?.mark else {
             self.tail = None;
             return self.poll().await;
@@ -230,7 +232,8 @@ impl Feed<'_> {
             None => self.tail.insert(inserts::start_early(table).await?),
         };
         let has_inserts = !inserts::poll(table, tail).await?.is_empty();
-        let (mut entries, started) = (Vec::new(), Instant::now());
+        let mut entries = Vec::new();
+        let started = Instant::now();
         if has_inserts || drained_until != Some(mark.expires_at) {
             entries = self.poll().await?;
             if !self.delay.is_zero() {
@@ -248,7 +251,8 @@ impl Feed<'_> {
     ///
     /// This must be one statement, or a row could be missed as it moves from new to routed.
     async fn poll(&mut self) -> Result<Vec<Entry>> {
-        let (table, started) = (self.table, Instant::now());
+        let table = self.table;
+        let started = Instant::now();
         // Each poll lists the returned rows again, so it covers several of the sink's batches.
         let limit = self.returned.len() + self.options.batch_size as usize * BATCHES_PER_POLL;
         let mut params = Params::default();
@@ -261,7 +265,8 @@ impl Feed<'_> {
         let columns = format!("row_id, {size} AS bytes, {stamp} AS stamp");
         let routes = self.options.routes.iter();
         for route in routes.filter(|it| it.kind() == EventKind::Named) {
-            let (sink, label) = (params.bind(&*route.sink), params.bind(&*route.label));
+            let sink = params.bind(&*route.sink);
+            let label = params.bind(&*route.label);
             let scan = table
                 .scan_outstanding("TRUE")
                 .and(format!("sink = {sink} AND label = {label}"));
@@ -301,19 +306,23 @@ impl Feed<'_> {
 
     /// Returns the next [passed rows](FeedEntry::passed_rows), if a scan is due or running.
     async fn passed_rows(&mut self) -> Result<Vec<RowRef>> {
-        let (table, mut passed) = (self.table, Vec::new());
+        let table = self.table;
+        let mut passed = Vec::new();
         if self.bypassing.is_none() && self.next_scan <= Instant::now() {
             self.next_scan = Instant::now() + self.options.interval;
             passed.extend(self.returned.values().flatten().cloned());
-            let scheduled = table.marked(table.scan_new()).await?;
-            let scheduled = scheduled.and_time("<=", (self.options.now)());
+            let scheduled = table
+                .marked(table.scan_new())
+                .await?
+                .and_time("<=", (self.options.now)());
             let few = table.few_outstanding().await?;
-            let remote = (self.options.remote_routes)().into_iter();
-            let remote = remote.map(|it| table.scan_route(&it.sink, &it.label));
-            let remote = remote.map(|scan| match &few {
-                Some(rows) => scan.and_time("=", UNSCHEDULED).and(rows),
-                None => scan.and_time("<=", UNSCHEDULED),
-            });
+            let remote = (self.options.remote_routes)()
+                .into_iter()
+                .map(|it| table.scan_route(&it.sink, &it.label))
+                .map(|scan| match &few {
+                    Some(rows) => scan.and_time("=", UNSCHEDULED).and(rows),
+                    None => scan.and_time("<=", UNSCHEDULED),
+                });
             let rows = table.read(remote.chain([scheduled]), Projection::Summary);
             let routes = self.options.routes.clone();
             self.bypassing = Some(rows.filter(move |record| !is_queued(record, &routes)));

@@ -47,7 +47,8 @@ impl Table {
             (StateFilter::Delivered | StateFilter::Skipped, _) => &[PARTIAL, DEAD, FINISHED],
             (StateFilter::All, _) => &[NEW, PARTIAL, DEAD, FINISHED],
         };
-        let (mut scans, mut since) = (Vec::new(), filter.since);
+        let mut scans = Vec::new();
+        let mut since = filter.since;
         for &state in states {
             if state == FINISHED
                 && let Some(key) = filter.key.as_deref().filter(|it| is_bindable(it))
@@ -84,7 +85,8 @@ impl Table {
 impl<'a> Search<'a> {
     /// Returns the time and id of the entry that follows the next slice, if there is one.
     pub(super) async fn find_slice_end(&self) -> Result<Option<(i64, i64)>> {
-        let (dialect, rows) = (self.table.dialect(), self.filter.window());
+        let dialect = self.table.dialect();
+        let rows = self.filter.window();
         let rest = self.scan.between(dialect, self.bounds);
         let sql = rest.select_nth(dialect, rows.unwrap_or(SCAN_WINDOW));
         let entries = self.table.fetch("listing rows", &sql, &self.scan.params);
@@ -96,7 +98,8 @@ impl<'a> Search<'a> {
             let Some(mut search) = search else {
                 return Result::<_>::Ok(None);
             };
-            let (table, end) = (search.table, search.find_slice_end().await?);
+            let table = search.table;
+            let end = search.find_slice_end().await?;
             let [after, before] = search.bounds;
             let slice = search
                 .scan
@@ -116,7 +119,8 @@ impl<'a> Search<'a> {
 
     /// Drops the rows of other keys and events. A lax collation only lets more rows through.
     fn narrow(&self, mut scan: Scan) -> Scan {
-        let (filter, mut conditions) = (&self.filter, Vec::new());
+        let filter = &self.filter;
+        let mut conditions = Vec::new();
         if let Some(key) = filter.key.as_deref().filter(|it| is_bindable(it)) {
             conditions.push(format!("msg_key = {}", scan.params.bind(key)));
         }

@@ -22,7 +22,8 @@ use crate::{
 };
 
 pub(crate) fn summarize(record: &Record) -> RowSummary {
-    let (state, is_published) = (codec::parse_state(record), codec::is_published(record));
+    let state = codec::parse_state(record);
+    let is_published = codec::is_published(record);
     RowSummary {
         id: codec::display_id(record),
         lane: record.int_opt(column::LANE),
@@ -50,7 +51,8 @@ impl Table {
             record.int_opt(column::DONE_AT).is_some(),
             &codec::read_delivery(&record),
         );
-        let (id, fetched) = (codec::display_id(&record), self.decode(record));
+        let id = codec::display_id(&record);
+        let fetched = self.decode(record);
         let diagnosis = Diagnosis::new(&id, problem, &fetched);
         (fetched, diagnosis)
     }
@@ -78,7 +80,8 @@ impl Table {
     }
 
     pub(super) fn to_description(&self, record: Record) -> RowDescription {
-        let (summary, fields) = (summarize(&record), self.to_fields(record.clone()));
+        let summary = summarize(&record);
+        let fields = self.to_fields(record.clone());
         let (fetched, diagnosis) = self.diagnose(record);
         RowDescription {
             summary,

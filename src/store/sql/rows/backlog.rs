@@ -86,7 +86,8 @@ impl Table {
 
     /// Returns the number and the total size of the first `max` entries of `scans`.
     pub(crate) async fn measure(&self, scans: &[Scan], max: u64) -> Result<(u64, u64)> {
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         for scan in scans {
             if self
                 .finds_nothing(&scan.select_entries(1), &scan.params)
@@ -241,7 +242,8 @@ impl Backlog for Table {
         );
         let dead = self.fetch_one(OPERATION, &sql, &dead.params).await?;
         (backlog.dead, backlog.dead_truncated) = (dead.count(0), dead.count(1) >= max);
-        let (finished, max) = ([self.marked_state(FINISHED).await?], max.min(MAX_FINISHED));
+        let finished = [self.marked_state(FINISHED).await?];
+        let max = max.min(MAX_FINISHED);
         backlog.finished = Some(self.measure(&finished, max).await?.0).filter(|rows| *rows < max);
         Ok(backlog)
     }
@@ -266,8 +268,8 @@ impl Backlog for Table {
         );
         let groups = self
             .poll("counting dropped messages", &sql, &params)
-            .await?;
-        let groups = groups.iter();
+            .await?
+            .iter();
         Ok(groups
             .filter_map(|it| Some(((*names.get(it.text(0)?)?).to_owned(), it.count(1))))
             .collect())

@@ -154,8 +154,10 @@ fn read_sequence(record: &Record) -> Option<Sequence> {
 /// Returns the [lists](state) in the `delivery` column. If it is unreadable there are none, so an
 /// unfinished row is outstanding on every route again.
 pub(crate) fn read_delivery(record: &Record) -> RawDocumentBuf {
-    let delivery = record.text(column::DELIVERY).and_then(parse_document);
-    let delivery = delivery.and_then(|it| RawDocumentBuf::try_from(&it).ok());
+    let delivery = record
+        .text(column::DELIVERY)
+        .and_then(parse_document)
+        .and_then(|it| RawDocumentBuf::try_from(&it).ok());
     delivery.unwrap_or_default()
 }
 
@@ -230,10 +232,8 @@ fn try_decode(
         Some(false) => return Err(DIGEST_MISMATCH.into()),
         None | Some(true) => {}
     }
-    let (pending, not_before) = (
-        record.int(column::PENDING),
-        record.int_opt(column::NOT_BEFORE),
-    );
+    let pending = record.int(column::PENDING);
+    let not_before = record.int_opt(column::NOT_BEFORE);
     if not_before > Some(pending) {
         return Err("pending is earlier than notBefore".into());
     }
@@ -267,14 +267,18 @@ pub(crate) fn is_published(record: &Record) -> bool {
 }
 
 pub(crate) fn read_evidence(record: &Record) -> Evidence {
-    let time = record.int_opt(column::DONE_AT);
-    let time = time.or(record.int_opt(column::PENDING)).map(Date);
+    let time = record
+        .int_opt(column::DONE_AT)
+        .or(record.int_opt(column::PENDING))
+        .map(Date);
     Evidence::parse(&read_delivery(record), is_published(record), time)
 }
 
 pub(crate) fn parse_state(record: &Record) -> RowState {
-    let (date, delivery) = (|it| record.int_opt(it).map(Date), &read_delivery(record));
-    let (dead, published_at) = (state::parse_dead(delivery), date(column::DONE_AT));
+    let date = |it| record.int_opt(it).map(Date);
+    let delivery = &read_delivery(record);
+    let dead = state::parse_dead(delivery);
+    let published_at = date(column::DONE_AT);
     RowState {
         kind: Some(EventKind::Named),
         pending: Some(record.int(column::PENDING)),
@@ -319,7 +323,8 @@ pub(super) fn encode_state(
     before: &RowState,
     stored: Option<&str>,
 ) -> (i64, String) {
-    let (mut delivery, known) = (encode_delivery(row), encode_delivery(before));
+    let mut delivery = encode_delivery(row);
+    let known = encode_delivery(before);
     for (field, value) in stored.and_then(parse_document).unwrap_or_default() {
         match value {
             Bson::Array(entries) if LISTS.contains(&&*field) => {
@@ -415,8 +420,10 @@ fn encode_delivery(row: &RowState) -> Document {
         skipped.collect(),
         reopened.collect(),
     ];
-    let lists = LISTS.into_iter().zip(lists);
-    let lists = lists.filter(|(_, entries)| !entries.is_empty());
+    let lists = LISTS
+        .into_iter()
+        .zip(lists)
+        .filter(|(_, entries)| !entries.is_empty());
     let mut delivery: Document = lists
         .map(|(name, entries)| (name.to_owned(), entries.into()))
         .collect();

@@ -76,8 +76,9 @@ fn merge(headers: &mut Document, column: Bson) {
     };
     let is_complete = match json::parse(text) {
         Ok(RawBson::Document(members)) => members.iter().fold(true, |is_complete, member| {
-            let member = member.ok();
-            let member = member.and_then(|(name, value)| Some((name, value.try_into().ok()?)));
+            let member = member
+                .ok()
+                .and_then(|(name, value)| Some((name, value.try_into().ok()?)));
             member.is_some_and(|(name, value)| add(headers, name.as_str(), value)) && is_complete
         }),
         // PHP encodes an empty map as a list.

@@ -83,8 +83,10 @@ impl<'a> Entry<'a> {
             };
         let outstanding = row.deliveries.as_deref().unwrap_or_default();
         // A route is both outstanding and dead if it was orphaned while the row was scheduled.
-        let dead = row.dead.iter();
-        let dead = dead.filter(|dead| outstanding.iter().all(|it| it.route != dead.route));
+        let dead = row
+            .dead
+            .iter()
+            .filter(|dead| outstanding.iter().all(|it| it.route != dead.route));
         let outstanding = outstanding.iter().map(|it| {
             let due = it.next_attempt_at.map_or(UNSCHEDULED, |at| at.max(0));
             entry(&it.route, it.attempt, it.error.as_deref(), Some(due))
@@ -151,7 +153,8 @@ impl Table {
             list(rows.iter().map(|(record, _)| record.int(column::ID)))
         );
         session.script(&sql).await?;
-        let (mut params, mut values) = (Params::default(), Vec::new());
+        let mut params = Params::default();
+        let mut values = Vec::new();
         for (record, row) in rows {
             let entries = Entry::derive(record, row).into_iter();
             values.extend(entries.map(|it| it.to_sql(record.int(column::ID), &mut params)));
@@ -201,7 +204,8 @@ impl Table {
         }
         let mut suspects = HashMap::new();
         for record in &records {
-            let (id, row) = (record.int(column::ID), codec::parse_state(record));
+            let id = record.int(column::ID);
+            let row = codec::parse_state(record);
             let expected = BTreeSet::from_iter(Entry::derive(record, &row));
             // If the state is unreadable, only its entries keep the row outstanding.
             if !expected.is_empty() && stored.get(&id) != Some(&expected) {
@@ -209,7 +213,7 @@ impl Table {
             }
         }
         // Leave out the rows that changed between the two queries.
-        let entries = Vec::from_iter(suspects.keys().map(|id| (*id, 0)));
+        let entries: Vec<_> = suspects.keys().map(|id| (*id, 0)).collect();
         let current = self
             .read_entries(entries, Projection::Summary)
             .next()
@@ -234,7 +238,10 @@ impl Table {
             let repair = || async {
                 let mut session = self.begin().await?;
                 let records = self.lock_rows(&mut session, &unindexed).await?;
-                let rows = Vec::from_iter(records.iter().map(|it| (it, codec::parse_state(it))));
+                let rows: Vec<_> = records
+                    .iter()
+                    .map(|it| (it, codec::parse_state(it)))
+                    .collect();
                 self.write_index(&mut session, &rows).await?;
                 session.commit().await
             };

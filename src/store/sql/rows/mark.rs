@@ -38,9 +38,12 @@ impl Mark {
     /// `(low, low_id)`, and ends with the time `high`.
     pub(super) fn spans(&self, after: Option<(i64, i64)>) -> String {
         let after = after.unwrap_or((i64::MIN, 0));
-        let spans = self.stragglers.range(..self.floor).map(|&it| (it, it));
-        let spans = spans.chain([(self.floor, i64::MAX)]);
-        let spans = spans.filter(|&(_, high)| high >= after.0);
+        let spans = self
+            .stragglers
+            .range(..self.floor)
+            .map(|&it| (it, it))
+            .chain([(self.floor, i64::MAX)])
+            .filter(|&(_, high)| high >= after.0);
         let spans = Vec::from_iter(spans.map(|(low, high)| (after.max((low, i64::MIN)), high)));
         format!(
             "unnest('{{{}}}'::bigint[], '{{{}}}'::bigint[], '{{{}}}'::bigint[]) \

@@ -28,10 +28,14 @@ use crate::{
 impl Table {
     /// Each comparison stops after [`SCAN_TIMEOUT`].
     pub(crate) async fn derived_drift(&self) -> Result<Vec<Drift>> {
-        let (database, name, deliveries) = (&self.database, &self.name, self.deliveries());
+        let database = &self.database;
+        let name = &self.name;
+        let deliveries = self.deliveries();
         let mut drift = Vec::new();
 
-        let (mut rows, mut count, started) = (self.indexed_rows(true).await?, 0, Instant::now());
+        let mut rows = self.indexed_rows(true).await?;
+        let mut count = 0;
+        let started = Instant::now();
         while started.elapsed() < SCAN_TIMEOUT
             && let Some(unindexed) = self.next_unindexed(&mut rows).await?
         {
@@ -46,7 +50,9 @@ impl Table {
             drift.push(Drift::repairable(DriftKind::Broken, message, name));
         }
 
-        let (mut after, mut count, started) = (Some(i64::MIN), 0, Instant::now());
+        let mut after = Some(i64::MIN);
+        let mut count = 0;
+        let started = Instant::now();
         while started.elapsed() < SCAN_TIMEOUT
             && let Some(stale) = self.next_stale(&mut after).await?
         {
@@ -86,7 +92,8 @@ impl Table {
     }
 
     pub(crate) async fn rebuild(&self) -> Result<()> {
-        let (database, name) = (&self.database, &self.name);
+        let database = &self.database;
+        let name = &self.name;
         // This comes first, because on MySQL it can hit an entry that has just become live.
         let mut after = Some(i64::MIN);
         while let Some(stale) = self.next_stale(&mut after).await? {
@@ -149,7 +156,8 @@ impl Table {
 
     /// Returns a column that has lost its expression, as in a copy by `CREATE TABLE ... AS`.
     async fn find_plain_column(&self) -> Result<Option<String>> {
-        let (name, columns) = (&self.name, "('pending', 'size')");
+        let name = &self.name;
+        let columns = "('pending', 'size')";
         let sql = match self.dialect() {
             Dialect::Postgres => format!(
                 "SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass('{name}') \

@@ -371,16 +371,20 @@ impl Rows {
             }
         }
         let mut bytes = 0;
-        let fitting = self.listed.iter().take(self.limit.rows as usize);
-        let fitting = fitting.take_while(|(_, size)| {
-            bytes += size.unsigned_abs();
-            bytes <= self.limit.bytes as u64 || self.projection == Projection::Summary
-        });
+        let fitting = self
+            .listed
+            .iter()
+            .take(self.limit.rows as usize)
+            .take_while(|(_, size)| {
+                bytes += size.unsigned_abs();
+                bytes <= self.limit.bytes as u64 || self.projection == Projection::Summary
+            });
         let count = fitting.count().max(1);
-        let ids = Vec::from_iter(self.listed.drain(..count).map(|(id, _)| id));
-        let unread = Vec::from_iter(ids.iter().filter(|id| !by_id.contains_key(id)));
+        let ids: Vec<_> = self.listed.drain(..count).map(|(id, _)| id).collect();
+        let unread: Vec<_> = ids.iter().filter(|id| !by_id.contains_key(id)).collect();
         if !unread.is_empty() {
-            let (table, dialect) = (&self.table, self.table.dialect());
+            let table = &self.table;
+            let dialect = self.table.dialect();
             let sql = format!(
                 "SELECT {} FROM {} WHERE id IN ({}) AND {}",
                 self.projection.columns(dialect),
@@ -420,14 +424,17 @@ impl Rows {
     /// Lists the next entries. There must be a scan left.
     async fn list_page(&mut self) -> Result<()> {
         let count = self.shared_params.as_ref().map_or(1, |_| self.scans.len());
-        let scans = Vec::from_iter(self.scans.drain(..count));
+        let scans: Vec<_> = self.scans.drain(..count).collect();
         let limit = (BATCH_SIZE as usize).div_ceil(count);
         let page = |scan: &Scan| scan.select_page(self.table.dialect(), limit);
         let sql = if let [scan] = &scans[..] {
             page(scan)
         } else {
-            let pages = scans.iter().map(page).enumerate();
-            let pages = pages.map(|(index, it)| format!("SELECT part.*, {index} FROM ({it}) part"));
+            let pages = scans
+                .iter()
+                .map(page)
+                .enumerate()
+                .map(|(index, it)| format!("SELECT part.*, {index} FROM ({it}) part"));
             Vec::from_iter(pages).join(" UNION ALL ")
         };
         let params = self.shared_params.as_ref().unwrap_or(&scans[0].params);
@@ -461,7 +468,8 @@ impl Rows {
 #[async_trait]
 impl RowCursor for Rows {
     async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>> {
-        let (records, table) = (self.next().await?, self.table.clone());
+        let records = self.next().await?;
+        let table = self.table.clone();
         Ok(records.map(|records| Box::new(Batch { table, records }) as _))
     }
 }

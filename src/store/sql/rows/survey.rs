@@ -98,8 +98,10 @@ impl Table {
             return Ok(false);
         };
         let recent = [NEW, PARTIAL, FINISHED].map(|state| {
-            let scan = self.scan_state(state).and_time(">=", mark.floor);
-            let scan = scan.and_time("<=", mark.floor + 2 * MARGIN_MS);
+            let scan = self
+                .scan_state(state)
+                .and_time(">=", mark.floor)
+                .and_time("<=", mark.floor + 2 * MARGIN_MS);
             format!("({})", scan.select("id", 1))
         });
         let sql = recent.join(" UNION ALL ");
@@ -161,11 +163,12 @@ impl Table {
             range.resumed(self.dialect()).select(time, limit),
         );
         let records = self.poll(OPERATION, &sql, &range.params).await?;
-        let values = Vec::from_iter(records.iter().map(|it| it.int(0)));
+        let values: Vec<_> = records.iter().map(|it| it.int(0)).collect();
         let [horizon, before, times @ .., after] = &values[..] else {
             unreachable!("three parts of the query return one row each");
         };
-        let (passed, now) = (u32::try_from(after - before).unwrap_or(0), Instant::now());
+        let passed = u32::try_from(after - before).unwrap_or(0);
+        let now = Instant::now();
         Ok(Mark {
             floor: *times.get(limit - 1).unwrap_or(horizon),
             stragglers: BTreeSet::from_iter(times.iter().copied()),

@@ -183,7 +183,8 @@ impl Table {
         rows: &[RowRef<StoredId>],
         projection: Projection,
     ) -> (String, Params) {
-        let (dialect, mut params) = (self.dialect(), Params::default());
+        let dialect = self.dialect();
+        let mut params = Params::default();
         let sql = format!(
             "SELECT {} FROM {} WHERE {}",
             projection.columns(dialect),
@@ -218,10 +219,10 @@ pub(super) fn is_one_of(
     dialect: Dialect,
     params: &mut Params,
 ) -> String {
-    let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| as_text(&row.id)));
+    let ids: BTreeSet<_> = rows.iter().filter_map(|row| as_text(&row.id)).collect();
     let stamps = rows.iter().filter_map(|row| Some(row.stamp?.0));
     let unstamped = rows.iter().filter(|row| row.stamp.is_none());
-    let unstamped = BTreeSet::from_iter(unstamped.filter_map(|row| as_text(&row.id)));
+    let unstamped: BTreeSet<_> = unstamped.filter_map(|row| as_text(&row.id)).collect();
     let opaque = rows.iter().filter_map(|row| match &row.id {
         StoredId::Opaque(bytes) => Some(bytes),
         _ => None,

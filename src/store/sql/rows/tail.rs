@@ -54,7 +54,8 @@ impl Tail {
 
     /// If `records` show that ids went back, returns the condition for the rows that were seen.
     pub(crate) fn rewind_to(&self, records: &[Record]) -> Option<String> {
-        let (max_id, created_at) = (self.max_id, self.created_at);
+        let max_id = self.max_id;
+        let created_at = self.created_at;
         let mut ids = records.iter().map(|it| it.int(0));
         ids.any(|id| id <= max_id && !self.gaps.contains_key(&id))
             .then(|| format!("id <= {max_id} AND created_at <= {created_at}"))

@@ -45,7 +45,8 @@ fn select_value<T: Copy + PartialEq>(
     values: impl Iterator<Item = (Key, T)>,
     mut to_sql: impl FnMut(T) -> String,
 ) -> String {
-    let (mut runs, mut previous) = (Vec::new(), None);
+    let mut runs = Vec::new();
+    let mut previous = None;
     for ((id, stamp), value) in values {
         let (last_id, last_value) = previous.replace((id, value)).unzip();
         if last_value == Some(value) {
@@ -68,7 +69,9 @@ fn search(runs: &[(String, String)]) -> String {
         return value.clone();
     }
     let (earlier, later) = runs.split_at(runs.len() / 2);
-    let (is_earlier, earlier, later) = (&later[0].0, search(earlier), search(later));
+    let is_earlier = &later[0].0;
+    let earlier = search(earlier);
+    let later = search(later);
     format!("CASE WHEN {is_earlier} THEN {earlier} ELSE {later} END")
 }
 
@@ -92,7 +95,8 @@ impl Table {
         groups: &[UpdateGroup],
         registry: &RegisteredRoutes,
     ) -> Result<u64> {
-        let (mut rows, mut transitions) = (Vec::new(), HashMap::new());
+        let mut rows = Vec::new();
+        let mut transitions = HashMap::new();
         for group in groups {
             let updates = &group.updates;
             let transition = Transition::Complete { registry, updates };
@@ -119,7 +123,9 @@ impl Table {
 
     /// Like every other transition, this locks rows in the order of the index on `event_id`.
     async fn publish(&self, rows: &[RowRef<StoredId>], registry: &RegisteredRoutes) -> Result<u64> {
-        let (mut params, now, touch) = (Params::default(), self.dialect().now(), self.touch());
+        let mut params = Params::default();
+        let now = self.dialect().now();
+        let touch = self.touch();
         let sql = format!(
             "UPDATE {} SET state = {FINISHED}, done_at = {now}, delivery = {}{touch} \
              WHERE {} AND state + 0 = {NEW} AND delivery IS NULL \
@@ -160,7 +166,9 @@ impl Table {
             .query(&format!("SELECT {}", self.dialect().now()), NO_PARAMS)
             .await?;
         let now = Date(now.first().map_or(0, |record| record.int(0)));
-        let (mut matched, mut changed, mut columns) = (0, Vec::new(), Vec::new());
+        let mut matched = 0;
+        let mut changed = Vec::new();
+        let mut columns = Vec::new();
         for record in &records {
             let before = codec::parse_state(record);
             let Some(after) = select(record).and_then(|it| it.apply(&before, now)) else {

@@ -99,7 +99,12 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(dialect: Dialect, name: &TableName) -> Self {
-        let parts = Vec::from_iter(name.schema.as_deref().into_iter().chain([&*name.table]));
+        let parts: Vec<_> = name
+            .schema
+            .as_deref()
+            .into_iter()
+            .chain([&*name.table])
+            .collect();
         Self {
             dialect,
             table: dialect.qualify(name.schema.as_deref(), &name.table),
@@ -184,7 +189,9 @@ impl Writer {
         condition: &str,
     ) -> Result<bool> {
         self.require_transaction(connection).await?;
-        let (table, index, id) = (&self.table, &self.event_index, hex::encode(id));
+        let table = &self.table;
+        let index = &self.event_index;
+        let id = hex::encode(id);
         let close = "HANDLER toa_outbox CLOSE";
         let sql = format!(
             "HANDLER {table} OPEN AS toa_outbox; \
@@ -207,8 +214,9 @@ impl Writer {
     }
 
     async fn insert_row(&self, connection: &mut dyn Connection, row: &NewRow) -> Result<Inserted> {
-        let (key, headers, mut params) =
-            (row.key.as_deref(), row.headers.as_deref(), Params::binary());
+        let key = row.key.as_deref();
+        let headers = row.headers.as_deref();
+        let mut params = Params::binary();
         let (payload, content): (Option<&str>, &[&[u8]]) = match &row.payload {
             NewPayload::Json(json) => (Some(json), &[json.as_bytes()]),
             NewPayload::Binary { content_type, data } => (None, &[content_type.as_bytes(), data]),
@@ -362,7 +370,9 @@ impl Writer {
     ) -> Result<bool> {
         self.require_transaction(connection).await?;
         let to_error = |error| Error::store("cancelling a scheduled row", &self.name, error);
-        let (table, now, mut params) = (&self.table, self.dialect.now(), Params::binary());
+        let table = &self.table;
+        let now = self.dialect.now();
+        let mut params = Params::binary();
         let is_early = format!("state + 0 = {NEW} AND not_before > {now}");
         let mut key = self.dialect.equals("event_id", &params.bind(id));
         if self.dialect == Dialect::MySql {

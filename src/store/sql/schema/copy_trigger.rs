@@ -32,7 +32,8 @@ pub(crate) use self::script::Script;
 #[async_trait]
 impl CopyTriggers for SqlDatabase {
     async fn check_source(&self, trigger: &CopyTrigger) -> Result<()> {
-        let (source, script) = (&trigger.source, self.script(&trigger.source)?);
+        let source = &trigger.source;
+        let script = self.script(&trigger.source)?;
         let existing = self.source_columns(&script).await?;
         if existing.is_empty() {
             return Err(self.unsupported(format!(
@@ -122,7 +123,10 @@ impl SqlDatabase {
             Err(error) if error.is_missing_table() => return Ok(Vec::new()),
             result => result?,
         };
-        let sources = Vec::from_iter(records.iter().filter_map(|it| it.text(0)?.parse().ok()));
+        let sources: Vec<_> = records
+            .iter()
+            .filter_map(|it| it.text(0)?.parse().ok())
+            .collect();
         let mut detached = Vec::new();
         for source in &sources {
             if !self.has_copy_trigger(&self.script(source)?).await? {
@@ -236,8 +240,9 @@ impl SqlDatabase {
                  FROM sqlite_master WHERE type = 'table' AND name = {name} COLLATE NOCASE)"
             ),
         };
-        let records = self.query("reading the catalog", table, &sql, NO_PARAMS);
-        let records = records.await?;
+        let records = self
+            .query("reading the catalog", table, &sql, NO_PARAMS)
+            .await?;
         let columns = records.iter().map(|it| (it.text(0), it.text(1)));
         Ok(columns
             .filter_map(|(name, kind)| Some((name?.to_owned(), kind?.to_owned())))

@@ -47,9 +47,9 @@ impl SqlDatabase {
         let mut before = Some(i64::MAX);
         while let Some(behind) = self.next_behind(session, table, &mut before).await? {
             let mut params = Params::default();
-            let values = behind.into_iter();
-            let values =
-                values.map(|(key, (seq, lane))| format!("({}, {seq}, {lane})", params.bind(key)));
+            let values = behind
+                .into_iter()
+                .map(|(key, (seq, lane))| format!("({}, {seq}, {lane})", params.bind(key)));
             let values = Vec::from_iter(values).join(", ");
             if !values.is_empty() {
                 let sql = format!(

@@ -27,9 +27,11 @@ pub(crate) fn statements(
     tables: &[String],
     options: &DdlOptions<'_>,
 ) -> Result<Vec<String>> {
-    let tables = Vec::from_iter(tables.iter().map(String::as_str));
-    let inbox = options.inbox.map(|name| parse_inbox(name, &tables));
-    let inbox = inbox.transpose()?;
+    let tables: Vec<_> = tables.iter().map(String::as_str).collect();
+    let inbox = options
+        .inbox
+        .map(|name| parse_inbox(name, &tables))
+        .transpose()?;
     let inbox_schema = inbox.as_ref().and_then(|it| it.schema.as_deref());
     for name in schema.iter().chain(&inbox_schema) {
         TableName::check_schema(name, dialect)?;
@@ -71,7 +73,9 @@ fn parse_inbox(name: &str, outboxes: &[&str]) -> Result<TableName> {
 /// Splits our own migrations, in which a statement ends with a line, and a block that contains
 /// semicolons ends with an unindented `END`.
 pub(crate) fn split(script: &str) -> Vec<String> {
-    let (mut statements, mut lines, mut is_in_block) = (Vec::new(), Vec::new(), false);
+    let mut statements = Vec::new();
+    let mut lines = Vec::new();
+    let mut is_in_block = false;
     for line in script.lines().filter(|line| !line.is_empty()) {
         lines.push(line);
         if line.trim_start().starts_with("--") {

@@ -163,7 +163,8 @@ pub(super) fn key_index_ddl(dialect: Dialect, schema: Option<&str>, table: &str)
         Dialect::Postgres | Dialect::Sqlite => "IF NOT EXISTS",
     };
     let qualified = dialect.qualify(schema, table);
-    let (name, definition) = (index.name, index.definition());
+    let name = index.name;
+    let definition = index.definition();
     format!("CREATE INDEX {if_missing} {table}_{name} ON {qualified} {definition};")
 }
 
@@ -222,7 +223,8 @@ impl SqlDatabase {
         section: Section,
         table: &str,
     ) -> Result<Vec<(Index, Option<Existing>)>> {
-        let (mut matches, mut existing) = (Vec::new(), Vec::new());
+        let mut matches = Vec::new();
+        let mut existing = Vec::new();
         for index in Index::required(section, self.dialect) {
             // Each table's indexes start with its primary key.
             if index.name == PRIMARY_KEY {
@@ -261,7 +263,8 @@ impl SqlDatabase {
             } else {
                 "index"
             };
-            let (name, definition) = (index.name, index.definition());
+            let name = index.name;
+            let definition = index.definition();
             format!("index {table}_{name} is missing: there is no {kind} on {table} {definition}")
         }))
     }
@@ -342,7 +345,9 @@ impl SqlDatabase {
     async fn create_key_index_concurrently(&self, table: &str) -> Result<()> {
         let index = Index::history(self.dialect);
         let mut params = Params::default();
-        let (root, suffix, columns) = (params.bind(table), index.name, index.columns);
+        let root = params.bind(table);
+        let suffix = index.name;
+        let columns = index.columns;
         // Each table, its invalid index, the OID of a partition, and who is building an index.
         let sql = format!(
             "SELECT format('%s.%I', relnamespace::regnamespace, relname), \
@@ -388,7 +393,8 @@ impl SqlDatabase {
         if self.dialect == Dialect::Postgres && index.is_unique() {
             duplicates::resolve(session, &table, index.columns).await?;
         }
-        let (quoted, definition) = (self.dialect.quote(&table), index.definition());
+        let quoted = self.dialect.quote(&table);
+        let definition = index.definition();
         let sql = if self.dialect == Dialect::MySql && index.name == PRIMARY_KEY {
             format!("ALTER TABLE {quoted} ADD PRIMARY KEY {definition}")
         } else {
@@ -420,7 +426,8 @@ impl SqlDatabase {
             Dialect::Sqlite => "SELECT name FROM sqlite_master".into(),
         };
         let taken = session.query(&sql, NO_PARAMS).await?;
-        let (mut name, mut number) = (format!("{table}_{suffix}"), 1);
+        let mut name = format!("{table}_{suffix}");
+        let mut number = 1;
         while taken.iter().any(|it| it.text(0) == Some(&name)) {
             number += 1;
             name = format!("{table}_{suffix}_{number}");

@@ -40,7 +40,8 @@ pub(crate) enum Presence {
 impl SqlDatabase {
     /// Fails if the name of one of the section's tables is taken by a table that is not ours.
     pub(crate) async fn presence(&self, section: Section, table: &str) -> Result<Presence> {
-        let (mut is_missing, mut is_hidden) = (false, false);
+        let mut is_missing = false;
+        let mut is_hidden = false;
         for (suffix, columns) in section.tables(self.dialect) {
             let name = format!("{table}{suffix}");
             match self.missing_columns(&name, columns).await {
@@ -108,7 +109,9 @@ impl SqlDatabase {
             }
             Presence::Broken(problem) => format!("table {table} is not usable: {problem}"),
         };
-        let (mut arguments, mut restored, mut elsewhere) = (String::new(), "", String::new());
+        let mut arguments = String::new();
+        let mut restored = "";
+        let mut elsewhere = String::new();
         match section {
             Section::Keys => arguments = format!(" --ordered {table}"),
             Section::Outbox => arguments = format!(" {table}"),

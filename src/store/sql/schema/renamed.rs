@@ -33,8 +33,9 @@ impl SqlDatabase {
             }
             Dialect::Sqlite => "SELECT tbl_name, name FROM sqlite_master WHERE type = 'index'",
         };
-        let indexes = self.query("reading the catalog", "*", sql, NO_PARAMS);
-        let indexes = indexes.await?;
+        let indexes = self
+            .query("reading the catalog", "*", sql, NO_PARAMS)
+            .await?;
         let renamed = indexes.iter().filter_map(|index| {
             let (table, (former, _)) = (index.text(0)?, index.text(1)?.rsplit_once("_by_event")?);
             (table != former).then(|| (table.to_owned(), former.to_owned()))
@@ -112,7 +113,8 @@ impl SqlDatabase {
             format!("ADD FOREIGN KEY (row_id) REFERENCES {quoted} (id) ON DELETE CASCADE");
         let stale_links = records.iter().filter_map(|record| {
             let name = record.text(0).filter(|name| !name.contains(['"', '`']))?;
-            let (object, other) = (self.dialect.quote(name), record.text(1)?);
+            let object = self.dialect.quote(name);
+            let other = record.text(1)?;
             let alter = format!("ALTER TABLE {table}_deliveries");
             // The entries of the other table are not validated. Rebuilding deletes them.
             let (kind, repair) = match (self.dialect, section) {

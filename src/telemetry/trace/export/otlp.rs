@@ -57,10 +57,12 @@ impl Exporter {
     /// Does not connect. Must be called in a multi-threaded runtime.
     pub(super) fn from_env() -> Result<Self, String> {
         let is_grpc = is_grpc();
-        let (url, tls) = (endpoint(is_grpc)?, Tls::from_env()?);
+        let url = endpoint(is_grpc)?;
+        let tls = Tls::from_env()?;
         check_remaining_options();
-        let timeout = Variable::otlp("TIMEOUT").and_then(Variable::millis);
-        let timeout = timeout.unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
+        let timeout = Variable::otlp("TIMEOUT")
+            .and_then(Variable::millis)
+            .unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
         let network_error = NetworkError::default();
         let (protocol, inner) = if is_grpc {
             ("grpc", grpc_exporter(&url, tls, timeout))
@@ -140,8 +142,9 @@ fn endpoint(is_grpc: bool) -> Result<Url, String> {
     } else {
         "https://"
     };
-    let url = Url::parse(&format!("{scheme}{}", endpoint.value)).ok();
-    let url = url.filter(|url| ["http", "https"].contains(&url.scheme()));
+    let url = Url::parse(&format!("{scheme}{}", endpoint.value))
+        .ok()
+        .filter(|url| ["http", "https"].contains(&url.scheme()));
     let expected = format!("expected a URL such as http://collector:{port}");
     let mut url = url.ok_or_else(|| endpoint.error(expected))?;
     if !url.username().is_empty() || url.password().is_some() {
@@ -244,9 +247,12 @@ fn http_exporter(
         client: client.timeout(timeout).build()?,
         network_error,
     };
-    let builder = SpanExporter::builder().with_http().with_http_client(client);
-    let builder = builder.with_protocol(Protocol::HttpBinary);
-    let builder = builder.with_endpoint(url.as_str()).with_timeout(timeout);
+    let builder = SpanExporter::builder()
+        .with_http()
+        .with_http_client(client)
+        .with_protocol(Protocol::HttpBinary)
+        .with_endpoint(url.as_str())
+        .with_timeout(timeout);
     Ok(builder.build()?)
 }
 

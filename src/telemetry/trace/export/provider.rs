@@ -83,8 +83,10 @@ fn batch_config() -> BatchConfig {
 
 /// Later attributes replace earlier ones. The SDK's own detector does not percent-decode values.
 fn resource() -> Resource {
-    let pairs = Variable::get("OTEL_RESOURCE_ATTRIBUTES").map(|it| it.pairs(|_, _| true));
-    let pairs = pairs.into_iter().flatten();
+    let pairs = Variable::get("OTEL_RESOURCE_ATTRIBUTES")
+        .map(|it| it.pairs(|_, _| true))
+        .into_iter()
+        .flatten();
     let name = Variable::get("OTEL_SERVICE_NAME");
     Resource::builder_empty()
         .with_detector(Box::new(TelemetryResourceDetector))

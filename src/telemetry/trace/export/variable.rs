@@ -61,7 +61,8 @@ impl Variable {
         let parse = |entry: &str| {
             let (key, value) = entry.split_once('=')?;
             let value = percent_encoding::percent_decode_str(value.trim());
-            let (key, value) = (key.trim(), value.decode_utf8().ok()?);
+            let key = key.trim();
+            let value = value.decode_utf8().ok()?;
             (!key.is_empty() && is_valid(key, &value)).then(|| (key.into(), value.into()))
         };
         let entries = self.value.split(',').filter(|it| !it.trim().is_empty());

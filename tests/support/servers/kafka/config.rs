@@ -66,10 +66,8 @@ pub(super) fn properties(
     let listeners = Listener::ALL.map(|it| format!("{}://{}", it.name(), it.address(ports[id])));
     let protocols = Listener::ALL.map(|it| format!("{}:{}", it.name(), it.protocol()));
     let logins = ["sasl", "sasltls"].map(|listener| {
-        let (prefix, package) = (
-            format!("listener.name.{listener}"),
-            "org.apache.kafka.common.security",
-        );
+        let prefix = format!("listener.name.{listener}");
+        let package = "org.apache.kafka.common.security";
         format!(
             "{prefix}.plain.sasl.jaas.config={package}.plain.PlainLoginModule required \
              user_{USER}=\"{PASSWORD}\";

@@ -85,8 +85,12 @@ impl Connection {
         bounded(async {
             self.write(&command).await?;
             let line = self.wait_for("MSG ").await?;
-            let size = line.split_whitespace().last().unwrap_or_default();
-            let size: usize = size.parse().map_err(io::Error::other)?;
+            let size: usize = line
+                .split_whitespace()
+                .last()
+                .unwrap_or_default()
+                .parse()
+                .map_err(io::Error::other)?;
             let mut reply = vec![0; size + "\r\n".len()];
             self.stream.read_exact(&mut reply).await?;
             Ok(serde_json::from_slice(&reply)?)
@@ -123,8 +127,9 @@ impl Connection {
 }
 
 async fn bounded<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T, String> {
-    let result = timeout(TIMEOUT, operation).await;
-    let result = result.map_err(|_| format!("no answer within {TIMEOUT:?}"))?;
+    let result = timeout(TIMEOUT, operation)
+        .await
+        .map_err(|_| format!("no answer within {TIMEOUT:?}"))?;
     result.map_err(|error| error.to_string())
 }
 

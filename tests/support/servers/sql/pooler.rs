@@ -41,7 +41,8 @@ impl Pooler {
     /// Starts a pooler with extra lines of `pgbouncer.ini`, such as `default_pool_size = 1`.
     pub async fn start_with(server: &SqlServer, settings: &[&str]) -> Self {
         assert_eq!(server.engine, Engine::Postgres);
-        let (dir, port) = (child_process::create_dir(), ports::allocate(1));
+        let dir = child_process::create_dir();
+        let port = ports::allocate(1);
         let mut command = Command::new(child_process::script_path("pgbouncer.sh"));
         command
             .arg(dir.join("data"))

@@ -19,8 +19,9 @@ impl SqlServer {
         let backup = Command::new(child_process::script_path("postgres.sh"))
             .arg(dir.join("data"))
             .args(["standby", &self.port.expect("a server").to_string()])
-            .output();
-        let backup = backup.await.expect("postgres.sh");
+            .output()
+            .await
+            .expect("postgres.sh");
         let errors = String::from_utf8_lossy(&backup.stderr);
         assert!(backup.status.success(), "pg_basebackup failed: {errors}");
         Self::spawn(self.engine, dir, self.args.clone()).await

@@ -67,8 +67,9 @@ async fn batch_spans_partitions_only_if_the_sink_promises_no_order() {
 async fn runs_behind_a_hanging_partition_leave_permits_to_the_others() {
     // Together, the runs take all the permits for a backlog, by their rows or by their bytes.
     for (len, row_bytes) in [(500, 0), (10, 128 << 10)] {
-        let setup = Setup::new(500, 8).timeout(Duration::MAX);
-        let mut setup = setup.partition(|row| if row % 500 == 0 { "hanging" } else { "other" });
+        let mut setup = Setup::new(500, 8)
+            .timeout(Duration::MAX)
+            .partition(|row| if row % 500 == 0 { "hanging" } else { "other" });
         setup.payload.insert("text", "x".repeat(row_bytes));
         let simulation = setup.start(|call| (DAY, refuse(usize::MAX)(call).1));
         let runs = (0..5000).step_by(500);

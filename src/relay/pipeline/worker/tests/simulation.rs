@@ -198,7 +198,8 @@ impl Setup {
         self,
         script: impl Fn(&Call) -> Response + Send + Sync + 'static,
     ) -> Arc<Simulation> {
-        let (settings, options) = (Settings::default(), self.options.clone());
+        let settings = Settings::default();
+        let options = self.options.clone();
         let sink = Arc::new(ScriptedSink {
             setup: self,
             script: Box::new(script),
@@ -311,7 +312,8 @@ impl Simulation {
     pub(super) async fn wait_delivered(&self, count: usize, limit: Duration) -> Duration {
         let start = self.now();
         while self.delivered() < count {
-            let (delivered, elapsed) = (self.delivered(), self.now() - start);
+            let delivered = self.delivered();
+            let elapsed = self.now() - start;
             assert!(elapsed < limit, "{delivered} of {count} after {elapsed:?}");
             sleep(TICK).await;
         }
@@ -331,9 +333,10 @@ impl Simulation {
 
     /// Offers the due rows in lane order. An interrupted poll resumes at the lane where it stopped.
     async fn pump(self: Arc<Self>, polls_retries: bool) {
-        let (mut ticks, mut start_lane) = (ticker(self.settings.interval), 0);
-        let (mut wakeups, mut availability) =
-            (self.wakeups.subscribe(), self.driver().availability());
+        let mut ticks = ticker(self.settings.interval);
+        let mut start_lane = 0;
+        let mut wakeups = self.wakeups.subscribe();
+        let mut availability = self.driver().availability();
         let lanes = LANES as usize;
         loop {
             tokio::select! {
@@ -344,7 +347,9 @@ impl Simulation {
             if !self.driver().is_available() || !self.lease.is_valid(ClockSample::now()) {
                 continue;
             }
-            let (now, rows, first_lane) = (self.now(), self.rows(), take(&mut start_lane));
+            let now = self.now();
+            let rows = self.rows();
+            let first_lane = take(&mut start_lane);
             let is_due = |row: &RowState| {
                 let is_outstanding = row.delivered_at.is_none() && !row.is_dead;
                 is_outstanding && row.due_at <= now && (row.updates > 0) == polls_retries
@@ -383,7 +388,8 @@ impl Simulation {
     }
 
     fn sendable(&self, row: usize, state: &RowState, is_fresh: bool) -> Sendable {
-        let (mut attempts, mut attempt) = (Attempts::default(), Attempt::default());
+        let mut attempts = Attempts::default();
+        let mut attempt = Attempt::default();
         attempt.attempts = state.attempts;
         attempts.add(0, attempt);
         if state.updates > 0 {
@@ -405,7 +411,8 @@ impl Simulation {
     /// delivered, in the order of their completions.
     pub(super) async fn send_run(&self, rows: Range<usize>) -> Vec<usize> {
         let (sink, mut receiver) = connect(&self.worker, &self.handle.all_routes);
-        let (mut job, len) = (JobBuilder::new(&sink, false), rows.len());
+        let mut job = JobBuilder::new(&sink, false);
+        let len = rows.len();
         rows.for_each(|row| job.push(self.sendable(row, &RowState::default(), false)));
         job.end_run(len, &Ack::new(len).0);
         job.build().unwrap().send();
@@ -472,7 +479,8 @@ impl Simulation {
 
     /// Delivers a row as a write to a standalone server does, without storing it.
     pub(super) async fn deliver_inline(&self, row: usize, limit: Duration) -> Result<(), String> {
-        let (workers, deadline) = ([self.worker.clone()], Instant::now() + limit);
+        let workers = [self.worker.clone()];
+        let deadline = Instant::now() + limit;
         let row = new_row(row, &self.sink.setup);
         standalone::deliver(&workers, &self.handle.all_routes, &row, deadline).await
     }

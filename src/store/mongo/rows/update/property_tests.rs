@@ -152,8 +152,7 @@ impl Generator {
     }
 
     fn registry(&mut self) -> RegisteredRoutes {
-        let routes = self.routes(0.8).into_iter();
-        let routes = routes.map(|route| RegisteredRoute {
+        let routes = self.routes(0.8).into_iter().map(|route| RegisteredRoute {
             route,
             has_cursor: self.chance(0.2),
             is_remote: self.chance(0.3),
@@ -172,7 +171,8 @@ impl Generator {
     }
 
     fn update(&mut self) -> DeliveryUpdate {
-        let (attempt, error) = (self.attempt(), self.pick(&["503", "$error"]).into());
+        let attempt = self.attempt();
+        let error = self.pick(&["503", "$error"]).into();
         let delay = Duration::from_secs(self.pick(&[0, 3600]));
         match self.rng.random_range(0..7) {
             0 => DeliveryUpdate::Failed {
@@ -197,7 +197,7 @@ impl Generator {
 
     /// Returns one of the rows' dead letters, or one that may have changed since it was read.
     fn dead_letter(&mut self, rows: &[RowState]) -> DeadDelivery {
-        let mut letters = Vec::from_iter(rows.iter().flat_map(|row| row.dead.clone()));
+        let mut letters: Vec<_> = rows.iter().flat_map(|row| row.dead.clone()).collect();
         letters.push(DeadDelivery {
             route: self.route(),
             attempt: self.attempt(),
@@ -268,8 +268,14 @@ fn normalize(mut row: RowState, now: i64) -> RowState {
 
 async fn load(store: &MongoStore) -> Vec<RowState> {
     let outbox = store.rows();
-    let rows = outbox.find(doc! {}).sort(doc! { "_id": 1 });
-    let rows: Vec<_> = rows.await.unwrap().try_collect().await.unwrap();
+    let rows: Vec<_> = outbox
+        .find(doc! {})
+        .sort(doc! { "_id": 1 })
+        .await
+        .unwrap()
+        .try_collect()
+        .await
+        .unwrap();
     rows.iter().map(|raw| parse(raw)).collect()
 }
 
@@ -280,7 +286,8 @@ async fn transitions_match_their_definition() {
     let store = MongoStore::new(&client.database(&unique("transitions")), "pots_outbox");
     let mut effective = HashSet::new();
     for seed in 0..SEEDS {
-        let (rng, now) = (StdRng::seed_from_u64(seed), now_millis());
+        let rng = StdRng::seed_from_u64(seed);
+        let now = now_millis();
         let mut random = Generator { rng, now };
         let rows = (0..ROWS).map(|id| RawDocumentBuf::try_from(&random.row(id)).unwrap());
         let rows = Vec::from_iter(rows);
@@ -288,8 +295,10 @@ async fn transitions_match_their_definition() {
         store.rows().insert_many(rows).await.unwrap();
         let mut rows = load(&store).await;
         for _ in 0..STEPS {
-            let (registry, route) = (&random.registry(), &random.route());
-            let (routes, dead) = (&random.routes(0.5), &random.dead_letter(&rows));
+            let registry = &random.registry();
+            let route = &random.route();
+            let routes = &random.routes(0.5);
+            let dead = &random.dead_letter(&rows);
             let updates = routes.iter().map(|route| (route.clone(), random.update()));
             let updates = &Vec::from_iter(updates);
             let variants: [Transition<'_>; VARIANTS] = [
@@ -345,7 +354,8 @@ async fn transitions_match_their_definition() {
                 .await
                 .unwrap();
 
-            let (stored, mut expected_matches) = (load(&store).await, 0);
+            let stored = load(&store).await;
+            let mut expected_matches = 0;
             for (id, (before, after)) in (0_i64..).zip(rows.iter().zip(&stored)) {
                 let context = format!("seed {seed}: {transition:?} on {before:?}");
                 let next = transition.apply(before, Date(now));

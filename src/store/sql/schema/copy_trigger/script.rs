@@ -56,7 +56,8 @@ impl Script<'_> {
         let mut records = format!("('{SOURCE}', {record}, '{outbox}')");
         let mut needs_copy = "false".to_owned();
         if let Some(condition) = &trigger.unsent {
-            let (meta, digest) = (dialect.qualify(self.schema, META), short_digest(condition));
+            let meta = dialect.qualify(self.schema, META);
+            let digest = short_digest(condition);
             records += &format!(", ('{COPIED}', {record}, '{digest}')");
             needs_copy = format!(
                 "NOT EXISTS (SELECT 1 FROM {meta} WHERE {is_copy_record} AND body = '{digest}')"
@@ -107,7 +108,8 @@ impl Script<'_> {
     /// Returns a condition that holds if the trigger exists and is enabled, on every partition.
     /// Inheritance children do not get it.
     pub(super) fn is_working(&self) -> String {
-        let (name, table) = (self.trigger_name(), literal(self.source.table.as_str()));
+        let name = self.trigger_name();
+        let table = literal(self.source.table.as_str());
         match self.dialect {
             // Unlike `to_regclass`, this needs no privilege on the schema.
             Dialect::Postgres => format!(

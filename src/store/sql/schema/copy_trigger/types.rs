@@ -25,7 +25,7 @@ pub(super) fn postgres_types(trigger: &CopyTrigger) -> String {
         }
         "NULL".into()
     };
-    let names = Vec::from_iter(trigger.columns().into_iter().map(name));
+    let names: Vec<_> = trigger.columns().into_iter().map(name).collect();
     format!(
         "ARRAY(SELECT (SELECT {POSTGRES_TYPE} FROM pg_attribute \
          WHERE attrelid = field_table AND attname = wanted) \

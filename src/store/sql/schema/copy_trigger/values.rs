@@ -45,7 +45,8 @@ pub(super) fn literal(text: &str) -> String {
 
 /// Returns the select list for PostgreSQL's variables `field_texts` and `field_is_binary`.
 pub(super) fn postgres_fields(trigger: &CopyTrigger) -> String {
-    let (mut texts, mut flags) = (Vec::new(), Vec::new());
+    let mut texts = Vec::new();
+    let mut flags = Vec::new();
     for column in trigger.columns() {
         let column = Dialect::Postgres.quote(column.as_str());
         // `coalesce` resolves a domain to its base type.
@@ -173,8 +174,11 @@ impl Values<'_> {
     }
 
     fn headers(&self) -> String {
-        let headers = self.trigger.headers.iter();
-        let headers = headers.map(|it| (it.name.as_str(), self.header(&it.column)));
+        let headers = self
+            .trigger
+            .headers
+            .iter()
+            .map(|it| (it.name.as_str(), self.header(&it.column)));
         self.object(headers.chain([(COPY_NOTES, self.notes())]))
     }
 
@@ -184,7 +188,8 @@ impl Values<'_> {
         }
         // The text of MySQL's `timestamp` is in the writer's time zone. The check keeps inserts
         // working after the type of the column has changed.
-        let (value, text) = (self.value(column), self.label(column));
+        let value = self.value(column);
+        let text = self.label(column);
         format!(
             "IF(charset({value}) = 'binary' AND {text} REGEXP '^[1-9].{{9}} ', \
              CAST(unix_timestamp({value}) AS char CHARACTER SET utf8mb4), {text})"
@@ -198,7 +203,8 @@ impl Values<'_> {
         let types = sent.map(|it| (it.name.as_str(), self.type_name(&it.column)));
         let mut notes = vec![("types", self.object(types))];
         let pair = |first: String, column| {
-            let (function, kind) = (self.json_function("array"), self.type_name(column));
+            let function = self.json_function("array");
+            let kind = self.type_name(column);
             format!("{function}({first}, {kind})")
         };
         if let Some(key) = trigger.headers.iter().find(|it| it.is_key) {
@@ -243,15 +249,18 @@ impl Values<'_> {
 
     /// Only MySQL's triggers depend on the types that they were installed for.
     fn known_type(&self, column: &Identifier) -> Option<ColumnType> {
-        let name = self.trigger.type_of(column);
-        let name = name.filter(|_| self.dialect == Dialect::MySql)?;
+        let name = self
+            .trigger
+            .type_of(column)
+            .filter(|_| self.dialect == Dialect::MySql)?;
         Some(ColumnType::parse(name, self.dialect))
     }
 
     /// Returns `payload`, `content_type` and `payload_bytes`.
     fn content(&self) -> [String; 3] {
         let column = &self.trigger.payload;
-        let (value, text) = (self.value(column), self.text(column));
+        let value = self.value(column);
+        let text = self.text(column);
         let is_binary = self.is_binary(column);
         // The condition for a payload that goes into `payload`, its JSON, and the content type.
         let (is_json, json, content_type) = match &self.trigger.format {
@@ -272,7 +281,8 @@ impl Values<'_> {
                 format!("CASE WHEN {is_binary} THEN '{OCTET_STREAM}' END"),
             ),
         };
-        let (mut is_json, mut json) = (format!("{value} IS NULL OR {is_json}"), json);
+        let mut is_json = format!("{value} IS NULL OR {is_json}");
+        let mut json = json;
         if self.trigger.is_empty_null {
             let is_blank = self.is_blank(&text);
             let is_empty =
@@ -381,7 +391,8 @@ impl Values<'_> {
 
     /// Like [`text`](Self::text), but formats 16 bytes as a UUID and other bytes in hexadecimal.
     fn label(&self, column: &Identifier) -> String {
-        let (value, text) = (self.value(column), self.text(column));
+        let value = self.value(column);
+        let text = self.text(column);
         let hex = match self.dialect {
             Dialect::Postgres => format!("encode({text}::bytea, 'hex')"),
             Dialect::MySql => format!("CONVERT(lower(hex({value})) USING utf8mb4)"),
