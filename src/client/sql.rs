@@ -111,7 +111,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         // Reject an invalid configuration before connecting.
         self.routes()?;
         let max_connections = self.settings.max_connections;
-        let tables = sql::SqlDatabase::beside(&self.database, schema.as_deref(), max_connections)?;
+        let tables = sql::SqlHandle::beside(&self.database, schema.as_deref(), max_connections)?;
         let database: DatabaseRef = Arc::new(tables.clone());
         let snapshot = self.locate(&database).await?;
         let table = self.component.outbox_name();

@@ -11,7 +11,7 @@
 //!
 //! A module uses only earlier ones: `dialect`, `column_type`, `text` and `names`; `connection`;
 //! `schema`; `rows`; `documents`, `inspect` and `feed`; and last `store`, `maintenance` and
-//! `database`. The same goes for the methods that each adds to [`SqlDatabase`] and
+//! `database`. The same goes for the methods that each adds to [`SqlHandle`] and
 //! [`Table`](rows::table::Table).
 
 mod column_type;
@@ -28,6 +28,6 @@ pub(super) mod schema;
 mod store;
 mod text;
 
-pub(crate) use connection::{driver::Driver, handle::SqlDatabase};
+pub(crate) use connection::{driver::Driver, handle::SqlHandle};
 pub(crate) use names::TableName;
 pub(crate) use rows::writer::{Inserted, NewPayload, NewRow, Writer};

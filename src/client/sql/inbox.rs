@@ -79,7 +79,7 @@ impl<DB: SqlDatabase> SqlInbox<DB> {
     /// Returns [`Error::Setting`] for an invalid name. See also [`open`](Self::open).
     pub async fn open_in(pool: &Pool<DB>, table: &str) -> Result<Self> {
         let name = TableName::parse(table)?;
-        let database = sql::SqlDatabase::beside(pool, name.schema.as_deref(), MIN_CONNECTIONS)?;
+        let database = sql::SqlHandle::beside(pool, name.schema.as_deref(), MIN_CONNECTIONS)?;
         database.ensure_inbox(&name.table).await?;
         Ok(Self {
             pool: pool.clone(),

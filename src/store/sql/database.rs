@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use async_trait::async_trait;
 
 use super::{
-    connection::{connector::stalled_commits, driver::NO_PARAMS, handle::SqlDatabase},
+    connection::{connector::stalled_commits, driver::NO_PARAMS, handle::SqlHandle},
     dialect::Dialect,
     feed::{MAX_POLL_DELAY, MIN_POLL_DELAY},
     names::{META, TableName},
@@ -31,7 +31,7 @@ const LOCK_MARGIN: Duration = Duration::from_secs(2);
 /// `check` warns about a PostgreSQL transaction that has been open for longer.
 const OLD_SNAPSHOT_SECONDS: i64 = 60;
 
-impl SqlDatabase {
+impl SqlHandle {
     async fn outbox_names(&self) -> Result<Vec<String>> {
         let mut names = self.table_names().await?;
         names.retain(|name| name == DEFAULT_OUTBOX || name.ends_with("_outbox"));
@@ -60,7 +60,7 @@ impl SqlDatabase {
 }
 
 #[async_trait]
-impl Database for SqlDatabase {
+impl Database for SqlHandle {
     fn name(&self) -> &str {
         &self.name
     }

@@ -13,7 +13,7 @@ use bson::{Bson, Document, doc, oid::ObjectId};
 use super::{
     connection::{
         driver::{NO_PARAMS, Params, or_null},
-        handle::SqlDatabase,
+        handle::SqlHandle,
         renewal_log::{Renewal, Renewals},
         request::MAX_RETRIES,
         session::Session,
@@ -75,7 +75,7 @@ fn decides_routes(outbox: &str, params: &mut Params) -> String {
     format!("AND ({declared} OR {discovered} OR name = {record} OR substr(name, 1, 1) <> '{{')")
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Returns the documents of `kind` that match `condition`, each with the text that the table
     /// has for it, and the server's time.
     async fn select(
@@ -264,7 +264,7 @@ impl SqlDatabase {
 }
 
 #[async_trait]
-impl Documents for SqlDatabase {
+impl Documents for SqlHandle {
     fn qualified_name(&self, _: &str) -> String {
         self.qualify(META)
     }
@@ -345,7 +345,7 @@ impl Documents for SqlDatabase {
 }
 
 #[async_trait]
-impl GroupStore for SqlDatabase {
+impl GroupStore for SqlHandle {
     fn groups_name(&self) -> String {
         self.qualify(META)
     }

@@ -15,7 +15,7 @@ use crate::{
 };
 
 #[derive(Clone)]
-pub(crate) struct SqlDatabase {
+pub(crate) struct SqlHandle {
     pub(crate) dialect: Dialect,
     pub(crate) name: String,
     /// `None` for the connection's default schema.
@@ -27,7 +27,7 @@ pub(crate) struct SqlDatabase {
     pub(crate) next_batch_at: Arc<Mutex<Instant>>,
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Sends no request. `name` is that of the database that `pool` connects to.
     pub(crate) fn new(pool: Arc<Pool>, name: Option<&str>, schema: Option<&str>) -> Result<Self> {
         let dialect = pool.connector.dialect;

@@ -7,7 +7,7 @@ use std::{mem::take, time::Duration};
 
 use tokio::{sync::oneshot, time::sleep};
 
-use super::{driver::Record, handle::SqlDatabase, pool::Poll};
+use super::{driver::Record, handle::SqlHandle, pool::Poll};
 use crate::util::{lock::lock, task::spawn};
 
 /// How long a poll waits for others. Their timers are aligned, so this can be short.
@@ -16,7 +16,7 @@ const LINGER: Duration = Duration::from_millis(1);
 /// The most polls in one request.
 const MAX_POLLS: usize = 100;
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Queues `sql`, which has no parameters. The channel closes if any of the combined polls
     /// fails.
     pub(crate) fn enqueue_poll(&self, sql: String) -> oneshot::Receiver<Vec<Record>> {

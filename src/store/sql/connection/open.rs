@@ -9,7 +9,7 @@ use super::{
     connector::Connector,
     driver,
     driver::{Driver, Options},
-    handle::SqlDatabase,
+    handle::SqlHandle,
     pool::Pool,
     url::Target,
 };
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Creates a connection pool. Sends no request.
-pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlDatabase, ConnectError> {
+pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlHandle, ConnectError> {
     let database = match Target::parse(url)? {
         #[cfg(feature = "postgres")]
         Target::Postgres { hosts, .. } => {
@@ -59,19 +59,16 @@ pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlDatabase, C
     database.map_err(ConnectError::Failed)
 }
 
-fn open_hosts<DB: Driver>(
-    hosts: Vec<Options<DB>>,
-    options: &ConnectOptions,
-) -> Result<SqlDatabase> {
+fn open_hosts<DB: Driver>(hosts: Vec<Options<DB>>, options: &ConnectOptions) -> Result<SqlHandle> {
     let (name, path) = hosts.first().map(DB::locate).unwrap_or_default();
     let to_host = |host: Options<DB>| driver::host::<DB>(move || host.clone());
     let hosts = hosts.iter().cloned().map(to_host).collect();
     let connector = Connector::new(DB::DIALECT, hosts, path);
     let pool = Pool::new(connector, options.max_connections);
-    SqlDatabase::new(pool, name.as_deref(), options.schema.as_deref())
+    SqlHandle::new(pool, name.as_deref(), options.schema.as_deref())
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Connects with the options of `pool`, but outside of it, so that the application cannot
     /// starve a heartbeat. All handles beside one pool share the largest `max_connections`.
     pub(crate) fn beside<DB: Driver>(

@@ -9,7 +9,7 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-use super::{file::DatabaseFile, handle::SqlDatabase};
+use super::{file::DatabaseFile, handle::SqlHandle};
 use crate::{
     error::{Error, Result},
     util::{clock::format_duration, file_lock::FileLock},
@@ -18,7 +18,7 @@ use crate::{
 /// The delay between attempts to take the lock.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-impl SqlDatabase {
+impl SqlHandle {
     fn lock_path(&self, file: &DatabaseFile) -> Result<PathBuf> {
         let not_a_file = |_| self.unsupported("an outbox needs a file, not an in-memory database");
         file.sibling("-relay.lock").map_err(not_a_file)

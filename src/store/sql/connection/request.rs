@@ -4,7 +4,7 @@ use backon::Retryable;
 
 use super::{
     driver::{NO_PARAMS, Params, Record},
-    handle::SqlDatabase,
+    handle::SqlHandle,
 };
 use crate::{
     error::{Error, Result, SqlFailure},
@@ -22,7 +22,7 @@ pub(crate) async fn retry_conflicts<T, F: Future<Output = Result<T>>>(
     retry.when(|error| error.is_sql(SqlFailure::Conflict)).await
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     pub(crate) async fn query(
         &self,
         operation: &'static str,

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::{
     connector::{REQUEST_TIMEOUT, timed_out},
     driver::{NO_PARAMS, Output, Params, Record, Statement},
-    handle::SqlDatabase,
+    handle::SqlHandle,
     pool::Checkout,
     settings::postgres_prelude,
 };
@@ -35,7 +35,7 @@ pub(crate) struct Session {
     target: String,
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Checks out a connection for `operation` on `table`. Both appear in errors.
     ///
     /// The caller must not hold another session, unless this one is

@@ -6,9 +6,7 @@ use bson::Bson;
 use crate::{
     error::Result,
     store::sql::{
-        connection::{
-            driver::Params, file::DatabaseFile, handle::SqlDatabase, renewal_log::Renewal,
-        },
+        connection::{driver::Params, file::DatabaseFile, handle::SqlHandle, renewal_log::Renewal},
         names::{MEMBERS, META},
     },
 };
@@ -33,7 +31,7 @@ pub(super) fn is_renewal(old: &Bson, new: &Bson) -> bool {
     }
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Stores the renewals of earlier relays, and forgets their members. The caller must hold the
     /// file lock.
     pub(crate) async fn take_over(&self, file: &DatabaseFile) -> Result<()> {

@@ -8,7 +8,7 @@
 use crate::{
     error::{Error, Result},
     store::sql::{
-        connection::{driver::NO_PARAMS, handle::SqlDatabase},
+        connection::{driver::NO_PARAMS, handle::SqlHandle},
         dialect::Dialect,
         names::META,
     },
@@ -19,10 +19,10 @@ const OPERATION: &str = "waiting for the synchronous standbys";
 /// Changes with a restart or a failover, either of which may have lost a local commit.
 const SERVER_ID: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint";
 
-/// Precedes a statement whose commit [`SqlDatabase::replicated`] waits for instead.
+/// Precedes a statement whose commit [`SqlHandle::replicated`] waits for instead.
 pub(super) const COMMIT_LOCALLY: &str = "SET LOCAL synchronous_commit = local";
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Runs `request`, and then waits until the synchronous standbys, if any, have its effects.
     pub(super) async fn replicated<T>(
         &self,

@@ -21,7 +21,7 @@ use crate::{
         sql::{
             connection::{
                 driver::{NO_PARAMS, Params, Record, list},
-                handle::SqlDatabase,
+                handle::SqlHandle,
             },
             dialect::Dialect,
             schema::indexes::Hints,
@@ -35,7 +35,7 @@ const QUIET_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(crate) struct Table {
-    pub(crate) database: SqlDatabase,
+    pub(crate) database: SqlHandle,
     /// Validated and unqualified.
     pub(crate) name: String,
     pub(crate) options: StoreOptions,
@@ -49,7 +49,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(crate) fn new(database: &SqlDatabase, name: &str, options: StoreOptions) -> Self {
+    pub(crate) fn new(database: &SqlHandle, name: &str, options: StoreOptions) -> Self {
         Self {
             database: database.clone(),
             name: name.to_owned(),

@@ -5,7 +5,7 @@ use crate::{
     store::{
         check::Writers,
         sql::{
-            connection::{driver::NO_PARAMS, handle::SqlDatabase},
+            connection::{driver::NO_PARAMS, handle::SqlHandle},
             dialect::Dialect,
             names::META,
         },
@@ -15,7 +15,7 @@ use crate::{
 /// Roles that stand for anyone on the internet: everyone, and those of Supabase and PostgREST.
 const PUBLIC_ROLES: [&str; 5] = ["PUBLIC", "anon", "authenticated", "anonymous", "web_anon"];
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Returns `None` on SQLite, where the permissions of the file decide.
     pub(crate) async fn list_writers(&self, outbox: &str) -> Result<Option<Writers>> {
         let tables = format!("('{outbox}', '{outbox}_deliveries', '{META}')");

@@ -5,14 +5,14 @@ use crate::{
     store::sql::{
         connection::{
             driver::{NO_PARAMS, Params},
-            handle::SqlDatabase,
+            handle::SqlHandle,
         },
         dialect::Dialect,
         names::META,
     },
 };
 
-impl SqlDatabase {
+impl SqlHandle {
     pub(crate) async fn catalog(&self, params: &Params, sql: &str) -> Result<Vec<String>> {
         let records = self.query("reading the catalog", "*", sql, params).await?;
         if records.is_empty() {

@@ -15,7 +15,7 @@ use crate::{
         sql::{
             connection::{
                 driver::{NO_PARAMS, Params},
-                handle::SqlDatabase,
+                handle::SqlHandle,
                 request::retry_conflicts,
             },
             dialect::Dialect,
@@ -30,7 +30,7 @@ use values::literal;
 pub(crate) use self::script::Script;
 
 #[async_trait]
-impl CopyTriggers for SqlDatabase {
+impl CopyTriggers for SqlHandle {
     async fn check_source(&self, trigger: &CopyTrigger) -> Result<()> {
         let source = &trigger.source;
         let script = self.script(&trigger.source)?;
@@ -113,7 +113,7 @@ impl CopyTriggers for SqlDatabase {
     }
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Returns the sources of `outbox` that have lost their trigger.
     pub(crate) async fn detached_sources(&self, outbox: &str) -> Result<Vec<String>> {
         let mut params = Params::default();

@@ -11,7 +11,7 @@ use crate::{
     store::sql::{
         connection::{
             driver::{NO_PARAMS, Params},
-            handle::SqlDatabase,
+            handle::SqlHandle,
             session::Session,
         },
         dialect::Dialect,
@@ -21,7 +21,7 @@ use crate::{
 /// Also keeps an upsert within the limits on the number of parameters.
 const PAGE_SIZE: usize = 5000;
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Returns `true` if new counters would let events overtake rows that this user can see.
     pub(super) async fn has_numbered_backlog(&self, table: &str) -> Result<bool> {
         let quoted = self.dialect.quote(table);

@@ -7,13 +7,13 @@ use crate::{
     store::{
         check::{Drift, DriftKind},
         sql::{
-            connection::{driver::NO_PARAMS, handle::SqlDatabase},
+            connection::{driver::NO_PARAMS, handle::SqlHandle},
             dialect::Dialect,
         },
     },
 };
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Returns a warning for each. MySQL hides triggers from a user without `TRIGGER`.
     pub(crate) async fn foreign_trigger_drift(&self, table: &str) -> Result<Vec<Drift>> {
         let sql = match self.dialect {

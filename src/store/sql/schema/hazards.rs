@@ -7,14 +7,14 @@ use crate::{
         sql::{
             connection::{
                 driver::{NO_PARAMS, Record},
-                handle::SqlDatabase,
+                handle::SqlHandle,
             },
             dialect::Dialect,
         },
     },
 };
 
-impl SqlDatabase {
+impl SqlHandle {
     pub(crate) async fn find_hazards(&self, name: &str) -> Result<Vec<Hazard>> {
         // Each query returns the kind of a hazard and the name of its object.
         let sql = match self.dialect {

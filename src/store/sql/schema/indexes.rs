@@ -8,7 +8,7 @@ use crate::{
     store::sql::{
         connection::{
             driver::{NO_PARAMS, Params},
-            handle::SqlDatabase,
+            handle::SqlHandle,
             session::Session,
         },
         dialect::Dialect,
@@ -168,7 +168,7 @@ pub(super) fn key_index_ddl(dialect: Dialect, schema: Option<&str>, table: &str)
     format!("CREATE INDEX {if_missing} {table}_{name} ON {qualified} {definition};")
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     async fn indexes(&self, session: &mut Session, table: &str) -> Result<Vec<Existing>> {
         let mut params = Params::default();
         let table = params.bind(table);

@@ -12,7 +12,7 @@ use crate::{
         sql::{
             connection::{
                 driver::{NO_PARAMS, Params},
-                handle::SqlDatabase,
+                handle::SqlHandle,
                 request::retry_conflicts,
                 session::Session,
             },
@@ -37,7 +37,7 @@ pub(crate) enum Presence {
     Complete,
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Fails if the name of one of the section's tables is taken by a table that is not ours.
     pub(crate) async fn presence(&self, section: Section, table: &str) -> Result<Presence> {
         let mut is_missing = false;

@@ -9,7 +9,7 @@ use crate::{
     store::sql::{
         connection::{
             driver::{NO_PARAMS, Params},
-            handle::SqlDatabase,
+            handle::SqlHandle,
         },
         dialect::Dialect,
     },
@@ -25,7 +25,7 @@ pub(crate) enum Numbering {
     Working,
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Needs no privilege on the counters, changes nothing and blocks no writer.
     pub(crate) async fn numbering(&self, table: &str) -> Result<Numbering> {
         let has_number = self.has_trigger(table, "number").await?;

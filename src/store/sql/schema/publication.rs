@@ -7,11 +7,11 @@ use crate::{
     error::{Result, SqlFailure},
     store::{
         check::{Drift, DriftKind},
-        sql::{connection::handle::SqlDatabase, dialect::Dialect, names::META},
+        sql::{connection::handle::SqlHandle, dialect::Dialect, names::META},
     },
 };
 
-impl SqlDatabase {
+impl SqlHandle {
     pub(crate) async fn publication_drift(&self, outbox: &str) -> Result<Vec<Drift>> {
         let mut drift = Vec::new();
         if self.dialect != Dialect::Postgres {

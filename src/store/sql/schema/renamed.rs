@@ -7,7 +7,7 @@ use super::section::Section;
 use crate::{
     error::Result,
     store::sql::{
-        connection::{driver::NO_PARAMS, handle::SqlDatabase, session::Session},
+        connection::{driver::NO_PARAMS, handle::SqlHandle, session::Session},
         dialect::Dialect,
     },
 };
@@ -18,7 +18,7 @@ pub(super) struct StaleLink {
     repair: String,
 }
 
-impl SqlDatabase {
+impl SqlHandle {
     /// Returns each table whose indexes are named after another one, and that name.
     pub(crate) async fn renamed_tables(&self) -> Result<Vec<(String, String)>> {
         let sql = match self.dialect {
