@@ -206,10 +206,8 @@ impl RegistrySnapshot {
 
     /// Returns the registered routes from `outbox` to `sink`.
     pub(crate) fn routes_to(&self, outbox: &str, sink: &str) -> Vec<RouteId> {
-        let records = self
-            .records(outbox)
-            .iter()
-            .filter(|record| record.sink == sink);
+        let records = self.records(outbox);
+        let records = records.iter().filter(|record| record.sink == sink);
         let routes = records.flat_map(|record| &record.routes);
         routes.map(|entry| entry.route.clone()).collect()
     }

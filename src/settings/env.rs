@@ -85,7 +85,8 @@ pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<L
     let mut events = Map::new();
     for (name, value) in vars {
         let name = name.to_string_lossy();
-        let value = value.to_string_lossy().trim();
+        let value = value.to_string_lossy();
+        let value = value.trim();
         if let Some(key) = key_for_var(&name) {
             // Toa defines these variables as bare numbers.
             let unit = match (key, value.parse::<u64>()) {

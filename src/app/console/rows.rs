@@ -148,15 +148,15 @@ impl Rows {
             .handles
             .iter()
             .map(|outbox| self.outboxes.names.get(outbox.name()));
-        let outboxes = Vec::from_iter(outboxes.map(|name| (name.to_string(), name)))
+        let outboxes = Vec::from_iter(outboxes.map(|name| (name.to_string(), name)));
+        let outboxes = outboxes
             .iter()
             .map(|(text, name)| (name.selector(), &**text));
         let sinks = self.sinks.iter().map(|name| (&**name, &**name));
         let states = StateFilter::VALUES
             .map(StateFilter::as_str)
-            .map(|name| (name, name[..1].to_uppercase() + &name[1..]))
-            .iter()
-            .map(|(name, title)| (*name, title.as_str()));
+            .map(|name| (name, name[..1].to_uppercase() + &name[1..]));
+        let states = states.iter().map(|(name, title)| (*name, title.as_str()));
         html! {
             form.search action="/rows" {
                 label { "State" (self.dropdown("state", None, states)) }

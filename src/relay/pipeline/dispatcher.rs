@@ -192,12 +192,8 @@ impl Dispatcher {
         if let Err(error) = snapshot.check_format(outbox) {
             return tracing::error!(%error, "stopped serving the outbox");
         }
-        let withheld: BTreeSet<&str> = self
-            .routes
-            .ids(RouteSet::all().difference(served))
-            .iter()
-            .map(|route| &*route.sink)
-            .collect();
+        let withheld = self.routes.ids(RouteSet::all().difference(served));
+        let withheld: BTreeSet<&str> = withheld.iter().map(|route| &*route.sink).collect();
         let records = snapshot.records(outbox);
         for record in records.iter().filter(|it| withheld.contains(&*it.sink)) {
             let sink = &record.sink;

@@ -80,8 +80,8 @@ impl Handover {
         let snapshot = self.dispatcher.registry.snapshot();
         let served = snapshot.served(store.outbox(), routes);
         let served = routes.ids(served.intersection(self.sink.routes));
-        let records = snapshot
-            .records(store.outbox())
+        let records = snapshot.records(store.outbox());
+        let records = records
             .iter()
             .filter(|it| *it.sink == *self.sink.worker.name);
         let mut registered = Registered::default();

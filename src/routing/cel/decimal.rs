@@ -113,7 +113,8 @@ impl Normalized {
         }
         let (mantissa, exponent) = text.split_once('E').unwrap_or((text, "0"));
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let digits = format!("{whole}{fraction}").trim_start_matches('0');
+        let digits = format!("{whole}{fraction}");
+        let digits = digits.trim_start_matches('0');
         if digits.is_empty() {
             return Some(Self::default());
         }

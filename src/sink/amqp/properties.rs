@@ -72,11 +72,10 @@ impl PublishArgs {
         let mut size = 0;
         let entries = addressing
             .headers(message)
-            .map_err(|error| error.to_string())?
-            .iter()
-            .filter(|(name, _)| {
-                !ROUTING_HEADERS.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
-            });
+            .map_err(|error| error.to_string())?;
+        let entries = entries.iter().filter(|(name, _)| {
+            !ROUTING_HEADERS.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
+        });
         for (name, value) in entries {
             if let Some((value, length)) = encode_header(name, value)? {
                 // Six bytes cover the type tag and the length prefixes.

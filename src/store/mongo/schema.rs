@@ -65,11 +65,8 @@ impl Schema for MongoStore {
     }
 
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
-        let drift = self
-            .schema_drift(retention)
-            .await?
-            .iter()
-            .map(|it| it.report(&self.collection));
+        let drift = self.schema_drift(retention).await?;
+        let drift = drift.iter().map(|it| it.report(&self.collection));
         Ok(drift
             .chain(self.counter_drift().await?)
             .chain(self.legacy_uuid_drift().await?)

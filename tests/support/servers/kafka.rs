@@ -111,12 +111,8 @@ impl Kafka {
     /// Waits until every partition of `topic` is in sync on every node.
     pub async fn wait_in_sync(&self, topic: &str) {
         eventually(TIMEOUT, "all replicas are in sync", async || {
-            let mut partitions = self
-                .query("describe", topic)
-                .await
-                .as_array()
-                .into_iter()
-                .flatten();
+            let partitions = self.query("describe", topic).await;
+            let mut partitions = partitions.as_array().into_iter().flatten();
             partitions.all(|partition| partition["in_sync"] == self.nodes.len())
         })
         .await;

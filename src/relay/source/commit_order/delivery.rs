@@ -495,14 +495,8 @@ impl<'a> DeliveryLoop<'a> {
         let stream = self.owner.stream;
         let now = now_millis();
         let rows: Vec<RowRef> = self.queue.iter().filter_map(|it| it.row.clone()).collect();
-        let existing: HashMap<_, _> = stream
-            .cursors
-            .rows
-            .find_existing(&rows)
-            .await?
-            .iter()
-            .map(|it| (&it.0.id, it))
-            .collect();
+        let existing = stream.cursors.rows.find_existing(&rows).await?;
+        let existing: HashMap<_, _> = existing.iter().map(|it| (&it.0.id, it)).collect();
         let mut has_changed = false;
         for item in &mut self.queue {
             item.checked_at = Some(now);

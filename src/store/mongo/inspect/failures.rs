@@ -31,9 +31,8 @@ impl MongoStore {
                 (RowFilter::Partial, "deliveries"),
             ] {
                 let stages = pipeline(field, max_rows);
-                let groups = self
-                    .run_pipeline(kind, &stages, None)
-                    .await?
+                let groups = self.run_pipeline(kind, &stages, None).await?;
+                let groups = groups
                     .iter()
                     .filter_map(|group| FailureStats::from_raw(group, field == "dead"));
                 failures.extend(groups);

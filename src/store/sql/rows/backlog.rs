@@ -268,8 +268,8 @@ impl Backlog for Table {
         );
         let groups = self
             .poll("counting dropped messages", &sql, &params)
-            .await?
-            .iter();
+            .await?;
+        let groups = groups.iter();
         Ok(groups
             .filter_map(|it| Some(((*names.get(it.text(0)?)?).to_owned(), it.count(1))))
             .collect())
