@@ -37,7 +37,7 @@ build-tests:
 	@$(support)/install.sh $(gate_groups)
 	cargo test --no-run --lib --test '*'
 
-test-gate: build-tests ## run the rest of the merge gate; see CONTRIBUTING.md for what it needs
+test-gate: build-tests ## run the rest of the merge gate; see docs/internals/testing.md for what it needs
 	@$(run_tier) gate
 
 test-all: ## run each test with all features and random seeds; SUITE is a module or a nextest filterset

@@ -70,3 +70,4 @@ nav:
   - Internals:
       - Architecture: internals/architecture.md
       - Performance: internals/performance.md
+      - Testing: internals/testing.md

@@ -1,5 +1,5 @@
 //! Tests that inject faults into whole deployments, mostly at random, and check the result with an
-//! oracle. See CONTRIBUTING.md.
+//! oracle. See `docs/internals/testing.md`.
 
 mod key_order;
 mod leases;
