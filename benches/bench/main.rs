@@ -2,7 +2,7 @@
 //!
 //! Runs of toa-outbox alternate with runs of a baseline, usually the bare client libraries.
 //! Absolute numbers vary between machines and over time, so compare the ratios.
-//! `docs/internals/performance.md` lists the benchmarks and the environment variables that control them.
+//! `docs/internals/performance.md` lists the environment variables that control them.
 //!
 //! Each result is the median over rounds, with a confidence interval. Every benchmark uses the
 //! [standard workload](workload) and starts its own database server.
