@@ -19,6 +19,7 @@ pub(crate) fn timestamp(text: &str) -> Result<Date, String> {
         let millis = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
         return Ok(Date(now_millis().saturating_sub(millis)));
     }
+
     let time = DateTime::parse_rfc3339_str(text);
     time.map(Date::from).map_err(|_| {
         format!("expected a time such as 2026-01-31T09:00:00Z or an age such as 2h, not {text:?}")
@@ -70,6 +71,7 @@ mod tests {
             timestamp(time).unwrap().try_to_rfc3339_string().unwrap(),
             time
         );
+
         let hour_ago = timestamp("1h").unwrap().timestamp_millis();
         let elapsed = now_millis() - hour_ago;
         assert!((3_600_000..3_660_000).contains(&elapsed), "{elapsed}");

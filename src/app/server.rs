@@ -81,12 +81,14 @@ async fn serve_connection(
         request.extensions_mut().insert(ConnectInfo(peer));
         respond(router.clone(), request)
     });
+
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(READ_TIMEOUT)
         .max_buf_size(MAX_REQUEST_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
+
     // An error concerns only this client, and logging it would let a stranger fill the log.
     if stop
         .run_until_cancelled(connection.as_mut())
@@ -107,6 +109,7 @@ async fn respond(router: Router, request: Request<Incoming>) -> Result<Response,
         Ok(Err(_)) => return Ok(StatusCode::PAYLOAD_TOO_LARGE.into_response()),
         Err(_) => return Ok(StatusCode::REQUEST_TIMEOUT.into_response()),
     };
+
     let response = TowerToHyperService::new(router).call(Request::from_parts(head, body));
     response.await
 }
@@ -164,6 +167,7 @@ mod tests {
             streams.push(send(address, STREAM).await);
             assert_ok(streams.last_mut().unwrap()).await;
         }
+
         let mut probe = send(address, "").await;
         assert_ok(&mut send(address, STREAM).await).await;
         probe.write_all(GET.as_bytes()).await.unwrap();

@@ -117,6 +117,7 @@ fn parse_search(console: &Console, kind: ActionKind, fields: &Fields) -> Result<
         let problem = "this action has no such parameter; see docs/operations/console.md";
         return Err(invalid_arg(name, "", problem));
     }
+
     let states: &[&str] = match kind {
         ActionKind::Replay => &["dead", "skipped", "delivered"],
         ActionKind::Retry => &["retrying"],
@@ -127,6 +128,7 @@ fn parse_search(console: &Console, kind: ActionKind, fields: &Fields) -> Result<
     if !kind.targets_rows() {
         return Ok(search);
     }
+
     if let Some(state) = fields.get("state").filter(|state| !states.contains(state)) {
         let expected = format!("expected {} for this action", states.join(" or "));
         return Err(invalid_arg("state", state, expected));
@@ -194,6 +196,7 @@ pub(super) async fn handle_action(
         Ok(user) => start(console, user, fields).await.map_err(HttpError::from),
         Err(error) => Err(error),
     };
+
     let is_json = uri.path().starts_with("/api/");
     match result {
         Ok(id) if is_json => json_response(&json!({ "id": id })),
@@ -221,6 +224,7 @@ async fn start(console: Arc<Console>, user: &str, fields: Fields) -> Result<Stri
     if kind.targets_rows() {
         search = search.resolve(&*console.outboxes().await?)?;
     }
+
     let action = AuditEntry {
         id: Uuid::now_v7().simple().to_string(),
         actor: user.to_owned(),
@@ -230,9 +234,11 @@ async fn start(console: Arc<Console>, user: &str, fields: Fields) -> Result<Stri
         result: None,
     };
     console.audit_log.begin(&action).await?;
+
     let id = action.id.clone();
     let progress = Arc::new(Progress::default());
     lock(&console.running).insert(id.clone(), progress.clone());
+
     let task = tokio::spawn(execute(console, action, kind, search, fields, progress));
     // The task keeps running after the timeout.
     let _ = timeout(RESPONSE_TIMEOUT, task).await;
@@ -254,6 +260,7 @@ async fn execute(
         ActionKind::Pause => pause_sink(&console, &fields).await,
         ActionKind::Resume => resume_sink(&console, &fields, &progress).await,
     };
+
     let completion = AuditResult {
         at: DateTime::now(),
         affected: progress.done.load(Ordering::Relaxed),
@@ -274,9 +281,11 @@ async fn execute(
         outcome,
         "console action finished"
     );
+
     if let Err(error) = console.audit_log.end(id, &completion).await {
         tracing::warn!(id, %error, "failed to record action result in audit log");
     }
+
     lock(&console.running).remove(id);
     console.status.invalidate().await;
 }
@@ -318,6 +327,7 @@ async fn apply(
     let mut plan = select(console, &outboxes, kind, search, MAX_ROWS).await?;
     let order_warning = plan.order_warning().await;
     progress.total.store(plan.selected, Ordering::Relaxed);
+
     let mut skipped = BTreeMap::<String, u64>::new();
     let report = |_: &str, _: &RouteId, reason: Option<&SkipReason>| {
         progress.done.fetch_add(1, Ordering::Relaxed);
@@ -325,6 +335,7 @@ async fn apply(
             *skipped.entry(format!("unchanged: {reason}")).or_default() += 1;
         }
     };
+
     // `start` has recorded the action, so the plan needs no actor.
     let result = plan.run(&limits, false, None, &progress.stop, report).await;
     let summary = &plan.summary;
@@ -351,6 +362,7 @@ async fn apply(
             ]
         }
     };
+
     counts.extend(skipped.iter().map(|(text, count)| (*count, text.as_str())));
     let unreached = plan.selected - summary.deliveries - summary.skipped;
     counts.push((unreached, "remaining"));
@@ -425,6 +437,7 @@ impl View for Review {
             let now = Registry::new(&console.database).load().await?.now();
             search = search.before(Date(now + 1))?;
         }
+
         let mut review = Self {
             kind,
             search,
@@ -434,6 +447,7 @@ impl View for Review {
             examples: Vec::new(),
             warnings: Vec::new(),
         };
+
         if !kind.targets_rows() {
             let status = console.status().await?;
             let name = fields.get("sink");
@@ -444,11 +458,13 @@ impl View for Review {
             }
             return Ok(review);
         }
+
         let outboxes = console.outboxes().await?;
         review.search = review.search.resolve(&outboxes)?;
         let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
         let plan = select(console, &outboxes, kind, &review.search, limit).await?;
         (review.count, review.truncated) = (plan.selected, plan.summary.truncated);
+
         let examples = plan.dead_letters().take(MAX_EXAMPLES);
         review.examples = examples.map(|it| console.privacy.apply(it)).collect();
         let warnings = plan.warnings().await?.into_iter();
@@ -472,6 +488,7 @@ impl View for Review {
             .iter()
             .filter(|(name, _)| *name != "selection" && !Search::is_param(name));
         let params = options.chain(self.search.params().iter());
+
         html! {
             p.lead { (wording.summary) }
             @for warning in &self.warnings { p.error { (warning) } }
@@ -512,6 +529,7 @@ impl Review {
         let selected = counted(&number, delivery, deliveries);
         let rows = plural(&number, "outstanding row");
         let is_resend = self.search.filter().state() == StateFilter::Delivered;
+
         match self.kind {
             ActionKind::Replay if is_resend => Wording {
                 title: format!("Resend {deliveries}?"),
@@ -590,6 +608,7 @@ impl View for Actions {
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
         let actions = console.audit_log.list(fields.get("id")).await?;
         let actions = console.privacy.apply(actions);
+
         let running = lock(&console.running);
         let progress = |action: AuditEntry| {
             let progress = running.get(&action.id).cloned();
@@ -641,6 +660,7 @@ impl View for Actions {
                 },
             ]
         };
+
         html! {
             @if self.0.is_empty() {
                 (empty_state("No console actions in the last 90 days."))

@@ -160,9 +160,11 @@ impl Authenticator {
             let token = self.verify_token(secret, client, Scheme::Bearer)?;
             return Ok(Session::from_token(token));
         }
+
         if let Some(login) = self.find_login(headers) {
             return Ok(Session::from_login(login));
         }
+
         let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
         let allow_anonymous =
             self.is_loopback && !is_proxied && header(headers, HOST).is_some_and(is_localhost);
@@ -181,10 +183,12 @@ impl Authenticator {
     ) -> Result<&Token, AuthError> {
         let matches = |token: &&Token| Secret::new(token.secret.clone()).matches(secret.trim());
         let token = self.tokens.iter().find(matches);
+
         let (mut throttle, now) = (lock(&self.throttle), Instant::now());
         if throttle.is_blocked(client, now) {
             return Err(AuthError::Throttled);
         }
+
         let Some(token) = token else {
             if throttle.record_failure(client, secret, now) {
                 let blocked = throttle.is_blocked(client, now);
@@ -267,6 +271,7 @@ impl FromRequestParts<Arc<Console>> for Session {
     ) -> Result<Self, Response> {
         let peer = ConnectInfo::<SocketAddr>::from_request_parts(parts, console).await;
         let ConnectInfo(peer) = peer.map_err(IntoResponse::into_response)?;
+
         match console.auth.authenticate(&parts.headers, peer.ip()) {
             Ok(session) => {
                 let referer = referer_path(&parts.headers);
@@ -278,11 +283,13 @@ impl FromRequestParts<Arc<Console>> for Session {
             }
             Err(AuthError::Unauthenticated) => {}
         }
+
         let target = parts.uri.path_and_query().map_or("/", |path| path.as_str());
         if target.starts_with("/api/") {
             let reason = "authentication required: send `Authorization: Bearer TOKEN`";
             return Err(HttpError::new(StatusCode::UNAUTHORIZED, reason).into_json());
         }
+
         if parts.method == Method::POST {
             // Redirecting through the login page would lose the form body.
             return Err(HttpError::new(StatusCode::FORBIDDEN, SIGNED_OUT_MESSAGE).into_response());
@@ -317,6 +324,7 @@ fn render_login(console: &Console, fields: &Fields, error: Option<(StatusCode, &
             }
         }
     };
+
     let status = error.map_or(StatusCode::OK, |(status, _)| status);
     (status, layout(None, "/login", "Sign in", &body)).into_response()
 }
@@ -328,11 +336,13 @@ pub(super) async fn login(
     fields: Fields,
 ) -> Response {
     let refuse = |status, message| render_login(&console, &fields, Some((status, message)));
+
     // Checked first, so that another site cannot use up a visitor's attempts.
     if !is_same_origin(&headers) {
         tracing::debug!(client = %peer.ip(), "console sign-in failed: cross-site request");
         return refuse(StatusCode::FORBIDDEN, CSRF_MESSAGE);
     }
+
     let secret = fields.get("token").unwrap_or_default();
     let token = match console.auth.verify_token(secret, peer.ip(), Scheme::Form) {
         Ok(token) => token,
@@ -341,10 +351,12 @@ pub(super) async fn login(
             return with_retry_after(refuse(StatusCode::TOO_MANY_REQUESTS, THROTTLED_MESSAGE));
         }
     };
+
     // The new cookie replaces the old one, whose login could then no longer be ended.
     console.auth.end_login(&headers);
     let login = console.auth.logins.start(token);
     tracing::info!(user = token.name, client = %peer.ip(), "console user signed in");
+
     let cookie = session_cookie(&headers, login.cookie.expose(), LIFETIME.as_secs());
     let target = fields.get("next").filter(|target| is_local_page(target));
     ([(SET_COOKIE, cookie)], Redirect::to(target.unwrap_or("/"))).into_response()
@@ -354,6 +366,7 @@ pub(super) async fn logout(State(console): State<Arc<Console>>, headers: HeaderM
     if !is_same_origin(&headers) {
         return HttpError::new(StatusCode::FORBIDDEN, CSRF_MESSAGE).into_response();
     }
+
     console.auth.end_login(&headers);
     let clear_cookie = [(SET_COOKIE, session_cookie(&headers, "", 0))];
     (clear_cookie, Redirect::to("/")).into_response()
@@ -408,6 +421,7 @@ mod tests {
             assert_eq!(session.is_some(), is_allowed, "{host}");
             assert!(session.is_none_or(|session| !session.can_write));
         }
+
         let remote = authenticator(false).authenticate(&headers([(HOST, "localhost")]), CLIENT);
         assert!(remote.is_err());
     }
@@ -431,6 +445,7 @@ mod tests {
                 .authenticate(&headers([(AUTHORIZATION, &bearer)]), CLIENT)
                 .ok()
         };
+
         assert_eq!(with_bearer(SECRET).unwrap().name.as_deref(), Some("anna"));
         assert!(!with_bearer(&format!("{SECRET}x")).unwrap().can_write);
         assert!(with_bearer("").is_none() && with_bearer("0123456789").is_none());
@@ -457,8 +472,10 @@ mod tests {
     #[test]
     fn referer_excludes_login_and_other_hosts() {
         let path_of = |referer| referer_path(&headers([(HOST, "console:1"), (REFERER, referer)]));
+
         let search = path_of("http://console:1/rows?state=dead&sink=shop");
         assert_eq!(search.as_deref(), Some("/rows?state=dead&sink=shop"));
+
         for other in [
             "http://console:1/login?next=%2Freview",
             "http://evil.example/rows",
@@ -476,6 +493,7 @@ mod tests {
         let login = auth.logins.start(&auth.tokens[0]);
         let form = Fields::parse(&format!("csrf_token={}", login.csrf_token.expose()));
         let anna = Session::from_login(login);
+
         let same_origin = [(HOST, "console:1"), (ORIGIN, "http://console:1")];
         assert!(
             anna.authorize_write(&headers(same_origin.clone()), &form)
@@ -485,12 +503,14 @@ mod tests {
             anna.authorize_write(&headers(same_origin), &Fields::default())
                 .is_err()
         );
+
         let cross_origin = [(HOST, "console:1"), (ORIGIN, "http://evil.example")];
         assert!(anna.authorize_write(&headers(cross_origin), &form).is_err());
         assert!(
             anna.authorize_write(&headers([(SEC_FETCH_SITE, "cross-site")]), &form)
                 .is_err()
         );
+
         let reader = Session {
             can_write: false,
             ..anna

@@ -36,8 +36,10 @@ impl<T> Cached<T> {
         {
             return Ok(value.clone());
         }
+
         let started = Instant::now();
         let value = Arc::new(load.await?);
+
         let expires_at = Instant::now() + (started.elapsed() * TTL_FACTOR).clamp(MIN_TTL, MAX_TTL);
         *entry = Some((value.clone(), expires_at));
         Ok(value)

@@ -33,6 +33,7 @@ pub(super) fn render_charts(hour: &Result<Arc<LastHour>>) -> Markup {
         Err(error) => return html! { p.error { "The charts are unavailable: " (error) } },
     };
     let minutes = hour.active_minutes().max(MIN_MINUTES);
+
     html! {
         @if hour.sinks.is_empty() {
             (empty_state("No instance has reported a delivery in the last hour."))
@@ -104,6 +105,7 @@ impl Axis {
         let units = series.units();
         let largest = units.iter().rfind(|(unit, _)| peak > *unit);
         let (unit, suffix) = *largest.unwrap_or(&units[0]);
+
         let mut steps =
             (0..16).flat_map(|exponent| [1_i64, 2, 5].map(|it| it * 10_i64.pow(exponent)));
         let step = steps.find(|step| step.saturating_mul(2 * unit) >= peak);
@@ -132,16 +134,19 @@ fn chart(sink: &str, stats: &SinkStats, series: Series, minutes: usize) -> Marku
         Series::Failed => ("failed", "Failed attempts per minute", "total"),
         Series::Lag => ("lag", "Maximum lag", "peak"),
     };
+
     let shown = &stats.minutes[stats.minutes.len() - minutes..];
     let values: Vec<i64> = shown.iter().map(|it| series.value(it)).collect();
     let peak = values.iter().copied().max().unwrap_or(0);
     let axis = Axis::new(series, peak);
     let width = values.len() * STEP;
+
     let summary = format!(
         "{title} of {sink} in the last {minutes} minutes: at most {}, and {} in the current minute",
         series.format(peak),
         series.format(values.last().copied().unwrap_or(0)),
     );
+
     html! {
         figure class={ "chart " (class) } {
             figcaption {

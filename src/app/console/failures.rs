@@ -58,6 +58,7 @@ impl View for Failures {
         // These explain why an outbox's failures are missing.
         let mut gaps = Vec::from_iter(&health.issues);
         gaps.retain(|it| it.kind == IssueKind::Unobservable);
+
         html! {
             @if !gaps.is_empty() { div.error { (render_issues(&gaps)) } }
             @if !failures.is_empty() {
@@ -75,6 +76,7 @@ fn cells(group: &FailureSummary, health: &Report, session: &Session) -> Vec<Mark
     let (cause, evidence) = describe_likely_cause(group.likely_cause);
     let events = Vec::from_iter(stats.labels.clone()).join(", ");
     let components = Vec::from_iter(group.components.clone()).join(", ");
+
     vec![
         html! {
             a.count href=(group_url("/rows", group, None)) { (format_count(stats.deliveries, group.truncated)) } " "
@@ -172,6 +174,7 @@ pub(super) fn group_url(path: &str, group: &FailureSummary, action: Option<&str>
     } else {
         "retrying"
     };
+
     let mut fields = vec![("sink", stats.sink.as_str()), ("state", state)];
     if stats.is_dead || !group.is_blocked {
         fields.push(("reason", &stats.cause));

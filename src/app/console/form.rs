@@ -105,6 +105,7 @@ mod tests {
         let fields = Fields::parse("sink=&id=a&id=b+c&label=%20");
         assert_eq!((fields.get("sink"), fields.get("label")), (None, None));
         assert_eq!(fields.get_all("id").collect::<Vec<_>>(), ["a", "b c"]);
+
         let updated = fields.with("id", "d&e");
         assert_eq!(updated.url("/rows"), "/rows?id=d%26e");
         assert_eq!(Fields::default().url("/rows"), "/rows");
@@ -117,6 +118,7 @@ mod tests {
                 .parse::<u8>()
                 .map_err(|_| "expected 1 to 9".to_owned())
         };
+
         let fields = Fields::parse("page=2&older=x");
         assert_eq!(fields.parse_field("page", number).unwrap(), Some(2));
         assert_eq!(fields.parse_field("max_rows", number).unwrap(), None);

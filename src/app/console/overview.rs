@@ -49,6 +49,7 @@ impl View for Overview {
             Ok(hour) => json!(**hour),
             Err(error) => json!({ "error": error.to_string() }),
         };
+
         json!({
             "issues": self.status.health.issues,
             "outboxes": self.status.outboxes,
@@ -65,11 +66,13 @@ impl View for Overview {
             Some(_) => "warn",
             None => "good",
         };
+
         html! { h1 class={ "verdict " (class) } { (verdict.text) } }
     }
 
     fn render(&self, session: &Session) -> Markup {
         let outboxes = &self.status.outboxes;
+
         html! {
             (stat_tiles(&self.status))
             (render_causes(&self.status, session))
@@ -98,6 +101,7 @@ fn stat_tiles(status: &Status) -> Markup {
     let health = &status.health;
     let sinks = || health.sinks.iter().map(|sink| &sink.status);
     let has_issue = |kind| health.issues.iter().any(|issue| issue.kind == kind);
+
     let unpublished = outboxes
         .iter()
         .map(|it| (it.unpublished, it.unpublished_more))
@@ -108,6 +112,7 @@ fn stat_tiles(status: &Status) -> Markup {
         .max()
         .filter(|&seconds| seconds > 0);
     let retrying = format_sum(sinks().map(|it| (it.retrying, it.retrying_more)));
+
     let unregistered = status
         .unregistered_dead
         .iter()
@@ -117,11 +122,13 @@ fn stat_tiles(status: &Status) -> Markup {
             .map(|it| (it.dead, it.dead_more))
             .chain(unregistered),
     );
+
     let tile = |href: &str, name: &str, value: String, is_bad: bool| {
         html! {
             a.stat-tile.bad[is_bad] href=(href) { span { (name) } strong { (value) } }
         }
     };
+
     html! {
         div.stat-tiles {
             (tile("/rows", "Unpublished rows", format_sum(unpublished), false))
@@ -142,6 +149,7 @@ fn format_sum(counts: impl Iterator<Item = (u64, bool)>) -> String {
 fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
     let mut states = Vec::from_iter(health.sink_states());
     states.sort_by_key(|(_, state)| *state == SinkState::Healthy);
+
     html! {
         @if states.is_empty() { (empty_state(sinks::NO_SINKS)) } @else {
             ul.flow {
@@ -175,6 +183,7 @@ const MAX_SOURCES: usize = 6;
 fn render_sources(sources: &[&SinkHealth]) -> Markup {
     let mut sources: Vec<_> = sources.iter().map(|it| &it.status).collect();
     sources.sort_by_key(|it| std::cmp::Reverse(it.outstanding));
+
     html! {
         @if sources.is_empty() { small { "no outbox" } }
         @for source in sources.iter().take(MAX_SOURCES) {
@@ -194,6 +203,7 @@ fn outbox_cells(outbox: &OutboxBacklog) -> Vec<Markup> {
         let fields = [("outbox", outbox.name.as_str()), ("state", state)];
         url("/rows", fields)
     };
+
     vec![
         html! { (outbox.title) },
         html! {

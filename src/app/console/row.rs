@@ -38,6 +38,7 @@ impl View for Row {
         let id = id.ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes().await?;
         let rows = row_details(outboxes.operator(), &id).await?;
+
         Ok(Self {
             id,
             rows: console.privacy.apply(rows),
@@ -91,6 +92,7 @@ impl Row {
                 ("state", state),
             ]
         };
+
         let review = |text: &str, action, state| {
             html! { a.button href=(url("/review", fields(action, state))) { (text) " …" } }
         };
@@ -107,6 +109,7 @@ impl Row {
             }
         };
         let discard = |state| review("Discard", "discard", state);
+
         let buttons = match delivery.state {
             _ if !session.can_write => return html! {},
             DeliveryState::Dead => html! { (replay("dead")) (discard("dead")) },
@@ -157,6 +160,7 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
         DeliveryState::Outstanding => "warn",
         DeliveryState::Dead => "bad",
     };
+
     vec![
         html! { (delivery.route.sink) },
         html! { (delivery.route.label) },

@@ -64,13 +64,16 @@ impl View for Rows {
         let outboxes = console.outboxes().await?;
         let registry = load_registry(&console.database, &outboxes.handles).await?;
         let show_payloads = console.privacy.show_payloads;
+
         let page_index = parse_page(fields)?;
         let search = Search::parse(fields, "outstanding", show_payloads)?.resolve(&outboxes)?;
+
         let selected = search.outboxes(&outboxes);
         let filter = list_filter(&search, fields);
         let query = console.privacy.resolve(selected, &filter).await?;
         let page = load_page(selected, &registry, &query, page_index).await?;
         let page = console.privacy.apply(page);
+
         // A removed sink may still have dead letters. Keep it in the dropdown, or the next search
         // would silently cover all sinks.
         let sinks = registry.sinks().map(|sink| sink.sink.clone());
@@ -129,6 +132,7 @@ fn list_filter(search: &Search, fields: &Fields) -> Filter {
         StateFilter::Scheduled => false,
         _ => true,
     };
+
     // No action applies to the list of delivered rows.
     if filter.state() == StateFilter::Delivered {
         (filter.sink, filter.reason) = (None, None);
@@ -155,8 +159,10 @@ impl Rows {
         let sinks = self.sinks.iter().map(|name| (&**name, &**name));
         let states = StateFilter::VALUES
             .map(StateFilter::as_str)
-            .map(|name| (name, name[..1].to_uppercase() + &name[1..]));
-        let states = states.iter().map(|(name, title)| (*name, title.as_str()));
+            .map(|name| (name, name[..1].to_uppercase() + &name[1..]))
+            .iter()
+            .map(|(name, title)| (*name, title.as_str()));
+
         html! {
             form.search action="/rows" {
                 label { "State" (self.dropdown("state", None, states)) }
@@ -249,6 +255,7 @@ impl Rows {
         let index = self.page_index;
         let is_last = self.page_index + 1 == MAX_PAGES;
         let page_url = |page: usize| self.params.with("page", &page.to_string()).url("/rows");
+
         html! {
             nav.pagination aria-label="Pagination" {
                 @if index > 0 { a href=(page_url(index)) rel="prev" { "Previous" } }
@@ -265,6 +272,7 @@ impl Rows {
             .params()
             .iter()
             .filter(|(name, _)| *name != "dead_letter");
+
         let cells = |item: &RowMatch, dead: &DeadDelivery| {
             let id = &item.row.id;
             let route = item.row.display_route(&dead.route);
@@ -286,11 +294,13 @@ impl Rows {
                 error_cell(&dead.error),
             ]
         };
+
         let rows = self.page.rows.iter().flat_map(|item| {
             let dead_letters = self.search.filter().dead_deliveries(item);
             dead_letters.map(move |dead| cells(item, dead))
         });
         let listing = list(&DEAD_COLUMNS, rows);
+
         html! {
             @if self.page.rows.is_empty() {
                 (empty_state("No matching dead letters."))

@@ -65,8 +65,10 @@ impl Search {
             let problem = "keys and event fields cannot be searched because console_payloads is disabled; use `toa-outbox list`";
             return Err(invalid_arg(name, "", problem));
         }
+
         let state = fields.get("state").unwrap_or(default_state);
         let mut params = fields.only(&PARAMS).with("state", state);
+
         let older_than = fields.parse_field("older_than", parse::timestamp)?;
         let until = fields.parse_field("until", parse::timestamp)?;
         if let Some(until) = older_than.into_iter().chain(until).min() {
@@ -102,6 +104,7 @@ impl Search {
             let names = StateFilter::VALUES.map(StateFilter::as_str).join(", ");
             state.ok_or_else(|| format!("expected {names}"))
         })?;
+
         let condition = match (params.get("field"), params.get("value")) {
             (Some(name), Some(value)) => {
                 Some(doc! { format!("event.{name}"): { "$in": value_candidates(value) } })
@@ -112,10 +115,12 @@ impl Search {
                 return Err(invalid_arg("field", name.unwrap_or_default(), problem));
             }
         };
+
         let dead_letters = Vec::from_iter(params.get_all("dead_letter").map(parse_dead_letter));
         let selected = dead_letters.iter().map(|(_, row, _)| row.clone());
         let ids = params.get_all("id").map(str::to_owned).chain(selected);
         let labels = params.get_all("event").chain(params.get_all("label"));
+
         let filter = Filter {
             ids: ids.collect(),
             dead_letters,
@@ -151,6 +156,7 @@ impl Search {
         let Some(name) = self.params.get("outbox") else {
             return handles;
         };
+
         let tables = outboxes.names.select(name);
         let selected = handles.iter().find(|outbox| tables == [outbox.name()]);
         selected.map_or(&[], std::slice::from_ref)
@@ -179,6 +185,7 @@ impl Search {
             ([(_, row, route)], _) => Some(format!("row {row} to {route}")),
             (selected, _) => Some(format!("{} dead letters", selected.len())),
         };
+
         let others = self
             .params
             .iter()
@@ -238,6 +245,7 @@ mod tests {
         );
         let link = shown.review_url("replay");
         assert!(!link.contains("5m"), "{link}");
+
         let applied = search(link.split_once('?').unwrap().1);
         assert_eq!(applied.params.get("outbox"), Some("d"));
         assert_eq!(

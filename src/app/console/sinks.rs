@@ -60,6 +60,7 @@ impl View for Sinks {
                 &Vec::from_iter(health.issues.iter().filter(affects)),
             )
         };
+
         html! {
             @if by_name.is_empty() && health.unbound.is_empty() {
                 (empty_state(NO_SINKS))
@@ -149,6 +150,7 @@ fn cells(health: &SinkHealth) -> Vec<Markup> {
         ];
         url("/rows", fields)
     };
+
     vec![
         html! { (sink.title) },
         html! { (Vec::from_iter(sink.events.clone()).join(", ")) },

@@ -149,6 +149,7 @@ pub(super) fn layout(
             }
         }
     };
+
     let headers = [
         (CACHE_CONTROL, "no-store"),
         (CONTENT_SECURITY_POLICY, CSP),

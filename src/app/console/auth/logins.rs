@@ -49,12 +49,14 @@ impl Logins {
 
         let mut logins = lock(&self.0);
         logins.retain(|login| login.is_active());
+
         let has_token = |login: &Arc<Login>| login.name == token.name;
         if logins.iter().filter(|login| has_token(login)).count() >= MAX_PER_TOKEN
             && let Some(oldest) = logins.iter().position(has_token)
         {
             logins.remove(oldest);
         }
+
         logins.push(login.clone());
         login
     }
@@ -89,6 +91,7 @@ mod tests {
         let login = logins.start(&token("anna"));
         assert!(logins.find(login.cookie.expose()).is_some());
         assert!(logins.find(login.csrf_token.expose()).is_none());
+
         tokio::time::advance(LIFETIME).await;
         assert!(logins.find(login.cookie.expose()).is_none());
     }
@@ -100,6 +103,7 @@ mod tests {
         for _ in 0..2 * MAX_PER_TOKEN {
             logins.start(&token("screen"));
         }
+
         assert!(logins.find(anna.cookie.expose()).is_some());
         assert!(logins.find(oldest.cookie.expose()).is_none());
         assert_eq!(lock(&logins.0).len(), MAX_PER_TOKEN + 1);

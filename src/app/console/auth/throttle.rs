@@ -30,6 +30,7 @@ impl Throttle {
             self.failures.clear();
             self.window_start = None;
         }
+
         let failures = self.failures.get(&self.key(client));
         failures.is_some_and(|failures| failures.len() >= MAX_FAILURES)
     }
@@ -39,6 +40,7 @@ impl Throttle {
         if self.is_blocked(client, now) {
             return false;
         }
+
         self.window_start.get_or_insert(now);
         let key = self.key(client);
         let hash = self.hasher.hash_one(token);
@@ -51,6 +53,7 @@ impl Throttle {
             IpAddr::V6(ip) => IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() & (u128::MAX << 64))),
             ip @ IpAddr::V4(_) => ip,
         };
+
         let is_tracked = self.failures.contains_key(&Some(network));
         (is_tracked || self.failures.len() < MAX_CLIENTS).then_some(network)
     }
@@ -66,12 +69,14 @@ mod tests {
         let now = Instant::now();
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let client = ip("2001:db8::1");
+
         for attempt in 0..100 {
             assert_eq!(throttle.record_failure(client, "old", now), attempt == 0);
         }
         for guess in 1..MAX_FAILURES {
             assert!(throttle.record_failure(client, &guess.to_string(), now));
         }
+
         assert!(throttle.is_blocked(ip("2001:db8::2"), now));
         assert!(!throttle.is_blocked(ip("2001:db8:0:1::1"), now));
         assert!(!throttle.is_blocked(client, now + WINDOW));
@@ -81,10 +86,12 @@ mod tests {
     fn memory_is_bounded() {
         let mut throttle = Throttle::default();
         let now = Instant::now();
+
         for number in 0..3000_u32 {
             let client = IpAddr::from(number.to_be_bytes());
             throttle.record_failure(client, &number.to_string(), now);
         }
+
         assert_eq!(throttle.failures.len(), MAX_CLIENTS + 1);
         assert!(throttle.is_blocked(IpAddr::from([203, 0, 113, 7]), now));
     }
