@@ -9,7 +9,10 @@ mod causes;
 mod chart;
 mod failures;
 mod form;
+mod issues;
 mod overview;
+mod response;
+mod review;
 mod row;
 mod rows;
 mod search;
@@ -80,8 +83,8 @@ impl Console {
             .merge(view_routes::<row::Row>("/row", "/api/row"))
             .merge(view_routes::<sinks::Sinks>("/sinks", "/api/sinks"))
             .merge(view_routes::<actions::Actions>("/actions", "/api/actions"))
-            .merge(view_routes::<actions::Review>("/review", "/api/review"))
-            .route("/review", post(page_handler::<actions::Review>))
+            .merge(view_routes::<review::Review>("/review", "/api/review"))
+            .route("/review", post(page_handler::<review::Review>))
             .route("/search", get(search::find_row_or_key))
             .route("/actions", post(actions::handle_action))
             .route("/api/actions", post(actions::handle_action))

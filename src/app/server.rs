@@ -49,7 +49,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn serve(mut listener: TcpListener, router: Router, stop: CancellationToken) {
     // Oldest first.
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
-    // Unlike the inherent method, this one retries after an error.
+    // Unlike the inherent method, `Listener::accept` retries after an error.
     while let Some((stream, peer)) = stop
         .run_until_cancelled(Listener::accept(&mut listener))
         .await
@@ -90,11 +90,8 @@ async fn serve_connection(
     let mut connection = pin!(connection);
 
     // An error concerns only this client, and logging it would let a stranger fill the log.
-    if stop
-        .run_until_cancelled(connection.as_mut())
-        .await
-        .is_none()
-    {
+    let is_stopping = stop.run_until_cancelled(connection.as_mut()).await.is_none();
+    if is_stopping {
         connection.as_mut().graceful_shutdown();
         let _ = connection.await;
     }
@@ -110,8 +107,7 @@ async fn respond(router: Router, request: Request<Incoming>) -> Result<Response,
         Err(_) => return Ok(StatusCode::REQUEST_TIMEOUT.into_response()),
     };
 
-    let response = TowerToHyperService::new(router).call(Request::from_parts(head, body));
-    response.await
+    TowerToHyperService::new(router).call(Request::from_parts(head, body)).await
 }
 
 #[cfg(test)]

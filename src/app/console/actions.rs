@@ -24,14 +24,11 @@ use uuid::Uuid;
 
 use super::{
     Console,
-    auth::Session,
     form::{Fields, url},
-    rows::{event_name, row_key, row_link},
+    response::{HttpError, json_response},
     search::Search,
-    view::{
-        HttpError, View, badge, empty_state, error_cell, format_count, json_response, list,
-        relative_time, table,
-    },
+    view::{View, badge, empty_state, format_count, relative_time, table},
+    auth::Session,
 };
 use crate::{
     admin::{
@@ -39,26 +36,18 @@ use crate::{
         audit_log::{AuditEntry, AuditResult},
         invalid_arg,
         limits::{Limits, parse_approval},
-        replay::{Operation, Plan, SelectedDeadLetter, SkipReason},
+        replay::{Operation, Plan, SkipReason},
         sinks::{pause, resume},
     },
     app::outboxes::Outboxes,
     error::{Error, Result},
-    health::sink::MAX_COUNT,
-    model::{retry::APPROVAL_THRESHOLD, route::RouteId},
-    registry::Registry,
+    model::route::RouteId,
     store::inspect::{Filter, StateFilter},
-    util::{
-        lock::lock,
-        text::{counted, plural},
-    },
+    util::lock::lock,
 };
 
 /// How long a request waits for its action, so that quick actions appear as already finished.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The number of dead letters previewed on the confirmation page.
-const MAX_EXAMPLES: usize = 10;
 
 /// How long a replay waits for the next delivery attempt before it reports its result.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -77,7 +66,7 @@ pub(super) struct Progress {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum ActionKind {
+pub(super) enum ActionKind {
     Replay,
     Discard,
     Pause,
@@ -86,7 +75,7 @@ enum ActionKind {
 }
 
 impl ActionKind {
-    fn targets_rows(self) -> bool {
+    pub(super) fn targets_rows(self) -> bool {
         matches!(self, Self::Replay | Self::Discard | Self::Retry)
     }
 
@@ -102,22 +91,23 @@ impl ActionKind {
         }
     }
 
-    fn from_fields(fields: &Fields) -> Result<Self> {
+    pub(super) fn from_fields(fields: &Fields) -> Result<Self> {
         let expected = "expected replay, discard, pause, resume or retry";
         let parse = |text: &str| Self::from_str(text, false).map_err(|_| expected.to_owned());
-        let kind = fields.parse_field("action", parse);
-        kind?.ok_or_else(|| invalid_arg("action", "", "this parameter is required"))
+        fields.parse_field("action", parse)?
+            .ok_or_else(|| invalid_arg("action", "", "this parameter is required"))
     }
 }
 
 /// Parses the rows that an action applies to. Matching all rows in a state requires `all`.
-fn parse_search(console: &Console, kind: ActionKind, fields: &Fields) -> Result<Search> {
+pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields) -> Result<Search> {
     // Ignoring a misspelled filter or an unsupported limit would widen the action.
     if let Some((name, _)) = fields.iter().find(|(name, _)| !kind.accepts(name)) {
         let problem = "this action has no such parameter; see docs/operations/console.md";
         return Err(invalid_arg(name, "", problem));
     }
 
+    // The first state is the default.
     let states: &[&str] = match kind {
         ActionKind::Replay => &["dead", "skipped", "delivered"],
         ActionKind::Retry => &["retrying"],
@@ -141,12 +131,12 @@ fn parse_search(console: &Console, kind: ActionKind, fields: &Fields) -> Result<
         let problem = "A filter is required. Specify row ids, a sink, an event, a reason, a key or an outbox, or pass all=1 to match all rows in the state.";
         return Err(Error::ActionFailed(problem.into()));
     }
+    
     Ok(search)
 }
 
-/// Names the deliveries that an action applies to.
-/// Returns the singular and the plural.
-fn deliveries_name(search: &Search) -> [&'static str; 2] {
+/// Returns the singular and the plural noun for the deliveries that `search` selects.
+pub(super) fn deliveries_name(search: &Search) -> [&'static str; 2] {
     match search.filter().state() {
         StateFilter::Skipped => ["skipped delivery", "skipped deliveries"],
         StateFilter::Delivered => ["delivered message", "delivered messages"],
@@ -161,9 +151,9 @@ fn deliveries_name(search: &Search) -> [&'static str; 2] {
 }
 
 fn parse_limits(fields: &Fields) -> Result<Limits> {
-    let parse_count = |text: &str| {
-        let number = text.parse().ok().filter(|&number: &u64| number > 0);
-        number.ok_or_else(|| "expected a positive integer".to_owned())
+    let parse_count = |text: &str| match text.parse() {
+        Ok(count @ 1..) => Ok(count),
+        _ => Err("expected a positive integer".to_owned()),
     };
     Ok(Limits {
         max_rows: fields.parse_field("max_rows", parse_count)?,
@@ -174,7 +164,7 @@ fn parse_limits(fields: &Fields) -> Result<Limits> {
 }
 
 /// Describes the target of an action, for the audit log and the confirmation page.
-fn describe_subject(search: &Search) -> String {
+pub(super) fn describe_subject(search: &Search) -> String {
     let mut parts = search.describe();
     if !search.is_specific() {
         let [_, deliveries] = deliveries_name(search);
@@ -212,6 +202,7 @@ fn stop(console: &Console, user: &str, fields: &Fields) -> Result<String, HttpEr
         let reason = "This action has already finished or is running on another instance.";
         return Err(HttpError::new(StatusCode::CONFLICT, reason));
     };
+
     progress.stop.cancel();
     tracing::info!(user, id, "console action cancelled");
     Ok(id)
@@ -245,6 +236,7 @@ async fn start(console: Arc<Console>, user: &str, fields: Fields) -> Result<Stri
     Ok(id)
 }
 
+/// Runs an action to its end, and records the result in the log and the audit log.
 async fn execute(
     console: Arc<Console>,
     action: AuditEntry,
@@ -268,17 +260,12 @@ async fn execute(
         outcome: result.unwrap_or_else(|error| error.to_string()),
     };
     let id = &action.id;
-    let user = action.actor;
-    let kind = action.action;
-    let subject = action.subject;
-    let affected = completion.affected;
-    let outcome = &completion.outcome;
     tracing::info!(
-        user,
-        kind,
-        subject,
-        affected,
-        outcome,
+        user = action.actor,
+        kind = action.action,
+        subject = action.subject,
+        affected = completion.affected,
+        outcome = completion.outcome,
         "console action finished"
     );
 
@@ -291,7 +278,7 @@ async fn execute(
 }
 
 /// Plans an action on up to `limit` rows.
-async fn select<'a>(
+pub(super) async fn select<'a>(
     console: &Console,
     outboxes: &'a Outboxes,
     kind: ActionKind,
@@ -311,6 +298,7 @@ async fn select<'a>(
         ActionKind::Discard => Operation::Discard,
         _ => Operation::Replay,
     };
+
     Plan::new(operator, operation, filter).await
 }
 
@@ -338,21 +326,53 @@ async fn apply(
 
     // `start` has recorded the action, so the plan needs no actor.
     let result = plan.run(&limits, false, None, &progress.stop, report).await;
-    let summary = &plan.summary;
-    progress.done.store(summary.deliveries, Ordering::Relaxed);
+    progress.done.store(plan.summary.deliveries, Ordering::Relaxed);
     result?;
 
     let warnings = plan.warnings().await?;
-    let mut counts = match kind {
-        ActionKind::Discard => vec![(summary.deliveries, "discarded")],
-        ActionKind::Retry => vec![(summary.deliveries, "scheduled for immediate retry")],
+    let mut counts = count_results(kind, &plan, warnings.is_empty(), &progress.stop).await?;
+    counts.extend(skipped.iter().map(|(text, count)| (*count, text.as_str())));
+    let unreached = plan.selected - plan.summary.deliveries - plan.summary.skipped;
+    counts.push((unreached, "remaining"));
+
+    let mut parts: Vec<String> = counts
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, text)| format!("{} {text}", format_count(*count, false)))
+        .chain(warnings)
+        .chain(order_warning)
+        .collect();
+    if plan.summary.truncated {
+        let max = format_count(MAX_ROWS.into(), false);
+        parts.push(format!(
+            "more remain beyond the limit of {max} rows; repeat the action or narrow the filter"
+        ));
+    }
+
+    Ok(if !parts.is_empty() {
+        parts.join("; ")
+    } else if kind == ActionKind::Retry && !plan.retried_sinks.is_empty() {
+        "a sink that is backing off retries within a few seconds".into()
+    } else {
+        "no matching deliveries".into()
+    })
+}
+
+/// Counts what became of the deliveries that `plan` changed. With `should_wait`, a replay first
+/// waits for their next attempt.
+async fn count_results(
+    kind: ActionKind,
+    plan: &Plan<'_>,
+    should_wait: bool,
+    stop: &CancellationToken,
+) -> Result<Vec<(u64, &'static str)>> {
+    let changed = plan.summary.deliveries;
+    Ok(match kind {
+        ActionKind::Discard => vec![(changed, "discarded")],
+        ActionKind::Retry => vec![(changed, "scheduled for immediate retry")],
         _ => {
-            let timeout = if warnings.is_empty() {
-                IDLE_TIMEOUT
-            } else {
-                Duration::ZERO
-            };
-            let outcomes = plan.outcomes(timeout, &progress.stop).await?;
+            let timeout = if should_wait { IDLE_TIMEOUT } else { Duration::ZERO };
+            let outcomes = plan.outcomes(timeout, stop).await?;
             vec![
                 (outcomes.delivered, "delivered"),
                 (outcomes.retrying, "failed and will be retried"),
@@ -361,37 +381,14 @@ async fn apply(
                 (outcomes.outstanding, "still outstanding"),
             ]
         }
-    };
-
-    counts.extend(skipped.iter().map(|(text, count)| (*count, text.as_str())));
-    let unreached = plan.selected - summary.deliveries - summary.skipped;
-    counts.push((unreached, "remaining"));
-    counts.retain(|(number, _)| *number > 0);
-    let mut parts: Vec<String> = counts
-        .iter()
-        .map(|(number, text)| format!("{} {text}", format_count(*number, false)))
-        .chain(warnings)
-        .chain(order_warning)
-        .collect();
-    if summary.truncated {
-        let max = format_count(MAX_ROWS.into(), false);
-        parts.push(format!(
-            "more remain beyond the limit of {max} rows; repeat the action or narrow the filter"
-        ));
-    }
-    if parts.is_empty() && kind == ActionKind::Retry && !plan.retried_sinks.is_empty() {
-        return Ok("a sink that is backing off retries within a few seconds".into());
-    }
-    if parts.is_empty() {
-        return Ok("no matching deliveries".into());
-    }
-    Ok(parts.join("; "))
+    })
 }
 
 async fn pause_sink(console: &Console, fields: &Fields) -> Result<String> {
     let sink = fields.get("sink").unwrap_or_default();
     let reason = fields.get("reason").unwrap_or("paused by an operator");
     let (pause, is_new) = pause(&console.database, sink, reason, false).await?;
+
     Ok(if is_new {
         "sink paused; instances stop delivering within a few seconds".into()
     } else {
@@ -400,10 +397,10 @@ async fn pause_sink(console: &Console, fields: &Fields) -> Result<String> {
 }
 
 async fn resume_sink(console: &Console, fields: &Fields, progress: &Progress) -> Result<String> {
-    let field = |name| fields.get(name).unwrap_or_default();
-    let sink = field("sink");
-    let circuit = field("circuit");
+    let sink = fields.get("sink").unwrap_or_default();
+    let circuit = fields.get("circuit").unwrap_or_default();
     let limits = parse_limits(fields)?;
+
     let outboxes = console.outboxes().await?;
     let is_resumed = resume(outboxes.operator(), sink, circuit, &limits, &progress.stop).await?;
     Ok(if is_resumed {
@@ -413,194 +410,11 @@ async fn resume_sink(console: &Console, fields: &Fields, progress: &Progress) ->
     })
 }
 
-/// The confirmation page, which previews an action without running it.
-pub(super) struct Review {
-    kind: ActionKind,
-    search: Search,
-    params: Fields,
-    count: u64,
-    truncated: bool,
-    examples: Vec<SelectedDeadLetter>,
-    warnings: Vec<String>,
-}
-
-impl View for Review {
-    const PAGE: &str = "/actions";
-
-    async fn load(console: &Console, fields: &Fields) -> Result<Self> {
-        let kind = ActionKind::from_fields(fields)?;
-        let mut search = parse_search(console, kind, fields)?;
-        // An unreadable row may have no valid time.
-        let has_time = search.filter().state() != StateFilter::Unreadable;
-        if matches!(kind, ActionKind::Replay | ActionKind::Discard) && has_time {
-            // Exclude deliveries that are dead-lettered after this preview.
-            let now = Registry::new(&console.database).load().await?.now();
-            search = search.before(Date(now + 1))?;
-        }
-
-        let mut review = Self {
-            kind,
-            search,
-            params: fields.clone(),
-            count: 0,
-            truncated: false,
-            examples: Vec::new(),
-            warnings: Vec::new(),
-        };
-
-        if !kind.targets_rows() {
-            let status = console.status().await?;
-            let name = fields.get("sink");
-            let sinks = status.health.sinks.iter().map(|sink| &sink.status);
-            for sink in sinks.filter(|sink| Some(sink.sink.as_str()) == name) {
-                review.count += sink.outstanding;
-                review.truncated |= sink.outstanding_more;
-            }
-            return Ok(review);
-        }
-
-        let outboxes = console.outboxes().await?;
-        review.search = review.search.resolve(&outboxes)?;
-        let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
-        let plan = select(console, &outboxes, kind, &review.search, limit).await?;
-        (review.count, review.truncated) = (plan.selected, plan.summary.truncated);
-
-        let examples = plan.dead_letters().take(MAX_EXAMPLES);
-        review.examples = examples.map(|it| console.privacy.apply(it)).collect();
-        let warnings = plan.warnings().await?.into_iter();
-        review.warnings = warnings.map(|it| console.privacy.message(it)).collect();
-        review.warnings.extend(plan.order_warning().await);
-        Ok(review)
-    }
-
-    fn title(&self) -> String {
-        self.wording().title
-    }
-
-    fn to_json(&self) -> Value {
-        json!({ "count": self.count, "truncated": self.truncated, "examples": self.examples, "warnings": self.warnings })
-    }
-
-    fn render(&self, session: &Session) -> Markup {
-        let (wording, [_, deliveries]) = (self.wording(), deliveries_name(&self.search));
-        let options = self
-            .params
-            .iter()
-            .filter(|(name, _)| *name != "selection" && !Search::is_param(name));
-        let params = options.chain(self.search.params().iter());
-
-        html! {
-            p.lead { (wording.summary) }
-            @for warning in &self.warnings { p.error { (warning) } }
-            @if self.count == 0 && self.kind.targets_rows() {
-                (empty_state(&format!("No matching {deliveries}.")))
-            } @else if session.can_write {
-                form.card method="post" action="/actions" {
-                    (session.action_inputs(params))
-                    @if matches!(self.kind, ActionKind::Replay | ActionKind::Resume) { (self.limit_inputs()) }
-                    button.primary.danger[self.kind == ActionKind::Discard] { (wording.button) }
-                    " " a.button href=(session.referer.as_deref().unwrap_or("/failures")) { "Cancel" }
-                }
-            } @else {
-                p { "This action requires a write token." }
-            }
-            @if !self.examples.is_empty() {
-                h2 { "Preview" }
-                (list(&["Row", "Event", "Key", "Delivery", "Dead-lettered", "Last error"], self.examples.iter().map(example_cells)))
-            }
-        }
-    }
-}
-
-/// The texts of a [`Review`].
-struct Wording {
-    title: String,
-    summary: String,
-    button: String,
-}
-
-impl Review {
-    fn wording(&self) -> Wording {
-        let number = format_count(self.count, self.truncated);
-        let ([delivery, deliveries], subject) = (
-            deliveries_name(&self.search),
-            describe_subject(&self.search),
-        );
-        let selected = counted(&number, delivery, deliveries);
-        let rows = plural(&number, "outstanding row");
-        let is_resend = self.search.filter().state() == StateFilter::Delivered;
-
-        match self.kind {
-            ActionKind::Replay if is_resend => Wording {
-                title: format!("Resend {deliveries}?"),
-                summary: format!(
-                    "The sink will receive a duplicate of each matching message ({subject})."
-                ),
-                button: format!("Resend {number}"),
-            },
-            ActionKind::Replay => Wording {
-                title: format!("Replay {deliveries}?"),
-                summary: format!("{selected} will be replayed ({subject})."),
-                button: format!("Replay {number}"),
-            },
-            ActionKind::Discard => Wording {
-                title: format!("Discard {deliveries}?"),
-                summary: format!(
-                    "{selected} will be discarded ({subject}). A discarded delivery can be replayed only until its row expires."
-                ),
-                button: format!("Discard {number}"),
-            },
-            ActionKind::Pause => Wording {
-                title: "Pause sink?".into(),
-                summary: format!("Delivery will stop, and {rows} will be retained ({subject})."),
-                button: "Pause".into(),
-            },
-            ActionKind::Resume => Wording {
-                title: "Resume sink?".into(),
-                summary: format!("Delivery of {rows} will resume ({subject})."),
-                button: "Resume".into(),
-            },
-            ActionKind::Retry => Wording {
-                title: "Retry now?".into(),
-                summary: format!("{selected} will be retried now, without backoff ({subject})."),
-                button: "Retry now".into(),
-            },
-        }
-    }
-
-    fn limit_inputs(&self) -> Markup {
-        html! {
-            label.checkbox {
-                input type="checkbox" name="canary" value="1" checked[self.count > 1];
-                " Send a canary first, and continue only if it is delivered"
-            }
-            @if self.kind == ActionKind::Replay {
-                label { "Row limit" input name="max_rows" inputmode="numeric" placeholder="all" size="8"; }
-            }
-            @if self.count > APPROVAL_THRESHOLD {
-                label { "Approved by"
-                    input name="approval" required placeholder="ticket or name" pattern="\\S+" title="One word, such as OPS-17";
-                }
-                p.hint { "Approval is required for more than " (APPROVAL_THRESHOLD) " rows, and is recorded." }
-            }
-        }
-    }
-}
-
-fn example_cells(example: &SelectedDeadLetter) -> Vec<Markup> {
-    let dead = &example.dead;
-    vec![
-        row_link(&example.id),
-        event_name(example.name.as_deref()),
-        row_key(example.key.as_deref()),
-        html! { (dead.route) },
-        relative_time(dead.at),
-        error_cell(&dead.error),
-    ]
-}
-
 /// The audit log, newest first, or the single entry selected by `id`.
-pub(super) struct Actions(Vec<(AuditEntry, Option<Arc<Progress>>)>);
+pub(super) struct Actions(Vec<ListedAction>);
+
+/// An entry of the audit log, with its progress if it is running in this process.
+type ListedAction = (AuditEntry, Option<Arc<Progress>>);
 
 impl View for Actions {
     const PAGE: &str = "/actions";
@@ -610,11 +424,11 @@ impl View for Actions {
         let actions = console.privacy.apply(actions);
 
         let running = lock(&console.running);
-        let progress = |action: AuditEntry| {
+        let with_progress = |action: AuditEntry| {
             let progress = running.get(&action.id).cloned();
             (action, progress)
         };
-        Ok(Self(actions.into_iter().map(progress).collect()))
+        Ok(Self(actions.into_iter().map(with_progress).collect()))
     }
 
     fn refresh_secs(&self) -> Option<u32> {
@@ -623,7 +437,7 @@ impl View for Actions {
     }
 
     fn to_json(&self) -> Value {
-        let action = |(action, progress): &(AuditEntry, Option<Arc<Progress>>)| {
+        let action = |(action, progress): &ListedAction| {
             let completion = action.result.as_ref();
             json!({
                 "id": action.id,
@@ -642,7 +456,7 @@ impl View for Actions {
     }
 
     fn render(&self, session: &Session) -> Markup {
-        let cells = |(action, progress): &(AuditEntry, Option<Arc<Progress>>)| {
+        let cells = |(action, progress): &ListedAction| {
             vec![
                 relative_time(action.at.into()),
                 html! { (action.actor) },
@@ -673,8 +487,9 @@ impl View for Actions {
 }
 
 fn render_progress(action: &AuditEntry, progress: &Progress, session: &Session) -> Markup {
-    let [done, total] =
-        [&progress.done, &progress.total].map(|number| number.load(Ordering::Relaxed));
+    let done = progress.done.load(Ordering::Relaxed);
+    let total = progress.total.load(Ordering::Relaxed);
+
     html! {
         @if total > 0 {
             progress value=(done) max=(total) {}

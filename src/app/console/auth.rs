@@ -32,7 +32,7 @@ use maud::{Markup, html};
 use super::{
     Console,
     form::{Fields, hidden_inputs, url},
-    view::{HttpError, layout},
+    response::{HttpError, layout},
 };
 use crate::{app::config::Token, util::lock::lock};
 use logins::{LIFETIME, Login, Logins};
@@ -42,6 +42,8 @@ use throttle::{Throttle, WINDOW};
 const THROTTLED_MESSAGE: &str = "Too many failed sign-ins from this address. Wait a minute.";
 
 const CSRF_MESSAGE: &str = "CSRF check failed. Nothing was changed. Reload the page and try again.";
+
+const READ_ONLY_MESSAGE: &str = "This action requires a write token. Your token is read-only.";
 
 const SIGNED_OUT_MESSAGE: &str = "You are not signed in, or your session expired. Nothing was \
     changed. Sign in with a write token and try again.";
@@ -129,18 +131,22 @@ impl Session {
         headers: &HeaderMap,
         fields: &Fields,
     ) -> Result<&str, HttpError> {
-        let login = self.login.as_ref();
-        let token = fields.get("csrf_token");
-        let is_csrf_valid = login.is_none_or(|it| it.csrf_token.matches(token.unwrap_or_default()));
-        let reason = match &self.name {
-            None => SIGNED_OUT_MESSAGE,
-            Some(_) if !self.can_write => {
-                "This action requires a write token. Your token is read-only."
-            }
-            Some(name) if is_csrf_valid && is_same_origin(headers) => return Ok(name),
-            Some(_) => CSRF_MESSAGE,
+        let forbidden = |reason| Err(HttpError::new(StatusCode::FORBIDDEN, reason));
+        let Some(name) = &self.name else {
+            return forbidden(SIGNED_OUT_MESSAGE);
         };
-        Err(HttpError::new(StatusCode::FORBIDDEN, reason))
+        if !self.can_write {
+            return forbidden(READ_ONLY_MESSAGE);
+        }
+
+        // A bearer token needs no CSRF token, since browsers do not send it on their own.
+        let token = fields.get("csrf_token").unwrap_or_default();
+        let is_csrf_valid = self.login.as_ref().is_none_or(|login| login.csrf_token.matches(token));
+        if !is_csrf_valid || !is_same_origin(headers) {
+            return forbidden(CSRF_MESSAGE);
+        }
+
+        Ok(name)
     }
 }
 
@@ -154,6 +160,7 @@ impl Authenticator {
         }
     }
 
+    /// Identifies a request by its bearer token, by its cookie, or as an anonymous local reader.
     fn authenticate(&self, headers: &HeaderMap, client: IpAddr) -> Result<Session, AuthError> {
         let authorization = header(headers, AUTHORIZATION);
         if let Some(secret) = authorization.and_then(|value| value.strip_prefix("Bearer ")) {
@@ -166,10 +173,11 @@ impl Authenticator {
         }
 
         let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
-        let allow_anonymous =
-            self.is_loopback && !is_proxied && header(headers, HOST).is_some_and(is_localhost);
-        let session = allow_anonymous.then(Session::default);
-        session.ok_or(AuthError::Unauthenticated)
+        if self.is_loopback && !is_proxied && header(headers, HOST).is_some_and(is_localhost) {
+            Ok(Session::default())
+        } else {
+            Err(AuthError::Unauthenticated)
+        }
     }
 
     /// Looks up a token by its secret, and logs and counts a failure.
@@ -184,7 +192,8 @@ impl Authenticator {
         let matches = |token: &&Token| Secret::new(token.secret.clone()).matches(secret.trim());
         let token = self.tokens.iter().find(matches);
 
-        let (mut throttle, now) = (lock(&self.throttle), Instant::now());
+        let mut throttle = lock(&self.throttle);
+        let now = Instant::now();
         if throttle.is_blocked(client, now) {
             return Err(AuthError::Throttled);
         }
@@ -200,9 +209,10 @@ impl Authenticator {
     }
 
     fn find_login(&self, headers: &HeaderMap) -> Option<Arc<Login>> {
-        let cookies = header(headers, COOKIE)?.split("; ");
-        let mut values = cookies.filter_map(|it| it.strip_prefix(COOKIE_NAME)?.strip_prefix('='));
-        values.find_map(|value| self.logins.find(value))
+        header(headers, COOKIE)?
+            .split("; ")
+            .filter_map(|cookie| cookie.strip_prefix(COOKIE_NAME)?.strip_prefix('='))
+            .find_map(|value| self.logins.find(value))
     }
 
     /// Ends the login that the request's cookie identifies, if any.
@@ -225,7 +235,7 @@ fn header(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
 fn is_local_page(target: &str) -> bool {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let is_page = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase());
-    path.strip_prefix('/').is_some_and(is_page) && query.bytes().all(|it| it.is_ascii_graphic())
+    path.strip_prefix('/').is_some_and(is_page) && query.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// Adds `Retry-After` to the response for a throttled client.
@@ -246,8 +256,7 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
     let is_same_site = header(headers, SEC_FETCH_SITE).is_none_or(|site| site == "same-origin");
     let host = header(headers, HOST).unwrap_or_default();
     let is_same_host = header(headers, ORIGIN).is_none_or(|origin| {
-        let origin = origin.split_once("://");
-        origin.is_some_and(|(_, origin)| origin == host)
+        origin.split_once("://").is_some_and(|(_, authority)| authority == host)
     });
     is_same_site && is_same_host
 }
@@ -257,9 +266,9 @@ fn referer_path(headers: &HeaderMap) -> Option<String> {
     let page: Uri = header(headers, REFERER)?.parse().ok()?;
     let is_same_host =
         page.authority().map(|authority| authority.as_str()) == header(headers, HOST);
-    let is_returnable = is_same_host && page.path() != "/login";
-    let path = page.path_and_query().filter(|_| is_returnable)?;
-    is_local_page(path.as_str()).then(|| path.as_str().to_owned())
+    let path = page.path_and_query()?.as_str();
+    let is_returnable = is_same_host && page.path() != "/login" && is_local_page(path);
+    is_returnable.then(|| path.to_owned())
 }
 
 impl FromRequestParts<Arc<Console>> for Session {
@@ -269,32 +278,32 @@ impl FromRequestParts<Arc<Console>> for Session {
         parts: &mut Parts,
         console: &Arc<Console>,
     ) -> Result<Self, Response> {
-        let peer = ConnectInfo::<SocketAddr>::from_request_parts(parts, console).await;
-        let ConnectInfo(peer) = peer.map_err(IntoResponse::into_response)?;
+        let ConnectInfo(peer) = ConnectInfo::<SocketAddr>::from_request_parts(parts, console)
+            .await
+            .map_err(IntoResponse::into_response)?;
 
         match console.auth.authenticate(&parts.headers, peer.ip()) {
-            Ok(session) => {
-                let referer = referer_path(&parts.headers);
-                return Ok(Session { referer, ..session });
-            }
+            Ok(session) => Ok(Session { referer: referer_path(&parts.headers), ..session }),
             Err(AuthError::Throttled) => {
                 let error = HttpError::new(StatusCode::TOO_MANY_REQUESTS, THROTTLED_MESSAGE);
-                return Err(with_retry_after(error.into_json()));
+                Err(with_retry_after(error.into_json()))
             }
-            Err(AuthError::Unauthenticated) => {}
+            Err(AuthError::Unauthenticated) => Err(demand_sign_in(parts)),
         }
+    }
+}
 
-        let target = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-        if target.starts_with("/api/") {
-            let reason = "authentication required: send `Authorization: Bearer TOKEN`";
-            return Err(HttpError::new(StatusCode::UNAUTHORIZED, reason).into_json());
-        }
-
-        if parts.method == Method::POST {
-            // Redirecting through the login page would lose the form body.
-            return Err(HttpError::new(StatusCode::FORBIDDEN, SIGNED_OUT_MESSAGE).into_response());
-        }
-        Err(Redirect::to(&url("/login", [("next", target)])).into_response())
+/// Answers a request without credentials. A browser is sent to the login page where possible.
+fn demand_sign_in(request: &Parts) -> Response {
+    let target = request.uri.path_and_query().map_or("/", |path| path.as_str());
+    if target.starts_with("/api/") {
+        let reason = "authentication required: send `Authorization: Bearer TOKEN`";
+        HttpError::new(StatusCode::UNAUTHORIZED, reason).into_json()
+    } else if request.method == Method::POST {
+        // Redirecting through the login page would lose the form body.
+        HttpError::new(StatusCode::FORBIDDEN, SIGNED_OUT_MESSAGE).into_response()
+    } else {
+        Redirect::to(&url("/login", [("next", target)])).into_response()
     }
 }
 
@@ -326,9 +335,10 @@ fn render_login(console: &Console, fields: &Fields, error: Option<(StatusCode, &
     };
 
     let status = error.map_or(StatusCode::OK, |(status, _)| status);
-    (status, layout(None, "/login", "Sign in", &body)).into_response()
+    (status, layout("Sign in", None, &body)).into_response()
 }
 
+/// Handles the sign-in form: checks the token, sets the cookie and redirects to the `next` page.
 pub(super) async fn login(
     State(console): State<Arc<Console>>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,

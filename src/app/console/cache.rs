@@ -40,8 +40,8 @@ impl<T> Cached<T> {
         let started = Instant::now();
         let value = Arc::new(load.await?);
 
-        let expires_at = Instant::now() + (started.elapsed() * TTL_FACTOR).clamp(MIN_TTL, MAX_TTL);
-        *entry = Some((value.clone(), expires_at));
+        let ttl = (started.elapsed() * TTL_FACTOR).clamp(MIN_TTL, MAX_TTL);
+        *entry = Some((value.clone(), Instant::now() + ttl));
         Ok(value)
     }
 

@@ -106,9 +106,10 @@ impl Axis {
         let largest = units.iter().rfind(|(unit, _)| peak > *unit);
         let (unit, suffix) = *largest.unwrap_or(&units[0]);
 
-        let mut steps =
-            (0..16).flat_map(|exponent| [1_i64, 2, 5].map(|it| it * 10_i64.pow(exponent)));
-        let step = steps.find(|step| step.saturating_mul(2 * unit) >= peak);
+        let step = (0..16)
+            .flat_map(|exponent| [1_i64, 2, 5].map(|digit| digit * 10_i64.pow(exponent)))
+            .find(|step| step.saturating_mul(2 * unit) >= peak);
+
         Self {
             step: step.unwrap_or(i64::MAX / 2),
             unit,
@@ -128,6 +129,7 @@ impl Axis {
     }
 }
 
+/// Renders one `series` of a sink as a bar for each of the last `minutes`.
 fn chart(sink: &str, stats: &SinkStats, series: Series, minutes: usize) -> Markup {
     let (class, title, total_name) = match series {
         Series::Delivered => ("delivered", "Deliveries per minute", "total"),
@@ -136,7 +138,7 @@ fn chart(sink: &str, stats: &SinkStats, series: Series, minutes: usize) -> Marku
     };
 
     let shown = &stats.minutes[stats.minutes.len() - minutes..];
-    let values: Vec<i64> = shown.iter().map(|it| series.value(it)).collect();
+    let values: Vec<i64> = shown.iter().map(|counts| series.value(counts)).collect();
     let peak = values.iter().copied().max().unwrap_or(0);
     let axis = Axis::new(series, peak);
     let width = values.len() * STEP;
@@ -160,18 +162,25 @@ fn chart(sink: &str, stats: &SinkStats, series: Series, minutes: usize) -> Marku
                 @for y in [0.0, HEIGHT / 2.0, HEIGHT] {
                     line x1="0" x2=(width) y1=(y) y2=(y) {}
                 }
-                @for (index, value) in values.iter().copied().enumerate() {
-                    @if value > 0 {
-                        @let height = axis.bar_height(value);
-                        rect x=(index * STEP + 1) y=(format!("{:.1}", HEIGHT - height)) width=(STEP - 2) height=(format!("{height:.1}")) {
-                            title { (series.format(value)) ", " (format_age(values.len() - 1 - index)) }
-                        }
-                    }
-                }
+                (bars(series, &values, &axis))
             }
             div.x-axis aria-hidden="true" {
                 span { (minutes) " min ago" }
                 span { "now" }
+            }
+        }
+    }
+}
+
+/// Renders a bar with a tooltip for each nonzero value. The last value is the current minute.
+fn bars(series: Series, values: &[i64], axis: &Axis) -> Markup {
+    html! {
+        @for (index, &value) in values.iter().enumerate() {
+            @if value > 0 {
+                @let height = axis.bar_height(value);
+                rect x=(index * STEP + 1) y=(format!("{:.1}", HEIGHT - height)) width=(STEP - 2) height=(format!("{height:.1}")) {
+                    title { (series.format(value)) ", " (format_age(values.len() - 1 - index)) }
+                }
             }
         }
     }

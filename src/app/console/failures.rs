@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
-    causes::render_issues,
+    issues::render_issues,
     form::{Fields, url},
     sinks::{resume_button, retry_form, sink_url},
     view::{View, badge, button, empty_state, error_cell, format_count, list, relative_time},
@@ -56,8 +56,7 @@ impl View for Failures {
         let failures = &self.0.failures;
         let health = &self.0.health;
         // These explain why an outbox's failures are missing.
-        let mut gaps = Vec::from_iter(&health.issues);
-        gaps.retain(|it| it.kind == IssueKind::Unobservable);
+        let gaps: Vec<_> = health.issues.iter().filter(|issue| issue.kind == IssueKind::Unobservable).collect();
 
         html! {
             @if !gaps.is_empty() { div.error { (render_issues(&gaps)) } }
@@ -71,6 +70,7 @@ impl View for Failures {
     }
 }
 
+/// Renders one group of failed deliveries, in the order of [`COLUMNS`].
 fn cells(group: &FailureSummary, health: &Report, session: &Session) -> Vec<Markup> {
     let stats = &group.reason;
     let (cause, evidence) = describe_likely_cause(group.likely_cause);
@@ -144,19 +144,25 @@ pub(super) fn describe_route(group: &FailureSummary) -> String {
 /// Renders the button for the safest remedy. None of them drops a delivery.
 pub(super) fn remedy(group: &FailureSummary, health: &Report, session: &Session) -> Markup {
     let name = &group.reason.sink;
-    let mut sinks = health.sinks.iter().map(|it| &it.status);
-    let pause = sinks.find_map(|it| it.paused.as_ref().filter(|_| it.sink == *name));
+    if group.likely_cause == LikelyCause::Row {
+        return button("/rows?state=unreadable", "View rows");
+    }
+    if !session.can_write && group.is_blocked {
+        return button(&sink_url(name), "View sink");
+    }
+    if !session.can_write || group.is_unregistered {
+        return button(&group_url("/rows", group, None), "View rows");
+    }
+    if group.reason.is_dead {
+        return button(&group_url("/review", group, Some("replay")), "Replay …");
+    }
+
+    let pause = health
+        .sinks
+        .iter()
+        .filter(|sink| sink.status.sink == *name)
+        .find_map(|sink| sink.status.paused.as_ref());
     match pause {
-        _ if group.likely_cause == LikelyCause::Row => {
-            button("/rows?state=unreadable", "View rows")
-        }
-        _ if !session.can_write && group.is_blocked => button(&sink_url(name), "View sink"),
-        _ if !session.can_write || group.is_unregistered => {
-            button(&group_url("/rows", group, None), "View rows")
-        }
-        _ if group.reason.is_dead => {
-            button(&group_url("/review", group, Some("replay")), "Replay …")
-        }
         Some(pause) => resume_button(name, pause),
         None if group.is_blocked => retry_form(name, session),
         None => button(&group_url("/review", group, Some("retry")), "Retry now …"),

@@ -15,14 +15,14 @@ pub(super) struct Fields(Vec<(String, String)>);
 
 impl Fields {
     pub(super) fn parse(input: &str) -> Self {
-        let fields = form_urlencoded::parse(input.as_bytes()).into_owned();
-        let non_empty = fields.filter(|(_, value)| !value.trim().is_empty());
-        Self(non_empty.collect())
+        let fields = form_urlencoded::parse(input.as_bytes())
+            .into_owned()
+            .filter(|(_, value)| !value.trim().is_empty());
+        Self(fields.collect())
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        let mut fields = self.iter();
-        fields.find_map(|(key, value)| (key == name).then_some(value))
+        self.iter().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
     pub(super) fn get_owned(&self, name: &str) -> Option<String> {
@@ -40,13 +40,11 @@ impl Fields {
     }
 
     pub(super) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        let fields = self.iter().filter(move |(key, _)| *key == name);
-        fields.map(|(_, value)| value)
+        self.iter().filter(move |(key, _)| *key == name).map(|(_, value)| value)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        let fields = self.0.iter();
-        fields.map(|(name, value)| (name.as_str(), value.trim()))
+        self.0.iter().map(|(name, value)| (name.as_str(), value.trim()))
     }
 
     /// Returns a copy in which `value` replaces all values of `name`.

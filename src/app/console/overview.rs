@@ -21,7 +21,7 @@ use crate::{
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
     error::Result,
-    health::{Report, SinkHealth, sink::is_truncated},
+    health::{Report, sink::{SinkStatus, is_truncated}},
     model::issue::{IssueKind, Severity, SinkState},
     util::text::plural,
 };
@@ -96,32 +96,30 @@ impl View for Overview {
     }
 }
 
+/// Renders the totals over all outboxes. A tile is highlighted while it has an issue.
 fn stat_tiles(status: &Status) -> Markup {
     let outboxes = &status.outboxes;
     let health = &status.health;
     let sinks = || health.sinks.iter().map(|sink| &sink.status);
     let has_issue = |kind| health.issues.iter().any(|issue| issue.kind == kind);
 
+    // An outbox that cannot be observed makes the total a lower bound.
     let unpublished = outboxes
         .iter()
-        .map(|it| (it.unpublished, it.unpublished_more))
+        .map(|outbox| (outbox.unpublished, outbox.unpublished_more))
         .chain([(0, has_issue(IssueKind::Unobservable))]);
     let oldest = outboxes
         .iter()
         .filter_map(|outbox| outbox.oldest_seconds)
         .max()
         .filter(|&seconds| seconds > 0);
-    let retrying = format_sum(sinks().map(|it| (it.retrying, it.retrying_more)));
+    let retrying = sinks().map(|sink| (sink.retrying, sink.retrying_more));
 
     let unregistered = status
         .unregistered_dead
         .iter()
         .map(|&count| (count, is_truncated(count)));
-    let dead = format_sum(
-        sinks()
-            .map(|it| (it.dead, it.dead_more))
-            .chain(unregistered),
-    );
+    let dead = sinks().map(|sink| (sink.dead, sink.dead_more)).chain(unregistered);
 
     let tile = |href: &str, name: &str, value: String, is_bad: bool| {
         html! {
@@ -133,29 +131,30 @@ fn stat_tiles(status: &Status) -> Markup {
         div.stat-tiles {
             (tile("/rows", "Unpublished rows", format_sum(unpublished), false))
             (tile("/rows", "Oldest unpublished", oldest.map_or_else(|| "-".into(), format_secs), has_issue(IssueKind::Lagging)))
-            (tile("/failures", "Retrying", retrying, has_issue(IssueKind::Retrying)))
-            (tile("/rows?state=dead", "Dead letters", dead, has_issue(IssueKind::DeadLetters)))
+            (tile("/failures", "Retrying", format_sum(retrying), has_issue(IssueKind::Retrying)))
+            (tile("/rows?state=dead", "Dead letters", format_sum(dead), has_issue(IssueKind::DeadLetters)))
         }
     }
 }
 
 /// Formats the sum of `counts`, each with whether it was truncated.
 fn format_sum(counts: impl Iterator<Item = (u64, bool)>) -> String {
-    let (sum, is_truncated) = counts.fold((0, false), |a, b| (a.0 + b.0, a.1 || b.1));
+    let (sum, is_truncated) = counts.fold((0, false), |(sum, any_more), (count, more)| (sum + count, any_more || more));
     format_count(sum, is_truncated)
 }
 
 /// Draws one arrow per sink, from the outboxes that feed it. Rates are recorded per sink.
 fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
-    let mut states = Vec::from_iter(health.sink_states());
+    // Sinks that need attention come first.
+    let mut states: Vec<_> = health.sink_states().into_iter().collect();
     states.sort_by_key(|(_, state)| *state == SinkState::Healthy);
 
     html! {
         @if states.is_empty() { (empty_state(sinks::NO_SINKS)) } @else {
             ul.flow {
                 @for (name, state) in states {
-                    @let sources: Vec<_> = health.sinks.iter().filter(|it| it.status.sink == name).collect();
-                    @let backlog = sources.iter().map(|it| (it.status.outstanding, it.status.outstanding_more));
+                    @let sources: Vec<_> = health.sinks.iter().map(|sink| &sink.status).filter(|status| status.sink == name).collect();
+                    @let backlog = sources.iter().map(|source| (source.outstanding, source.outstanding_more));
                     li data-sink=(name) {
                         div.sources { (render_sources(&sources)) }
                         div.arrow {
@@ -166,7 +165,7 @@ fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
                         }
                         a.node href=(sinks::sink_url(name)) {
                             strong { (name) }
-                            @if let Some(source) = sources.first().filter(|it| it.status.kind != name) { small { (source.status.kind) } }
+                            @if let Some(source) = sources.first().filter(|source| source.kind != name) { small { (source.kind) } }
                             (sinks::state_badge(state))
                         }
                     }
@@ -180,9 +179,9 @@ fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
 const MAX_SOURCES: usize = 6;
 
 /// Renders the outboxes of a sink, with the largest backlog first.
-fn render_sources(sources: &[&SinkHealth]) -> Markup {
-    let mut sources: Vec<_> = sources.iter().map(|it| &it.status).collect();
-    sources.sort_by_key(|it| std::cmp::Reverse(it.outstanding));
+fn render_sources(sources: &[&SinkStatus]) -> Markup {
+    let mut sources = sources.to_vec();
+    sources.sort_by_key(|source| std::cmp::Reverse(source.outstanding));
 
     html! {
         @if sources.is_empty() { small { "no outbox" } }
@@ -213,23 +212,32 @@ fn outbox_cells(outbox: &OutboxBacklog) -> Vec<Markup> {
         html! { (outbox.format_oldest().unwrap_or_else(|| "-".into())) },
         html! { a href=(rows_url("dead")) { (format_count(outbox.dead, outbox.dead_more)) } },
         html! { a href=(rows_url("delivered")) { (outbox.finished.map_or_else(|| "view".into(), |rows| format_count(rows, false))) } },
-        match (outbox.alive, outbox.instances) {
-            _ if outbox.is_incompatible => badge("warn", "incompatible version"),
-            (_, 0) => badge("bad", "none"),
-            (alive, total) if alive == total => html! { (alive) },
-            (alive, total) => badge("bad", &format!("{alive} of {total} alive")),
-        },
+        instances_cell(outbox),
     ]
+}
+
+fn instances_cell(outbox: &OutboxBacklog) -> Markup {
+    if outbox.is_incompatible {
+        badge("warn", "incompatible version")
+    } else if outbox.instances == 0 {
+        badge("bad", "none")
+    } else if outbox.alive == outbox.instances {
+        html! { (outbox.alive) }
+    } else {
+        badge("bad", &format!("{} of {} alive", outbox.alive, outbox.instances))
+    }
 }
 
 fn instance_cells(instance: &InstanceStatus) -> Vec<Markup> {
     vec![
         html! { (instance.sink) },
         html! { code { (instance.name.as_deref().unwrap_or("unassigned")) } },
-        match (&instance.name, instance.alive) {
-            (None, _) => html! { "-" },
-            (Some(_), true) => badge("good", "alive"),
-            (Some(_), false) => badge("bad", "unresponsive"),
+        if instance.name.is_none() {
+            html! { "-" }
+        } else if instance.alive {
+            badge("good", "alive")
+        } else {
+            badge("bad", "unresponsive")
         },
         html! { (instance.format_lanes()) },
         html! { (format_count(instance.unpublished, false)) },

@@ -7,8 +7,7 @@ use super::{
     Console,
     auth::Session,
     form::{Fields, url},
-    rows::row_key,
-    view::{View, badge, empty_state, relative_time, table},
+    view::{View, badge, button, empty_state, relative_time, row_key, table},
 };
 use crate::{
     admin::{
@@ -34,8 +33,7 @@ impl View for Row {
     const PAGE: &str = "/rows";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
-        let id = fields.get_owned("id");
-        let id = id.ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
+        let id = fields.get_owned("id").ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes().await?;
         let rows = row_details(outboxes.operator(), &id).await?;
 
@@ -63,10 +61,11 @@ impl View for Row {
                 (render_summary(row))
                 @if row.problem.is_some() && session.can_write {
                     @let fields = [("action", "discard"), ("state", "unreadable"), ("id", &self.id), ("outbox", row.outbox.selector())];
-                    div.actions { a.button href=(url("/review", fields)) { "Discard row …" } }
+                    div.actions { (button(&url("/review", fields), "Discard row …")) }
                 }
                 h2 { "Deliveries" }
-                (table(&["Sink", if row.name.is_some() { "Event" } else { "Label" }, "State", "Time", "Details", ""], row.routes.iter().map(|(delivery, _)| delivery_cells(delivery, self.actions(row, delivery, session)))))
+                @let columns = ["Sink", if row.name.is_some() { "Event" } else { "Label" }, "State", "Time", "Details", ""];
+                (table(&columns, row.routes.iter().map(|(delivery, _)| delivery_cells(delivery, self.actions(row, delivery, session)))))
                 @if self.show_payloads {
                     (render_event(row))
                 } @else {
@@ -81,6 +80,10 @@ impl Row {
     /// Renders the buttons for a delivery. Each asks for confirmation, except for the replay of a
     /// row that is not keyed, which needs no warning about order.
     fn actions(&self, row: &RowDetails, delivery: &Delivery, session: &Session) -> Markup {
+        if !session.can_write {
+            return html! {};
+        }
+
         let label_param = if row.name.is_some() { "event" } else { "label" };
         let fields = |action, state| {
             [
@@ -93,13 +96,11 @@ impl Row {
             ]
         };
 
-        let review = |text: &str, action, state| {
-            html! { a.button href=(url("/review", fields(action, state))) { (text) " …" } }
-        };
+        let review = |text, action, state| button(&url("/review", fields(action, state)), text);
         let replay = |state| {
             html! {
                 @if row.is_keyed {
-                    (review("Replay", "replay", state))
+                    (review("Replay …", "replay", state))
                 } @else {
                     form method="post" action="/actions" {
                         (session.action_inputs(fields("replay", state)))
@@ -108,17 +109,16 @@ impl Row {
                 }
             }
         };
-        let discard = |state| review("Discard", "discard", state);
+        let discard = |state| review("Discard …", "discard", state);
 
         let buttons = match delivery.state {
-            _ if !session.can_write => return html! {},
             DeliveryState::Dead => html! { (replay("dead")) (discard("dead")) },
             DeliveryState::Skipped if delivery.skipped_at.is_some() => html! {
                 (replay("skipped"))
-                @if SkipCause::DROPPED.iter().any(|it| delivery.skip_reason == Some(it.as_str())) { (discard("skipped")) }
+                @if SkipCause::DROPPED.iter().any(|cause| delivery.skip_reason == Some(cause.as_str())) { (discard("skipped")) }
             },
             DeliveryState::Outstanding => discard("outstanding"),
-            DeliveryState::Delivered => review("Resend", "replay", "delivered"),
+            DeliveryState::Delivered => review("Resend …", "replay", "delivered"),
             DeliveryState::Skipped | DeliveryState::Scheduled => return html! {},
         };
         html! { div.inline-form { (buttons) } }

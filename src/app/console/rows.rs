@@ -10,7 +10,7 @@ use super::{
     auth::Session,
     form::{Fields, hidden_inputs, url},
     search::Search,
-    view::{View, badge, empty_state, error_cell, format_count, list, relative_time},
+    view::{View, badge, button, empty_state, error_cell, event_name, format_count, list, relative_time, row_key, row_link},
 };
 use crate::{
     admin::{
@@ -42,8 +42,6 @@ pub(super) struct Rows {
     search: Search,
     page: Page,
 }
-
-const SHORT_ID_CHARS: usize = 8;
 
 const ROW_COLUMNS: [&str; 6] = ["Row", "Event", "Key", "Outbox", "State", "Undelivered"];
 
@@ -108,16 +106,11 @@ impl View for Rows {
 /// Returns the zero-based page index. A page beyond [`MAX_PAGES`] is an error, because API clients
 /// would mistake an empty page for the end of the results.
 fn parse_page(fields: &Fields) -> Result<usize> {
-    let parse = |text: &str| {
-        let number = text
-            .parse()
-            .ok()
-            .filter(|number| (1..=MAX_PAGES).contains(number));
-        number.ok_or_else(|| {
-            format!(
+    let parse = |text: &str| match text.parse() {
+        Ok(page @ 1..=MAX_PAGES) => Ok(page),
+        _ => Err(format!(
                 "expected 1 to {MAX_PAGES}; for more rows, narrow the search or run `toa-outbox list --limit 0`"
-            )
-        })
+        )),
     };
     Ok(fields.parse_field("page", parse)?.unwrap_or(1) - 1)
 }
@@ -126,8 +119,9 @@ fn parse_page(fields: &Fields) -> Result<usize> {
 fn list_filter(search: &Search, fields: &Fields) -> Filter {
     let mut filter = search.filter().clone();
     filter.is_bounded = fields.get("scan") != Some("all");
-    filter.newest = match filter.state() {
-        _ if filter.key.is_some() => false,
+
+    // Queues, and the rows of one key, are listed in the order of delivery.
+    filter.newest = filter.key.is_none() && match filter.state() {
         StateFilter::Outstanding | StateFilter::Retrying => filter.condition.is_some(),
         StateFilter::Scheduled => false,
         _ => true,
@@ -135,7 +129,8 @@ fn list_filter(search: &Search, fields: &Fields) -> Filter {
 
     // No action applies to the list of delivered rows.
     if filter.state() == StateFilter::Delivered {
-        (filter.sink, filter.reason) = (None, None);
+        filter.sink = None;
+        filter.reason = None;
     }
     filter
 }
@@ -145,23 +140,19 @@ impl Rows {
         self.search.filter().state()
     }
 
+    /// Renders the search form, filled in with the current search. Rarely used fields appear only
+    /// if a link has set them.
     fn search_form(&self) -> Markup {
-        let param = |name: &'static str| self.params.get(name);
-        let outboxes = self
-            .outboxes
-            .handles
-            .iter()
-            .map(|outbox| self.outboxes.names.get(outbox.name()));
-        let outboxes = Vec::from_iter(outboxes.map(|name| (name.to_string(), name)));
-        let outboxes = outboxes
-            .iter()
-            .map(|(text, name)| (name.selector(), &**text));
-        let sinks = self.sinks.iter().map(|name| (&**name, &**name));
-        let states = StateFilter::VALUES
-            .map(StateFilter::as_str)
-            .map(|name| (name, name[..1].to_uppercase() + &name[1..]))
-            .iter()
-            .map(|(name, title)| (*name, title.as_str()));
+        let param = |name| self.params.get(name);
+        let states = StateFilter::VALUES.map(|state| {
+            let name = state.as_str();
+            (name.to_owned(), name[..1].to_uppercase() + &name[1..])
+        });
+        let outboxes = self.outboxes.handles.iter().map(|outbox| {
+            let name = self.outboxes.names.get(outbox.name());
+            (name.selector().to_owned(), name.to_string())
+        });
+        let sinks = self.sinks.iter().map(|name| (name.clone(), name.clone()));
 
         html! {
             form.search action="/rows" {
@@ -191,18 +182,19 @@ impl Rows {
         }
     }
 
-    fn dropdown<'a>(
+    /// Renders a `<select>` whose `options` are pairs of a value and a text.
+    fn dropdown(
         &self,
         name: &str,
         placeholder: Option<&str>,
-        values: impl Iterator<Item = (&'a str, &'a str)>,
+        options: impl IntoIterator<Item = (String, String)>,
     ) -> Markup {
         let current = self.search.params().get(name);
         html! {
             select name=(name) {
                 @if let Some(placeholder) = placeholder { option value="" { (placeholder) } }
-                @for (value, text) in values {
-                    option value=(value) selected[current == Some(value)] { (text) }
+                @for (value, text) in options {
+                    option value=(value) selected[current == Some(&value)] { (text) }
                 }
             }
         }
@@ -215,7 +207,7 @@ impl Rows {
             StateFilter::Retrying => ("retry", "Retry all matching …"),
             _ => return html! {},
         };
-        html! { div.actions { a.button href=(self.search.review_url(action)) { (text) } } }
+        html! { div.actions { (button(&self.search.review_url(action), text)) } }
     }
 
     fn scan_limit(&self) -> Markup {
@@ -252,19 +244,20 @@ impl Rows {
     }
 
     fn pagination(&self) -> Markup {
-        let index = self.page_index;
-        let is_last = self.page_index + 1 == MAX_PAGES;
+        let current = self.page_index + 1;
+        let is_last = current == MAX_PAGES;
         let page_url = |page: usize| self.params.with("page", &page.to_string()).url("/rows");
 
         html! {
             nav.pagination aria-label="Pagination" {
-                @if index > 0 { a href=(page_url(index)) rel="prev" { "Previous" } }
-                @if self.page.has_more && !is_last { a href=(page_url(index + 2)) rel="next" { "Next" } }
+                @if current > 1 { a href=(page_url(current - 1)) rel="prev" { "Previous" } }
+                @if self.page.has_more && !is_last { a href=(page_url(current + 1)) rel="next" { "Next" } }
             }
             @if self.page.has_more && is_last { (empty_state("More rows match. Narrow the search to see them.")) }
         }
     }
 
+    /// Renders one line per dead letter, inside a form that replays or discards a selection.
     fn render_dead(&self, session: &Session) -> Markup {
         // The checkboxes replace any selection in the URL.
         let params = self
@@ -273,31 +266,9 @@ impl Rows {
             .iter()
             .filter(|(name, _)| *name != "dead_letter");
 
-        let cells = |item: &RowMatch, dead: &DeadDelivery| {
-            let id = &item.row.id;
-            let route = item.row.display_route(&dead.route);
-            let key = format!("{}|{id}|{route}", item.outbox);
-            vec![
-                html! {
-                    @if session.can_write {
-                        input type="checkbox" name="dead_letter" value=(key)
-                            aria-label={ "Select " (id) " to " (route) };
-                        " "
-                    }
-                    (row_link(id))
-                },
-                event_name(item.row.name.as_deref()),
-                key_cell(&item.row),
-                html! { (item.component) },
-                html! { (route) },
-                html! { (relative_time(dead.at)) " " small { (plural(dead.attempt.attempts, "attempt")) } },
-                error_cell(&dead.error),
-            ]
-        };
-
         let rows = self.page.rows.iter().flat_map(|item| {
             let dead_letters = self.search.filter().dead_deliveries(item);
-            dead_letters.map(move |dead| cells(item, dead))
+            dead_letters.map(move |dead| dead_letter_cells(item, dead, session))
         });
         let listing = list(&DEAD_COLUMNS, rows);
 
@@ -311,8 +282,8 @@ impl Rows {
                     div.actions {
                         button name="action" value="replay" { "Replay selected …" }
                         button name="action" value="discard" { "Discard selected …" }
-                        a.button href=(self.search.review_url("replay")) { "Replay all matching …" }
-                        a.button href=(self.search.review_url("discard")) { "Discard all matching …" }
+                        (button(&self.search.review_url("replay"), "Replay all matching …"))
+                        (button(&self.search.review_url("discard"), "Discard all matching …"))
                     }
                     (listing)
                 }
@@ -324,32 +295,27 @@ impl Rows {
     }
 }
 
-/// Links to a row. Shows only the end of a long id, since UUIDv7s and `ObjectId`s start with a time.
-pub(super) fn row_link(row: &str) -> Markup {
-    let tail = row.char_indices().nth_back(SHORT_ID_CHARS - 1);
-    html! {
-        a.id href=(url("/row", [("id", row)])) title=(row) {
-            @match tail.filter(|(start, _)| *start > SHORT_ID_CHARS) {
-                Some((start, _)) => { "…" (row[start..]) },
-                None => (row),
+/// Renders one dead letter, in the order of [`DEAD_COLUMNS`].
+fn dead_letter_cells(item: &RowMatch, dead: &DeadDelivery, session: &Session) -> Vec<Markup> {
+    let id = &item.row.id;
+    let route = item.row.display_route(&dead.route);
+
+    vec![
+        html! {
+            @if session.can_write {
+                input type="checkbox" name="dead_letter" value={ (item.outbox) "|" (id) "|" (route) }
+                    aria-label={ "Select " (id) " to " (route) };
+                " "
             }
-        }
-    }
-}
-
-/// Only named events have a name.
-pub(super) fn event_name(name: Option<&str>) -> Markup {
-    html! { (name.unwrap_or("entity change")) }
-}
-
-/// Links a key to all of its rows.
-pub(super) fn row_key(key: Option<&str>) -> Markup {
-    html! {
-        @match key {
-            Some(key) => a.id href=(url("/rows", [("state", "all"), ("key", key)])) { (key) },
-            None => "-",
-        }
-    }
+            (row_link(id))
+        },
+        event_name(item.row.name.as_deref()),
+        key_cell(&item.row),
+        html! { (item.component) },
+        html! { (route) },
+        html! { (relative_time(dead.at)) " " small { (plural(dead.attempt.attempts, "attempt")) } },
+        error_cell(&dead.error),
+    ]
 }
 
 fn key_cell(row: &RowSummary) -> Markup {
@@ -359,33 +325,43 @@ fn key_cell(row: &RowSummary) -> Markup {
     }
 }
 
-fn cells(item: &RowMatch) -> Vec<Markup> {
+fn state_cell(item: &RowMatch) -> Markup {
     let row = &item.row;
-    let state = match (row.published_at, row.due()) {
-        (Some(at), _) => {
-            let state = match item.final_state() {
-                FinalState::Delivered => badge("good", "delivered"),
-                FinalState::Skipped => badge("plain", "skipped"),
-                FinalState::Finished => badge("plain", "finished"),
-            };
-            html! { (state) " " (relative_time(at)) }
-        }
-        (None, _) if item.problem.is_some() && row.dead.is_empty() => badge("bad", "unreadable"),
-        (None, _) if row.is_published && row.dead.is_empty() => badge("plain", "skipped"),
-        (None, _) if row.is_published => badge("bad", "dead"),
-        (None, Some(due)) if row.scheduled_for().is_some() => {
+    if let Some(at) = row.published_at {
+        let state = match item.final_state() {
+            FinalState::Delivered => badge("good", "delivered"),
+            FinalState::Skipped => badge("plain", "skipped"),
+            FinalState::Finished => badge("plain", "finished"),
+        };
+        return html! { (state) " " (relative_time(at)) };
+    }
+
+    if item.problem.is_some() && row.dead.is_empty() {
+        return badge("bad", "unreadable");
+    }
+    if row.is_published {
+        return if row.dead.is_empty() { badge("plain", "skipped") } else { badge("bad", "dead") };
+    }
+
+    match row.due() {
+        Some(due) if row.scheduled_for().is_some() => {
             html! { (badge("plain", "scheduled")) " " (relative_time(due)) }
         }
-        (None, Some(Date(PARKED))) => html! { "waiting" },
-        (None, Some(due)) => html! { "due " (relative_time(due)) },
-        (None, None) => badge("bad", "unreadable"),
-    };
+        Some(Date(PARKED)) => html! { "waiting" },
+        Some(due) => html! { "due " (relative_time(due)) },
+        None => badge("bad", "unreadable"),
+    }
+}
+
+/// Renders one row, in the order of [`ROW_COLUMNS`].
+fn cells(item: &RowMatch) -> Vec<Markup> {
+    let row = &item.row;
     vec![
         row_link(&row.id),
         event_name(row.name.as_deref()),
         key_cell(row),
         html! { (item.component) },
-        state,
+        state_cell(item),
         html! {
             span.reason title=(describe_undelivered(item, str::to_owned)) {
                 (describe_undelivered(item, cause::brief))
@@ -397,16 +373,24 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
 /// Lists the deliveries that a row has not made, with each error passed through `format`.
 fn describe_undelivered(item: &RowMatch, format: fn(&str) -> String) -> String {
     let row = &item.row;
-    let mut parts = Vec::from_iter(item.problem.clone());
-    parts.extend(row.outstanding.is_none().then(|| "all sinks".into()));
+    let mut parts: Vec<_> = item.problem.iter().cloned().collect();
+    if row.outstanding.is_none() {
+        parts.push("all sinks".into());
+    }
+
     for (is_dead, route, error) in row.unfinished() {
         let state = if is_dead { " (dead)" } else { "" };
-        let waiting = row.is_parked(route).then(|| WAITING_FOR_KEY.into());
         let mut part = vec![format!("{}{state}", route.sink)];
-        part.extend(waiting.into_iter().chain(error.map(format)));
+        if row.is_parked(route) {
+            part.push(WAITING_FOR_KEY.into());
+        }
+        part.extend(error.map(format));
         parts.push(part.join(": "));
     }
-    let skipped = row.skipped.iter();
-    parts.extend(skipped.map(|it| format!("{} (skipped): {}", it.route.sink, it.cause.as_str())));
+
+    for skip in &row.skipped {
+        parts.push(format!("{} (skipped): {}", skip.route.sink, skip.cause.as_str()));
+    }
+
     parts.join("; ")
 }

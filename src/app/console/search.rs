@@ -9,7 +9,7 @@ use super::{
     Console,
     auth::Session,
     form::{Fields, url},
-    view::HttpError,
+    response::HttpError,
 };
 use crate::{
     admin::{Date, OutboxHandle, invalid_arg},
@@ -59,9 +59,8 @@ impl Search {
     ///
     /// Fails if a parameter is invalid or not allowed. Ignoring it would widen an action.
     pub(super) fn parse(fields: &Fields, default_state: &str, show_payloads: bool) -> Result<Self> {
-        let mut payload_params = PAYLOAD_PARAMS.into_iter();
-        if !show_payloads && let Some(name) = payload_params.find(|name| fields.get(name).is_some())
-        {
+        let payload_param = PAYLOAD_PARAMS.into_iter().find(|name| fields.get(name).is_some());
+        if !show_payloads && let Some(name) = payload_param {
             let problem = "keys and event fields cannot be searched because console_payloads is disabled; use `toa-outbox list`";
             return Err(invalid_arg(name, "", problem));
         }
@@ -71,9 +70,10 @@ impl Search {
 
         let older_than = fields.parse_field("older_than", parse::timestamp)?;
         let until = fields.parse_field("until", parse::timestamp)?;
-        if let Some(until) = older_than.into_iter().chain(until).min() {
-            params = params.with("until", &until.to_string());
+        if let Some(earliest) = [older_than, until].into_iter().flatten().min() {
+            params = params.with("until", &earliest.to_string());
         }
+
         Self::from_params(params)
     }
 
@@ -96,14 +96,9 @@ impl Search {
         Ok(self)
     }
 
+    /// Derives the filter from `params`, which have no relative time.
     fn from_params(params: Fields) -> Result<Self> {
-        let state = params.parse_field("state", |text| {
-            let state = StateFilter::VALUES
-                .into_iter()
-                .find(|it| it.as_str() == text);
-            let names = StateFilter::VALUES.map(StateFilter::as_str).join(", ");
-            state.ok_or_else(|| format!("expected {names}"))
-        })?;
+        let state = params.parse_field("state", parse_state)?;
 
         let condition = match (params.get("field"), params.get("value")) {
             (Some(name), Some(value)) => {
@@ -116,7 +111,7 @@ impl Search {
             }
         };
 
-        let dead_letters = Vec::from_iter(params.get_all("dead_letter").map(parse_dead_letter));
+        let dead_letters: Vec<_> = params.get_all("dead_letter").map(parse_dead_letter).collect();
         let selected = dead_letters.iter().map(|(_, row, _)| row.clone());
         let ids = params.get_all("id").map(str::to_owned).chain(selected);
         let labels = params.get_all("event").chain(params.get_all("label"));
@@ -164,21 +159,17 @@ impl Search {
 
     /// Returns `true` if the search selects by more than state and time.
     pub(super) fn is_specific(&self) -> bool {
-        let mut params = self.params.iter();
-        params.any(|(name, _)| !matches!(name, "state" | "until"))
+        self.params.iter().any(|(name, _)| !matches!(name, "state" | "until"))
     }
 
     /// Returns the URL of the page that confirms `action` for all matching rows.
     pub(super) fn review_url(&self, action: &str) -> String {
-        let params = self.params.with("action", action).with("all", "1");
-        params.url("/review")
+        self.params.with("action", action).with("all", "1").url("/review")
     }
 
     /// Describes every parameter except the state, for the audit log and the confirmation page.
     pub(super) fn describe(&self) -> Vec<String> {
-        let dead_letters = &self.filter.dead_letters;
-        let ids = &self.filter.ids;
-        let rows = match (dead_letters.as_slice(), ids.as_slice()) {
+        let rows = match (self.filter.dead_letters.as_slice(), self.filter.ids.as_slice()) {
             ([], []) => None,
             ([], [id]) => Some(format!("row {id}")),
             ([], ids) => Some(format!("{} rows", ids.len())),
@@ -193,6 +184,14 @@ impl Search {
             .map(|(name, value)| format!("{name} {value}"));
         rows.into_iter().chain(others).collect()
     }
+}
+
+fn parse_state(text: &str) -> Result<StateFilter, String> {
+    let names = StateFilter::VALUES.map(StateFilter::as_str).join(", ");
+    StateFilter::VALUES
+        .into_iter()
+        .find(|state| state.as_str() == text)
+        .ok_or_else(|| format!("expected {names}"))
 }
 
 /// Parses `<outbox>|<row>|<sink>/<label>`. Malformed input matches no dead letter.

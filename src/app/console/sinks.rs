@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
-    causes::fold_issues,
+    issues::fold_issues,
     form::{Fields, url},
     view::{View, badge, button, empty_state, format_count, relative_time, table},
 };
@@ -16,10 +16,7 @@ use crate::{
     admin::status::Status,
     error::Result,
     health::{SinkHealth, UnboundSink},
-    model::{
-        issue::{Issue, SinkState},
-        pause::Pause,
-    },
+    model::{issue::SinkState, pause::Pause},
     util::clock::{format_millis, format_secs},
 };
 
@@ -43,23 +40,13 @@ impl View for Sinks {
         json!(self.0.health.sinks)
     }
 
+    /// Renders a card for each sink, with its controls, its outboxes and its issues.
     fn render(&self, session: &Session) -> Markup {
-        let mut by_name: BTreeMap<&str, Vec<&SinkHealth>> = BTreeMap::new();
         let health = &self.0.health;
+        let mut by_name: BTreeMap<&str, Vec<&SinkHealth>> = BTreeMap::new();
         for sink in &health.sinks {
             by_name.entry(&sink.status.sink).or_default().push(sink);
         }
-        let issues_of = |name: &str| {
-            let outboxes = by_name.get(name).into_iter().flatten();
-            let outboxes =
-                Vec::from_iter(outboxes.map(|it| Some(&*it.status.outbox)).chain([None]));
-            let affects = |issue: &&Issue| outboxes.iter().any(|it| issue.affects(name, *it));
-            fold_issues(
-                name,
-                "issue",
-                &Vec::from_iter(health.issues.iter().filter(affects)),
-            )
-        };
 
         html! {
             @if by_name.is_empty() && health.unbound.is_empty() {
@@ -73,17 +60,30 @@ impl View for Sinks {
                         None => (running_forms(name, session)),
                     }
                     (table(&COLUMNS, sinks.iter().copied().map(cells)))
-                    (issues_of(name))
+                    (self.render_issues(name, sinks))
                 }
             }
             @for sink in &health.unbound {
                 section.card id={ "sink-" (sink.sink) } {
                     h2 { (sink.sink) }
                     (table(&COLUMNS, [unbound_cells(sink)]))
-                    (issues_of(&sink.sink))
+                    (self.render_issues(&sink.sink, &[]))
                 }
             }
         }
+    }
+}
+
+impl Sinks {
+    /// Renders the issues that affect the sink `name` as a whole, or in one of its `outboxes`.
+    fn render_issues(&self, name: &str, outboxes: &[&SinkHealth]) -> Markup {
+        let issues: Vec<_> = self.0.health.issues.iter()
+            .filter(|issue| {
+                issue.affects(name, None)
+                    || outboxes.iter().any(|sink| issue.affects(name, Some(&sink.status.outbox)))
+            })
+            .collect();
+        fold_issues(name, "issue", &issues)
     }
 }
 

@@ -1,35 +1,28 @@
-//! The [`View`] trait, the page layout and shared HTML helpers.
+//! The [`View`] trait, the navigation and shared HTML helpers.
 
 use std::sync::Arc;
 
 use axum::{
     Router,
     extract::State,
-    http::{
-        StatusCode,
-        header::{
-            CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY,
-            X_CONTENT_TYPE_OPTIONS,
-        },
-    },
-    response::{Html, IntoResponse, Response},
+    http::StatusCode,
+    response::Response,
     routing::get,
 };
-use maud::{DOCTYPE, Markup, html};
-use serde_json::{Value, json};
+use maud::{Markup, html};
+use serde_json::Value;
 
-use super::{Console, auth::Session, form::Fields};
+use super::{Console, auth::Session, form::{Fields, url}, response::{HttpError, json_response, layout}};
 use crate::{
     admin::Date,
-    error::{Error, Result},
+    error::Result,
     model::row::now_millis,
     store::inspect::cause,
     util::clock::format_millis,
 };
 
-/// Allows same-origin resources only, and forbids framing and inline scripts or styles.
-const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
-                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+/// The number of characters that [`row_link`] keeps of a long id.
+const SHORT_ID_CHARS: usize = 8;
 
 /// Navigation entries, as path and title.
 const PAGES: [(&str, &str); 5] = [
@@ -100,67 +93,20 @@ pub(super) async fn page_handler<V: View>(
     let body = html! {
         div data-refresh=[view.refresh_secs()] { (view.heading()) (view.render(&session)) }
     };
-    Ok(layout(Some(&session), V::PAGE, &view.title(), &body))
+    Ok(layout(&view.title(), Some(navigation(&session, V::PAGE)), &body))
 }
 
-pub(super) fn json_response(value: &Value) -> Response {
-    let headers = [
-        (CONTENT_TYPE, "application/json"),
-        (CACHE_CONTROL, "no-store"),
-    ];
-    (headers, format!("{value}\n")).into_response()
-}
-
-/// Wraps `body` in a full page. Navigation is omitted without a session.
-pub(super) fn layout(
-    session: Option<&Session>,
-    current_path: &str,
-    title: &str,
-    body: &Markup,
-) -> Response {
-    let page = html! {
-        (DOCTYPE)
-        html lang="en" {
-            head {
-                meta charset="utf-8";
-                meta name="viewport" content="width=device-width, initial-scale=1";
-                title { (title) " · toa-outbox" }
-                link rel="stylesheet" href="/style.css";
-                link rel="icon" href="/icon.svg";
-                script src="/script.js" defer {}
-            }
-            body {
-                a.skip-link href="#main" { "Skip to content" }
-                header {
-                    a.brand href="/" { "toa-outbox" }
-                    @if let Some(session) = session {
-                        nav aria-label="Pages" {
-                            @for (path, name) in PAGES {
-                                a href=(path) aria-current=[(path == current_path).then_some("page")] { (name) }
-                            }
-                        }
-                        form.row-search action="/search" role="search" {
-                            input type="search" name="q" placeholder="Row id or key" aria-label="Find rows by id or key" required;
-                        }
-                        (user_menu(session))
-                    }
-                }
-                main id="main" { (body) }
+/// Renders the links to the pages, the search box and the user menu.
+fn navigation(session: &Session, current_path: &str) -> Markup {
+    html! {
+        nav aria-label="Pages" {
+            @for (path, name) in PAGES {
+                a href=(path) aria-current=[(path == current_path).then_some("page")] { (name) }
             }
         }
-    };
-
-    let headers = [
-        (CACHE_CONTROL, "no-store"),
-        (CONTENT_SECURITY_POLICY, CSP),
-        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (REFERRER_POLICY, "same-origin"),
-    ];
-    (headers, Html(page.into_string())).into_response()
-}
-
-fn user_menu(session: &Session) -> Markup {
-    html! {
+        form.row-search action="/search" role="search" {
+            input type="search" name="q" placeholder="Row id or key" aria-label="Find rows by id or key" required;
+        }
         @match &session.name {
             Some(name) => form.user-menu method="post" action="/logout" {
                 span title=(if session.can_write { "Read and write access" } else { "Read-only access" }) { (name) }
@@ -168,52 +114,6 @@ fn user_menu(session: &Session) -> Markup {
             },
             None => a.user-menu href="/login" { "Sign in" },
         }
-    }
-}
-
-pub(super) struct HttpError {
-    status: StatusCode,
-    reason: String,
-}
-
-impl HttpError {
-    pub(super) fn new(status: StatusCode, reason: impl Into<String>) -> Self {
-        Self {
-            status,
-            reason: reason.into(),
-        }
-    }
-
-    pub(super) fn into_json(self) -> Response {
-        (self.status, json_response(&json!({ "error": self.reason }))).into_response()
-    }
-}
-
-impl From<Error> for HttpError {
-    fn from(error: Error) -> Self {
-        let status = match &error {
-            Error::Setting { .. } => StatusCode::BAD_REQUEST,
-            Error::ActionFailed(_) => StatusCode::CONFLICT,
-            _ => StatusCode::BAD_GATEWAY,
-        };
-        Self::new(status, error.to_string())
-    }
-}
-
-impl IntoResponse for HttpError {
-    fn into_response(self) -> Response {
-        let title = match self.status {
-            StatusCode::BAD_GATEWAY => "Database error",
-            StatusCode::FORBIDDEN => "Access denied",
-            _ => "Request failed",
-        };
-        let body = html! {
-            h1 { (title) }
-            p.error role="alert" { (self.reason) }
-            @if self.status == StatusCode::FORBIDDEN { p { a href="/login" { "Sign in" } } }
-            p { a href="/" { "Back to overview" } }
-        };
-        (self.status, layout(None, "", title, &body)).into_response()
     }
 }
 
@@ -248,6 +148,35 @@ pub(super) fn list(columns: &[&str], rows: impl IntoIterator<Item = Vec<Markup>>
 /// Renders the gist of `error` for a [`list`], with the whole text as a tooltip.
 pub(super) fn error_cell(error: &str) -> Markup {
     html! { span.reason title=(error) { (cause::brief(error)) } }
+}
+
+/// Links to a row. Shows only the end of a long id, since UUIDv7s and `ObjectId`s start with a
+/// time.
+pub(super) fn row_link(row: &str) -> Markup {
+    let tail = row.char_indices().nth_back(SHORT_ID_CHARS - 1);
+    html! {
+        a.id href=(url("/row", [("id", row)])) title=(row) {
+            @match tail {
+                Some((start, _)) if start > SHORT_ID_CHARS => { "…" (row[start..]) },
+                _ => (row),
+            }
+        }
+    }
+}
+
+/// Only named events have a name.
+pub(super) fn event_name(name: Option<&str>) -> Markup {
+    html! { (name.unwrap_or("entity change")) }
+}
+
+/// Links a key to all of its rows.
+pub(super) fn row_key(key: Option<&str>) -> Markup {
+    html! {
+        @match key {
+            Some(key) => a.id href=(url("/rows", [("state", "all"), ("key", key)])) { (key) },
+            None => "-",
+        }
+    }
 }
 
 pub(super) fn button(href: &str, text: &str) -> Markup {

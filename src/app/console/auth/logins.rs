@@ -67,9 +67,7 @@ impl Logins {
 
     /// Returns the active login that `cookie` identifies.
     pub(super) fn find(&self, cookie: &str) -> Option<Arc<Login>> {
-        let logins = lock(&self.0);
-        let mut active = logins.iter().filter(|login| login.is_active());
-        active.find(|login| login.cookie.matches(cookie)).cloned()
+        lock(&self.0).iter().find(|login| login.is_active() && login.cookie.matches(cookie)).cloned()
     }
 }
 
@@ -99,7 +97,9 @@ mod tests {
     #[test]
     fn logins_are_bounded_per_token() {
         let logins = Logins::default();
-        let [anna, oldest] = ["anna", "screen"].map(|name| logins.start(&token(name)));
+        let anna = logins.start(&token("anna"));
+        let oldest = logins.start(&token("screen"));
+
         for _ in 0..2 * MAX_PER_TOKEN {
             logins.start(&token("screen"));
         }

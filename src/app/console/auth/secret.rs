@@ -20,7 +20,8 @@ impl Secret {
 
     /// Compares in constant time. Hashing both sides first also hides the secret's length.
     pub(super) fn matches(&self, candidate: &str) -> bool {
-        let [ours, theirs] = [self.expose(), candidate].map(|it| digest(&SHA256, it.as_bytes()));
+        let ours = digest(&SHA256, self.expose().as_bytes());
+        let theirs = digest(&SHA256, candidate.as_bytes());
         ours.as_ref().ct_eq(theirs.as_ref()).into()
     }
 

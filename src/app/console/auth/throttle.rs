@@ -47,6 +47,7 @@ impl Throttle {
         self.failures.entry(key).or_default().insert(hash)
     }
 
+    /// Returns the key under which the failures of `client` count.
     fn key(&self, client: IpAddr) -> Option<IpAddr> {
         let network = match client.to_canonical() {
             // One host usually controls a whole /64.
