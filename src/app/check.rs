@@ -65,8 +65,10 @@ pub(crate) async fn inspect(
         wording: database.capabilities().wording,
         result,
     }];
+
     if inspection.is_reachable {
         inspection.load(database, config, only, &mut probes).await?;
+
         if !config.settings.defer
             && !inspection.is_service(config)
             && let NewRows::Stream(source) = database.capabilities().new_rows
@@ -75,18 +77,22 @@ pub(crate) async fn inspect(
             probes.push(Probe::NoStream(error));
         }
     }
+
     for outbox in &inspection.outboxes {
         let probe = inspection.probe_outbox(database, config, outbox).await;
         probes.push(Probe::Outbox(Box::new(probe)));
     }
+
     for sink in &config.sinks {
         let nodes = sink.target.nodes().await?;
         let findings = inspection.check_sink(database, sink, &nodes).await?;
         let sink = sink.name.clone();
         probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
     }
+
     let missing = config.probe_missing_broker(&inspection.outboxes, &inspection.registry);
     probes.extend(missing.await?);
+
     inspection.observed.probes.append(&mut probes);
     Ok(inspection)
 }
@@ -108,6 +114,7 @@ impl Inspection {
                 return Ok(());
             }
         };
+
         let membership = MembershipSnapshot::load(database)
             .await
             .map_err(|error| fail(database.groups_name(), error));
@@ -122,6 +129,7 @@ impl Inspection {
             }
             Err(error) => fail(database.qualified_name(REGISTRY_COLLECTION), error),
         }
+
         (self.outboxes, self.names) = (outboxes.handles, outboxes.names);
         Ok(())
     }
@@ -238,6 +246,7 @@ impl Inspection {
                 }
             }
         }
+
         let check = Check {
             sink: &sink.name,
             nodes,
@@ -274,6 +283,7 @@ impl Inspection {
                 ordered_sink: ordered_sink.ok().flatten(),
             }
         });
+
         let dry_run = DryRun {
             database,
             settings: &config.settings,
@@ -283,6 +293,7 @@ impl Inspection {
             sinks: Vec::from_iter(config.sinks.iter().map(|it| (&*it.name, &it.options))),
             outboxes: checked.collect(),
         };
+
         let failures = dry_run
             .failures()
             .await

@@ -171,6 +171,7 @@ fn conceal(instance: &mut Instance, privacy: Privacy) {
     for message in instance.failures.iter_mut().chain(&mut instance.warnings) {
         *message = privacy.message(mem::take(message));
     }
+
     for (scope, reason) in instance
         .sinks
         .iter_mut()
@@ -188,6 +189,7 @@ fn to_checks(report: &Report) -> Vec<Check> {
     let passed = report.passed.iter();
     let mut checks =
         Vec::from_iter(passed.map(|it| Check::new(Severity::Note, &it.subject, &it.message)));
+
     for issue in &report.issues {
         match checks.iter_mut().find(|check| check.name == issue.subject) {
             Some(check) => check.message += &format!("; {}", issue.cause),
@@ -272,6 +274,7 @@ fn routes(health: Health, metrics: PrometheusHandle) -> Router {
         let text = metrics.render() + process::render(started_at).as_str();
         response(PROMETHEUS_TEXT, text)
     };
+
     Router::new()
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
@@ -298,6 +301,7 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
     } else {
         failure_status
     };
+
     let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     if accepts.is_some_and(|accept| accept.contains(JSON)) {
         let field = |check: &Check| {
@@ -308,6 +312,7 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
         let body = json!({ "ok": is_healthy, "checks": fields });
         return (status, response(JSON, format!("{body}\n"))).into_response();
     }
+
     let line = |check: &Check| {
         let status = match check.severity {
             Severity::Note => "ok",
@@ -316,6 +321,7 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
         };
         format!("{}: {status}: {}\n", check.name, Escaped(&check.message))
     };
+
     let lines: String = checks.iter().map(line).collect();
     (status, response(TEXT, lines)).into_response()
 }

@@ -153,6 +153,7 @@ impl Outboxes {
         let unreadable = mem::take(&mut observed.probes);
         self.compare(config, &registry, &mut observed);
         observed.probes.extend(unreadable);
+
         Ok((statuses, observed))
     }
 
@@ -171,15 +172,18 @@ impl Outboxes {
                 reason: reason.clone(),
             });
         }
+
         // What matches none of the selected outboxes may match another.
         if self.is_filtered {
             return;
         }
+
         observed.is_new_database = handles.is_empty();
         if handles.is_empty() && self.skipped.is_empty() {
             let database = database.to_owned();
             observed.probes.push(Probe::NoOutbox { database });
         }
+
         let components = handles.iter().map(|outbox| &outbox.component);
         let unused = config.labels.unused_variables(components);
         observed
@@ -216,6 +220,7 @@ pub(crate) async fn locate_all(
     for component in declared {
         let component = registry.locate(component.clone(), snapshot).await?;
         let outbox = component.outbox_name();
+
         if let Some(other) = located.iter().find(|it| it.outbox_name() == outbox) {
             return Err(Error::Component {
                 component: component.id(),
@@ -225,6 +230,7 @@ pub(crate) async fn locate_all(
                 ),
             });
         }
+
         located.push(component);
     }
     Ok(located)
@@ -242,6 +248,7 @@ fn retain_named(
     let has_name = |component: &Component, name: &String| {
         names.select(name).contains(&&*component.outbox_name())
     };
+
     let is_unknown = |name: &&String| !components.iter().any(|component| has_name(component, name));
     if let Some(unknown) = only.iter().find(is_unknown) {
         let skip = skipped.iter().find(|(outbox, _)| {
@@ -256,6 +263,7 @@ fn retain_named(
         };
         return Err(invalid_arg("--outbox", unknown, expected));
     }
+
     components.retain(|component| only.iter().any(|name| has_name(component, name)));
     let retained: Vec<_> = components.iter().map(Component::outbox_name).collect();
     skipped.retain(|(outbox, _)| retained.contains(outbox));
@@ -277,6 +285,7 @@ fn configured_sinks(
             sinks.insert(route.sink.to_string(), Selector::from_route(route));
         }
     }
+
     for sink in &config.sinks {
         sinks.insert(sink.name.clone(), sink.selector.clone());
     }
@@ -305,6 +314,7 @@ fn configured_sinks(
             text,
         }
     };
+
     let sinks = sinks.into_iter().map(|(name, selector)| {
         let patterns = selector.full_names(outboxes.iter().map(|outbox| &outbox.component));
         ConfiguredSink {

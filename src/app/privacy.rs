@@ -89,11 +89,13 @@ impl Privacy {
         if self.show_payloads {
             return Ok(resolved);
         }
+
         // The reason of a skipped delivery is a fixed word, which is not masked.
         let reason = filter.reason.as_ref();
         let Some(reason) = reason.filter(|_| filter.state() != StateFilter::Skipped) else {
             return Ok(resolved);
         };
+
         let outboxes = Vec::from_iter(outboxes);
         let mut groups = failure_groups(&outboxes, &[], None)
             .await?
@@ -104,6 +106,7 @@ impl Privacy {
                 .map(|it| mask_error(it))
                 .contains(reason)
         });
+
         resolved.reason = Some(group.map_or_else(|| mask(reason), |group| group.cause));
         Ok(resolved)
     }
@@ -143,6 +146,7 @@ fn mask_subject(subject: &str) -> String {
         let word = part.split(' ').next().unwrap_or_default();
         SUBJECT_METADATA.contains(&word) || word.parse::<u64>().is_ok()
     };
+
     let visible: Vec<&str> = subject.split(", ").take_while(is_metadata).collect();
     let visible = visible.join(", ");
     if visible == subject {
@@ -187,6 +191,7 @@ impl Conceal for Observations {
                 probe.report.examples_mut().for_each(Conceal::conceal);
             }
         }
+
         for sink in &mut self.sinks {
             sink.error.conceal();
             for issue in &mut sink.reported {
@@ -223,6 +228,7 @@ impl Conceal for RowDetails {
             Value::Object(row) => row.retain(|name, _| ROW_METADATA.contains(&name.as_str())),
             unreadable => *unreadable = Value::Null,
         }
+
         self.problem.conceal();
         for (delivery, rendered) in &mut self.routes {
             delivery.issue.conceal();
@@ -271,9 +277,11 @@ mod tests {
         for subject in ["all dead letters", "3 rows, sink shop, label created"] {
             assert_eq!(mask_subject(subject), subject);
         }
+
         let masked = mask_subject("sink shop, reason no user anna, row anna");
         assert!(masked.starts_with("sink shop [hidden ") && !masked.contains("anna"));
         assert!(mask_subject("key anna").starts_with("[hidden "));
+
         assert_eq!(mask_cause("3 delivered"), "3 delivered");
         for outcome in ["replay stopped: anna", "sink shop is paused (anna): wait"] {
             assert!(!mask_cause(outcome).contains("anna"), "{outcome}");

@@ -81,6 +81,7 @@ pub(crate) async fn outlast_outage<T>(
             Err(error) if error.is_outage() => describe_error(&error),
             result => return result,
         };
+
         log_throttle.log_similar(&error, |count| {
             tracing::warn!(count, error, "waiting for the database");
         });
@@ -106,9 +107,11 @@ impl Sidecar {
         let role = config.role();
         settings.validate("settings")?;
         check_patterns(database, &config).await?;
+
         let report = |error| health.set_outboxes(0, &[error]);
         let claim = async || attach::claim(database, settings, role).await;
         let (guard, cache) = outlast_outage(report, claim).await?;
+
         let membership = Membership::new(settings, connections.membership.clone());
         let mut attacher = Attacher::new(settings, role, cache.clone(), &workers);
         let discovery = Discovery::default();
@@ -129,6 +132,7 @@ impl Sidecar {
         };
         let registered = outlast_outage(report, register).await;
         let (activation, initial) = registered.map_err(|error| config.locate_error(error))?;
+
         let mut sidecar = Self {
             relay: Relay::start(&attacher, membership, workers, guard, has_metrics),
             attacher,
@@ -139,6 +143,7 @@ impl Sidecar {
             health: health.clone(),
             config,
         };
+
         match initial {
             Initial::Discovered(found) => {
                 for AttachFailure { cause, .. } in sidecar.attach_discovered(found).await {
@@ -154,6 +159,7 @@ impl Sidecar {
                 }
             }
         }
+
         if sidecar.config.settings.defer {
             tracing::info!("change stream disabled by TOA_OUTBOX_DEFER, relying on polling");
         }
@@ -174,6 +180,7 @@ impl Sidecar {
         if !self.config.components.is_empty() {
             return std::future::pending().await;
         }
+
         let mut log_throttle = LogThrottle::default();
         let [records, advances] =
             ["recording the ids of outboxes", "advancing watermarks"].map(|name| {
@@ -181,6 +188,7 @@ impl Sidecar {
                     .operations
                     .add_for_all(name.into(), IssueScope::Maintenance(None))
             });
+
         loop {
             sleep(MIN_DISCOVERY_INTERVAL).await;
             // With no outbox attached, there is no change stream to announce the first one.
@@ -189,6 +197,7 @@ impl Sidecar {
                 let remaining = interval.saturating_sub(MIN_DISCOVERY_INTERVAL);
                 let _ = timeout(remaining, self.relay.new_outbox.notified()).await;
             }
+
             let registry = &self.relay.registry.registry;
             let snapshot = self.relay.registry.snapshot();
             let (failures, message) = match self.discovery.find(&self.attacher).await {
@@ -201,6 +210,7 @@ impl Sidecar {
             };
             records.set_error(registry.record_ids(&snapshot).await.err().as_ref());
             advances.set_error(self.attacher.advance_watermarks().await.err().as_ref());
+
             for AttachFailure { cause, .. } in failures {
                 log_throttle.log_similar(&cause, |count| {
                     tracing::error!(count, error = %cause, "{message}");
@@ -222,7 +232,9 @@ impl Sidecar {
                 .map(|dispatcher| dispatcher.lanes.restrict(RouteSet::all()))
                 .map(|ownership| ownership.lanes().list().len())
                 .max();
+
             self.health.set_lanes(lanes, self.relay.has_leases());
+
             tokio::select! {
                 Ok(()) = assigned.changed() => {}
                 () = self.relay.crashed.cancelled() => return self.health.set_dead_task("a relay task"),
@@ -265,6 +277,7 @@ impl Sidecar {
         deferred: Vec<(Component, Error)>,
     ) -> Vec<Component> {
         self.attach(outboxes);
+
         let failures = deferred
             .iter()
             .map(|(it, error)| AttachFailure::new(it, error));
@@ -272,6 +285,7 @@ impl Sidecar {
         for AttachFailure { cause: error, .. } in &failures {
             tracing::error!(error, "cannot attach a declared outbox, retrying");
         }
+
         self.report(&failures);
         deferred.into_iter().map(|it| it.0).collect()
     }
@@ -303,6 +317,7 @@ impl Sidecar {
             .iter()
             .map(|dispatcher| dispatcher.routes.component())
             .collect();
+
         for PlannedOutbox { store, routes, .. } in outboxes {
             let component = routes.component();
             if !names.insert(component) {
@@ -318,9 +333,11 @@ impl Sidecar {
 
     fn report(&self, failures: &[AttachFailure]) {
         metrics::set_failed_outboxes(failures.len());
+
         let attached = self.relay.dispatchers.list().len();
         let causes: Vec<_> = failures.iter().map(|it| it.cause.clone()).collect();
         self.health.set_outboxes(attached, &causes);
+
         let report = |AttachFailure { scope, cause }: &AttachFailure| {
             let operations = &self.relay.operations;
             Some(operations.add_failure(cause.clone(), scope.clone()?, None))
