@@ -14,6 +14,7 @@ use crate::{
     error::{Error, Result},
     health::{
         Observations,
+        outbox::ObservedOutbox,
         probe::{OutboxProbe, Probe, StartupFailure},
     },
     lease::group::snapshot::MembershipSnapshot,
@@ -90,14 +91,15 @@ pub(crate) async fn inspect(
         probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
     }
 
-    let missing = config.probe_missing_broker(&inspection.outboxes, &inspection.registry);
-    probes.extend(missing.await?);
+    probes.extend(config.probe_missing_broker(&inspection.outboxes, &inspection.registry).await?);
 
     inspection.observed.probes.append(&mut probes);
     Ok(inspection)
 }
 
 impl Inspection {
+    /// Loads the outboxes, their groups and the registry, and observes the outboxes. A part that
+    /// cannot be loaded is added to `probes`.
     async fn load(
         &mut self,
         database: &DatabaseRef,
@@ -130,76 +132,93 @@ impl Inspection {
             Err(error) => fail(database.qualified_name(REGISTRY_COLLECTION), error),
         }
 
-        (self.outboxes, self.names) = (outboxes.handles, outboxes.names);
+        self.outboxes = outboxes.handles;
+        self.names = outboxes.names;
         Ok(())
     }
 
+    /// Returns what was observed of `outbox`.
+    fn observation(&self, outbox: &OutboxHandle) -> Option<&ObservedOutbox> {
+        self.observed.outboxes.iter().find(|observed| observed.name.table == outbox.name())
+    }
+
+    /// Probes one outbox. After an error, the probe holds that error and what was found before it.
     async fn probe_outbox(
         &self,
         database: &DatabaseRef,
         config: &Config,
         outbox: &OutboxHandle,
     ) -> OutboxProbe {
-        let store = &outbox.store;
-        let mut observed = self.observed.outboxes.iter();
         let mut probe = OutboxProbe {
             name: self.names.get(outbox.name()),
             wording: database.capabilities().wording,
             ordered_across_shards: None,
             toa_conflicts: None,
             drift: Vec::new(),
-            is_at_risk: observed.any(|it| it.name.table == outbox.name() && !it.hazards.is_empty()),
+            is_at_risk: self.observation(outbox).is_some_and(|observed| !observed.hazards.is_empty()),
             writers: None,
             postdated: None,
             unreadable: None,
             unknown_routes: Vec::new(),
             error: None,
         };
-        let scan = async {
-            if database.capabilities().is_sharded {
-                probe.ordered_across_shards =
-                    config.ordered_sink(&outbox.component, &self.registry)?;
-            }
-            if store.toa_outbox().await?.is_some() {
-                let sinks = config
-                    .sinks
-                    .iter()
-                    .filter(|it| !it.options.order.has_cursor())
-                    .filter(|it| !outbox.routes.ids_for_sink(&it.name).is_empty());
-                probe.toa_conflicts = Some(sinks.map(|it| it.name.clone()).collect());
-            }
-            let stored = outbox.retention(&self.registry).await;
-            let expected = stored.map(|stored| config.settings.retention.unwrap_or(stored));
-            probe.drift = store.drift(expected).await?;
-            // Where the relay applies the retention, only the manifest can differ from the setting.
-            if let (Some(actual), Some(expected)) = (stored, expected)
-                && actual != expected
-                && self.registry.manifest(outbox.name()).is_some()
-                && probe.drift.iter().all(|it| it.kind != DriftKind::Retention)
-            {
-                let message = format!("the stored retention is {actual}, expected {expected}");
-                probe.drift.push(Drift::repairable(
-                    DriftKind::Retention,
-                    message,
-                    outbox.name(),
-                ));
-            }
-            let has_drift = |kind| probe.drift.iter().any(|drift| drift.kind == kind);
-            if has_drift(DriftKind::Missing) {
-                return Ok(());
-            }
-            let has_validator = !has_drift(DriftKind::Validator);
-            probe.writers = store.writers().await?;
-            let report = store
-                .scan_unreadable(ScanDepth::Full { has_validator })
-                .await?;
-            probe.postdated = report.postdated.clone();
-            probe.unreadable = Some(unreadable_probe(database, probe.name.clone(), report));
-            probe.unknown_routes = store.unknown_routes(&self.known_routes(outbox)).await?;
-            Ok(())
-        };
-        probe.error = scan.await.err();
+
+        probe.error = self.scan(database, config, outbox, &mut probe).await.err();
         probe
+    }
+
+    /// Fills in `probe`: conflicts with the sinks, schema drift, and then the rows.
+    async fn scan(
+        &self,
+        database: &DatabaseRef,
+        config: &Config,
+        outbox: &OutboxHandle,
+        probe: &mut OutboxProbe,
+    ) -> Result<()> {
+        let store = &outbox.store;
+        if database.capabilities().is_sharded {
+            probe.ordered_across_shards = config.ordered_sink(&outbox.component, &self.registry)?;
+        }
+        if store.toa_outbox().await?.is_some() {
+            let sinks = config
+                .sinks
+                .iter()
+                .filter(|sink| !sink.options.order.has_cursor())
+                .filter(|sink| !outbox.routes.ids_for_sink(&sink.name).is_empty());
+            probe.toa_conflicts = Some(sinks.map(|sink| sink.name.clone()).collect());
+        }
+
+        probe.drift = self.find_drift(config, outbox).await?;
+        let has_drift = |kind| probe.drift.iter().any(|drift| drift.kind == kind);
+        if has_drift(DriftKind::Missing) {
+            return Ok(());
+        }
+        let has_validator = !has_drift(DriftKind::Validator);
+
+        probe.writers = store.writers().await?;
+        let report = store.scan_unreadable(ScanDepth::Full { has_validator }).await?;
+        probe.postdated = report.postdated.clone();
+        probe.unreadable = Some(unreadable_probe(database, probe.name.clone(), report));
+        probe.unknown_routes = store.unknown_routes(&self.known_routes(outbox)).await?;
+        Ok(())
+    }
+
+    /// Returns how the schema and the retention of `outbox` differ from what `config` expects.
+    async fn find_drift(&self, config: &Config, outbox: &OutboxHandle) -> Result<Vec<Drift>> {
+        let stored = outbox.retention(&self.registry).await;
+        let expected = stored.map(|stored| config.settings.retention.unwrap_or(stored));
+        let mut drifts = outbox.store.drift(expected).await?;
+
+        // Where the relay applies the retention, only the manifest can differ from the setting.
+        if let (Some(actual), Some(expected)) = (stored, expected)
+            && actual != expected
+            && self.registry.manifest(outbox.name()).is_some()
+            && drifts.iter().all(|drift| drift.kind != DriftKind::Retention)
+        {
+            let message = format!("the stored retention is {actual}, expected {expected}");
+            drifts.push(Drift::repairable(DriftKind::Retention, message, outbox.name()));
+        }
+        Ok(drifts)
     }
 
     /// Returns the routes of `outbox` that are configured, served or registered.
@@ -220,29 +239,32 @@ impl Inspection {
         sink: &SinkConfig,
         nodes: &[NodeStatus],
     ) -> Result<Vec<Finding>> {
-        let mut names = BTreeSet::new();
-        let mut prefixes = BTreeSet::new();
         let template = sink.target.format().destination;
         let consumed = &self.registry.consumers(&sink.name).consumed;
+
+        // A template yields either the whole name of a destination, or only how it starts.
+        let mut names = BTreeSet::new();
+        let mut prefixes = BTreeSet::new();
         for outbox in &self.outboxes {
-            let mut observed = self.observed.outboxes.iter();
-            let observed = observed.find(|it| it.name.table == outbox.name());
+            let observed = self.observation(outbox);
             let routes = outbox.routes.list.iter();
             for route in routes.filter(|route| *route.id.sink == sink.name) {
+                let Some(template) = &template else { continue };
                 let has_label = route.id.kind() == EventKind::Change;
-                if let Some(template) = &template
-                    && (database.capabilities().has_entities || !has_label)
-                {
-                    let prefix = template.prefix(&route.message_type, has_label);
-                    let is_unused = observed.is_some_and(|it| it.unused_labels.contains(&route.id));
-                    if is_unused && !consumed.contains(&prefix.text) {
-                        continue;
-                    }
-                    if prefix.is_whole {
-                        names.insert(prefix.text);
-                    } else {
-                        prefixes.insert(prefix.text);
-                    }
+                if has_label && !database.capabilities().has_entities {
+                    continue;
+                }
+
+                let prefix = template.prefix(&route.message_type, has_label);
+                let is_unused = observed.is_some_and(|observed| observed.unused_labels.contains(&route.id));
+                if is_unused && !consumed.contains(&prefix.text) {
+                    continue;
+                }
+
+                if prefix.is_whole {
+                    names.insert(prefix.text);
+                } else {
+                    prefixes.insert(prefix.text);
                 }
             }
         }
@@ -250,8 +272,8 @@ impl Inspection {
         let check = Check {
             sink: &sink.name,
             nodes,
-            destinations: Vec::from_iter(names),
-            prefixes: Vec::from_iter(prefixes),
+            destinations: names.into_iter().collect(),
+            prefixes: prefixes.into_iter().collect(),
             consumed,
         };
         sink.target.check(&check).await
@@ -260,10 +282,8 @@ impl Inspection {
     /// Returns `true` for the settings of a service. Without a file, a sidecar would have nothing
     /// to relay.
     fn is_service(&self, config: &Config) -> bool {
-        let is_embedded = |name| self.registry.outbox(name).is_some_and(|it| it.embedded);
-        config.file.is_none()
-            && !self.outboxes.is_empty()
-            && self.outboxes.iter().all(|it| is_embedded(it.name()))
+        let is_embedded = |outbox: &OutboxHandle| self.registry.outbox(outbox.name()).is_some_and(|entry| entry.embedded);
+        config.file.is_none() && !self.outboxes.is_empty() && self.outboxes.iter().all(is_embedded)
     }
 
     /// Runs those [startup checks](crate::relay::attach::check) that depend on the database.
@@ -272,9 +292,8 @@ impl Inspection {
         config: &Config,
         database: &DatabaseRef,
     ) -> Vec<StartupFailure> {
-        let outboxes = &self.outboxes;
         let snapshot = &self.registry;
-        let checked = outboxes.iter().map(|outbox| {
+        let checked = self.outboxes.iter().map(|outbox| {
             let ordered_sink = config.ordered_sink(&outbox.component, snapshot);
             CheckedOutbox {
                 component: &outbox.component,
@@ -290,11 +309,11 @@ impl Inspection {
             snapshot,
             role: config.role(),
             is_service: self.is_service(config),
-            sinks: Vec::from_iter(config.sinks.iter().map(|it| (&*it.name, &it.options))),
+            sinks: config.sinks.iter().map(|sink| (&*sink.name, &sink.options)).collect(),
             outboxes: checked.collect(),
         };
 
-        let failures = dry_run
+        dry_run
             .failures()
             .await
             .into_iter()
@@ -302,7 +321,7 @@ impl Inspection {
                 kind,
                 outbox,
                 cause: config.locate_error(error).to_string(),
-            });
-        failures.collect()
+            })
+            .collect()
     }
 }

@@ -114,13 +114,16 @@ impl Health {
     pub(crate) fn set_lanes(&self, lanes: Option<usize>, has_leases: bool) {
         let mut instance = lock(&self.0.instance);
         instance.lanes = lanes;
-        instance.has_leased |= has_leases;
+        if has_leases {
+            instance.has_leased = true;
+        }
     }
 
     /// Records the number of attached outboxes, and why others are not.
     pub(crate) fn set_outboxes(&self, attached: usize, problems: &[String]) {
         let mut instance = lock(&self.0.instance);
-        (instance.attached, instance.attach_errors) = (attached, problems.to_vec());
+        instance.attached = attached;
+        instance.attach_errors = problems.to_vec();
     }
 
     pub(crate) fn set_operations(&self, operations: Operations) {
@@ -172,11 +175,8 @@ fn conceal(instance: &mut Instance, privacy: Privacy) {
         *message = privacy.message(mem::take(message));
     }
 
-    for (scope, reason) in instance
-        .sinks
-        .iter_mut()
-        .flat_map(|sink| &mut sink.problems)
-    {
+    let problems = instance.sinks.iter_mut().flat_map(|sink| &mut sink.problems);
+    for (scope, reason) in problems {
         *reason = match scope {
             IssueScope::Key => "keys are blocked, see `toa-outbox status`".into(),
             _ => privacy.apply(mem::take(reason)),
@@ -186,9 +186,7 @@ fn conceal(instance: &mut Instance, privacy: Privacy) {
 
 /// Returns one check per subject, with the severity of its most severe issue.
 fn to_checks(report: &Report) -> Vec<Check> {
-    let passed = report.passed.iter();
-    let mut checks =
-        Vec::from_iter(passed.map(|it| Check::new(Severity::Note, &it.subject, &it.message)));
+    let mut checks: Vec<_> = report.passed.iter().map(|passed| Check::new(Severity::Note, &passed.subject, &passed.message)).collect();
 
     for issue in &report.issues {
         match checks.iter_mut().find(|check| check.name == issue.subject) {
@@ -213,6 +211,19 @@ impl Check {
             name: name.into(),
             message: message.into(),
         }
+    }
+
+    fn to_json(&self) -> Value {
+        json!({ "ok": self.severity == Severity::Note, "message": self.message })
+    }
+
+    fn to_line(&self) -> String {
+        let status = match self.severity {
+            Severity::Note => "ok",
+            Severity::Warning => "warning",
+            Severity::Error => "failed",
+        };
+        format!("{}: {status}: {}\n", self.name, Escaped(&self.message))
     }
 }
 
@@ -302,28 +313,16 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
         failure_status
     };
 
-    let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
-    if accepts.is_some_and(|accept| accept.contains(JSON)) {
-        let field = |check: &Check| {
-            let value = json!({ "ok": check.severity == Severity::Note, "message": check.message });
-            (check.name.clone(), value)
-        };
-        let fields: Map<String, Value> = checks.iter().map(field).collect();
-        let body = json!({ "ok": is_healthy, "checks": fields });
-        return (status, response(JSON, format!("{body}\n"))).into_response();
-    }
-
-    let line = |check: &Check| {
-        let status = match check.severity {
-            Severity::Note => "ok",
-            Severity::Warning => "warning",
-            Severity::Error => "failed",
-        };
-        format!("{}: {status}: {}\n", check.name, Escaped(&check.message))
+    let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
+    let body = if accept.is_some_and(|accept| accept.contains(JSON)) {
+        let fields: Map<_, _> = checks.iter().map(|check| (check.name.clone(), check.to_json())).collect();
+        let report = json!({ "ok": is_healthy, "checks": fields });
+        response(JSON, format!("{report}\n"))
+    } else {
+        response(TEXT, checks.iter().map(Check::to_line).collect::<String>())
     };
 
-    let lines: String = checks.iter().map(line).collect();
-    (status, response(TEXT, lines)).into_response()
+    (status, body).into_response()
 }
 
 fn response(content_type: &'static str, body: impl IntoResponse) -> Response {

@@ -60,78 +60,42 @@ impl Outboxes {
         only: &[String],
     ) -> Result<Self> {
         let registry = Registry::new(database).load_optional().await?;
-        let mut components = locate_all(database, &config.components, &registry).await?;
-        let mut skipped = Vec::new();
-        if components.is_empty() {
-            for outbox in discover(database, |_| false).await? {
-                if let Some(reason) = outbox.sidecar_skip_reason {
-                    skipped.push((outbox.component.outbox_name(), reason));
-                }
-                if outbox.skip_reason.is_none() {
-                    components.push(outbox.component);
-                }
-            }
+        let mut candidates = if config.components.is_empty() {
+            Candidates::discovered(database).await?
         } else {
-            for name in undeclared_outboxes(database, &components).await? {
-                skipped.push((name, SkipReason::Undeclared));
-            }
-            components.retain(|component| {
-                let name = component.outbox_name();
-                let Some(cause) = registry.newer_format(&name) else {
-                    return true;
-                };
-                skipped.push((name, SkipReason::NewerFormat { cause }));
-                false
-            });
-        }
-        // These need not be named like an outbox.
-        for renamed in RenamedOutbox::find_all(database, &registry).await? {
-            let name = renamed.outbox.clone();
-            if components.iter().any(|it| it.outbox_name() == name) {
-                continue;
-            }
-            skipped.retain(|(other, _)| *other != name);
-            if renamed.has_unfinished_rows(database).await {
-                skipped.push((name, SkipReason::Renamed(renamed)));
-            } else if registry.component(&name).is_some() {
-                let former = renamed.former;
-                skipped.push((name, SkipReason::Archived { former }));
-            }
-        }
-        let names = registry.names(components.iter().map(Component::table_and_name));
+            Candidates::declared(database, &config.components, &registry).await?
+        };
+        candidates.skip_renamed(database, &registry).await?;
+
+        let names = registry.names(candidates.components.iter().map(Component::table_and_name));
         if !only.is_empty() {
-            retain_named(
-                &mut components,
-                &mut skipped,
-                only,
-                database,
-                &names,
-                &registry,
-            )?;
+            candidates.retain_named(only, database, &names, &registry)?;
         }
-        let open = |component: Component| -> Result<OutboxHandle> {
-            Ok(OutboxHandle {
+
+        let mut handles = Vec::new();
+        for component in candidates.components {
+            handles.push(OutboxHandle {
                 previews: config.previews()?,
                 routes: Arc::new(config.routes(&component)?),
                 has_assumed_routes: config.components.is_empty() && config.sinks.is_empty(),
                 store: open_store(database, &component),
                 component,
-            })
-        };
-        let handles: Result<_> = components.into_iter().map(open).collect();
+            });
+        }
+
         Ok(Self {
             database: database.clone(),
-            handles: handles?,
+            handles,
             names,
-            skipped,
+            skipped: candidates.skipped,
             is_filtered: !only.is_empty(),
         })
     }
 
-    /// Returns the table of the one outbox that the `value` of an argument selects, or else `value`.
+    /// Returns the table of the one outbox that the `value` of an argument selects, or else
+    /// `value`.
     pub(crate) fn table(&self, argument: &str, value: &str) -> Result<String> {
-        let table = self.names.table(value).map(str::to_owned);
-        table.map_err(|problem| invalid_arg(argument, value, problem))
+        self.names.table(value).map(str::to_owned).map_err(|problem| invalid_arg(argument, value, problem))
     }
 
     pub(crate) fn operator(&self) -> Operator<'_> {
@@ -149,6 +113,7 @@ impl Outboxes {
         max_count: Option<u64>,
     ) -> Result<(Vec<OutboxBacklog>, Observations)> {
         let (statuses, mut observed, registry) = load_status(self.operator(), max_count).await?;
+
         // Issues with the configuration are reported before those with rows.
         let unreadable = mem::take(&mut observed.probes);
         self.compare(config, &registry, &mut observed);
@@ -164,8 +129,6 @@ impl Outboxes {
         registry: &RegistrySnapshot,
         observed: &mut Observations,
     ) {
-        let database = self.database.name();
-        let handles = &self.handles;
         for (table, reason) in &self.skipped {
             observed.probes.push(Probe::Skipped {
                 name: self.names.get(table).with_table(),
@@ -178,9 +141,10 @@ impl Outboxes {
             return;
         }
 
+        let handles = &self.handles;
         observed.is_new_database = handles.is_empty();
         if handles.is_empty() && self.skipped.is_empty() {
-            let database = database.to_owned();
+            let database = self.database.name().to_owned();
             observed.probes.push(Probe::NoOutbox { database });
         }
 
@@ -200,8 +164,7 @@ pub(crate) async fn check_patterns(database: &DatabaseRef, config: &Config) -> R
     }
 
     // The outboxes only improve the error message.
-    let outboxes = discover(database, |_| false).await.unwrap_or_default();
-    let known: Vec<_> = outboxes
+    let known: Vec<_> = discover(database, |_| false).await.unwrap_or_default()
         .into_iter()
         .filter(|outbox| outbox.skip_reason.is_none())
         .map(|outbox| outbox.component)
@@ -221,7 +184,7 @@ pub(crate) async fn locate_all(
         let component = registry.locate(component.clone(), snapshot).await?;
         let outbox = component.outbox_name();
 
-        if let Some(other) = located.iter().find(|it| it.outbox_name() == outbox) {
+        if let Some(other) = located.iter().find(|other| other.outbox_name() == outbox) {
             return Err(Error::Component {
                 component: component.id(),
                 problem: format!(
@@ -236,15 +199,75 @@ pub(crate) async fn locate_all(
     Ok(located)
 }
 
-/// Keeps only the components named in `only`. Fails on an unknown name.
+/// The outboxes that were found, before they are opened.
+#[derive(Default)]
+struct Candidates {
+    components: Vec<Component>,
+    /// See [`Outboxes::skipped`].
+    skipped: Vec<(String, SkipReason)>,
+}
+
+impl Candidates {
+    async fn discovered(database: &DatabaseRef) -> Result<Self> {
+        let mut found = Self::default();
+        for outbox in discover(database, |_| false).await? {
+            if let Some(reason) = outbox.sidecar_skip_reason {
+                found.skipped.push((outbox.component.outbox_name(), reason));
+            }
+            if outbox.skip_reason.is_none() {
+                found.components.push(outbox.component);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Locates the `declared` outboxes. Skips all others, and those that a newer version wrote.
+    async fn declared(database: &DatabaseRef, declared: &[Component], registry: &RegistrySnapshot) -> Result<Self> {
+        let located = locate_all(database, declared, registry).await?;
+
+        let mut found = Self::default();
+        for name in undeclared_outboxes(database, &located).await? {
+            found.skipped.push((name, SkipReason::Undeclared));
+        }
+        for component in located {
+            let name = component.outbox_name();
+            match registry.newer_format(&name) {
+                Some(cause) => found.skipped.push((name, SkipReason::NewerFormat { cause })),
+                None => found.components.push(component),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Reports the outboxes that were renamed in the database, and that no component uses. Their
+    /// new names need not look like an outbox.
+    async fn skip_renamed(&mut self, database: &DatabaseRef, registry: &RegistrySnapshot) -> Result<()> {
+        for renamed in RenamedOutbox::find_all(database, registry).await? {
+            let name = renamed.outbox.clone();
+            if self.components.iter().any(|component| component.outbox_name() == name) {
+                continue;
+            }
+
+            self.skipped.retain(|(other, _)| *other != name);
+            if renamed.has_unfinished_rows(database).await {
+                self.skipped.push((name, SkipReason::Renamed(renamed)));
+            } else if registry.component(&name).is_some() {
+                let former = renamed.former;
+                self.skipped.push((name, SkipReason::Archived { former }));
+            }
+        }
+        Ok(())
+    }
+
+/// Keeps only the outboxes named in `only`. Fails on an unknown name.
 fn retain_named(
-    components: &mut Vec<Component>,
-    skipped: &mut Vec<(String, SkipReason)>,
+    &mut self,
     only: &[String],
     database: &DatabaseRef,
     names: &OutboxNames,
     registry: &RegistrySnapshot,
 ) -> Result<()> {
+    let Self { components, skipped } = self;
     let has_name = |component: &Component, name: &String| {
         names.select(name).contains(&&*component.outbox_name())
     };
@@ -252,22 +275,23 @@ fn retain_named(
     let is_unknown = |name: &&String| !components.iter().any(|component| has_name(component, name));
     if let Some(unknown) = only.iter().find(is_unknown) {
         let skip = skipped.iter().find(|(outbox, _)| {
-            let component = registry.component(outbox);
-            outbox == unknown || component.is_some_and(|it| it.id() == *unknown)
+            outbox == unknown || registry.component(outbox).is_some_and(|component| component.id() == *unknown)
         });
         let ids: Vec<String> = components.iter().map(Component::id).collect();
-        let expected = match (skip, ids.as_slice()) {
-            (Some((_, reason)), _) => format!("the outbox is skipped: {reason}"),
-            (None, []) => format!("database {} has no outbox", database.name()),
-            (None, ids) => format!("unknown outbox; expected one of {}", ids.join(", ")),
+        let problem = if let Some((_, reason)) = skip {
+            format!("the outbox is skipped: {reason}")
+        } else if ids.is_empty() {
+            format!("database {} has no outbox", database.name())
+        } else {
+            format!("unknown outbox; expected one of {}", ids.join(", "))
         };
-        return Err(invalid_arg("--outbox", unknown, expected));
+        return Err(invalid_arg("--outbox", unknown, problem));
     }
 
     components.retain(|component| only.iter().any(|name| has_name(component, name)));
-    let retained: Vec<_> = components.iter().map(Component::outbox_name).collect();
-    skipped.retain(|(outbox, _)| retained.contains(outbox));
+    skipped.retain(|(outbox, _)| components.iter().any(|component| component.outbox_name() == *outbox));
     Ok(())
+}
 }
 
 /// Returns the sinks of the local configuration, those of discovering sidecars, and those that were
@@ -289,40 +313,31 @@ fn configured_sinks(
     for sink in &config.sinks {
         sinks.insert(sink.name.clone(), sink.selector.clone());
     }
-    for sink in registry
-        .paused
-        .keys()
-        .filter(|it| !registered.contains(it.as_str()))
-    {
-        sinks.entry(sink.clone()).or_insert_with(Selector::all);
+    for sink in registry.paused.keys() {
+        if !registered.contains(sink.as_str()) {
+            sinks.entry(sink.clone()).or_insert_with(Selector::all);
+        }
     }
 
-    let compare = |sink: &str, text: String| {
-        let matches = |outbox: &OutboxHandle| {
-            let routes = outbox
-                .component
-                .sink_routes(&sink.into(), slice::from_ref(&text));
-            !routes.is_empty()
-        };
-        let suggestion = outboxes.iter().find_map(|outbox| {
-            let suggestion = outbox.component.suggest_prefix(&text);
-            suggestion.or_else(|| outbox.component.suggest_label(&text))
-        });
-        Pattern {
-            has_match: outboxes.iter().any(matches),
-            suggestion,
-            text,
-        }
-    };
-
-    let sinks = sinks.into_iter().map(|(name, selector)| {
+    sinks.into_iter().map(|(name, selector)| {
         let patterns = selector.full_names(outboxes.iter().map(|outbox| &outbox.component));
         ConfiguredSink {
             is_registered: registered.contains(&*name),
             paused: registry.paused.get(&name).cloned(),
-            patterns: patterns.into_iter().map(|it| compare(&name, it)).collect(),
+            patterns: patterns.into_iter().map(|text| match_pattern(outboxes, &name, text)).collect(),
             name,
         }
+    }).collect()
+}
+
+/// Checks whether the pattern `text` of `sink` matches an outbox, and looks for a likely typo.
+fn match_pattern(outboxes: &[OutboxHandle], sink: &str, text: String) -> Pattern {
+    let has_match = outboxes.iter().any(|OutboxHandle { component, .. }| {
+        !component.sink_routes(&sink.into(), slice::from_ref(&text)).is_empty()
     });
-    sinks.collect()
+    let suggestion = outboxes.iter().find_map(|OutboxHandle { component, .. }| {
+        component.suggest_prefix(&text).or_else(|| component.suggest_label(&text))
+    });
+
+    Pattern { has_match, suggestion, text }
 }

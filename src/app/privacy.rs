@@ -26,6 +26,9 @@ use crate::{
 static MASK_KEY: LazyLock<hmac::Key> =
     LazyLock::new(|| hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()));
 
+/// The bytes of the HMAC that a mask shows.
+const MASK_BYTES: usize = 6;
+
 /// The fields of a stored row that reveal nothing about its event.
 const ROW_METADATA: [&str; 7] = [
     "_id",
@@ -63,7 +66,7 @@ impl Privacy {
 
     /// Returns the function that masks errors, unless they may be shown.
     pub(crate) fn error_mask(self) -> Option<fn(&str) -> String> {
-        (!self.show_payloads).then_some(mask_error)
+        if self.show_payloads { None } else { Some(mask_error) }
     }
 
     /// Like [`apply`](Self::apply), for a message that the relay composed as `summary: cause` or
@@ -86,26 +89,20 @@ impl Privacy {
         filter: &Filter,
     ) -> Result<Filter> {
         let mut resolved = filter.clone();
-        if self.show_payloads {
+        // The reason of a skipped delivery is a fixed word, which is not masked.
+        if self.show_payloads || filter.state() == StateFilter::Skipped {
             return Ok(resolved);
         }
-
-        // The reason of a skipped delivery is a fixed word, which is not masked.
-        let reason = filter.reason.as_ref();
-        let Some(reason) = reason.filter(|_| filter.state() != StateFilter::Skipped) else {
+        let Some(reason) = &filter.reason else {
             return Ok(resolved);
         };
 
-        let outboxes = Vec::from_iter(outboxes);
-        let mut groups = failure_groups(&outboxes, &[], None)
+        let outboxes: Vec<_> = outboxes.iter().collect();
+        let group = failure_groups(&outboxes, &[], None)
             .await?
             .into_iter()
-            .map(|group| group.reason);
-        let group = groups.find(|it| {
-            [&it.cause, &it.error]
-                .map(|it| mask_error(it))
-                .contains(reason)
-        });
+            .map(|group| group.reason)
+            .find(|group| mask_error(&group.cause) == *reason || mask_error(&group.error) == *reason);
 
         resolved.reason = Some(group.map_or_else(|| mask(reason), |group| group.cause));
         Ok(resolved)
@@ -120,7 +117,7 @@ pub(crate) trait Conceal {
 
 fn mask(text: &str) -> String {
     let tag = hmac::sign(&MASK_KEY, text.as_bytes());
-    format!("[hidden {}]", hex::encode(&tag.as_ref()[..6]))
+    format!("[hidden {}]", hex::encode(&tag.as_ref()[..MASK_BYTES]))
 }
 
 /// Masks an error, except for the status code of a webhook response.
@@ -147,8 +144,8 @@ fn mask_subject(subject: &str) -> String {
         SUBJECT_METADATA.contains(&word) || word.parse::<u64>().is_ok()
     };
 
-    let visible: Vec<&str> = subject.split(", ").take_while(is_metadata).collect();
-    let visible = visible.join(", ");
+    let parts: Vec<&str> = subject.split(", ").take_while(is_metadata).collect();
+    let visible = parts.join(", ");
     if visible == subject {
         return visible;
     }

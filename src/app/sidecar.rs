@@ -115,23 +115,23 @@ impl Sidecar {
         let membership = Membership::new(settings, connections.membership.clone());
         let mut attacher = Attacher::new(settings, role, cache.clone(), &workers);
         let discovery = Discovery::default();
+
         let register = async || {
             let snapshot = cache.refresh().await?;
             if role == RelayRole::Discovering {
                 let selector = |name: &str| {
-                    let sink = config.sinks.iter().find(|it| it.name == name);
-                    sink.map_or_else(Selector::all, |it| it.selector.clone())
+                    let sink = config.sinks.iter().find(|sink| sink.name == name);
+                    sink.map_or_else(Selector::all, |sink| sink.selector.clone())
                 };
                 let (activation, found) = discovery.register(&mut attacher, selector).await?;
-                return Ok((activation, Initial::Discovered(found)));
+                Ok((activation, Initial::Discovered(found)))
+            } else {
+                let components = locate_all(database, &config.components, &snapshot).await?;
+                let declared = prepare_declared(&attacher, &config, &components).await?;
+                Ok((declared.activation.clone(), Initial::Declared(components, declared)))
             }
-            let components = locate_all(database, &config.components, &snapshot).await?;
-            let declared = prepare_declared(&attacher, &config, &components).await?;
-            let activation = declared.activation.clone();
-            Ok((activation, Initial::Declared(components, declared)))
         };
-        let registered = outlast_outage(report, register).await;
-        let (activation, initial) = registered.map_err(|error| config.locate_error(error))?;
+        let (activation, initial) = outlast_outage(report, register).await.map_err(|error| config.locate_error(error))?;
 
         let mut sidecar = Self {
             relay: Relay::start(&attacher, membership, workers, guard, has_metrics),
@@ -144,14 +144,25 @@ impl Sidecar {
             config,
         };
 
+        sidecar.attach_initial(database, initial).await;
+
+        if sidecar.config.settings.defer {
+            tracing::info!("change stream disabled by TOA_OUTBOX_DEFER, relying on polling");
+        }
+        Ok(sidecar)
+    }
+
+    /// Attaches the outboxes that were found at startup, and logs those that are left out.
+    async fn attach_initial(&mut self, database: &DatabaseRef, initial: Initial) {
         match initial {
             Initial::Discovered(found) => {
-                for AttachFailure { cause, .. } in sidecar.attach_discovered(found).await {
+                for AttachFailure { cause, .. } in self.attach_discovered(found).await {
                     tracing::error!(error = %cause, "{NOT_RELAYED}");
                 }
             }
             Initial::Declared(components, declared) => {
-                sidecar.deferred = sidecar.attach_declared(declared.outboxes, declared.deferred);
+                self.deferred = self.attach_declared(declared.outboxes, declared.deferred);
+
                 // Best effort: the user may lack the privilege to inspect other collections.
                 let undeclared = undeclared_outboxes(database, &components).await;
                 for name in undeclared.unwrap_or_default() {
@@ -159,11 +170,6 @@ impl Sidecar {
                 }
             }
         }
-
-        if sidecar.config.settings.defer {
-            tracing::info!("change stream disabled by TOA_OUTBOX_DEFER, relying on polling");
-        }
-        Ok(sidecar)
     }
 
     /// Reports when the sinks are active, and attaches new outboxes. Never returns.
@@ -176,18 +182,17 @@ impl Sidecar {
         tokio::join!(activate, self.discover_forever());
     }
 
+    /// Attaches new outboxes as they appear, and keeps their ids and watermarks in the registry up
+    /// to date. Does nothing if the outboxes are declared.
     async fn discover_forever(&self) {
         if !self.config.components.is_empty() {
             return std::future::pending().await;
         }
 
         let mut log_throttle = LogThrottle::default();
-        let [records, advances] =
-            ["recording the ids of outboxes", "advancing watermarks"].map(|name| {
-                self.relay
-                    .operations
-                    .add_for_all(name.into(), IssueScope::Maintenance(None))
-            });
+        let maintenance = |name: &str| self.relay.operations.add_for_all(name.into(), IssueScope::Maintenance(None));
+        let records = maintenance("recording the ids of outboxes");
+        let advances = maintenance("advancing watermarks");
 
         loop {
             sleep(MIN_DISCOVERY_INTERVAL).await;
@@ -198,7 +203,7 @@ impl Sidecar {
                 let _ = timeout(remaining, self.relay.new_outbox.notified()).await;
             }
 
-            let registry = &self.relay.registry.registry;
+            
             let snapshot = self.relay.registry.snapshot();
             let (failures, message) = match self.discovery.find(&self.attacher).await {
                 Ok(found) => (self.attach_discovered(found).await, NOT_RELAYED),
@@ -208,6 +213,8 @@ impl Sidecar {
                     (failures, "outbox discovery failed, retrying")
                 }
             };
+
+            let registry = &self.relay.registry.registry;
             records.set_error(registry.record_ids(&snapshot).await.err().as_ref());
             advances.set_error(self.attacher.advance_watermarks().await.err().as_ref());
 
@@ -260,8 +267,8 @@ impl Sidecar {
                     declared.activation.wait().await;
                 }
                 Err(error) => {
-                    let failures = deferred.iter().map(|it| AttachFailure::new(it, &error));
-                    self.report(&Vec::from_iter(failures));
+                    let failures: Vec<_> = deferred.iter().map(|component| AttachFailure::new(component, &error)).collect();
+                    self.report(&failures);
                     log_throttle.log_similar(&error.to_string(), |count| {
                         tracing::error!(count, %error, "cannot attach a declared outbox, retrying");
                     });
@@ -278,16 +285,14 @@ impl Sidecar {
     ) -> Vec<Component> {
         self.attach(outboxes);
 
-        let failures = deferred
-            .iter()
-            .map(|(it, error)| AttachFailure::new(it, error));
-        let failures = Vec::from_iter(failures);
+        let failures: Vec<_> = deferred.iter().map(|(component, error)| AttachFailure::new(component, error)).collect();
         for AttachFailure { cause: error, .. } in &failures {
             tracing::error!(error, "cannot attach a declared outbox, retrying");
         }
 
         self.report(&failures);
-        deferred.into_iter().map(|it| it.0).collect()
+
+        deferred.into_iter().map(|(component, _)| component).collect()
     }
 
     /// Attaches what it can of `found`, and reports and returns the failures.
@@ -301,10 +306,8 @@ impl Sidecar {
 
     fn attach(&self, outboxes: Vec<PlannedOutbox>) {
         if !outboxes.is_empty() {
-            let names: Vec<_> = outboxes.iter().map(|it| it.store.name()).collect();
-            let count = names.len();
-            let names = names.join(" ");
-            tracing::info!(count, outboxes = %names, "attached outboxes");
+            let names: Vec<_> = outboxes.iter().map(|outbox| outbox.store.name()).collect();
+            tracing::info!(count = names.len(), outboxes = %names.join(" "), "attached outboxes");
             self.warn_duplicates(&outboxes);
         }
         self.relay.attach(outboxes);
@@ -331,11 +334,12 @@ impl Sidecar {
         }
     }
 
+    /// Replaces the failures in the metrics, in `/readyz` and in the stored health reports.
     fn report(&self, failures: &[AttachFailure]) {
         metrics::set_failed_outboxes(failures.len());
 
         let attached = self.relay.dispatchers.list().len();
-        let causes: Vec<_> = failures.iter().map(|it| it.cause.clone()).collect();
+        let causes: Vec<_> = failures.iter().map(|failure| failure.cause.clone()).collect();
         self.health.set_outboxes(attached, &causes);
 
         let report = |AttachFailure { scope, cause }: &AttachFailure| {
