@@ -12,7 +12,7 @@ use super::{
     auth::Session,
     failures::{self, describe_count},
     form::url,
-    rows::row_link,
+    issues::{fold_issues, render_issues},
     sinks,
     view::{badge, button, relative_time},
 };
@@ -30,9 +30,6 @@ use crate::{
     store::inspect::cause,
     util::text::plural,
 };
-
-/// The shortest word after "row" that is taken for an id: the length of an `ObjectId`.
-const MIN_ID_LEN: usize = 24;
 
 struct RootCause<'a> {
     failure: Option<&'a FailureSummary>,
@@ -207,18 +204,6 @@ pub(super) fn render_causes(status: &Status, session: &Session) -> Markup {
     }
 }
 
-/// Folds `issues` into a line that counts them as `noun`. `key` identifies it across refreshes.
-pub(super) fn fold_issues(key: &str, noun: &str, issues: &[&Issue]) -> Markup {
-    html! {
-        @if !issues.is_empty() {
-            details data-key=(key) {
-                summary { (plural(issues.len(), noun)) }
-                (render_issues(issues))
-            }
-        }
-    }
-}
-
 fn render_failure(failure: &FailureSummary) -> Markup {
     let stats = &failure.reason;
     let (cause, evidence) = failures::describe_likely_cause(failure.likely_cause);
@@ -227,42 +212,6 @@ fn render_failure(failure: &FailureSummary) -> Markup {
         p {
             "Likely cause: " strong { (cause) } " (" (evidence) "). "
             a href=(failures::group_url("/rows", failure, None)) { "View rows" }
-        }
-    }
-}
-
-/// Lists `issues`. A remedy that several share follows the last of them.
-pub(super) fn render_issues(issues: &[&Issue]) -> Markup {
-    html! {
-        @for run in issues.chunk_by(|a, b| a.remedy == b.remedy) {
-            div.issue {
-                @for issue in run {
-                    p {
-                        strong { (issue.subject) } ": " (render_text(&issue.cause))
-                        @if let Some(since) = issue.since { " (started " (relative_time(since)) ")" }
-                    }
-                }
-                p.hint { "Remedy: " (render_text(&run[0].remedy)) }
-            }
-        }
-    }
-}
-
-/// Renders text between backticks as `<code>`, and links the id in `row ID`.
-fn render_text(text: &str) -> Markup {
-    let link_ids = |text: &str| {
-        let parts = text.split_inclusive("row ").enumerate();
-        html! {
-            @for (index, part) in parts {
-                @let rest = part.trim_start_matches(|c: char| c.is_ascii_hexdigit() || c == '-');
-                @let id = &part[..part.len() - rest.len()];
-                @if index > 0 && id.len() >= MIN_ID_LEN { (row_link(id)) (rest) } @else { (part) }
-            }
-        }
-    };
-    html! {
-        @for (index, part) in text.split('`').enumerate() {
-            @if index % 2 == 0 { (link_ids(part)) } @else { code { (part) } }
         }
     }
 }
