@@ -91,7 +91,11 @@ pub(crate) async fn inspect(
         probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
     }
 
-    probes.extend(config.probe_missing_broker(&inspection.outboxes, &inspection.registry).await?);
+    probes.extend(
+        config
+            .probe_missing_broker(&inspection.outboxes, &inspection.registry)
+            .await?,
+    );
 
     inspection.observed.probes.append(&mut probes);
     Ok(inspection)
@@ -139,7 +143,10 @@ impl Inspection {
 
     /// Returns what was observed of `outbox`.
     fn observation(&self, outbox: &OutboxHandle) -> Option<&ObservedOutbox> {
-        self.observed.outboxes.iter().find(|observed| observed.name.table == outbox.name())
+        self.observed
+            .outboxes
+            .iter()
+            .find(|observed| observed.name.table == outbox.name())
     }
 
     /// Probes one outbox. After an error, the probe holds that error and what was found before it.
@@ -155,7 +162,9 @@ impl Inspection {
             ordered_across_shards: None,
             toa_conflicts: None,
             drift: Vec::new(),
-            is_at_risk: self.observation(outbox).is_some_and(|observed| !observed.hazards.is_empty()),
+            is_at_risk: self
+                .observation(outbox)
+                .is_some_and(|observed| !observed.hazards.is_empty()),
             writers: None,
             postdated: None,
             unreadable: None,
@@ -196,7 +205,9 @@ impl Inspection {
         let has_validator = !has_drift(DriftKind::Validator);
 
         probe.writers = store.writers().await?;
-        let report = store.scan_unreadable(ScanDepth::Full { has_validator }).await?;
+        let report = store
+            .scan_unreadable(ScanDepth::Full { has_validator })
+            .await?;
         probe.postdated = report.postdated.clone();
         probe.unreadable = Some(unreadable_probe(database, probe.name.clone(), report));
         probe.unknown_routes = store.unknown_routes(&self.known_routes(outbox)).await?;
@@ -213,10 +224,16 @@ impl Inspection {
         if let (Some(actual), Some(expected)) = (stored, expected)
             && actual != expected
             && self.registry.manifest(outbox.name()).is_some()
-            && drifts.iter().all(|drift| drift.kind != DriftKind::Retention)
+            && drifts
+                .iter()
+                .all(|drift| drift.kind != DriftKind::Retention)
         {
             let message = format!("the stored retention is {actual}, expected {expected}");
-            drifts.push(Drift::repairable(DriftKind::Retention, message, outbox.name()));
+            drifts.push(Drift::repairable(
+                DriftKind::Retention,
+                message,
+                outbox.name(),
+            ));
         }
         Ok(drifts)
     }
@@ -256,7 +273,8 @@ impl Inspection {
                 }
 
                 let prefix = template.prefix(&route.message_type, has_label);
-                let is_unused = observed.is_some_and(|observed| observed.unused_labels.contains(&route.id));
+                let is_unused =
+                    observed.is_some_and(|observed| observed.unused_labels.contains(&route.id));
                 if is_unused && !consumed.contains(&prefix.text) {
                     continue;
                 }
@@ -282,7 +300,11 @@ impl Inspection {
     /// Returns `true` for the settings of a service. Without a file, a sidecar would have nothing
     /// to relay.
     fn is_service(&self, config: &Config) -> bool {
-        let is_embedded = |outbox: &OutboxHandle| self.registry.outbox(outbox.name()).is_some_and(|entry| entry.embedded);
+        let is_embedded = |outbox: &OutboxHandle| {
+            self.registry
+                .outbox(outbox.name())
+                .is_some_and(|entry| entry.embedded)
+        };
         config.file.is_none() && !self.outboxes.is_empty() && self.outboxes.iter().all(is_embedded)
     }
 
@@ -309,7 +331,11 @@ impl Inspection {
             snapshot,
             role: config.role(),
             is_service: self.is_service(config),
-            sinks: config.sinks.iter().map(|sink| (&*sink.name, &sink.options)).collect(),
+            sinks: config
+                .sinks
+                .iter()
+                .map(|sink| (&*sink.name, &sink.options))
+                .collect(),
             outboxes: checked.collect(),
         };
 

@@ -175,7 +175,10 @@ fn conceal(instance: &mut Instance, privacy: Privacy) {
         *message = privacy.message(mem::take(message));
     }
 
-    let problems = instance.sinks.iter_mut().flat_map(|sink| &mut sink.problems);
+    let problems = instance
+        .sinks
+        .iter_mut()
+        .flat_map(|sink| &mut sink.problems);
     for (scope, reason) in problems {
         *reason = match scope {
             IssueScope::Key => "keys are blocked, see `toa-outbox status`".into(),
@@ -186,7 +189,11 @@ fn conceal(instance: &mut Instance, privacy: Privacy) {
 
 /// Returns one check per subject, with the severity of its most severe issue.
 fn to_checks(report: &Report) -> Vec<Check> {
-    let mut checks: Vec<_> = report.passed.iter().map(|passed| Check::new(Severity::Note, &passed.subject, &passed.message)).collect();
+    let mut checks: Vec<_> = report
+        .passed
+        .iter()
+        .map(|passed| Check::new(Severity::Note, &passed.subject, &passed.message))
+        .collect();
 
     for issue in &report.issues {
         match checks.iter_mut().find(|check| check.name == issue.subject) {
@@ -315,7 +322,10 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
 
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     let body = if accept.is_some_and(|accept| accept.contains(JSON)) {
-        let fields: Map<_, _> = checks.iter().map(|check| (check.name.clone(), check.to_json())).collect();
+        let fields: Map<_, _> = checks
+            .iter()
+            .map(|check| (check.name.clone(), check.to_json()))
+            .collect();
         let report = json!({ "ok": is_healthy, "checks": fields });
         response(JSON, format!("{report}\n"))
     } else {

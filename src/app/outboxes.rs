@@ -95,7 +95,10 @@ impl Outboxes {
     /// Returns the table of the one outbox that the `value` of an argument selects, or else
     /// `value`.
     pub(crate) fn table(&self, argument: &str, value: &str) -> Result<String> {
-        self.names.table(value).map(str::to_owned).map_err(|problem| invalid_arg(argument, value, problem))
+        self.names
+            .table(value)
+            .map(str::to_owned)
+            .map_err(|problem| invalid_arg(argument, value, problem))
     }
 
     pub(crate) fn operator(&self) -> Operator<'_> {
@@ -164,7 +167,9 @@ pub(crate) async fn check_patterns(database: &DatabaseRef, config: &Config) -> R
     }
 
     // The outboxes only improve the error message.
-    let known: Vec<_> = discover(database, |_| false).await.unwrap_or_default()
+    let known: Vec<_> = discover(database, |_| false)
+        .await
+        .unwrap_or_default()
         .into_iter()
         .filter(|outbox| outbox.skip_reason.is_none())
         .map(|outbox| outbox.component)
@@ -222,7 +227,11 @@ impl Candidates {
     }
 
     /// Locates the `declared` outboxes. Skips all others, and those that a newer version wrote.
-    async fn declared(database: &DatabaseRef, declared: &[Component], registry: &RegistrySnapshot) -> Result<Self> {
+    async fn declared(
+        database: &DatabaseRef,
+        declared: &[Component],
+        registry: &RegistrySnapshot,
+    ) -> Result<Self> {
         let located = locate_all(database, declared, registry).await?;
 
         let mut found = Self::default();
@@ -232,7 +241,9 @@ impl Candidates {
         for component in located {
             let name = component.outbox_name();
             match registry.newer_format(&name) {
-                Some(cause) => found.skipped.push((name, SkipReason::NewerFormat { cause })),
+                Some(cause) => found
+                    .skipped
+                    .push((name, SkipReason::NewerFormat { cause })),
                 None => found.components.push(component),
             }
         }
@@ -241,10 +252,18 @@ impl Candidates {
 
     /// Reports the outboxes that were renamed in the database, and that no component uses. Their
     /// new names need not look like an outbox.
-    async fn skip_renamed(&mut self, database: &DatabaseRef, registry: &RegistrySnapshot) -> Result<()> {
+    async fn skip_renamed(
+        &mut self,
+        database: &DatabaseRef,
+        registry: &RegistrySnapshot,
+    ) -> Result<()> {
         for renamed in RenamedOutbox::find_all(database, registry).await? {
             let name = renamed.outbox.clone();
-            if self.components.iter().any(|component| component.outbox_name() == name) {
+            if self
+                .components
+                .iter()
+                .any(|component| component.outbox_name() == name)
+            {
                 continue;
             }
 
@@ -259,39 +278,50 @@ impl Candidates {
         Ok(())
     }
 
-/// Keeps only the outboxes named in `only`. Fails on an unknown name.
-fn retain_named(
-    &mut self,
-    only: &[String],
-    database: &DatabaseRef,
-    names: &OutboxNames,
-    registry: &RegistrySnapshot,
-) -> Result<()> {
-    let Self { components, skipped } = self;
-    let has_name = |component: &Component, name: &String| {
-        names.select(name).contains(&&*component.outbox_name())
-    };
-
-    let is_unknown = |name: &&String| !components.iter().any(|component| has_name(component, name));
-    if let Some(unknown) = only.iter().find(is_unknown) {
-        let skip = skipped.iter().find(|(outbox, _)| {
-            outbox == unknown || registry.component(outbox).is_some_and(|component| component.id() == *unknown)
-        });
-        let ids: Vec<String> = components.iter().map(Component::id).collect();
-        let problem = if let Some((_, reason)) = skip {
-            format!("the outbox is skipped: {reason}")
-        } else if ids.is_empty() {
-            format!("database {} has no outbox", database.name())
-        } else {
-            format!("unknown outbox; expected one of {}", ids.join(", "))
+    /// Keeps only the outboxes named in `only`. Fails on an unknown name.
+    fn retain_named(
+        &mut self,
+        only: &[String],
+        database: &DatabaseRef,
+        names: &OutboxNames,
+        registry: &RegistrySnapshot,
+    ) -> Result<()> {
+        let Self {
+            components,
+            skipped,
+        } = self;
+        let has_name = |component: &Component, name: &String| {
+            names.select(name).contains(&&*component.outbox_name())
         };
-        return Err(invalid_arg("--outbox", unknown, problem));
-    }
 
-    components.retain(|component| only.iter().any(|name| has_name(component, name)));
-    skipped.retain(|(outbox, _)| components.iter().any(|component| component.outbox_name() == *outbox));
-    Ok(())
-}
+        let is_unknown =
+            |name: &&String| !components.iter().any(|component| has_name(component, name));
+        if let Some(unknown) = only.iter().find(is_unknown) {
+            let skip = skipped.iter().find(|(outbox, _)| {
+                outbox == unknown
+                    || registry
+                        .component(outbox)
+                        .is_some_and(|component| component.id() == *unknown)
+            });
+            let ids: Vec<String> = components.iter().map(Component::id).collect();
+            let problem = if let Some((_, reason)) = skip {
+                format!("the outbox is skipped: {reason}")
+            } else if ids.is_empty() {
+                format!("database {} has no outbox", database.name())
+            } else {
+                format!("unknown outbox; expected one of {}", ids.join(", "))
+            };
+            return Err(invalid_arg("--outbox", unknown, problem));
+        }
+
+        components.retain(|component| only.iter().any(|name| has_name(component, name)));
+        skipped.retain(|(outbox, _)| {
+            components
+                .iter()
+                .any(|component| component.outbox_name() == *outbox)
+        });
+        Ok(())
+    }
 }
 
 /// Returns the sinks of the local configuration, those of discovering sidecars, and those that were
@@ -319,25 +349,39 @@ fn configured_sinks(
         }
     }
 
-    sinks.into_iter().map(|(name, selector)| {
-        let patterns = selector.full_names(outboxes.iter().map(|outbox| &outbox.component));
-        ConfiguredSink {
-            is_registered: registered.contains(&*name),
-            paused: registry.paused.get(&name).cloned(),
-            patterns: patterns.into_iter().map(|text| match_pattern(outboxes, &name, text)).collect(),
-            name,
-        }
-    }).collect()
+    sinks
+        .into_iter()
+        .map(|(name, selector)| {
+            let patterns = selector.full_names(outboxes.iter().map(|outbox| &outbox.component));
+            ConfiguredSink {
+                is_registered: registered.contains(&*name),
+                paused: registry.paused.get(&name).cloned(),
+                patterns: patterns
+                    .into_iter()
+                    .map(|text| match_pattern(outboxes, &name, text))
+                    .collect(),
+                name,
+            }
+        })
+        .collect()
 }
 
 /// Checks whether the pattern `text` of `sink` matches an outbox, and looks for a likely typo.
 fn match_pattern(outboxes: &[OutboxHandle], sink: &str, text: String) -> Pattern {
     let has_match = outboxes.iter().any(|OutboxHandle { component, .. }| {
-        !component.sink_routes(&sink.into(), slice::from_ref(&text)).is_empty()
+        !component
+            .sink_routes(&sink.into(), slice::from_ref(&text))
+            .is_empty()
     });
     let suggestion = outboxes.iter().find_map(|OutboxHandle { component, .. }| {
-        component.suggest_prefix(&text).or_else(|| component.suggest_label(&text))
+        component
+            .suggest_prefix(&text)
+            .or_else(|| component.suggest_label(&text))
     });
 
-    Pattern { has_match, suggestion, text }
+    Pattern {
+        has_match,
+        suggestion,
+        text,
+    }
 }

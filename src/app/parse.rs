@@ -7,7 +7,8 @@ use bson::{DateTime, Document};
 use crate::model::row::{Date, now_millis};
 
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).ok()
+    humantime::parse_duration(text)
+        .ok()
         .filter(|duration| i64::try_from(duration.as_millis()).is_ok())
         .ok_or_else(|| format!("expected a duration such as 5m, not {text:?}"))
 }
@@ -19,9 +20,13 @@ pub(crate) fn timestamp(text: &str) -> Result<Date, String> {
         return Ok(Date(now_millis().saturating_sub(millis)));
     }
 
-    DateTime::parse_rfc3339_str(text).map(Date::from).map_err(|_| {
-        format!("expected a time such as 2026-01-31T09:00:00Z or an age such as 2h, not {text:?}")
-    })
+    DateTime::parse_rfc3339_str(text)
+        .map(Date::from)
+        .map_err(|_| {
+            format!(
+                "expected a time such as 2026-01-31T09:00:00Z or an age such as 2h, not {text:?}"
+            )
+        })
 }
 
 pub(crate) fn filter(text: &str) -> Result<Document, String> {

@@ -66,7 +66,11 @@ impl Privacy {
 
     /// Returns the function that masks errors, unless they may be shown.
     pub(crate) fn error_mask(self) -> Option<fn(&str) -> String> {
-        if self.show_payloads { None } else { Some(mask_error) }
+        if self.show_payloads {
+            None
+        } else {
+            Some(mask_error)
+        }
     }
 
     /// Like [`apply`](Self::apply), for a message that the relay composed as `summary: cause` or
@@ -102,7 +106,9 @@ impl Privacy {
             .await?
             .into_iter()
             .map(|group| group.reason)
-            .find(|group| mask_error(&group.cause) == *reason || mask_error(&group.error) == *reason);
+            .find(|group| {
+                mask_error(&group.cause) == *reason || mask_error(&group.error) == *reason
+            });
 
         resolved.reason = Some(group.map_or_else(|| mask(reason), |group| group.cause));
         Ok(resolved)

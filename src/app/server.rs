@@ -90,7 +90,10 @@ async fn serve_connection(
     let mut connection = pin!(connection);
 
     // An error concerns only this client, and logging it would let a stranger fill the log.
-    let is_stopping = stop.run_until_cancelled(connection.as_mut()).await.is_none();
+    let is_stopping = stop
+        .run_until_cancelled(connection.as_mut())
+        .await
+        .is_none();
     if is_stopping {
         connection.as_mut().graceful_shutdown();
         let _ = connection.await;
@@ -107,7 +110,9 @@ async fn respond(router: Router, request: Request<Incoming>) -> Result<Response,
         Err(_) => return Ok(StatusCode::REQUEST_TIMEOUT.into_response()),
     };
 
-    TowerToHyperService::new(router).call(Request::from_parts(head, body)).await
+    TowerToHyperService::new(router)
+        .call(Request::from_parts(head, body))
+        .await
 }
 
 #[cfg(test)]

@@ -128,10 +128,15 @@ impl Sidecar {
             } else {
                 let components = locate_all(database, &config.components, &snapshot).await?;
                 let declared = prepare_declared(&attacher, &config, &components).await?;
-                Ok((declared.activation.clone(), Initial::Declared(components, declared)))
+                Ok((
+                    declared.activation.clone(),
+                    Initial::Declared(components, declared),
+                ))
             }
         };
-        let (activation, initial) = outlast_outage(report, register).await.map_err(|error| config.locate_error(error))?;
+        let (activation, initial) = outlast_outage(report, register)
+            .await
+            .map_err(|error| config.locate_error(error))?;
 
         let mut sidecar = Self {
             relay: Relay::start(&attacher, membership, workers, guard, has_metrics),
@@ -190,7 +195,11 @@ impl Sidecar {
         }
 
         let mut log_throttle = LogThrottle::default();
-        let maintenance = |name: &str| self.relay.operations.add_for_all(name.into(), IssueScope::Maintenance(None));
+        let maintenance = |name: &str| {
+            self.relay
+                .operations
+                .add_for_all(name.into(), IssueScope::Maintenance(None))
+        };
         let records = maintenance("recording the ids of outboxes");
         let advances = maintenance("advancing watermarks");
 
@@ -203,7 +212,6 @@ impl Sidecar {
                 let _ = timeout(remaining, self.relay.new_outbox.notified()).await;
             }
 
-            
             let snapshot = self.relay.registry.snapshot();
             let (failures, message) = match self.discovery.find(&self.attacher).await {
                 Ok(found) => (self.attach_discovered(found).await, NOT_RELAYED),
@@ -267,7 +275,10 @@ impl Sidecar {
                     declared.activation.wait().await;
                 }
                 Err(error) => {
-                    let failures: Vec<_> = deferred.iter().map(|component| AttachFailure::new(component, &error)).collect();
+                    let failures: Vec<_> = deferred
+                        .iter()
+                        .map(|component| AttachFailure::new(component, &error))
+                        .collect();
                     self.report(&failures);
                     log_throttle.log_similar(&error.to_string(), |count| {
                         tracing::error!(count, %error, "cannot attach a declared outbox, retrying");
@@ -285,14 +296,20 @@ impl Sidecar {
     ) -> Vec<Component> {
         self.attach(outboxes);
 
-        let failures: Vec<_> = deferred.iter().map(|(component, error)| AttachFailure::new(component, error)).collect();
+        let failures: Vec<_> = deferred
+            .iter()
+            .map(|(component, error)| AttachFailure::new(component, error))
+            .collect();
         for AttachFailure { cause: error, .. } in &failures {
             tracing::error!(error, "cannot attach a declared outbox, retrying");
         }
 
         self.report(&failures);
 
-        deferred.into_iter().map(|(component, _)| component).collect()
+        deferred
+            .into_iter()
+            .map(|(component, _)| component)
+            .collect()
     }
 
     /// Attaches what it can of `found`, and reports and returns the failures.
@@ -339,7 +356,10 @@ impl Sidecar {
         metrics::set_failed_outboxes(failures.len());
 
         let attached = self.relay.dispatchers.list().len();
-        let causes: Vec<_> = failures.iter().map(|failure| failure.cause.clone()).collect();
+        let causes: Vec<_> = failures
+            .iter()
+            .map(|failure| failure.cause.clone())
+            .collect();
         self.health.set_outboxes(attached, &causes);
 
         let report = |AttachFailure { scope, cause }: &AttachFailure| {

@@ -24,11 +24,11 @@ use uuid::Uuid;
 
 use super::{
     Console,
+    auth::Session,
     form::{Fields, url},
     response::{HttpError, json_response},
     search::Search,
     view::{View, badge, empty_state, format_count, relative_time, table},
-    auth::Session,
 };
 use crate::{
     admin::{
@@ -94,7 +94,8 @@ impl ActionKind {
     pub(super) fn from_fields(fields: &Fields) -> Result<Self> {
         let expected = "expected replay, discard, pause, resume or retry";
         let parse = |text: &str| Self::from_str(text, false).map_err(|_| expected.to_owned());
-        fields.parse_field("action", parse)?
+        fields
+            .parse_field("action", parse)?
             .ok_or_else(|| invalid_arg("action", "", "this parameter is required"))
     }
 }
@@ -131,7 +132,7 @@ pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields)
         let problem = "A filter is required. Specify row ids, a sink, an event, a reason, a key or an outbox, or pass all=1 to match all rows in the state.";
         return Err(Error::ActionFailed(problem.into()));
     }
-    
+
     Ok(search)
 }
 
@@ -326,7 +327,9 @@ async fn apply(
 
     // `start` has recorded the action, so the plan needs no actor.
     let result = plan.run(&limits, false, None, &progress.stop, report).await;
-    progress.done.store(plan.summary.deliveries, Ordering::Relaxed);
+    progress
+        .done
+        .store(plan.summary.deliveries, Ordering::Relaxed);
     result?;
 
     let warnings = plan.warnings().await?;
@@ -371,7 +374,11 @@ async fn count_results(
         ActionKind::Discard => vec![(changed, "discarded")],
         ActionKind::Retry => vec![(changed, "scheduled for immediate retry")],
         _ => {
-            let timeout = if should_wait { IDLE_TIMEOUT } else { Duration::ZERO };
+            let timeout = if should_wait {
+                IDLE_TIMEOUT
+            } else {
+                Duration::ZERO
+            };
             let outcomes = plan.outcomes(timeout, stop).await?;
             vec![
                 (outcomes.delivered, "delivered"),

@@ -141,7 +141,10 @@ impl Session {
 
         // A bearer token needs no CSRF token, since browsers do not send it on their own.
         let token = fields.get("csrf_token").unwrap_or_default();
-        let is_csrf_valid = self.login.as_ref().is_none_or(|login| login.csrf_token.matches(token));
+        let is_csrf_valid = self
+            .login
+            .as_ref()
+            .is_none_or(|login| login.csrf_token.matches(token));
         if !is_csrf_valid || !is_same_origin(headers) {
             return forbidden(CSRF_MESSAGE);
         }
@@ -256,7 +259,9 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
     let is_same_site = header(headers, SEC_FETCH_SITE).is_none_or(|site| site == "same-origin");
     let host = header(headers, HOST).unwrap_or_default();
     let is_same_host = header(headers, ORIGIN).is_none_or(|origin| {
-        origin.split_once("://").is_some_and(|(_, authority)| authority == host)
+        origin
+            .split_once("://")
+            .is_some_and(|(_, authority)| authority == host)
     });
     is_same_site && is_same_host
 }
@@ -283,7 +288,10 @@ impl FromRequestParts<Arc<Console>> for Session {
             .map_err(IntoResponse::into_response)?;
 
         match console.auth.authenticate(&parts.headers, peer.ip()) {
-            Ok(session) => Ok(Session { referer: referer_path(&parts.headers), ..session }),
+            Ok(session) => Ok(Session {
+                referer: referer_path(&parts.headers),
+                ..session
+            }),
             Err(AuthError::Throttled) => {
                 let error = HttpError::new(StatusCode::TOO_MANY_REQUESTS, THROTTLED_MESSAGE);
                 Err(with_retry_after(error.into_json()))
@@ -295,7 +303,10 @@ impl FromRequestParts<Arc<Console>> for Session {
 
 /// Answers a request without credentials. A browser is sent to the login page where possible.
 fn demand_sign_in(request: &Parts) -> Response {
-    let target = request.uri.path_and_query().map_or("/", |path| path.as_str());
+    let target = request
+        .uri
+        .path_and_query()
+        .map_or("/", |path| path.as_str());
     if target.starts_with("/api/") {
         let reason = "authentication required: send `Authorization: Bearer TOKEN`";
         HttpError::new(StatusCode::UNAUTHORIZED, reason).into_json()

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
-    issues::render_issues,
     form::{Fields, url},
+    issues::render_issues,
     sinks::{resume_button, retry_form, sink_url},
     view::{View, badge, button, empty_state, error_cell, format_count, list, relative_time},
 };
@@ -56,7 +56,11 @@ impl View for Failures {
         let failures = &self.0.failures;
         let health = &self.0.health;
         // These explain why an outbox's failures are missing.
-        let gaps: Vec<_> = health.issues.iter().filter(|issue| issue.kind == IssueKind::Unobservable).collect();
+        let gaps: Vec<_> = health
+            .issues
+            .iter()
+            .filter(|issue| issue.kind == IssueKind::Unobservable)
+            .collect();
 
         html! {
             @if !gaps.is_empty() { div.error { (render_issues(&gaps)) } }

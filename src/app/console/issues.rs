@@ -55,4 +55,3 @@ fn render_text(text: &str) -> Markup {
         }
     }
 }
-

@@ -21,7 +21,10 @@ use crate::{
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
     error::Result,
-    health::{Report, sink::{SinkStatus, is_truncated}},
+    health::{
+        Report,
+        sink::{SinkStatus, is_truncated},
+    },
     model::issue::{IssueKind, Severity, SinkState},
     util::text::plural,
 };
@@ -119,7 +122,9 @@ fn stat_tiles(status: &Status) -> Markup {
         .unregistered_dead
         .iter()
         .map(|&count| (count, is_truncated(count)));
-    let dead = sinks().map(|sink| (sink.dead, sink.dead_more)).chain(unregistered);
+    let dead = sinks()
+        .map(|sink| (sink.dead, sink.dead_more))
+        .chain(unregistered);
 
     let tile = |href: &str, name: &str, value: String, is_bad: bool| {
         html! {
@@ -139,7 +144,9 @@ fn stat_tiles(status: &Status) -> Markup {
 
 /// Formats the sum of `counts`, each with whether it was truncated.
 fn format_sum(counts: impl Iterator<Item = (u64, bool)>) -> String {
-    let (sum, is_truncated) = counts.fold((0, false), |(sum, any_more), (count, more)| (sum + count, any_more || more));
+    let (sum, is_truncated) = counts.fold((0, false), |(sum, any_more), (count, more)| {
+        (sum + count, any_more || more)
+    });
     format_count(sum, is_truncated)
 }
 
@@ -224,7 +231,10 @@ fn instances_cell(outbox: &OutboxBacklog) -> Markup {
     } else if outbox.alive == outbox.instances {
         html! { (outbox.alive) }
     } else {
-        badge("bad", &format!("{} of {} alive", outbox.alive, outbox.instances))
+        badge(
+            "bad",
+            &format!("{} of {} alive", outbox.alive, outbox.instances),
+        )
     }
 }
 

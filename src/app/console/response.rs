@@ -1,7 +1,13 @@
 //! HTTP responses: the page layout, JSON and errors.
 
 use axum::{
-    http::{StatusCode, header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS}},
+    http::{
+        StatusCode,
+        header::{
+            CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY,
+            X_CONTENT_TYPE_OPTIONS,
+        },
+    },
     response::{Html, IntoResponse, Response},
 };
 use maud::{DOCTYPE, Markup, html};
@@ -100,4 +106,3 @@ impl IntoResponse for HttpError {
         (self.status, layout(title, None, &body)).into_response()
     }
 }
-

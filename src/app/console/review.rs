@@ -9,7 +9,10 @@ use super::{
     auth::Session,
     form::Fields,
     search::Search,
-    view::{View, empty_state, error_cell, event_name, format_count, list, relative_time, row_key, row_link},
+    view::{
+        View, empty_state, error_cell, event_name, format_count, list, relative_time, row_key,
+        row_link,
+    },
 };
 use crate::{
     admin::{Date, replay::SelectedDeadLetter, status::Status},
@@ -123,7 +126,11 @@ impl Review {
 
         self.count = plan.selected;
         self.truncated = plan.summary.truncated;
-        self.examples = plan.dead_letters().take(MAX_EXAMPLES).map(|example| console.privacy.apply(example)).collect();
+        self.examples = plan
+            .dead_letters()
+            .take(MAX_EXAMPLES)
+            .map(|example| console.privacy.apply(example))
+            .collect();
 
         for warning in plan.warnings().await? {
             self.warnings.push(console.privacy.message(warning));
@@ -219,4 +226,3 @@ fn example_cells(example: &SelectedDeadLetter) -> Vec<Markup> {
         error_cell(&dead.error),
     ]
 }
-

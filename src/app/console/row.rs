@@ -33,7 +33,9 @@ impl View for Row {
     const PAGE: &str = "/rows";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
-        let id = fields.get_owned("id").ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
+        let id = fields
+            .get_owned("id")
+            .ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes().await?;
         let rows = row_details(outboxes.operator(), &id).await?;
 

@@ -8,9 +8,12 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
-    form::{Fields, hidden_inputs, url},
+    form::{Fields, hidden_inputs},
     search::Search,
-    view::{View, badge, button, empty_state, error_cell, event_name, format_count, list, relative_time, row_key, row_link},
+    view::{
+        View, badge, button, empty_state, error_cell, event_name, format_count, list,
+        relative_time, row_key, row_link,
+    },
 };
 use crate::{
     admin::{
@@ -109,7 +112,7 @@ fn parse_page(fields: &Fields) -> Result<usize> {
     let parse = |text: &str| match text.parse() {
         Ok(page @ 1..=MAX_PAGES) => Ok(page),
         _ => Err(format!(
-                "expected 1 to {MAX_PAGES}; for more rows, narrow the search or run `toa-outbox list --limit 0`"
+            "expected 1 to {MAX_PAGES}; for more rows, narrow the search or run `toa-outbox list --limit 0`"
         )),
     };
     Ok(fields.parse_field("page", parse)?.unwrap_or(1) - 1)
@@ -121,11 +124,12 @@ fn list_filter(search: &Search, fields: &Fields) -> Filter {
     filter.is_bounded = fields.get("scan") != Some("all");
 
     // Queues, and the rows of one key, are listed in the order of delivery.
-    filter.newest = filter.key.is_none() && match filter.state() {
-        StateFilter::Outstanding | StateFilter::Retrying => filter.condition.is_some(),
-        StateFilter::Scheduled => false,
-        _ => true,
-    };
+    filter.newest = filter.key.is_none()
+        && match filter.state() {
+            StateFilter::Outstanding | StateFilter::Retrying => filter.condition.is_some(),
+            StateFilter::Scheduled => false,
+            _ => true,
+        };
 
     // No action applies to the list of delivered rows.
     if filter.state() == StateFilter::Delivered {
@@ -340,7 +344,11 @@ fn state_cell(item: &RowMatch) -> Markup {
         return badge("bad", "unreadable");
     }
     if row.is_published {
-        return if row.dead.is_empty() { badge("plain", "skipped") } else { badge("bad", "dead") };
+        return if row.dead.is_empty() {
+            badge("plain", "skipped")
+        } else {
+            badge("bad", "dead")
+        };
     }
 
     match row.due() {
@@ -389,7 +397,11 @@ fn describe_undelivered(item: &RowMatch, format: fn(&str) -> String) -> String {
     }
 
     for skip in &row.skipped {
-        parts.push(format!("{} (skipped): {}", skip.route.sink, skip.cause.as_str()));
+        parts.push(format!(
+            "{} (skipped): {}",
+            skip.route.sink,
+            skip.cause.as_str()
+        ));
     }
 
     parts.join("; ")

@@ -59,7 +59,9 @@ impl Search {
     ///
     /// Fails if a parameter is invalid or not allowed. Ignoring it would widen an action.
     pub(super) fn parse(fields: &Fields, default_state: &str, show_payloads: bool) -> Result<Self> {
-        let payload_param = PAYLOAD_PARAMS.into_iter().find(|name| fields.get(name).is_some());
+        let payload_param = PAYLOAD_PARAMS
+            .into_iter()
+            .find(|name| fields.get(name).is_some());
         if !show_payloads && let Some(name) = payload_param {
             let problem = "keys and event fields cannot be searched because console_payloads is disabled; use `toa-outbox list`";
             return Err(invalid_arg(name, "", problem));
@@ -111,7 +113,10 @@ impl Search {
             }
         };
 
-        let dead_letters: Vec<_> = params.get_all("dead_letter").map(parse_dead_letter).collect();
+        let dead_letters: Vec<_> = params
+            .get_all("dead_letter")
+            .map(parse_dead_letter)
+            .collect();
         let selected = dead_letters.iter().map(|(_, row, _)| row.clone());
         let ids = params.get_all("id").map(str::to_owned).chain(selected);
         let labels = params.get_all("event").chain(params.get_all("label"));
@@ -159,17 +164,25 @@ impl Search {
 
     /// Returns `true` if the search selects by more than state and time.
     pub(super) fn is_specific(&self) -> bool {
-        self.params.iter().any(|(name, _)| !matches!(name, "state" | "until"))
+        self.params
+            .iter()
+            .any(|(name, _)| !matches!(name, "state" | "until"))
     }
 
     /// Returns the URL of the page that confirms `action` for all matching rows.
     pub(super) fn review_url(&self, action: &str) -> String {
-        self.params.with("action", action).with("all", "1").url("/review")
+        self.params
+            .with("action", action)
+            .with("all", "1")
+            .url("/review")
     }
 
     /// Describes every parameter except the state, for the audit log and the confirmation page.
     pub(super) fn describe(&self) -> Vec<String> {
-        let rows = match (self.filter.dead_letters.as_slice(), self.filter.ids.as_slice()) {
+        let rows = match (
+            self.filter.dead_letters.as_slice(),
+            self.filter.ids.as_slice(),
+        ) {
             ([], []) => None,
             ([], [id]) => Some(format!("row {id}")),
             ([], ids) => Some(format!("{} rows", ids.len())),

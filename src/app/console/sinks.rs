@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
-    issues::fold_issues,
     form::{Fields, url},
+    issues::fold_issues,
     view::{View, badge, button, empty_state, format_count, relative_time, table},
 };
 use crate::{
@@ -77,10 +77,16 @@ impl View for Sinks {
 impl Sinks {
     /// Renders the issues that affect the sink `name` as a whole, or in one of its `outboxes`.
     fn render_issues(&self, name: &str, outboxes: &[&SinkHealth]) -> Markup {
-        let issues: Vec<_> = self.0.health.issues.iter()
+        let issues: Vec<_> = self
+            .0
+            .health
+            .issues
+            .iter()
             .filter(|issue| {
                 issue.affects(name, None)
-                    || outboxes.iter().any(|sink| issue.affects(name, Some(&sink.status.outbox)))
+                    || outboxes
+                        .iter()
+                        .any(|sink| issue.affects(name, Some(&sink.status.outbox)))
             })
             .collect();
         fold_issues(name, "issue", &issues)

@@ -2,22 +2,18 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Router,
-    extract::State,
-    http::StatusCode,
-    response::Response,
-    routing::get,
-};
+use axum::{Router, extract::State, http::StatusCode, response::Response, routing::get};
 use maud::{Markup, html};
 use serde_json::Value;
 
-use super::{Console, auth::Session, form::{Fields, url}, response::{HttpError, json_response, layout}};
+use super::{
+    Console,
+    auth::Session,
+    form::{Fields, url},
+    response::{HttpError, json_response, layout},
+};
 use crate::{
-    admin::Date,
-    error::Result,
-    model::row::now_millis,
-    store::inspect::cause,
+    admin::Date, error::Result, model::row::now_millis, store::inspect::cause,
     util::clock::format_millis,
 };
 
@@ -93,7 +89,11 @@ pub(super) async fn page_handler<V: View>(
     let body = html! {
         div data-refresh=[view.refresh_secs()] { (view.heading()) (view.render(&session)) }
     };
-    Ok(layout(&view.title(), Some(navigation(&session, V::PAGE)), &body))
+    Ok(layout(
+        &view.title(),
+        Some(navigation(&session, V::PAGE)),
+        &body,
+    ))
 }
 
 /// Renders the links to the pages, the search box and the user menu.

@@ -67,7 +67,10 @@ impl Logins {
 
     /// Returns the active login that `cookie` identifies.
     pub(super) fn find(&self, cookie: &str) -> Option<Arc<Login>> {
-        lock(&self.0).iter().find(|login| login.is_active() && login.cookie.matches(cookie)).cloned()
+        lock(&self.0)
+            .iter()
+            .find(|login| login.is_active() && login.cookie.matches(cookie))
+            .cloned()
     }
 }
 
