@@ -98,6 +98,7 @@ impl Completer {
         let mut batch = Batch::default();
         let mut rejected = RejectedQueue::default();
         let mut buffer = Vec::with_capacity(BATCH_SIZE);
+
         loop {
             let is_drained = drained.is_cancelled() && receiver.is_empty();
             let is_flushing = is_drained || *self.flush_rx.borrow_and_update();
@@ -106,6 +107,7 @@ impl Completer {
             } else {
                 (PARTIAL_LINGER, self.linger)
             };
+
             let is_blocked = rejected.is_full();
             let due = (!is_blocked)
                 .then(|| batch.take_due(partial_linger, batch_linger))
@@ -132,9 +134,11 @@ impl Completer {
                 }
                 continue;
             }
+
             if is_drained {
                 return;
             }
+
             let deadline = batch
                 .next_deadline(partial_linger, batch_linger)
                 .filter(|_| !is_blocked)
@@ -159,22 +163,26 @@ impl Completer {
             if let Some(delay) = completion.reread_in {
                 self.timer.wake_after(delay);
             }
+
             if !completion.holds_claim() {
                 batch.push_ready(completion);
                 continue;
             }
+
             let routes = completion.attempts.routes;
             let unattempted = completion.unattempted();
             let is_last = claims.mark_sent(&completion.row, routes, unattempted);
             if !unattempted.is_empty() && completion.reread_in.is_none() {
                 self.timer.wake();
             }
+
             if !batch.partial.is_empty()
                 && let Some((_, mut earlier)) = batch.partial.remove(&completion.row)
             {
                 earlier.merge(completion);
                 completion = earlier;
             }
+
             if is_last {
                 batch.push_ready(completion);
             } else {
@@ -253,6 +261,7 @@ impl Completer {
         let mut chunks = vec![batch];
         let mut refused = Vec::new();
         let mut backoff = retry_delays();
+
         while let Some(chunk) = chunks.pop() {
             match (self.try_complete(chunk).await, chunk) {
                 (Ok(true), _) => {}
@@ -272,6 +281,7 @@ impl Completer {
                 }
             }
         }
+
         for (_, update) in batch.iter().flat_map(|it| &it.outcome.failures) {
             if let DeliveryUpdate::Failed { delay, .. } | DeliveryUpdate::Postponed { delay, .. } =
                 update
@@ -290,10 +300,12 @@ impl Completer {
         if batch.iter().all(|it| it.outcome.by_writer) {
             registry = registry.for_writer(|route| self.routes.index_of(route).is_some());
         }
+
         // If a declaration has taken over a route, this instance may have sent its messages to the
         // wrong place. They stay outstanding for the instances that follow the declaration.
         let served = snapshot.served(outbox, &self.routes);
         let (mut finished, mut groups) = self.group(batch, served, &registry);
+
         let rows: Vec<_> = finished
             .iter()
             .flat_map(|it| it.rows.iter().cloned())
@@ -305,6 +317,7 @@ impl Completer {
             // Some of them list deliveries. Completing those publishes them too.
             groups.append(&mut finished);
         }
+
         // Any match proves that the server accepted the update, however late it was acknowledged.
         Ok(groups.is_empty()
             || self.store.complete(&groups, &registry).await?
@@ -390,9 +403,11 @@ impl Completer {
         let mut updates: Vec<_> = indexed
             .filter_map(|(route, update)| Some((self.routes.list.get(route)?.id.clone(), update)))
             .collect();
+
         let Some(EventKey::Named(name)) = &outcome.event else {
             return updates;
         };
+
         // The delivery is listed under each of the sink's patterns that selects the event. An entry
         // that stayed under a removed one would be sent again or dead-lettered by its cleanup.
         let registered = registrations.routes.iter().map(|entry| &entry.route);
@@ -401,6 +416,7 @@ impl Completer {
             if updates.iter().any(|(id, _)| id == route) {
                 continue;
             }
+
             let update = if self.is_done(outcome, route) {
                 Some(DeliveryUpdate::Delivered)
             } else {
@@ -422,6 +438,7 @@ fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
     let ack_id = |completion: &Completion| completion.ack.as_ref().map(Ack::id);
     let (mut rounds, mut acks) = (BTreeMap::<_, Vec<_>>::new(), HashMap::new());
     let mut next_rounds = HashMap::with_capacity(completions.len());
+
     for completion in completions {
         let next: &mut usize = next_rounds.entry(&completion.row.id).or_default();
         if let Some(id) = ack_id(completion) {
@@ -433,6 +450,7 @@ fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
         round.or_default().push(completion);
         *next += 1;
     }
+
     let mut rounds: Vec<_> = rounds.into_values().collect();
     for round in &mut rounds {
         round.sort_by_key(|it| ack_id(it));
@@ -459,6 +477,7 @@ impl Batch {
             // No route was attempted, so there is nothing to write.
             return;
         }
+
         self.ready_since.get_or_insert_with(Instant::now);
         self.is_awaited |= completion.ack.is_some();
         self.ready.push(completion);
@@ -480,12 +499,14 @@ impl Batch {
             }
             self.partial_since = self.partial.values().map(|(since, _)| *since).min();
         }
+
         let is_due = self
             .ready_since
             .is_some_and(|since| since.elapsed() >= batch_linger);
         if !is_due && !self.is_awaited && self.ready.len() < BATCH_SIZE {
             return None;
         }
+
         let count = self.ready.len().min(CONCURRENCY * BATCH_SIZE);
         let completions = self.ready.drain(..count).collect();
         self.ready_since = (!self.ready.is_empty()).then(Instant::now);

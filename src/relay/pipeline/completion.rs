@@ -170,6 +170,7 @@ impl Completion {
         remainder.outcome.by_writer = self.outcome.by_writer;
         remainder.outcome.is_routed = self.outcome.is_routed;
         remainder.outcome.event = self.outcome.event.clone();
+
         let mut finished = mem::replace(self, remainder);
         finished.attempts = finished
             .attempts
@@ -204,6 +205,7 @@ impl Completion {
             .unreported
             .difference(other.attempts.routes)
             .union(unreported);
+
         self.attempts.merge(&other.attempts);
         let outcome = &mut self.outcome;
         let later = other.outcome;
@@ -320,7 +322,9 @@ pub(super) mod tests {
             error: "HTTP 429".into(),
         };
         let mut completion = completion("a", &[(0, failed()), (1, postponed)]);
+
         completion.attempts.routes.insert(2);
+
         assert_eq!(completion.spent_attempts().routes, RouteSet::single(0));
         assert_eq!(completion.unattempted(), RouteSet::single(2));
     }
@@ -342,6 +346,7 @@ pub(super) mod tests {
     #[test]
     fn ack_waits_for_every_completion_and_reports_the_worst() {
         let (ack, mut written) = Ack::new(2);
+
         ack.record(Written::Outstanding);
         assert!(written.try_recv().is_err());
         ack.record(Written::Finished);

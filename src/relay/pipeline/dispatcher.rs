@@ -123,6 +123,7 @@ impl Intake<'_> {
         let Some(lease) = candidate.lease_for(routes).filter(|_| has_room) else {
             return RouteSet::default();
         };
+
         self.job.push(Sendable {
             row: candidate.row.clone(),
             attempts: candidate.attempts.restrict(routes),
@@ -189,9 +190,11 @@ impl Dispatcher {
         if !self.lanes.serve(served) {
             return;
         }
+
         if let Err(error) = snapshot.check_format(outbox) {
             return tracing::error!(%error, "stopped serving the outbox");
         }
+
         let withheld = self.routes.ids(RouteSet::all().difference(served));
         let withheld: BTreeSet<&str> = withheld.iter().map(|route| &*route.sink).collect();
         let records = snapshot.records(outbox);
@@ -252,6 +255,7 @@ impl Dispatcher {
             let matching = self.routes.candidates(&row.event);
             return Attempts::first(routes_to(&self.sinks).intersection(matching));
         };
+
         let mut attempts = Attempts::default();
         for delivery in deliveries {
             if let Some(route) = self.routes.index_of(&delivery.route)
@@ -305,6 +309,7 @@ impl Dispatcher {
             sequencer.observe_unnumbered(row, &self.routes.entity_fields);
             return RouteSet::default();
         };
+
         if keys.has_capacity() {
             // The time does not matter, because only a lookup queues a row that has failed.
             let read = (row, &candidate.remaining);
@@ -384,6 +389,7 @@ impl Dispatcher {
     /// all are slow. Returns `false` if no sink is available. Cancel safe.
     pub(crate) async fn wait_capacity(&self, candidate: &Candidate) -> bool {
         self.in_flight.wait_capacity().await;
+
         let mut routes = leased_routes(&candidate.leases);
         let mut sequencers = Vec::new();
         for sink in &self.sinks {
@@ -392,10 +398,12 @@ impl Dispatcher {
                 sequencers.push((sink, sequencer, key));
             }
         }
+
         loop {
             if self.any_permit_soon(routes, false).await {
                 return true;
             }
+
             let workers = self.available_workers(routes);
             let mut waits = Vec::from_iter(workers.map(|worker| worker.limit.ready(false).boxed()));
             for &(sink, sequencer, key) in &sequencers {
@@ -403,9 +411,11 @@ impl Dispatcher {
                     waits.push(sequencer.wait_until(|keys| keys.is_ready(key)).boxed());
                 }
             }
+
             if waits.is_empty() {
                 return false;
             }
+
             let first_free = select_all(waits);
             // These workers may all hang while another sink becomes available.
             if tokio::time::timeout(RECHECK_INTERVAL, first_free)
@@ -452,10 +462,12 @@ impl Dispatcher {
         if rows.is_empty() {
             return Ok(());
         }
+
         let outbox = self.store.outbox();
         self.registry.sync_routes(outbox).await?;
         let snapshot = self.registry.fresh_snapshot().await?;
         let registry = snapshot.registered_routes(outbox, &self.routes);
+
         // Without a route, the update would mark the rows as published.
         if !registry.routes.is_empty() {
             route_rows(&self.store, rows, &registry).await?;
@@ -475,6 +487,7 @@ impl Dispatcher {
         for sink in &self.sinks {
             sink.metrics.malformed.increment(1);
         }
+
         lock(&self.log_throttle).log(&malformed.id, |count| {
             tracing::error!(
                 outbox = self.store.name(),
@@ -499,6 +512,7 @@ impl Dispatcher {
         if !self.routes.list.is_empty() {
             return true;
         }
+
         let snapshot = self.registry.snapshot();
         snapshot.needs_rows(self.store.outbox()) || snapshot.age() >= omit_window(self.interval)
     }

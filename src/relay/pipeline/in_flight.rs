@@ -198,6 +198,7 @@ impl InFlight {
         if state.rows.contains_key(&id) {
             return None;
         }
+
         let entry = InFlightEntry {
             is_held: true,
             ..InFlightEntry::default()
@@ -228,6 +229,7 @@ impl InFlight {
         let mut state = lock(&self.state);
         state.clock += 1;
         let now = state.clock;
+
         for (id, routes, attempts) in rows {
             state.update(id, |entry| {
                 entry.unwritten = entry.unwritten.difference(routes);
@@ -238,6 +240,7 @@ impl InFlight {
                 state.written.push_back((now, id.clone()));
             }
         }
+
         state.evict(self.capacity);
         drop(state);
         self.changed.notify_waiters();
@@ -250,6 +253,7 @@ impl InFlight {
         state.counts.sending += rows;
         *state.ordered.entry(routes).or_default() += rows;
         drop(state);
+
         OrderedGuard {
             in_flight: self.clone(),
             routes,
@@ -263,6 +267,7 @@ impl InFlight {
         state.clock += 1;
         let started_at = state.clock;
         state.reads.insert(started_at);
+
         ReadGuard {
             in_flight: self.clone(),
             started_at,
@@ -294,6 +299,7 @@ impl InFlight {
         let Some(listener) = &mut state.listener else {
             return false;
         };
+
         listener.fenced = listener.written.len();
         if listener.lag == Lag::Behind {
             listener.lag = Lag::UntilFence;
@@ -307,9 +313,11 @@ impl InFlight {
         let Some(listener) = &mut state.listener else {
             return;
         };
+
         if listener.lag == Lag::UntilFence {
             listener.lag = Lag::None;
         }
+
         let fenced = std::mem::take(&mut listener.fenced);
         let expired: Vec<_> = listener.written.drain(..fenced).collect();
         for (written_at, id) in expired {
@@ -326,6 +334,7 @@ impl InFlight {
             sending_leased: ordered,
             unwritten_leased: 0,
         };
+
         for entry in state.rows.values() {
             let is_sending = !entry.sending.intersection(routes).is_empty();
             let is_unwritten = !entry.unwritten.intersection(routes).is_empty();
@@ -478,9 +487,11 @@ impl State {
         let Some(entry) = self.rows.get_mut(id) else {
             return true;
         };
+
         self.counts.update(entry, |count| *count -= 1);
         update(entry);
         self.counts.update(entry, |count| *count += 1);
+
         let is_last = entry.sending.is_empty();
         if !entry.is_held && !entry.is_claimed() && entry.written.routes.is_empty() {
             self.rows.remove(id);
@@ -509,6 +520,7 @@ impl State {
         if self.written.len() > capacity {
             self.expire_reads();
         }
+
         let oldest = self.reads.range(self.min_valid_read..).next().copied();
         let is_expired =
             |(written_at, _): &(u64, RowRef)| oldest.is_none_or(|oldest| *written_at < oldest);
@@ -521,6 +533,7 @@ impl State {
                 _ => self.remove(written_at, &id),
             }
         }
+
         if let Some(listener) = &mut self.listener
             && listener.written.len() > capacity
         {

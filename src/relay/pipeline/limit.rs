@@ -91,6 +91,7 @@ impl InFlightLimit {
             backlog: Usage::default(),
             wait_budget: MAX_WAIT,
         });
+
         let released = Notify::new();
         Self {
             shared: Arc::new(Shared { state, released }),
@@ -116,8 +117,10 @@ impl InFlightLimit {
             state if state.wait_budget.is_zero() => return false,
             state => state.wait_budget,
         };
+
         let start = Instant::now();
         let result = tokio::time::timeout(budget, self.ready(is_fresh)).await;
+
         let mut state = lock(&self.shared.state);
         state.wait_budget = match result {
             Ok(()) => state.wait_budget.saturating_sub(start.elapsed()),
@@ -156,6 +159,7 @@ impl State {
         let capacity = self.capacity;
         let total = self.total;
         let backlog = self.backlog;
+
         let backlog_rows = (capacity.rows * 3 / 4).max(1);
         let backlog_bytes = capacity.bytes / 4 * 3;
         let has_bytes = if is_fresh {
@@ -164,6 +168,7 @@ impl State {
         } else {
             total.bytes < capacity.bytes && backlog.bytes < backlog_bytes
         };
+
         let has_rows = total.rows < capacity.rows && (is_fresh || backlog.rows < backlog_rows);
         has_rows && (has_bytes || total.rows < MIN_ROWS)
     }
@@ -204,6 +209,7 @@ impl Admission<'_> {
         if !self.is_slow() || self.state.is_half_free() {
             self.state.wait_budget = MAX_WAIT.min(self.state.wait_budget + WAIT_REFILL);
         }
+
         let before = self.usage;
         (self.usage.rows, self.usage.bytes) = (before.rows + 1, before.bytes + bytes);
         self.state.replace(self.is_fresh, before, self.usage);
@@ -231,6 +237,7 @@ impl Permit {
         state.replace(self.is_fresh, self.usage, usage);
         self.usage = usage;
         drop(state);
+
         if was_full {
             self.shared.released.notify_waiters();
         }
@@ -285,14 +292,17 @@ mod tests {
         let mut permits = fill(&limit, false, 250);
         let mut ready = Box::pin(limit.ready(false));
         assert!((&mut ready).now_or_never().is_none());
+
         permits[0].resize(Usage { rows: 1, bytes: 10 });
         assert!(ready.now_or_never().is_some());
+
         permits[0].resize(Usage {
             rows: 1,
             bytes: 900,
         });
         let mut ready = Box::pin(limit.ready(false));
         assert!((&mut ready).now_or_never().is_none());
+
         permits.remove(0);
         assert!(ready.now_or_never().is_some());
     }
@@ -306,6 +316,7 @@ mod tests {
     ) -> (usize, Duration) {
         let mut permits: VecDeque<Permit> = fill(limit, true, 1).into();
         let start = Instant::now();
+
         for row in 0..rows {
             let release = async {
                 tokio::time::sleep(interval).await;
@@ -327,6 +338,7 @@ mod tests {
             rows < 12 && elapsed < MAX_WAIT * 3 / 2,
             "{rows} {elapsed:?}"
         );
+
         assert!(limit.wait_briefly(true).await, "all permits are free again");
         let (rows, _) = measure_wait(&limit, Duration::ZERO, 1000).await;
         assert_eq!(rows, 1000);

@@ -35,6 +35,7 @@ impl PumpTimer {
     pub(crate) fn wake_after(&self, delay: Duration) {
         let now = Instant::now();
         let wake_at = now + delay + CLOCK_MARGIN;
+
         self.scheduled.send_if_modified(|current| {
             let is_sooner = current.is_none_or(|current| current <= now || wake_at < current);
             if is_sooner {

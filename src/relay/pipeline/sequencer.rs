@@ -68,6 +68,7 @@ pub(crate) fn load(
                 let Some(route) = route.filter(|&it| lease.routes.contains(it)) else {
                     continue;
                 };
+
                 error = delivery.error.as_deref().or(error);
                 // Without an error, the time comes from the writer's clock and does not matter.
                 if delivery.error.is_none() || delivery.next_attempt_at.is_none_or(|at| at <= now) {
@@ -76,10 +77,12 @@ pub(crate) fn load(
             }
         }
     }
+
     if attempts.routes.is_empty() {
         let reason = error.unwrap_or("its deliveries are malformed");
         return Err(format!("row {}: {reason}", row.id));
     }
+
     Ok(Loaded {
         number,
         bytes: row.event.size(),
@@ -125,6 +128,7 @@ impl Sequencer {
             if condition(&lock(&self.keys)) {
                 return;
             }
+
             tokio::select! {
                 () = advanced => {}
                 () = sleep_until_opt(deadline) => {}
@@ -145,6 +149,7 @@ impl Sequencer {
             scope: IssueScope::Key,
             reason,
         });
+
         let unnumbered = lock(&self.unnumbered_at).filter(|at| at.elapsed() < DEGRADED_PERIOD);
         let unnumbered = unnumbered.map(|_| HealthIssue {
             scope: IssueScope::Unnumbered,
@@ -154,6 +159,7 @@ impl Sequencer {
                  `toa-outbox init --ordered`"
             ),
         });
+
         issues.chain(unnumbered).collect()
     }
 }

@@ -60,6 +60,7 @@ impl StatsCollector {
                 counts.lag_millis = counts.lag_millis.max(lag_millis(message, now));
             }
         }
+
         let accepted = outcomes.iter().filter(|it| it.error().is_none()).count();
         counts.failed = (batch.len() - accepted) as i64;
         self.record(sink, now, counts);
@@ -136,6 +137,7 @@ impl StatsWriter {
                 self.flush().await;
             }
         };
+
         let _: Option<()> = stop.run_until_cancelled(periodic).await;
         let _ = timeout(FINAL_WRITE_TIMEOUT, self.flush()).await;
     }
@@ -217,10 +219,12 @@ mod tests {
         let key = (MINUTE_MS, sink.clone());
         collector.record(&sink, MINUTE_MS, counts(3, 70));
         assert_eq!(collector.unwritten(), [(key.clone(), counts(3, 70))]);
+
         // A delivery during the write is not marked as written.
         collector.record(&sink, 2 * MINUTE_MS - 1, counts(2, 10));
         collector.mark_written(&key, counts(3, 70));
         assert_eq!(collector.unwritten(), [(key.clone(), counts(5, 70))]);
+
         collector.mark_written(&key, counts(5, 70));
         assert!(collector.unwritten().is_empty());
     }

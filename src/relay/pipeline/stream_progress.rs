@@ -54,9 +54,11 @@ impl StreamProgress {
     pub(crate) fn poll_cutoff(&self, outbox: &str, now: i64, interval: Duration) -> Option<i64> {
         let mut progress = lock(&self.0);
         let (commit_time, updated_at) = progress.last_commit?;
+
         // Round up: only a poll can find rows that the listener passed but could not dispatch.
         let cutoff = (i64::from(commit_time.time) + 1) * 1000;
         let lag = Duration::from_millis(u64::try_from(now - cutoff).ok()?);
+
         let is_advancing = updated_at.elapsed() < LAG_THRESHOLD;
         let will_deliver = lag < interval || is_advancing && progress.busiest.0 == outbox;
         let is_deferred = lag >= LAG_THRESHOLD && will_deliver;
@@ -78,23 +80,28 @@ mod tests {
             time: 100,
             increment: 7,
         });
+
         assert_eq!(cutoff(103_000), None, "no listener");
         progress.set_position(commit_time);
         assert_eq!(cutoff(100_500), None, "no lag");
         assert_eq!(cutoff(101_900), None, "lag below threshold");
         assert_eq!(cutoff(103_000), Some(101_000));
+
         for _ in 0..10 {
             progress.record_time("pots", Duration::from_millis(20));
             progress.record_time("cups", Duration::from_millis(10));
         }
         assert_eq!(cutoff(109_000), Some(101_000), "this outbox is busiest");
+
         progress.record_time("cups", Duration::from_secs(1));
         assert_eq!(cutoff(103_000), Some(101_000));
         assert_eq!(cutoff(109_000), None, "another outbox is busiest");
+
         progress.record_time("pots", 2 * LAG_THRESHOLD);
         assert_eq!(cutoff(109_000), Some(101_000));
         tokio::time::advance(LAG_THRESHOLD).await;
         assert_eq!(cutoff(109_000), None, "listener stalled");
+
         assert!(progress.mark_caught_up(), "rows were deferred");
         assert_eq!(cutoff(103_000), None, "listener caught up");
         assert!(!progress.mark_caught_up());

@@ -78,6 +78,7 @@ impl Workers {
     ) {
         options.kind = sink.kind();
         options.mandatory = options.mandatory.or(settings.mandatory);
+
         let (jobs, receiver) = mpsc::unbounded_channel();
         let renderer = Renderer {
             format: sink.format(),
@@ -96,6 +97,7 @@ impl Workers {
             blockages: Mutex::default(),
             log_throttle: Mutex::default(),
         });
+
         self.workers.push(worker.clone());
         self.tasks.spawn(worker.run(receiver, self.stop.clone()));
     }
@@ -113,6 +115,7 @@ impl Worker {
         if self.options.order != Order::Key {
             return None;
         }
+
         let limits = self.driver.limits;
         let default_run = if limits.keeps_order {
             limits.batch_size
@@ -121,6 +124,7 @@ impl Worker {
         };
         let max_run = self.options.max_in_flight_per_key.unwrap_or(default_run);
         let sequencer = Arc::new(Sequencer::new(outbox, max_run.max(1), interval));
+
         let mut sequencers = lock(&self.sequencers);
         sequencers.push(Arc::downgrade(&sequencer));
         for other in sequencers.iter().filter_map(Weak::upgrade) {
@@ -146,6 +150,7 @@ impl Worker {
         let blockages = lock(&self.blockages).clone().into_iter();
         let blockages = blockages.filter_map(|it| Some((IssueScope::Sink, it.upgrade()?)));
         let issues = self.health_issues().into_iter().chain(blockages);
+
         LocalSink {
             name: self.name.to_string(),
             is_connected: self.driver.is_ready(),
@@ -176,16 +181,19 @@ impl Worker {
         let mut stopped = pin!(stop.cancelled());
         let mut queues = Queues::new(&self.driver);
         let mut sending = FuturesUnordered::new();
+
         loop {
             changes.mark_unchanged();
             let wake_at =
                 queues.start_batches(jobs.is_closed(), |batch| sending.push(batch.send()));
             queues.jobs.flush();
+
             let is_receiving = !jobs.is_closed() || !jobs.is_empty();
             let is_rendering = queues.jobs.needs_rendering();
             if !is_receiving && !is_rendering && sending.is_empty() && queues.is_empty() {
                 return;
             }
+
             tokio::select! {
                 biased;
                 _ = aborts.changed() => queues.clear(),
@@ -209,6 +217,7 @@ fn receive(queues: &mut Queues<'_>, first: Option<Job>, jobs: &mut mpsc::Unbound
     for job in first.into_iter().chain(rest) {
         queues.jobs.push(job);
     }
+
     let until = Instant::now() + RENDER_SLICE;
     let mut rows = 0;
     while queues.jobs.needs_rendering() && rows < RENDER_ROWS && Instant::now() < until {

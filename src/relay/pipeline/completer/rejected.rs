@@ -103,6 +103,7 @@ impl Completer {
             queue.extend(self.write(batch).await);
             size *= 2;
         }
+
         if !queue.has(false) {
             self.rejections.invalid.set_error(None);
         }

@@ -69,6 +69,7 @@ impl Dispatchers {
     pub(crate) fn set_listening(&self, is_listening: bool) {
         let mut inner = lock(&self.inner);
         inner.is_listening = is_listening;
+
         for dispatcher in &inner.dispatchers {
             if is_listening {
                 dispatcher.in_flight.open_listener()

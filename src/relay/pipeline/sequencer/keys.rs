@@ -286,11 +286,13 @@ impl<T> Keys<T> {
     /// Forgets the idle ones, whose numbers a restore may have reset.
     pub(crate) fn recheck(&mut self) {
         self.forget_idle();
+
         let heads = self.blocked.iter().map(|(key, blocked)| {
             let key = key.clone();
             let number = blocked.number;
             (Sequence { key, number }, blocked.lane)
         });
+
         for (head, lane) in heads.collect::<Vec<_>>() {
             self.activate(&head, lane);
         }
@@ -303,6 +305,7 @@ impl<T> Keys<T> {
             key.last = None;
             key.has_more = true;
         }
+
         self.bytes = 0;
         self.waiting.append(&mut self.ready);
     }
@@ -379,9 +382,11 @@ impl<T> Keys<T> {
                 return 0;
             }
         };
+
         let Some(key) = self.active.get_mut(&name) else {
             return 0;
         };
+
         // A key stays reported as blocked while its first row is retried.
         if self.blocked.get(&name).map(|it| it.number) != rows.first().map(|row| row.number) {
             self.blocked.remove(&name);
@@ -433,6 +438,7 @@ impl<T> Keys<T> {
     ) -> Option<(Arc<str>, usize)> {
         let name = self.ready.pop_front()?;
         let key = self.active.get_mut(&name)?;
+
         let mut len = 0;
         while let Some(row) = key.queue.pop_front() {
             (len, self.bytes) = (len + 1, self.bytes - row.bytes);
@@ -476,8 +482,10 @@ impl<T> Keys<T> {
         let Some(ActiveKey { lane, polled, .. }) = self.forget(&name) else {
             return;
         };
+
         let behind = polled.into_iter().filter(|(it, _)| number < *it);
         self.to_park.extend(behind.map(|(_, id)| (lane, id)));
+
         if self.blocked.len() < MAX_BLOCKED || self.blocked.contains_key(&name) {
             let blocked = BlockedKey {
                 lane,
@@ -498,6 +506,7 @@ impl<T> Keys<T> {
         let Some(key) = self.active.get(&name) else {
             return;
         };
+
         if !key.queue.is_empty() {
             self.ready.push_back(name);
         } else if key.has_more {

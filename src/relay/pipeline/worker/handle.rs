@@ -81,6 +81,7 @@ impl SinkHandle {
             }
             Ok(rendering)
         };
+
         // Makes the labels share one decoded copy of the event, if any of them needs it.
         let _decoded = row.event.decoded();
         let name = row.event.name().map(|name| &**name);
@@ -100,6 +101,7 @@ impl SinkHandle {
                 }
             }
         }
+
         rendered
     }
 
@@ -157,6 +159,7 @@ impl SinkHandle {
                 });
             }
         }
+
         let update = to_update(outcome, partition, attempt, &worker.options.retry);
         if let Some(DeliveryUpdate::Dead { error, .. }) = &update {
             self.metrics.dead_lettered.increment(1);
@@ -185,6 +188,7 @@ impl SinkHandle {
         if attempt != Attempt::default() {
             metrics.retried.increment(1);
         }
+
         match outcome {
             Outcome::Unroutable => metrics.unroutable.increment(1),
             Outcome::Delivered => metrics.record_published(
@@ -237,6 +241,7 @@ fn to_update(
         Outcome::Retry(reason) => (reason, policy.after_failure(attempt.attempts + 1)),
         Outcome::Reject(reason) => (reason, policy.after_rejection(attempt.attempts + 1)),
     };
+
     let error = sanitize_error(reason);
     Some(match decision {
         RetryDecision::Retry(delay) => DeliveryUpdate::Failed {

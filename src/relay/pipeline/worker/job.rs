@@ -231,6 +231,7 @@ impl Jobs {
         let sink = &self.jobs[*job].job.sink;
         let row = &message.row;
         let name = row.event.name().map(|it| &**it);
+
         for (index, route) in reply.routes.iter().enumerate() {
             let attempt = completion.attempts.get(route);
             // The routes share one message.
@@ -240,6 +241,7 @@ impl Jobs {
             let update = sink.resolve(&row.id, name, route, message.partition(), attempt, outcome);
             completion.record(route, update);
         }
+
         self.release(reply);
     }
 
@@ -265,12 +267,14 @@ impl Jobs {
         let row = &mut self.rows[index];
         let job = row.job;
         let active = &mut self.jobs[job];
+
         if row.unacked.is_empty() {
             active.usage.remove(row.bytes);
             active.completions.push(self.rows.remove(index).completion);
         } else if row.completion.ack.is_none() {
             active.completions.push(row.completion.split(row.unacked));
         }
+
         self.mark_changed(job);
     }
 
@@ -284,6 +288,7 @@ impl Jobs {
     pub(super) fn flush(&mut self) {
         self.changed.sort_unstable();
         self.changed.dedup();
+
         for index in self.changed.drain(..) {
             let active = &mut self.jobs[index];
             active.job.permit.resize(active.usage);
@@ -308,6 +313,7 @@ fn record_unsent(
         let attempt = attempts.get(route);
         completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
     }
+
     for (route, error) in rendered.failed {
         let name = row.event.name().map(|it| &**it);
         let attempt = attempts.get(route);

@@ -180,6 +180,7 @@ impl<'a> Queues<'a> {
         mut start: impl FnMut(Batch<'a>),
     ) -> Option<Instant> {
         self.regroup();
+
         let mut queues = Vec::new();
         for (partition, by_group) in &mut self.by_partition {
             let of_partition = by_group.iter_mut();
@@ -216,6 +217,7 @@ impl<'a> Queues<'a> {
             by_group.retain(|_, queue| !queue.entries.is_empty());
             !by_group.is_empty()
         });
+
         (!self.is_empty()).then_some(wake_at)
     }
 
@@ -269,6 +271,7 @@ impl<'a> Queues<'a> {
                 ]);
             }
         };
+
         for (message, outcome) in messages.iter().zip(&mut outcomes) {
             if let Outcome::Throttled { retry_after, .. } = outcome {
                 *retry_after = retry_after.or_else(|| self.driver.deferral(message));
@@ -299,9 +302,11 @@ impl Entry {
             reply,
             followers,
         };
+
         if entry.len > 1 {
             entry.len = driver.count_batchable(entry.message.partition(), entry.messages());
         }
+
         entry
     }
 
@@ -430,6 +435,7 @@ impl Queue {
             replies: Vec::with_capacity(size),
             entries: Vec::new(),
         };
+
         while contents.messages.len() < size
             && let Some(mut entry) = self.entries.pop_front()
         {
@@ -441,6 +447,7 @@ impl Queue {
             }
             contents.entries.push((len, entry.followers));
         }
+
         contents
     }
 
@@ -453,6 +460,7 @@ impl Queue {
     fn sort_for_probe(&mut self, driver: &Driver) {
         let prefers_newest: bool = rand::random();
         let preferred_attempt = driver.attempt_for_probe();
+
         self.entries.make_contiguous().sort_by_cached_key(|entry| {
             let tiebreak = if prefers_newest {
                 entry.message.row.created_at()
