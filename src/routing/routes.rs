@@ -265,6 +265,10 @@ impl RouteSet {
         Self(self.0 & !other.0)
     }
 
+    pub(crate) fn intersects(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+
     pub(crate) fn is_empty(self) -> bool {
         self.0 == 0
     }
@@ -284,6 +288,13 @@ impl FromIterator<usize> for RouteSet {
         let mut set = Self::default();
         routes.into_iter().for_each(|route| set.insert(route));
         set
+    }
+}
+
+/// Collects the union of the sets.
+impl FromIterator<Self> for RouteSet {
+    fn from_iter<I: IntoIterator<Item = Self>>(sets: I) -> Self {
+        sets.into_iter().fold(Self::default(), Self::union)
     }
 }
 

@@ -76,6 +76,12 @@ pub(crate) struct Completer {
     pub(crate) rejections: Rejections,
 }
 
+/// The rows whose update the server rejects, each with `true` if it is oversized.
+type Refused = HashMap<RowRef, bool>;
+
+/// The update of each route of a row.
+type RouteUpdates = Vec<(RouteId, DeliveryUpdate)>;
+
 #[derive(Default)]
 struct Batch {
     ready: Vec<Completion>,
@@ -109,25 +115,21 @@ impl Completer {
             };
 
             let is_blocked = rejected.is_full();
-            let due = (!is_blocked)
-                .then(|| batch.take_due(partial_linger, batch_linger))
-                .flatten();
+            let due = if is_blocked {
+                None
+            } else {
+                batch.take_due(partial_linger, batch_linger)
+            };
             let is_retry_due = rejected.is_due();
             if due.is_some() || is_retry_due {
-                let mut write = pin!(async {
-                    if let Some(completions) = due {
-                        rejected.extend(self.write(completions).await);
-                    }
-                    if is_retry_due {
-                        self.retry(&mut rejected).await;
-                    }
-                });
                 // Keep receiving, so that new completions count towards the unwritten limit.
+                let mut write = pin!(self.write_due(due, is_retry_due, &mut rejected));
                 loop {
                     tokio::select! {
                         biased;
                         () = &mut write => break,
-                        _ = receiver.recv_many(&mut buffer, BATCH_SIZE), if !receiver.is_closed() || !receiver.is_empty() => {
+                        // A count of zero means that the channel is closed.
+                        1.. = receiver.recv_many(&mut buffer, BATCH_SIZE) => {
                             self.enqueue(&mut batch, buffer.drain(..).flatten());
                         }
                     }
@@ -139,15 +141,13 @@ impl Completer {
                 return;
             }
 
-            let deadline = batch
+            let write_at = batch
                 .next_deadline(partial_linger, batch_linger)
-                .filter(|_| !is_blocked)
-                .into_iter()
-                .chain(rejected.retry_at())
-                .min();
+                .filter(|_| !is_blocked);
+            let deadline = earliest(write_at, rejected.retry_at());
             tokio::select! {
                 biased;
-                _ = receiver.recv_many(&mut buffer, BATCH_SIZE), if !receiver.is_closed() || !receiver.is_empty() => {
+                1.. = receiver.recv_many(&mut buffer, BATCH_SIZE) => {
                     self.enqueue(&mut batch, buffer.drain(..).flatten());
                 }
                 () = sleep_until_opt(deadline) => {}
@@ -157,6 +157,23 @@ impl Completer {
         }
     }
 
+    /// Writes the `due` completions, and then retries the rejected ones if `is_retry_due`.
+    async fn write_due(
+        &self,
+        due: Option<Vec<Completion>>,
+        is_retry_due: bool,
+        rejected: &mut RejectedQueue,
+    ) {
+        if let Some(completions) = due {
+            rejected.extend(self.write(completions).await);
+        }
+        if is_retry_due {
+            self.retry(rejected).await;
+        }
+    }
+
+    /// Marks the routes of `completions` as sent, and adds them to `batch`. A row becomes ready
+    /// with the outcome of its last route.
     fn enqueue(&self, batch: &mut Batch, completions: impl IntoIterator<Item = Completion>) {
         let mut claims = self.in_flight.lock();
         for mut completion in completions {
@@ -186,10 +203,7 @@ impl Completer {
             if is_last {
                 batch.push_ready(completion);
             } else {
-                let row = completion.row.clone();
-                let now = Instant::now();
-                batch.partial_since.get_or_insert(now);
-                batch.partial.insert(row, (now, completion));
+                batch.push_partial(completion);
             }
         }
     }
@@ -202,7 +216,8 @@ impl Completer {
             self.operation.set_error(Some(&error));
             tokio::time::sleep(backoff.next().unwrap_or_default()).await;
         }
-        let mut refused = HashMap::new();
+
+        let mut refused = Refused::new();
         for round in rounds(&completions) {
             let updates = chunks(&round).map(|chunk| self.complete(chunk));
             refused.extend(join_all(updates).await.into_iter().flatten());
@@ -211,7 +226,23 @@ impl Completer {
             tracing::debug!(rows = round.len(), "completed");
         }
         self.operation.set_idle();
+
         self.record_metrics(&completions, &refused);
+        self.mark_written(&completions, &refused);
+        acknowledge(completions, &refused)
+    }
+
+    fn record_metrics(&self, completions: &[Completion], refused: &Refused) {
+        for sink in &self.sinks {
+            let completed = completions.iter().filter(|completion| {
+                completion.finishes(sink.routes) && !refused.contains_key(&completion.row)
+            });
+            sink.metrics.record_completed(completed.count());
+        }
+    }
+
+    /// Ends the claims of written completions.
+    fn mark_written(&self, completions: &[Completion], refused: &Refused) {
         let spent: Vec<Attempts> = completions.iter().map(Completion::spent_attempts).collect();
         let written = completions
             .iter()
@@ -220,36 +251,13 @@ impl Completer {
             .map(|(completion, spent)| (&completion.row, completion.outcome.routes(), spent));
         self.in_flight
             .mark_written(written, &refused.keys().cloned().collect());
-        if completions.iter().any(|it| !it.unattempted().is_empty()) {
+
+        if completions
+            .iter()
+            .any(|completion| !completion.unattempted().is_empty())
+        {
             // The rows now list their unattempted routes, so the per-sink pumps can find them.
             self.timer.wake();
-        }
-        let mut rejected = Vec::new();
-        for mut completion in completions {
-            let is_oversized = refused.get(&completion.row).copied();
-            let written = completion.written(is_oversized.is_some());
-            // A sender that keeps an order waits for any other rejection to end.
-            if let Some(ack) = &completion.ack
-                && is_oversized != Some(false)
-            {
-                ack.record(written);
-                // A retry must still hold no claim.
-                completion.ack = is_oversized.map(|_| Ack::new(1).0);
-            }
-            rejected.extend(is_oversized.map(|is_oversized| Rejected {
-                completion,
-                is_oversized,
-            }));
-        }
-        rejected
-    }
-
-    fn record_metrics(&self, completions: &[Completion], refused: &HashMap<RowRef, bool>) {
-        for sink in &self.sinks {
-            let is_done =
-                |it: &&Completion| it.finishes(sink.routes) && !refused.contains_key(&it.row);
-            sink.metrics
-                .record_completed(completions.iter().filter(is_done).count());
         }
     }
 
@@ -263,18 +271,19 @@ impl Completer {
         let mut backoff = retry_delays();
 
         while let Some(chunk) = chunks.pop() {
-            match (self.try_complete(chunk).await, chunk) {
-                (Ok(true), _) => {}
-                (Ok(false), _) => chunks.push(chunk),
-                (Err(error), [Completion { row, .. }]) if error.is_rejected_write() => {
-                    self.rejections.report(row, &error);
-                    refused.push((row.clone(), error.is_too_large()));
+            match self.try_complete(chunk).await {
+                Ok(true) => {}
+                Ok(false) => chunks.push(chunk),
+                Err(error) if error.is_rejected_write() => {
+                    if let [Completion { row, .. }] = chunk {
+                        self.rejections.report(row, &error);
+                        refused.push((row.clone(), error.is_too_large()));
+                    } else {
+                        let (first, second) = chunk.split_at(chunk.len() / 2);
+                        chunks.extend([second, first]);
+                    }
                 }
-                (Err(error), _) if error.is_rejected_write() => {
-                    let (first, second) = chunk.split_at(chunk.len() / 2);
-                    chunks.extend([second, first]);
-                }
-                (Err(error), _) => {
+                Err(error) => {
                     self.operation.set_error(Some(&error));
                     chunks.push(chunk);
                     tokio::time::sleep(backoff.next().unwrap_or_default()).await;
@@ -282,7 +291,11 @@ impl Completer {
             }
         }
 
-        for (_, update) in batch.iter().flat_map(|it| &it.outcome.failures) {
+        // Poll again when the first of the retries is due.
+        for (_, update) in batch
+            .iter()
+            .flat_map(|completion| &completion.outcome.failures)
+        {
             if let DeliveryUpdate::Failed { delay, .. } | DeliveryUpdate::Postponed { delay, .. } =
                 update
             {
@@ -297,7 +310,7 @@ impl Completer {
         let outbox = self.store.outbox();
         let snapshot = self.registry.fresh_snapshot().await?;
         let mut registry = snapshot.registered_routes(outbox, &self.routes);
-        if batch.iter().all(|it| it.outcome.by_writer) {
+        if batch.iter().all(|completion| completion.outcome.by_writer) {
             registry = registry.for_writer(|route| self.routes.index_of(route).is_some());
         }
 
@@ -308,7 +321,7 @@ impl Completer {
 
         let rows: Vec<_> = finished
             .iter()
-            .flat_map(|it| it.rows.iter().cloned())
+            .flat_map(|group| group.rows.iter().cloned())
             .collect();
         let publish = Transition::Publish {
             registry: &registry,
@@ -332,42 +345,72 @@ impl Completer {
         served: RouteSet,
         registry: &RegisteredRoutes,
     ) -> (Vec<UpdateGroup>, Vec<UpdateGroup>) {
+        // Both map to an index of `groups`. The first only saves planning an outcome twice.
         let mut by_outcome = HashMap::new();
-        let mut by_updates = HashMap::new();
+        let mut by_plan = HashMap::new();
         let mut groups: Vec<(bool, UpdateGroup)> = Vec::new();
-        // The cheap update comes first, so it must not finish the end of a run without its start.
-        let mut unfinished_run = None;
+        let mut unfinished_run = &None;
+
         for Completion {
             row, outcome, ack, ..
         } in batch
         {
-            let may_finish = !outcome.is_routed && (ack.is_none() || Some(ack) != unfinished_run);
+            // The cheap update comes first, so it must not finish a run's end without its start.
+            let follows_unfinished = ack.is_some() && ack == unfinished_run;
+            let may_finish = !outcome.is_routed && !follows_unfinished;
+
             let index = by_outcome.entry((outcome, may_finish)).or_insert_with(|| {
-                let outcome =
-                    Some(outcome.restrict(served)).filter(|it| !it.routes().is_empty())?;
-                let mut registered = registry.routes.iter();
-                let is_finished = outcome.failures.is_empty()
-                    && may_finish
-                    && registered.all(|entry| self.is_done(&outcome, &entry.route));
-                let key = (is_finished, self.route_updates(&outcome, registry));
-                Some(*by_updates.entry(key).or_insert_with_key(|(_, updates)| {
-                    let rows = Vec::new();
-                    let updates = updates.clone();
-                    groups.push((is_finished, UpdateGroup { rows, updates }));
-                    groups.len() - 1
-                }))
+                let plan = self.plan(&outcome.restrict(served), may_finish, registry)?;
+                let index = by_plan
+                    .entry(plan)
+                    .or_insert_with_key(|(is_finished, updates)| {
+                        let group = UpdateGroup {
+                            rows: Vec::new(),
+                            updates: updates.clone(),
+                        };
+                        groups.push((*is_finished, group));
+                        groups.len() - 1
+                    });
+                Some(*index)
             });
-            if let Some(index) = *index {
-                let (is_finished, group) = &mut groups[index];
-                group.rows.push(row.clone());
-                unfinished_run = (!*is_finished).then_some(ack).or(unfinished_run);
+            let Some(index) = *index else {
+                continue;
+            };
+
+            let (is_finished, group) = &mut groups[index];
+            group.rows.push(row.clone());
+            if !*is_finished {
+                unfinished_run = ack;
             }
         }
+
         let finished = groups
             .extract_if(.., |(is_finished, _)| *is_finished)
             .map(|(_, group)| group)
             .collect();
-        (finished, groups.into_iter().map(|it| it.1).collect())
+        let others = groups.into_iter().map(|(_, group)| group).collect();
+        (finished, others)
+    }
+
+    /// Returns whether the cheap update finishes a row with `outcome`, and the row's updates.
+    /// Returns `None` if there is nothing to write.
+    fn plan(
+        &self,
+        outcome: &RowOutcome,
+        may_finish: bool,
+        registry: &RegisteredRoutes,
+    ) -> Option<(bool, RouteUpdates)> {
+        if outcome.routes().is_empty() {
+            return None;
+        }
+
+        let is_finished = may_finish
+            && outcome.failures.is_empty()
+            && registry
+                .routes
+                .iter()
+                .all(|entry| self.is_done(outcome, &entry.route));
+        Some((is_finished, self.route_updates(outcome, registry)))
     }
 
     /// Returns `true` if `route` was delivered or does not match the event.
@@ -376,6 +419,7 @@ impl Completer {
         if self.routes.index_of(route).is_some_and(is_done) {
             return true;
         }
+
         match &outcome.event {
             None => false,
             Some(EventKey::Change) => route.kind() != EventKind::Change,
@@ -390,17 +434,14 @@ impl Completer {
         }
     }
 
-    fn route_updates(
-        &self,
-        outcome: &RowOutcome,
-        registrations: &RegisteredRoutes,
-    ) -> Vec<(RouteId, DeliveryUpdate)> {
-        let done = outcome
+    /// Returns the updates of the routes in `outcome`. For a named event, adds those of the other
+    /// routes that the outcome settles.
+    fn route_updates(&self, outcome: &RowOutcome, registry: &RegisteredRoutes) -> RouteUpdates {
+        let mut updates: Vec<_> = outcome
             .done
             .iter()
-            .map(|route| (route, DeliveryUpdate::Delivered));
-        let indexed = done.chain(outcome.failures.iter().cloned());
-        let mut updates: Vec<_> = indexed
+            .map(|route| (route, DeliveryUpdate::Delivered))
+            .chain(outcome.failures.iter().cloned())
             .filter_map(|(route, update)| Some((self.routes.list.get(route)?.id.clone(), update)))
             .collect();
 
@@ -410,24 +451,50 @@ impl Completer {
 
         // The delivery is listed under each of the sink's patterns that selects the event. An entry
         // that stayed under a removed one would be sent again or dead-lettered by its cleanup.
-        let registered = registrations.routes.iter().map(|entry| &entry.route);
-        let removed = registrations.removed.iter();
-        for route in registered.chain(removed.filter(|it| matches_name(it, name))) {
+        let registered = registry.routes.iter().map(|entry| &entry.route);
+        let removed = registry
+            .removed
+            .iter()
+            .filter(|route| matches_name(route, name));
+        for route in registered.chain(removed) {
             if updates.iter().any(|(id, _)| id == route) {
                 continue;
             }
 
-            let update = if self.is_done(outcome, route) {
-                Some(DeliveryUpdate::Delivered)
-            } else {
-                let mut own = updates.iter();
-                let own = own.find(|(id, _)| id.sink == route.sink && matches_name(id, name));
-                own.map(|(_, update)| update.clone())
-            };
-            updates.extend(update.map(|update| (route.clone(), update)));
+            let is_sibling = |id: &RouteId| id.sink == route.sink && matches_name(id, name);
+            if self.is_done(outcome, route) {
+                updates.push((route.clone(), DeliveryUpdate::Delivered));
+            } else if let Some((_, update)) = updates.iter().find(|(id, _)| is_sibling(id)) {
+                updates.push((route.clone(), update.clone()));
+            }
         }
         updates
     }
+}
+
+/// Tells the waiting senders that their completions are written. Returns the rejected ones.
+fn acknowledge(completions: Vec<Completion>, refused: &Refused) -> Vec<Rejected> {
+    let mut rejected = Vec::new();
+    for mut completion in completions {
+        let Some(&is_oversized) = refused.get(&completion.row) else {
+            if let Some(ack) = &completion.ack {
+                ack.record(completion.written(false));
+            }
+            continue;
+        };
+
+        // A sender that keeps an order waits for any other rejection to end.
+        if is_oversized && let Some(ack) = &completion.ack {
+            ack.record(completion.written(true));
+            // The retry gets an ack that nobody awaits, so that it still holds no claim.
+            completion.ack = Some(Ack::new(1).0);
+        }
+        rejected.push(Rejected {
+            completion,
+            is_oversized,
+        });
+    }
+    rejected
 }
 
 /// Splits `completions` into rounds that must be written in sequence. A round has each id at most
@@ -436,8 +503,10 @@ impl Completer {
 /// The completions of one [`Ack`] are adjacent within a round, and none precedes an earlier one.
 fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
     let ack_id = |completion: &Completion| completion.ack.as_ref().map(Ack::id);
-    let (mut rounds, mut acks) = (BTreeMap::<_, Vec<_>>::new(), HashMap::new());
+    let mut rounds = BTreeMap::<_, Vec<_>>::new();
+    // The first round that the next completion of each row id, and of each ack, may be in.
     let mut next_rounds = HashMap::with_capacity(completions.len());
+    let mut acks = HashMap::new();
 
     for completion in completions {
         let next: &mut usize = next_rounds.entry(&completion.row.id).or_default();
@@ -446,14 +515,15 @@ fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
             *next = (*next).max(*previous);
             *previous = *next;
         }
-        let round = rounds.entry((*next, completion.outcome.by_writer));
-        round.or_default().push(completion);
+
+        let key = (*next, completion.outcome.by_writer);
+        rounds.entry(key).or_default().push(completion);
         *next += 1;
     }
 
     let mut rounds: Vec<_> = rounds.into_values().collect();
     for round in &mut rounds {
-        round.sort_by_key(|it| ack_id(it));
+        round.sort_by_key(|completion| ack_id(completion));
     }
     rounds
 }
@@ -464,8 +534,11 @@ fn chunks<'a>(round: &'a [&'a Completion]) -> impl Iterator<Item = &'a [&'a Comp
     let mut len = 0;
     round.chunk_by(move |previous, next| {
         len += 1;
-        let continues = len < BATCH_SIZE || previous.ack.is_some() && previous.ack == next.ack;
-        len *= usize::from(continues);
+        let is_same_run = previous.ack.is_some() && previous.ack == next.ack;
+        let continues = len < BATCH_SIZE || is_same_run;
+        if !continues {
+            len = 0;
+        }
         continues
     })
 }
@@ -481,6 +554,13 @@ impl Batch {
         self.ready_since.get_or_insert_with(Instant::now);
         self.is_awaited |= completion.ack.is_some();
         self.ready.push(completion);
+    }
+
+    fn push_partial(&mut self, completion: Completion) {
+        let now = Instant::now();
+        self.partial_since.get_or_insert(now);
+        self.partial
+            .insert(completion.row.clone(), (now, completion));
     }
 
     /// Takes up to `CONCURRENCY` batches if one is full or awaited, or the linger has elapsed.
@@ -517,8 +597,12 @@ impl Batch {
     fn next_deadline(&self, partial_linger: Duration, batch_linger: Duration) -> Option<Instant> {
         let ready = self.ready_since.map(|since| since + batch_linger);
         let partial = self.partial_since.map(|since| since + partial_linger);
-        partial.into_iter().chain(ready).min()
+        earliest(partial, ready)
     }
+}
+
+fn earliest(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
+    first.into_iter().chain(second).min()
 }
 
 /// Lists the registered routes as outstanding in those of `rows` that are not routed yet.

@@ -75,7 +75,9 @@ impl Ack {
 
     pub(super) fn record(&self, written: Written) {
         let tally = &mut *lock(&self.0);
-        (tally.unwritten, tally.worst) = (tally.unwritten - 1, tally.worst.max(written));
+        tally.unwritten -= 1;
+        tally.worst = tally.worst.max(written);
+
         if let Some(sender) = tally.sender.take_if(|_| tally.unwritten == 0) {
             // The sender may have stopped in the meantime.
             let _ = sender.send(tally.worst);
@@ -114,8 +116,7 @@ impl Completion {
 
     /// Returns `true` if this completion finishes the last of one sink's `routes`.
     pub(super) fn finishes(&self, routes: RouteSet) -> bool {
-        !self.outcome.finished().intersection(routes).is_empty()
-            && self.outstanding().intersection(routes).is_empty()
+        self.outcome.finished().intersects(routes) && !self.outstanding().intersects(routes)
     }
 
     fn outstanding(&self) -> RouteSet {
@@ -124,11 +125,9 @@ impl Completion {
     }
 
     pub(super) fn written(&self, is_refused: bool) -> Written {
-        let failures = self.outcome.failures.iter();
-        let dead = failures
-            .filter(|(_, update)| matches!(update, DeliveryUpdate::Dead { .. }))
-            .map(|(route, _)| *route)
-            .collect();
+        let dead = self
+            .outcome
+            .failed_routes(|update| matches!(update, DeliveryUpdate::Dead { .. }));
         if is_refused {
             Written::Refused
         } else if self.outstanding().difference(dead).is_empty() {
@@ -190,11 +189,9 @@ impl Completion {
 
     /// Returns the attempts that were used up, leaving out those that were skipped or postponed.
     pub(super) fn spent_attempts(&self) -> Attempts {
-        let failures = self.outcome.failures.iter();
-        let postponed = failures
-            .filter(|(_, update)| matches!(update, DeliveryUpdate::Postponed { .. }))
-            .map(|(route, _)| *route)
-            .collect();
+        let postponed = self
+            .outcome
+            .failed_routes(|update| matches!(update, DeliveryUpdate::Postponed { .. }));
         self.attempts
             .restrict(self.outcome.routes().difference(postponed))
     }
@@ -207,11 +204,10 @@ impl Completion {
             .union(unreported);
 
         self.attempts.merge(&other.attempts);
-        let outcome = &mut self.outcome;
-        let later = other.outcome;
-        outcome.done = outcome.done.union(later.done);
-        outcome.failures.extend(later.failures);
-        outcome.by_writer &= later.by_writer;
+
+        self.outcome.done = self.outcome.done.union(other.outcome.done);
+        self.outcome.failures.extend(other.outcome.failures);
+        self.outcome.by_writer &= other.outcome.by_writer;
     }
 }
 
@@ -231,17 +227,22 @@ pub(crate) struct RowOutcome {
 impl RowOutcome {
     /// Returns the routes that were delivered or skipped.
     fn finished(&self) -> RouteSet {
-        let failures = self.failures.iter();
-        let skipped = failures.filter(|(_, update)| {
+        let skipped = self.failed_routes(|update| {
             matches!(
                 update,
                 DeliveryUpdate::Unroutable { .. } | DeliveryUpdate::Filtered { .. }
             )
         });
-        skipped
+        skipped.union(self.done)
+    }
+
+    /// Returns the routes in `failures` whose update satisfies `predicate`.
+    fn failed_routes(&self, predicate: impl Fn(&DeliveryUpdate) -> bool) -> RouteSet {
+        self.failures
+            .iter()
+            .filter(|(_, update)| predicate(update))
             .map(|(route, _)| *route)
-            .collect::<RouteSet>()
-            .union(self.done)
+            .collect()
     }
 
     pub(super) fn restrict(&self, routes: RouteSet) -> Self {
@@ -252,8 +253,7 @@ impl RowOutcome {
     }
 
     pub(super) fn routes(&self) -> RouteSet {
-        let failures = self.failures.iter().map(|(route, _)| *route);
-        failures.collect::<RouteSet>().union(self.done)
+        self.failed_routes(|_| true).union(self.done)
     }
 }
 

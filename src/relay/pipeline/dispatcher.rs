@@ -21,11 +21,11 @@ use futures::{FutureExt, future::select_all};
 
 use super::{
     completer::route_rows,
-    in_flight::{Attempts, InFlight, Source},
+    in_flight::{Attempts, Claims, InFlight, Source},
     pump_timer::PumpTimer,
     sendable::Sendable,
     sequencer::{
-        self,
+        self, Sequencer,
         keys::{Keys, Offer},
     },
     stream_progress::StreamProgress,
@@ -83,25 +83,29 @@ pub(crate) struct Candidate {
 
 impl Candidate {
     fn lease_for(&self, routes: RouteSet) -> Option<&Lease> {
-        let covers = |lease: &&Lease| !lease.routes.intersection(routes).is_empty();
-        self.leases.iter().find(covers)
+        self.leases
+            .iter()
+            .find(|lease| lease.routes.intersects(routes))
     }
 
     /// Returns the due routes that `sink` sends in key order, provided that the row is numbered.
     fn keyed_routes(&self, sink: &SinkHandle) -> RouteSet {
-        let routes = sink.routes.intersection(self.attempts.routes).iter();
-        let is_keyed = |&it: &usize| sink.sequencer.is_some() && self.attempts.get(it).replays == 0;
-        routes.filter(is_keyed).collect()
+        if sink.sequencer.is_none() {
+            return RouteSet::default();
+        }
+
+        // Replays bypass the order.
+        let due = sink.routes.intersection(self.attempts.routes);
+        due.iter()
+            .filter(|&route| self.attempts.get(route).replays == 0)
+            .collect()
     }
 
     /// Returns the row's key if it goes to the sequencer of `sink`, and not to its worker.
     fn key_for(&self, sink: &SinkHandle) -> Option<&str> {
-        let sequence = self.row.sequence.as_ref();
-        Some(
-            &sequence
-                .filter(|_| !self.keyed_routes(sink).is_empty())?
-                .key,
-        )
+        let sequence = self.row.sequence.as_ref()?;
+        let is_keyed = !self.keyed_routes(sink).is_empty();
+        is_keyed.then_some(&sequence.key)
     }
 }
 
@@ -119,8 +123,10 @@ impl Intake<'_> {
     /// Adds the sink's share of the `free` routes to the job if there is room, and returns it.
     fn admit(&mut self, candidate: &Candidate, free: RouteSet) -> RouteSet {
         let routes = self.job.sink.routes.intersection(free);
-        let has_room = self.is_available && self.job.admission.has_room();
-        let Some(lease) = candidate.lease_for(routes).filter(|_| has_room) else {
+        if !self.is_available || !self.job.admission.has_room() {
+            return RouteSet::default();
+        }
+        let Some(lease) = candidate.lease_for(routes) else {
             return RouteSet::default();
         };
 
@@ -137,22 +143,23 @@ impl Intake<'_> {
 /// Returns `true` if [`Dispatcher::wait_capacity`] would succeed without waiting.
 fn is_ready(intakes: &[Intake<'_>], candidate: &Candidate) -> bool {
     let mut has_room = false;
-    for Intake { keys, job, .. } in intakes.iter().filter(|it| it.is_available) {
+    for Intake { keys, job, .. } in intakes.iter().filter(|intake| intake.is_available) {
         if let (Some(keys), Some(key)) = (keys, candidate.key_for(job.sink)) {
-            has_room |= keys.is_ready(key);
+            has_room = has_room || keys.is_ready(key);
         } else if candidate.lease_for(job.sink.routes).is_some() {
-            if !job.admission.has_room() && !job.admission.is_slow() {
+            if job.admission.has_room() {
+                has_room = true;
+            } else if !job.admission.is_slow() {
+                // The source waits for a fast sink that is full.
                 return false;
             }
-            has_room |= job.admission.has_room();
         }
     }
     has_room
 }
 
 pub(crate) fn routes_to<'a>(sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>) -> RouteSet {
-    let routes = sinks.into_iter().map(|sink| sink.routes);
-    routes.fold(RouteSet::default(), RouteSet::union)
+    sinks.into_iter().map(|sink| sink.routes).collect()
 }
 
 impl Dispatcher {
@@ -270,7 +277,7 @@ impl Dispatcher {
     /// Makes the pumps and the key-ordered sinks read the rows again that they have read ahead.
     pub(crate) fn forget_reads(&self) {
         self.in_flight.expire_reads();
-        for sequencer in self.sinks.iter().filter_map(|sink| sink.sequencer.as_ref()) {
+        for sequencer in self.sequencers() {
             lock(&sequencer.keys).forget_rows();
             sequencer.offered.notify_one();
         }
@@ -311,15 +318,20 @@ impl Dispatcher {
         };
 
         if keys.has_capacity() {
-            // The time does not matter, because only a lookup queues a row that has failed.
             let read = (row, &candidate.remaining);
-            let load = || sequencer::load(read, sequence.number, lease, &self.routes, 0).ok();
+            let loaded = if lease.by_writer {
+                // Only the owner of the lane may send it.
+                None
+            } else {
+                // The time does not matter, because only a lookup queues a row that has failed.
+                sequencer::load(read, sequence.number, lease, &self.routes, 0).ok()
+            };
+
             let to_ref = || row.to_ref();
             keys.offer(Offer {
                 sequence,
                 lane: row.lane,
-                // Only the owner of the lane may send it.
-                row: (!lease.by_writer).then(load).flatten(),
+                row: loaded,
                 poll: match source {
                     Source::Pump(read) => Some((read.began, &to_ref)),
                     Source::Commit | Source::Listener => None,
@@ -341,48 +353,74 @@ impl Dispatcher {
             .iter()
             .map(|sink| Intake {
                 is_available: sink.worker.driver.is_available(),
-                keys: sink.sequencer.as_ref().map(|it| lock(&it.keys)),
+                keys: sink
+                    .sequencer
+                    .as_ref()
+                    .map(|sequencer| lock(&sequencer.keys)),
                 job: JobBuilder::new(sink, is_fresh),
             })
             .collect();
-        let (mut claims, mut count) = (self.in_flight.lock(), 0);
+        let mut claims = self.in_flight.lock();
+
+        let mut count = 0;
         for candidate in candidates {
             if count > 0 && !is_ready(&intakes, candidate) {
                 break;
             }
+            self.dispatch_row(candidate, source, &mut intakes, &mut claims);
             count += 1;
-            let mut routes = candidate.attempts.routes;
-            for Intake { keys, job, .. } in &mut intakes {
-                if let Some(keys) = keys {
-                    routes = routes.difference(self.offer(job.sink, keys, candidate, source));
-                }
-            }
-            if routes.is_empty() {
-                continue;
-            }
-            let attempts = candidate.attempts.restrict(routes);
-            let mut is_duplicate = true;
-            let leased = candidate.leases.iter().any(|lease| !lease.by_writer);
-            claims.claim(&candidate.row.to_ref(), &attempts, source, leased, |free| {
-                is_duplicate = false;
-                let claimed = intakes.iter_mut().map(|it| it.admit(candidate, free));
-                claimed.fold(RouteSet::default(), RouteSet::union)
-            });
-            if is_duplicate {
-                let sinks = self.sinks_for(routes);
-                sinks.for_each(|sink| sink.metrics.deduplicated.increment(1));
-            }
         }
-        drop(claims);
+
         // Release every lock first, because a job that cannot be sent drops its permit.
+        drop(claims);
         let jobs: Vec<_> = intakes
             .into_iter()
-            .filter_map(|it| it.job.build())
+            .filter_map(|intake| intake.job.build())
             .collect();
-        jobs.into_iter().for_each(|job| job.send());
-        let sequencers = self.sinks.iter().filter_map(|sink| sink.sequencer.as_ref());
-        sequencers.for_each(|sequencer| sequencer.offered.notify_one());
+
+        for job in jobs {
+            job.send();
+        }
+        for sequencer in self.sequencers() {
+            sequencer.offered.notify_one();
+        }
         count
+    }
+
+    /// Offers a row to the key-ordered sinks, and claims its other routes for the sinks with room.
+    fn dispatch_row(
+        &self,
+        candidate: &Candidate,
+        source: Source<'_>,
+        intakes: &mut [Intake<'_>],
+        claims: &mut Claims<'_>,
+    ) {
+        let mut routes = candidate.attempts.routes;
+        for Intake { keys, job, .. } in intakes.iter_mut() {
+            if let Some(keys) = keys {
+                routes = routes.difference(self.offer(job.sink, keys, candidate, source));
+            }
+        }
+        if routes.is_empty() {
+            return;
+        }
+
+        let attempts = candidate.attempts.restrict(routes);
+        let leased = candidate.leases.iter().any(|lease| !lease.by_writer);
+        let mut is_duplicate = true;
+        claims.claim(&candidate.row.to_ref(), &attempts, source, leased, |free| {
+            is_duplicate = false;
+            intakes
+                .iter_mut()
+                .map(|intake| intake.admit(candidate, free))
+                .collect()
+        });
+
+        if is_duplicate {
+            for sink in self.sinks_for(routes) {
+                sink.metrics.deduplicated.increment(1);
+            }
+        }
     }
 
     /// Waits until an available sink has capacity for a polled row. A slow sink blocks this only if
@@ -390,6 +428,7 @@ impl Dispatcher {
     pub(crate) async fn wait_capacity(&self, candidate: &Candidate) -> bool {
         self.in_flight.wait_capacity().await;
 
+        // A sink that takes the row in key order needs room in its sequencer instead of a permit.
         let mut routes = leased_routes(&candidate.leases);
         let mut sequencers = Vec::new();
         for sink in &self.sinks {
@@ -404,8 +443,10 @@ impl Dispatcher {
                 return true;
             }
 
-            let workers = self.available_workers(routes);
-            let mut waits = Vec::from_iter(workers.map(|worker| worker.limit.ready(false).boxed()));
+            let mut waits: Vec<_> = self
+                .available_workers(routes)
+                .map(|worker| worker.limit.ready(false).boxed())
+                .collect();
             for &(sink, sequencer, key) in &sequencers {
                 if sink.worker.driver.is_available() {
                     waits.push(sequencer.wait_until(|keys| keys.is_ready(key)).boxed());
@@ -416,12 +457,9 @@ impl Dispatcher {
                 return false;
             }
 
-            let first_free = select_all(waits);
             // These workers may all hang while another sink becomes available.
-            if tokio::time::timeout(RECHECK_INTERVAL, first_free)
-                .await
-                .is_ok()
-            {
+            let first_free = tokio::time::timeout(RECHECK_INTERVAL, select_all(waits));
+            if first_free.await.is_ok() {
                 return true;
             }
         }
@@ -438,19 +476,27 @@ impl Dispatcher {
     async fn any_permit_soon(&self, routes: RouteSet, is_new: bool) -> bool {
         let mut has_permit = false;
         for worker in self.available_workers(routes) {
-            has_permit |= worker.limit.wait_briefly(is_new).await;
+            if worker.limit.wait_briefly(is_new).await {
+                has_permit = true;
+            }
         }
         has_permit
     }
 
     fn available_workers(&self, routes: RouteSet) -> impl Iterator<Item = &Worker> + Send {
-        let workers = self.sinks_for(routes).map(|sink| &*sink.worker);
-        workers.filter(|worker| worker.driver.is_available())
+        self.sinks_for(routes)
+            .map(|sink| &*sink.worker)
+            .filter(|worker| worker.driver.is_available())
     }
 
     fn sinks_for(&self, routes: RouteSet) -> impl Iterator<Item = &Arc<SinkHandle>> {
-        let sinks = self.sinks.iter();
-        sinks.filter(move |sink| !sink.routes.intersection(routes).is_empty())
+        self.sinks
+            .iter()
+            .filter(move |sink| sink.routes.intersects(routes))
+    }
+
+    fn sequencers(&self) -> impl Iterator<Item = &Arc<Sequencer>> {
+        self.sinks.iter().filter_map(|sink| sink.sequencer.as_ref())
     }
 
     /// Routes scheduled rows that are due, so that the pumps of their sinks find them. If the
@@ -479,8 +525,10 @@ impl Dispatcher {
     /// Returns the row and its remaining routes, or reports it as malformed. Ignores a row of Toa,
     /// which cannot record a result, and which the health report covers.
     pub(crate) fn accept(&self, fetched: Fetched) -> Option<(Arc<Row>, RemainingRoutes)> {
-        let accepted = fetched.inspect_err(|it| self.report_malformed(it)).ok();
-        accepted.filter(|(row, _)| !row.is_toa_managed)
+        fetched
+            .inspect_err(|malformed| self.report_malformed(malformed))
+            .ok()
+            .filter(|(row, _)| !row.is_toa_managed)
     }
 
     pub(crate) fn report_malformed(&self, malformed: &Malformed) {
@@ -501,9 +549,11 @@ impl Dispatcher {
     ///
     /// Otherwise the row should be due immediately, so that the pump does not wait for the gap.
     pub(crate) fn can_deliver(&self, event: &RawEvent) -> bool {
-        let routes = self.routes.candidates(event);
-        let mut sinks = self.sinks_for(routes.intersection(self.lanes.served()));
-        sinks.any(|sink| sink.worker.driver.is_available())
+        let routes = self
+            .routes
+            .candidates(event)
+            .intersection(self.lanes.served());
+        self.available_workers(routes).next().is_some()
     }
 
     /// Returns `false` if this outbox is known to have no sink, not even an abandoned one, so that

@@ -194,7 +194,8 @@ impl InFlight {
     /// Blocks claims on a row while its transaction is open. Returns `None` if the row is already
     /// tracked.
     pub(crate) fn hold(self: &Arc<Self>, row: &Row) -> Option<HoldGuard> {
-        let (id, mut state) = (row.to_ref(), lock(&self.state));
+        let id = row.to_ref();
+        let mut state = lock(&self.state);
         if state.rows.contains_key(&id) {
             return None;
         }
@@ -336,8 +337,8 @@ impl InFlight {
         };
 
         for entry in state.rows.values() {
-            let is_sending = !entry.sending.intersection(routes).is_empty();
-            let is_unwritten = !entry.unwritten.intersection(routes).is_empty();
+            let is_sending = entry.sending.intersects(routes);
+            let is_unwritten = entry.unwritten.intersects(routes);
             counts.sending += usize::from(is_sending);
             counts.sending_leased += usize::from(entry.leased && is_sending);
             counts.unwritten_leased += usize::from(entry.leased && is_unwritten);
@@ -406,36 +407,23 @@ impl Claims<'_> {
         leased: bool,
         acquire: impl FnOnce(RouteSet) -> RouteSet,
     ) -> RouteSet {
-        let state = &mut *self.state;
-        let none = RouteSet::default();
-        match source {
-            Source::Listener if !state.accept_streamed(id) => return none,
-            Source::Pump(read) if read.started_at < state.min_valid_read => return none,
-            Source::Commit | Source::Listener | Source::Pump(_) => {}
-        }
-        let free = match state.rows.get(id) {
-            None => attempts.routes,
-            Some(entry) if entry.is_held => none,
-            Some(entry) => {
-                let busy = entry.sending.union(entry.unwritten);
-                attempts.newer_than(&entry.written).difference(busy)
-            }
-        };
+        let free = self.state.free_routes(id, attempts, source);
         if free.is_empty() {
-            return none;
+            return free;
         }
         let claimed = acquire(free);
         if claimed.is_empty() {
-            return none;
+            return claimed;
         }
-        let State { rows, counts, .. } = state;
+
+        let State { rows, counts, .. } = &mut *self.state;
         let entry = rows.entry(id.clone()).or_default();
-        counts.update(entry, |count| *count -= 1);
-        entry.sending = entry.sending.union(claimed);
-        entry.leased |= leased;
-        entry.is_streamed |= matches!(source, Source::Listener);
-        entry.is_polled = matches!(source, Source::Pump(_));
-        counts.update(entry, |count| *count += 1);
+        counts.track(entry, |entry| {
+            entry.sending = entry.sending.union(claimed);
+            entry.leased |= leased;
+            entry.is_streamed |= matches!(source, Source::Listener);
+            entry.is_polled = matches!(source, Source::Pump(_));
+        });
         claimed
     }
 
@@ -467,17 +455,24 @@ impl InFlightEntry {
 }
 
 impl Counts {
+    /// Applies `change` to `entry`, and moves it between the counters accordingly.
+    fn track(&mut self, entry: &mut InFlightEntry, change: impl FnOnce(&mut InFlightEntry)) {
+        self.update(entry, |count| *count -= 1);
+        change(entry);
+        self.update(entry, |count| *count += 1);
+    }
+
     /// Applies `update` to every counter that includes `entry`.
     fn update(&mut self, entry: &InFlightEntry, update: impl Fn(&mut usize)) {
-        let is_sending = !entry.sending.is_empty();
-        let is_unwritten = !entry.unwritten.is_empty();
-        let counters = [
-            (is_sending, &mut self.sending),
-            (is_unwritten, &mut self.unwritten),
-            (entry.is_polled && is_unwritten, &mut self.unwritten_polled),
-        ];
-        let active = counters.into_iter().filter(|(applies, _)| *applies);
-        active.for_each(|(_, count)| update(count));
+        if !entry.sending.is_empty() {
+            update(&mut self.sending);
+        }
+        if !entry.unwritten.is_empty() {
+            update(&mut self.unwritten);
+            if entry.is_polled {
+                update(&mut self.unwritten_polled);
+            }
+        }
     }
 }
 
@@ -488,15 +483,35 @@ impl State {
             return true;
         };
 
-        self.counts.update(entry, |count| *count -= 1);
-        update(entry);
-        self.counts.update(entry, |count| *count += 1);
+        self.counts.track(entry, update);
 
         let is_last = entry.sending.is_empty();
         if !entry.is_held && !entry.is_claimed() && entry.written.routes.is_empty() {
             self.rows.remove(id);
         }
         is_last
+    }
+
+    /// Returns the routes of `attempts` that are neither in flight nor written, or none if the copy
+    /// of the row that `source` has yielded may be stale.
+    fn free_routes(&mut self, id: &RowRef, attempts: &Attempts, source: Source<'_>) -> RouteSet {
+        let is_accepted = match source {
+            Source::Commit => true,
+            Source::Listener => self.accept_streamed(id),
+            Source::Pump(read) => read.started_at >= self.min_valid_read,
+        };
+        if !is_accepted {
+            return RouteSet::default();
+        }
+
+        match self.rows.get(id) {
+            None => attempts.routes,
+            Some(entry) if entry.is_held => RouteSet::default(),
+            Some(entry) => {
+                let busy = entry.sending.union(entry.unwritten);
+                attempts.newer_than(&entry.written).difference(busy)
+            }
+        }
     }
 
     /// Returns `true` if a streamed row may be claimed. Marks an already tracked row as streamed.
@@ -521,6 +536,7 @@ impl State {
             self.expire_reads();
         }
 
+        // A row that no active read can yield is forgotten, unless the listener may still yield it.
         let oldest = self.reads.range(self.min_valid_read..).next().copied();
         let is_expired =
             |(written_at, _): &(u64, RowRef)| oldest.is_none_or(|oldest| *written_at < oldest);
@@ -537,7 +553,8 @@ impl State {
         if let Some(listener) = &mut self.listener
             && listener.written.len() > capacity
         {
-            (listener.lag, listener.fenced) = (Lag::Behind, 0);
+            listener.lag = Lag::Behind;
+            listener.fenced = 0;
             for (written_at, id) in std::mem::take(&mut listener.written) {
                 self.remove(written_at, &id);
             }

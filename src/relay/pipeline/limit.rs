@@ -77,7 +77,7 @@ pub(crate) struct Permit {
 pub(super) fn max_rows(settings: &Settings, limits: &Limits) -> usize {
     let batches = limits.batch_size.saturating_mul(limits.concurrency);
     let default = batches.clamp(*DEFAULT_ROWS.start(), *DEFAULT_ROWS.end());
-    settings.max_in_flight.map_or(default, |it| it as usize)
+    settings.max_in_flight.map_or(default, |rows| rows as usize)
 }
 
 impl InFlightLimit {
@@ -112,11 +112,16 @@ impl InFlightLimit {
 
     /// Returns `true` if a permit is available now or within the wait budget. Cancel safe.
     pub(crate) async fn wait_briefly(&self, is_fresh: bool) -> bool {
-        let budget = match &*lock(&self.shared.state) {
-            state if state.admits(is_fresh) => return true,
-            state if state.wait_budget.is_zero() => return false,
-            state => state.wait_budget,
+        let budget = {
+            let state = lock(&self.shared.state);
+            if state.admits(is_fresh) {
+                return true;
+            }
+            state.wait_budget
         };
+        if budget.is_zero() {
+            return false;
+        }
 
         let start = Instant::now();
         let result = tokio::time::timeout(budget, self.ready(is_fresh)).await;
@@ -156,9 +161,12 @@ impl InFlightLimit {
 
 impl State {
     fn admits(&self, is_fresh: bool) -> bool {
-        let capacity = self.capacity;
-        let total = self.total;
-        let backlog = self.backlog;
+        let Self {
+            capacity,
+            total,
+            backlog,
+            ..
+        } = self;
 
         let backlog_rows = (capacity.rows * 3 / 4).max(1);
         let backlog_bytes = capacity.bytes / 4 * 3;
@@ -179,15 +187,19 @@ impl State {
 
     /// Replaces the usage `from` with `to`.
     fn replace(&mut self, is_fresh: bool, from: Usage, to: Usage) {
-        let backlog = (!is_fresh).then_some(&mut self.backlog);
-        for usage in backlog.into_iter().chain([&mut self.total]) {
-            usage.rows = usage.rows - from.rows + to.rows;
-            usage.bytes = usage.bytes - from.bytes + to.bytes;
+        self.total.replace(from, to);
+        if !is_fresh {
+            self.backlog.replace(from, to);
         }
     }
 }
 
 impl Usage {
+    fn replace(&mut self, from: Self, to: Self) {
+        self.rows = self.rows - from.rows + to.rows;
+        self.bytes = self.bytes - from.bytes + to.bytes;
+    }
+
     pub(crate) fn remove(&mut self, row_bytes: usize) {
         self.rows -= 1;
         self.bytes -= row_bytes;
@@ -211,7 +223,8 @@ impl Admission<'_> {
         }
 
         let before = self.usage;
-        (self.usage.rows, self.usage.bytes) = (before.rows + 1, before.bytes + bytes);
+        self.usage.rows += 1;
+        self.usage.bytes += bytes;
         self.state.replace(self.is_fresh, before, self.usage);
     }
 
@@ -269,11 +282,12 @@ mod tests {
 
     /// Admits rows until the limit is full, with a permit for each.
     fn fill(limit: &InFlightLimit, is_fresh: bool, bytes: usize) -> Vec<Permit> {
-        Vec::from_iter(std::iter::from_fn(|| {
+        let permits = std::iter::from_fn(|| {
             let mut admission = Some(limit.lock(is_fresh)).filter(Admission::has_room)?;
             admission.admit(bytes);
             Some(admission.into_permit())
-        }))
+        });
+        permits.collect()
     }
 
     #[test]

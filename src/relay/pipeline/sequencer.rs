@@ -63,9 +63,12 @@ pub(crate) fn load(
     match remaining {
         RemainingRoutes::All => attempts = Attempts::first(lease.routes),
         RemainingRoutes::Only(deliveries) => {
-            for delivery in deliveries.iter().filter(|it| it.attempt.replays == 0) {
+            for delivery in deliveries
+                .iter()
+                .filter(|delivery| delivery.attempt.replays == 0)
+            {
                 let route = routes.index_of(&delivery.route);
-                let Some(route) = route.filter(|&it| lease.routes.contains(it)) else {
+                let Some(route) = route.filter(|&route| lease.routes.contains(route)) else {
                     continue;
                 };
 
@@ -137,9 +140,11 @@ impl Sequencer {
     }
 
     pub(crate) fn health_issues(&self) -> Vec<HealthIssue> {
-        let (keys, outbox) = (lock(&self.keys), &self.outbox);
-        let blocked = keys.blocked().take(MAX_REPORTED_KEYS);
-        let mut reasons: Vec<String> = blocked
+        let outbox = &self.outbox;
+        let keys = lock(&self.keys);
+        let mut reasons: Vec<String> = keys
+            .blocked()
+            .take(MAX_REPORTED_KEYS)
             .map(|(key, reason)| format!("key {key:?} in {outbox} is blocked by {reason}"))
             .collect();
         if keys.blocked().len() > MAX_REPORTED_KEYS {

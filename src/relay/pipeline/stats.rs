@@ -61,7 +61,10 @@ impl StatsCollector {
             }
         }
 
-        let accepted = outcomes.iter().filter(|it| it.error().is_none()).count();
+        let accepted = outcomes
+            .iter()
+            .filter(|outcome| outcome.error().is_none())
+            .count();
         counts.failed = (batch.len() - accepted) as i64;
         self.record(sink, now, counts);
     }
@@ -76,7 +79,8 @@ impl StatsCollector {
     }
 
     fn record(&self, sink: &Arc<str>, now: i64, counts: Counts) {
-        let (key, mut buckets) = ((minute_of(now), sink.clone()), lock(&self.0));
+        let key = (minute_of(now), sink.clone());
+        let mut buckets = lock(&self.0);
         if !buckets.contains_key(&key) {
             buckets.retain(|(minute, _), _| (key.0 - minute).abs() < WINDOW_MINUTES * MINUTE_MS);
         }
@@ -84,9 +88,11 @@ impl StatsCollector {
     }
 
     fn unwritten(&self) -> Vec<(Key, Counts)> {
-        let buckets = lock(&self.0);
-        let changed = buckets.iter().filter(|(_, it)| it.counts != it.written);
-        changed.map(|(key, it)| (key.clone(), it.counts)).collect()
+        lock(&self.0)
+            .iter()
+            .filter(|(_, bucket)| bucket.counts != bucket.written)
+            .map(|(key, bucket)| (key.clone(), bucket.counts))
+            .collect()
     }
 
     fn mark_written(&self, key: &Key, counts: Counts) {

@@ -42,7 +42,8 @@ impl StreamProgress {
         } else if let Some(remaining) = lead.checked_sub(elapsed) {
             *lead = remaining;
         } else {
-            (*busiest, *lead) = (outbox.to_owned(), LAG_THRESHOLD.min(elapsed - *lead));
+            *busiest = outbox.to_owned();
+            *lead = LAG_THRESHOLD.min(elapsed - *lead);
         }
     }
 
@@ -60,10 +61,14 @@ impl StreamProgress {
         let lag = Duration::from_millis(u64::try_from(now - cutoff).ok()?);
 
         let is_advancing = updated_at.elapsed() < LAG_THRESHOLD;
-        let will_deliver = lag < interval || is_advancing && progress.busiest.0 == outbox;
-        let is_deferred = lag >= LAG_THRESHOLD && will_deliver;
-        progress.has_deferred |= is_deferred;
-        is_deferred.then_some(cutoff)
+        let is_busiest = progress.busiest.0 == outbox;
+        let will_deliver = lag < interval || (is_advancing && is_busiest);
+        if lag < LAG_THRESHOLD || !will_deliver {
+            return None;
+        }
+
+        progress.has_deferred = true;
+        Some(cutoff)
     }
 }
 

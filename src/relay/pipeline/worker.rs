@@ -134,22 +134,27 @@ impl Worker {
     }
 
     pub(crate) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
-        let sequencers = lock(&self.sequencers).clone().into_iter();
-        let of_keys = sequencers.filter_map(|it| Some(it.upgrade()?.health_issues()));
-        let issues = self
-            .driver
+        let sequencers = lock(&self.sequencers).clone();
+        let key_issues = sequencers
+            .iter()
+            .filter_map(Weak::upgrade)
+            .flat_map(|sequencer| sequencer.health_issues());
+
+        self.driver
             .health_issues()
             .into_iter()
-            .chain(of_keys.flatten())
-            .map(|issue| (issue.scope, sanitize_error(&issue.reason)));
-        issues.collect()
+            .chain(key_issues)
+            .map(|issue| (issue.scope, sanitize_error(&issue.reason)))
+            .collect()
     }
 
     /// Returns the state of the sink, for the health report of this instance.
     pub(crate) fn observe(&self) -> LocalSink {
-        let blockages = lock(&self.blockages).clone().into_iter();
-        let blockages = blockages.filter_map(|it| Some((IssueScope::Sink, it.upgrade()?)));
-        let issues = self.health_issues().into_iter().chain(blockages);
+        let blockages = lock(&self.blockages).clone();
+        let blocked = blockages
+            .iter()
+            .filter_map(|reason| Some((IssueScope::Sink, reason.upgrade()?)));
+        let issues = self.health_issues().into_iter().chain(blocked);
 
         LocalSink {
             name: self.name.to_string(),
@@ -162,8 +167,9 @@ impl Worker {
 
     /// Reports that an ordered stream is blocked, until the returned text is dropped.
     pub(crate) fn report_blockage(&self, reason: &str) -> Arc<str> {
-        let (reason, mut blockages) = (sanitize_error(reason), lock(&self.blockages));
-        blockages.retain(|it| it.strong_count() > 0);
+        let reason = sanitize_error(reason);
+        let mut blockages = lock(&self.blockages);
+        blockages.retain(|blockage| blockage.strong_count() > 0);
         blockages.push(Arc::downgrade(&reason));
         reason
     }

@@ -62,7 +62,11 @@ pub(super) struct RejectedQueue {
 impl RejectedQueue {
     pub(super) fn extend(&mut self, results: Vec<Rejected>) {
         for result in results {
-            if !self.results.iter().any(|it| result.repeats(&it.completion)) {
+            let is_repeat = self
+                .results
+                .iter()
+                .any(|earlier| result.repeats(&earlier.completion));
+            if !is_repeat {
                 self.results.push_back(result);
             }
             self.retry_at.get_or_insert(Instant::now() + RETRY_INTERVAL);
@@ -84,7 +88,7 @@ impl RejectedQueue {
     fn has(&self, is_oversized: bool) -> bool {
         self.results
             .iter()
-            .any(|it| it.is_oversized == is_oversized)
+            .any(|result| result.is_oversized == is_oversized)
     }
 }
 
@@ -98,7 +102,7 @@ impl Completer {
             let batch = queue
                 .results
                 .drain(..size.min(queue.results.len()))
-                .map(|it| it.completion)
+                .map(|result| result.completion)
                 .collect();
             queue.extend(self.write(batch).await);
             size *= 2;

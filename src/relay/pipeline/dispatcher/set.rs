@@ -25,7 +25,9 @@ struct Inner {
 
 impl Inner {
     fn update_polling(&self) {
-        let range = self.polling.map(|it| it.shared_by(self.dispatchers.len()));
+        let range = self
+            .polling
+            .map(|range| range.shared_by(self.dispatchers.len()));
         for dispatcher in &self.dispatchers {
             dispatcher.timer.polling.send_replace(range);
         }
@@ -62,7 +64,9 @@ impl Dispatchers {
 
     /// Returns `true` if the lease of `sink` is valid in every outbox that needs it.
     pub(crate) fn has_lease(&self, sink: &str) -> bool {
-        self.list().iter().all(|it| it.lanes.has_lease(sink))
+        self.list()
+            .iter()
+            .all(|dispatcher| dispatcher.lanes.has_lease(sink))
     }
 
     /// Starts or stops tracking rows for the change listener, also in outboxes attached later.

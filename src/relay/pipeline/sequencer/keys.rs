@@ -93,8 +93,10 @@ struct ActiveKey<T> {
     window: usize,
     /// The polled rows that are left to a lookup, and are parked if the key is blocked.
     polled: Vec<(i64, RowRef)>,
-    /// The number of the latest row that a poll has passed over, and how often that went back.
-    passed: (i64, u8),
+    /// The number of the latest row that a poll has passed over.
+    passed: i64,
+    /// How often a later poll has begun to pass over the same rows again.
+    passes: u8,
 }
 
 struct BlockedKey {
@@ -156,11 +158,45 @@ pub(crate) struct Selection<G> {
 impl<T> ActiveKey<T> {
     /// Returns `true` if another polled row may be left to a lookup, while all keys have `total`.
     fn may_lead(&self, total: usize) -> bool {
-        self.polled.is_empty() || self.polled.len() < MAX_LEAD && total < MAX_KEYS
+        self.polled.is_empty() || (self.polled.len() < MAX_LEAD && total < MAX_KEYS)
     }
 
     fn capacity(&self) -> usize {
         SHARE_ROWS.max(self.window.saturating_mul(MAX_RUNS))
+    }
+
+    /// Notes that a poll has passed over the row with `number`.
+    fn pass_over(&mut self, number: i64) {
+        if number <= self.passed {
+            self.passes = self.passes.saturating_add(1);
+        }
+        self.passed = number;
+    }
+
+    /// Queues the first of `rows`, up to one that has failed, and returns their size. Those beyond
+    /// the key's share are queued only while that size `fits` in the budget.
+    fn fill(&mut self, rows: Vec<Loaded<T>>, fits: impl Fn(usize) -> bool) -> usize {
+        let mut bytes = 0;
+        for row in rows {
+            let len = self.queue.len();
+            let total = bytes + row.bytes;
+            let is_within_share = len == 0 || (len < SHARE_ROWS && total <= SHARE_BYTES);
+            let has_room = len < self.capacity() && fits(total);
+            if !is_within_share && !has_room {
+                break;
+            }
+
+            bytes = total;
+            if row.has_failed {
+                self.last = None;
+                self.has_more = true;
+                self.queue.push_back(row);
+                break;
+            }
+            self.last = Some(row.number);
+            self.queue.push_back(row);
+        }
+        bytes
     }
 }
 
@@ -218,58 +254,87 @@ impl<T> Keys<T> {
         let name = &offer.sequence.key;
         let number = offer.sequence.number;
         let is_new = !self.active.contains_key(name);
-        let mut last = None;
+
         if is_new {
-            let blocked = self.blocked.get(name).map(|it| it.number);
-            if blocked.is_some_and(|head| head < number) {
-                return self.to_park.extend(poll.map(|(_, id)| (lane, id())));
+            if self
+                .blocked
+                .get(name)
+                .is_some_and(|head| head.number < number)
+            {
+                self.to_park
+                    .extend(poll.map(|(_, to_ref)| (lane, to_ref())));
+                return;
             }
-            // Nothing precedes the number 1, but a stale read may yield that row again.
-            let is_fresh = poll.is_some_and(|(read_at, _)| Some(read_at) > self.forgotten_at);
-            let start = (is_fresh && blocked.is_none()).then_some(0);
-            last = self.idle.remove(name).unwrap_or(start);
-            if self.active.is_empty() {
-                let until = Instant::now() + self.max_wait / FIRST_WAIT_DIVISOR;
-                self.wait_until = self.wait_until.max(until);
-            }
+            self.insert(name, lane, poll.map(|(read_at, _)| read_at));
         }
-        let key = self.active.entry(name.clone()).or_insert(ActiveKey {
-            lane,
-            queue: VecDeque::new(),
-            last,
-            has_more: false,
-            row_bytes: None,
-            after: 0,
-            window: self.max_run,
-            polled: Vec::new(),
-            passed: (0, 0),
-        });
+        let Some(key) = self.active.get_mut(name) else {
+            return;
+        };
+
         let is_next = key.last == Some(number - 1) && key.queue.len() < key.capacity();
-        let fits = |row: &Loaded<T>| !row.has_failed && self.bytes + row.bytes <= self.budget / 2;
-        if let Some(row) = offer.row.filter(|row| is_next && fits(row)) {
-            (key.last, self.bytes) = (Some(number), self.bytes + row.bytes);
+        if is_next
+            && let Some(row) = offer.row
+            && !row.has_failed
+            && self.bytes + row.bytes <= self.budget / 2
+        {
+            key.last = Some(number);
+            self.bytes += row.bytes;
             key.queue.push_back(row);
             self.extend_wait(1);
-            return self.ready.extend(is_new.then(|| name.clone()));
+            if is_new {
+                self.ready.push_back(name.clone());
+            }
+            return;
         }
+
+        // The row is left to a lookup.
         key.has_more = true;
         if is_new {
             key.last = None;
             self.waiting.push_back(name.clone());
         }
-        let Some((_, id)) = poll.filter(|_| key.last.is_none_or(|last| last < number)) else {
-            return;
+
+        // A polled row is parked if its key turns out to be blocked, or stays slow.
+        if let Some((_, to_ref)) = poll
+            && key.last.is_none_or(|last| last < number)
+        {
+            if key.may_lead(self.polled) {
+                key.polled.push((number, to_ref()));
+                self.polled += 1;
+            } else {
+                key.pass_over(number);
+                if key.passes >= MAX_PASSES {
+                    self.to_park.push((lane, to_ref()));
+                }
+            }
+        }
+    }
+
+    /// Adds an active key without rows. `read_at` is when the poll that found it began, if one did.
+    fn insert(&mut self, name: &Arc<str>, lane: u8, read_at: Option<Instant>) {
+        // Nothing precedes the number 1, but a stale read may yield that row again.
+        let is_fresh =
+            read_at.is_some_and(|read_at| self.forgotten_at.is_none_or(|at| at < read_at));
+        let start = (is_fresh && !self.blocked.contains_key(name)).then_some(0);
+
+        if self.active.is_empty() {
+            let until = Instant::now() + self.max_wait / FIRST_WAIT_DIVISOR;
+            self.wait_until = self.wait_until.max(until);
+        }
+
+        let key = ActiveKey {
+            lane,
+            queue: VecDeque::new(),
+            last: self.idle.remove(name).unwrap_or(start),
+            has_more: false,
+            row_bytes: None,
+            after: 0,
+            window: self.max_run,
+            polled: Vec::new(),
+            passed: 0,
+            passes: 0,
         };
-        if key.may_lead(self.polled) {
-            key.polled.push((number, id()));
-            self.polled += 1;
-            return;
-        }
-        let (previous, passes) = key.passed;
-        key.passed = (number, passes.saturating_add((number <= previous).into()));
-        if key.passed.1 >= MAX_PASSES {
-            self.to_park.push((lane, id()));
-        }
+        self.active.insert(name.clone(), key);
     }
 
     /// Makes a key look up its rows.
@@ -323,42 +388,43 @@ impl<T> Keys<T> {
         max: usize,
         group_of: impl Fn(u8) -> Option<G>,
     ) -> Option<Selection<G>> {
-        let mut selection: Option<Selection<G>> = None;
         let free = SHARE_BYTES.max((self.budget / 2).saturating_sub(self.bytes));
+        let mut selection: Option<Selection<G>> = None;
+
         while selection.is_none() && self.needs_lookup() && self.bytes < self.budget {
-            let mut candidates = mem::take(&mut self.unreached);
-            if candidates.is_empty() {
-                candidates.extend(self.waiting.drain(..max.min(self.waiting.len())));
-            }
-            for name in candidates {
+            for name in self.take_waiting(max) {
                 let Some(key) = self.active.get_mut(&name) else {
                     continue;
                 };
-                let room = key.row_bytes.map(|it| (free / it).clamp(1, key.capacity()));
-                let is_full =
-                    |it: &Selection<G>| it.keys.len() >= max || it.room.or(room).is_some();
-                if selection.as_ref().is_some_and(is_full) {
+
+                // A long key has a lookup to itself.
+                let room = key
+                    .row_bytes
+                    .map(|row_bytes| (free / row_bytes).clamp(1, key.capacity()));
+                if let Some(selection) = &selection
+                    && (selection.keys.len() >= max || selection.room.is_some() || room.is_some())
+                {
                     self.unreached.push(name);
                     continue;
                 }
-                match (group_of(key.lane), &mut selection) {
-                    (None, _) => {
-                        self.blocked.remove(&name);
-                        self.forget(&name);
-                        continue;
-                    }
-                    (Some(group), None) => {
-                        let keys = vec![name];
-                        let after = key.after;
+
+                let Some(group) = group_of(key.lane) else {
+                    self.blocked.remove(&name);
+                    self.forget(&name);
+                    continue;
+                };
+
+                match &mut selection {
+                    None => {
                         selection = Some(Selection {
                             group,
-                            keys,
+                            keys: vec![name],
                             room,
-                            after,
+                            after: key.after,
                         });
                     }
-                    (Some(group), Some(it)) if it.group == group => it.keys.push(name),
-                    (Some(_), Some(_)) => {
+                    Some(selection) if selection.group == group => selection.keys.push(name),
+                    Some(_) => {
                         self.unreached.push(name);
                         continue;
                     }
@@ -367,6 +433,15 @@ impl<T> Keys<T> {
             }
         }
         selection
+    }
+
+    /// Takes the keys that the last lookup did not reach, or else up to `max` waiting ones.
+    fn take_waiting(&mut self, max: usize) -> Vec<Arc<str>> {
+        let mut names = mem::take(&mut self.unreached);
+        if names.is_empty() {
+            names.extend(self.waiting.drain(..max.min(self.waiting.len())));
+        }
+        names
     }
 
     /// Queues as many of the rows as there is room for, and returns their number.
@@ -388,35 +463,28 @@ impl<T> Keys<T> {
         };
 
         // A key stays reported as blocked while its first row is retried.
-        if self.blocked.get(&name).map(|it| it.number) != rows.first().map(|row| row.number) {
+        if self.blocked.get(&name).map(|head| head.number) != rows.first().map(|row| row.number) {
             self.blocked.remove(&name);
         }
+
         let found = rows.len();
-        let mut bytes = 0;
-        for row in rows {
-            let len = key.queue.len();
-            let total = bytes + row.bytes;
-            let is_share = len == 0 || len < SHARE_ROWS && total <= SHARE_BYTES;
-            if !is_share && (len >= key.capacity() || self.bytes + total > self.budget / 2) {
-                break;
-            }
-            let has_failed = row.has_failed;
-            (key.last, bytes) = ((!has_failed).then_some(row.number), total);
-            key.queue.push_back(row);
-            if has_failed {
-                key.has_more = true;
-                break;
-            }
-        }
+        let bytes = key.fill(rows, |bytes| self.bytes + bytes <= self.budget / 2);
         let queued = key.queue.len();
-        let noted = key.polled.len();
+        self.bytes += bytes;
+
         let is_long = has_more || queued < found;
         // End with a lookup from the start, which finds rows that a restore has brought back.
-        key.has_more |= is_long || key.after > 0;
+        if is_long || key.after > 0 {
+            key.has_more = true;
+        }
         key.row_bytes = (is_long && queued > 0).then(|| bytes.div_ceil(queued).max(1));
-        key.polled.retain(|(number, _)| Some(*number) > key.last);
-        self.polled -= noted - key.polled.len();
-        self.bytes += bytes;
+
+        // The polled rows that are now queued or finished need no parking.
+        let polled = key.polled.len();
+        key.polled
+            .retain(|(number, _)| key.last.is_none_or(|last| last < *number));
+        self.polled -= polled - key.polled.len();
+
         self.extend_wait(queued);
         self.advance(name);
         queued
@@ -441,7 +509,8 @@ impl<T> Keys<T> {
 
         let mut len = 0;
         while let Some(row) = key.queue.pop_front() {
-            (len, self.bytes) = (len + 1, self.bytes - row.bytes);
+            len += 1;
+            self.bytes -= row.bytes;
             if !send(row) || len == key.window {
                 break;
             }
@@ -472,7 +541,8 @@ impl<T> Keys<T> {
         if let Some(key) = self.active.get_mut(&name) {
             let queue = mem::take(&mut key.queue);
             self.bytes -= queue.iter().map(|row| row.bytes).sum::<usize>();
-            (key.last, key.after) = (None, after);
+            key.last = None;
+            key.after = after;
             self.waiting.push_back(name);
         }
     }
@@ -483,8 +553,8 @@ impl<T> Keys<T> {
             return;
         };
 
-        let behind = polled.into_iter().filter(|(it, _)| number < *it);
-        self.to_park.extend(behind.map(|(_, id)| (lane, id)));
+        let behind = polled.into_iter().filter(|(polled, _)| *polled > number);
+        self.to_park.extend(behind.map(|(_, row)| (lane, row)));
 
         if self.blocked.len() < MAX_BLOCKED || self.blocked.contains_key(&name) {
             let blocked = BlockedKey {
@@ -498,10 +568,11 @@ impl<T> Keys<T> {
 
     /// Like [`block`](Self::block), but keeps the reason if the key is blocked already.
     pub(crate) fn keep_blocked(&mut self, name: Arc<str>, number: i64, reason: String) {
-        let known = self.blocked.get(&name).map(|it| it.reason.clone());
+        let known = self.blocked.get(&name).map(|head| head.reason.clone());
         self.block(name, number, known.unwrap_or(reason));
     }
 
+    /// Moves a key on after a lookup or a run: to its next run, to another lookup, or to idle.
     fn advance(&mut self, name: Arc<str>) {
         let Some(key) = self.active.get(&name) else {
             return;
@@ -556,7 +627,8 @@ impl<T> Keys<T> {
 
     /// Returns the blocked keys in sorted order, each with the reason.
     pub(crate) fn blocked(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
-        let keys = self.blocked.iter();
-        keys.map(|(key, blocked)| (&**key, &*blocked.reason))
+        self.blocked
+            .iter()
+            .map(|(key, blocked)| (&**key, &*blocked.reason))
     }
 }

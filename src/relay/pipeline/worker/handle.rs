@@ -68,26 +68,12 @@ impl SinkHandle {
         attempts: &Attempts,
         deadline: &LeaseDeadline,
     ) -> RenderedRow {
-        let render_route = |index: usize| -> Result<Rendering, BoxError> {
-            let Some(route) = self.all_routes.list.get(index) else {
-                return Ok(Rendering::Unmatched);
-            };
-            let worker = &self.worker;
-            let attempt = attempts.get(index);
-            let mut rendering = route.render(row, &worker.renderer, attempt, deadline)?;
-            if let Rendering::Message(message) = &mut rendering {
-                message.is_waiting = attempts.waiting.contains(index);
-                worker.driver.assign_partition(message)?;
-            }
-            Ok(rendering)
-        };
-
         // Makes the labels share one decoded copy of the event, if any of them needs it.
         let _decoded = row.event.decoded();
         let name = row.event.name().map(|name| &**name);
         let mut rendered = RenderedRow::default();
         for route in attempts.routes.iter() {
-            match render_route(route) {
+            match self.render_route(row, route, attempts, deadline) {
                 Ok(Rendering::Message(message)) => match rendered.messages.first_mut() {
                     // A named event that matches several of the sink's patterns is sent once.
                     Some((routes, _)) if name.is_some() => routes.insert(route),
@@ -103,6 +89,27 @@ impl SinkHandle {
         }
 
         rendered
+    }
+
+    /// Renders `row` for the route with `index`, and assigns the message to its partition.
+    fn render_route(
+        &self,
+        row: &Arc<Row>,
+        index: usize,
+        attempts: &Attempts,
+        deadline: &LeaseDeadline,
+    ) -> Result<Rendering, BoxError> {
+        let Some(route) = self.all_routes.list.get(index) else {
+            return Ok(Rendering::Unmatched);
+        };
+
+        let mut rendering =
+            route.render(row, &self.worker.renderer, attempts.get(index), deadline)?;
+        if let Rendering::Message(message) = &mut rendering {
+            message.is_waiting = attempts.waiting.contains(index);
+            self.worker.driver.assign_partition(message)?;
+        }
+        Ok(rendering)
     }
 
     pub(super) fn submit(&self, completions: Vec<Completion>) {
@@ -139,10 +146,12 @@ impl SinkHandle {
     ) -> Option<DeliveryUpdate> {
         let worker = &*self.worker;
         let route = self.all_routes.list.get(route);
-        let label = name.or(route.map(|route| &*route.id.label));
+        let label = name
+            .or(route.map(|route| &*route.id.label))
+            .unwrap_or_default();
         let sink = &*worker.name;
-        let label = label.unwrap_or_default();
         let row = Escaped(row);
+
         match outcome {
             Outcome::Delivered | Outcome::Unroutable => {}
             // Debug level, because the driver logs outages and pauses.
@@ -176,6 +185,7 @@ impl SinkHandle {
         update
     }
 
+    /// Counts an outcome in the metrics of `route`. `name` is that of a named event.
     pub(crate) fn record_metrics(
         &self,
         row: &RowId,
@@ -191,12 +201,12 @@ impl SinkHandle {
 
         match outcome {
             Outcome::Unroutable => metrics.unroutable.increment(1),
-            Outcome::Delivered => metrics.record_published(
-                route,
-                name,
-                row.timestamp_millis()
-                    .map(|created_at| now_millis() - created_at),
-            ),
+            Outcome::Delivered => {
+                let lag = row
+                    .timestamp_millis()
+                    .map(|created_at| now_millis() - created_at);
+                metrics.record_published(route, name, lag);
+            }
             Outcome::Retry(_)
             | Outcome::Throttled {
                 retry_after: Some(_),

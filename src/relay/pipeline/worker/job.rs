@@ -87,8 +87,8 @@ impl Job {
     pub(crate) fn send(self) {
         let sink = self.sink.clone();
         if let Err(unsent) = sink.worker.jobs.send(self) {
-            let rows = unsent.0.rows.into_iter();
-            sink.submit(Vec::from_iter(rows.map(|(row, ack)| start(&row, ack))));
+            let completions = unsent.0.rows.into_iter().map(|(row, ack)| start(&row, ack));
+            sink.submit(completions.collect());
         }
     }
 
@@ -146,6 +146,17 @@ struct ActiveRow {
     bytes: usize,
 }
 
+impl ActiveJob {
+    /// Drops the unrendered rows of the run that has `ack`. They stay outstanding.
+    fn drop_rest_of_run(&mut self, ack: &Option<Ack>) {
+        while self.job.is_next_in_run(ack)
+            && let Some((follower, _)) = self.job.rows.pop_front()
+        {
+            self.usage.remove(follower.estimated_bytes());
+        }
+    }
+}
+
 impl Jobs {
     pub(super) fn push(&mut self, job: Job) {
         let index = self.jobs.insert(ActiveJob {
@@ -167,70 +178,90 @@ impl Jobs {
         let Some(&index) = self.unrendered.front() else {
             return;
         };
-        let ActiveJob { job, usage, .. } = &mut self.jobs[index];
-        let Some((row, ack)) = job.rows.pop_front() else {
+        let active = &mut self.jobs[index];
+        let Some((row, ack)) = active.job.rows.pop_front() else {
             return;
         };
-        let mut rendered = job
+
+        let mut rendered = active
+            .job
             .sink
             .render(&row.row, &row.attempts, &row.lease.deadline);
         if !rendered.failed.is_empty() {
-            while job.is_next_in_run(&ack)
-                && let Some((follower, _)) = job.rows.pop_front()
-            {
-                usage.remove(follower.estimated_bytes());
-            }
-            // A failure counts only for the head of a key, which this row will be later.
+            active.drop_rest_of_run(&ack);
+            // A failure counts only for the first row of a run. This row will start a later one.
             if self.run.is_some() {
                 rendered = RenderedRow::default();
             }
         }
-        let has_follower = job.is_next_in_run(&ack);
-        if job.rows.is_empty() {
+
+        let has_follower = active.job.is_next_in_run(&ack);
+        if active.job.rows.is_empty() {
             self.unrendered.pop_front();
         }
+
+        let messages = self.track_row(index, &row, ack, rendered);
+        if has_follower {
+            self.run.get_or_insert_default().extend(messages);
+        } else if let Some(mut run) = self.run.take() {
+            // This row ends the run.
+            run.extend(messages);
+            for (message, _) in &mut run {
+                message.is_in_run = true;
+            }
+            if let Some(head) = run.pop_front() {
+                enqueue(head, run);
+            }
+        } else {
+            messages.for_each(|message| enqueue(message, Run::new()));
+        }
+    }
+
+    /// Starts waiting for the outcomes of a rendered row of `job`, and returns its messages. The
+    /// routes that have no message get their outcome at once.
+    fn track_row(
+        &mut self,
+        job: usize,
+        row: &Sendable,
+        ack: Option<Ack>,
+        mut rendered: RenderedRow,
+    ) -> impl Iterator<Item = (Message, Reply)> + use<> {
+        let active = &mut self.jobs[job];
         let messages = mem::take(&mut rendered.messages);
+        let unacked: RouteSet = messages.iter().map(|(routes, _)| *routes).collect();
+
+        // The real size replaces the estimate with which the row was admitted.
         let bytes = messages.iter().map(|(_, message)| message.size()).sum();
-        usage.bytes = usage.bytes - row.estimated_bytes() + bytes;
-        let routes = messages.iter().map(|(routes, _)| *routes);
-        let unacked = routes.fold(RouteSet::default(), RouteSet::union);
-        let mut completion = start(&row, ack);
-        record_unsent(&job.sink, &row, rendered, &mut completion);
+        active.usage.bytes = active.usage.bytes - row.estimated_bytes() + bytes;
+
+        let mut completion = start(row, ack);
+        record_unsent(&active.job.sink, row, rendered, &mut completion);
         let should_submit = unacked.is_empty() || !completion.outcome.failures.is_empty();
-        let row = self.rows.insert(ActiveRow {
-            job: index,
+
+        let index = self.rows.insert(ActiveRow {
+            job,
             completion,
             unacked,
             bytes,
         });
-        self.mark_changed(index);
+        self.mark_changed(job);
         if should_submit {
-            self.submit(row);
+            self.submit(index);
         }
-        let messages = messages
+
+        messages
             .into_iter()
-            .map(|(routes, message)| (message, Reply { row, routes }));
-        let Some(mut run) = self.run.take().or_else(|| has_follower.then(Run::new)) else {
-            return messages.for_each(|message| enqueue(message, Run::new()));
-        };
-        run.extend(messages);
-        if has_follower {
-            self.run = Some(run);
-            return;
-        }
-        run.iter_mut().for_each(|it| it.0.is_in_run = true);
-        if let Some(head) = run.pop_front() {
-            enqueue(head, run);
-        }
+            .map(move |(routes, message)| (message, Reply { row: index, routes }))
     }
 
+    /// Records the outcome of a message on each of its routes.
     pub(super) fn record(&mut self, reply: Reply, message: &Message, outcome: &Outcome) {
         let ActiveRow {
             job, completion, ..
         } = &mut self.rows[reply.row];
         let sink = &self.jobs[*job].job.sink;
         let row = &message.row;
-        let name = row.event.name().map(|it| &**it);
+        let name = row.event.name().map(|name| &**name);
 
         for (index, route) in reply.routes.iter().enumerate() {
             let attempt = completion.attempts.get(route);
@@ -259,6 +290,12 @@ impl Jobs {
         let row = &mut self.rows[reply.row];
         row.unacked = row.unacked.difference(reply.routes);
         self.submit(reply.row);
+    }
+
+    pub(super) fn release_run(&mut self, run: Run) {
+        for (_, reply) in run {
+            self.release(reply);
+        }
     }
 
     /// Submits the outcomes so far, so that one slow message does not delay recording the others.
@@ -315,7 +352,7 @@ fn record_unsent(
     }
 
     for (route, error) in rendered.failed {
-        let name = row.event.name().map(|it| &**it);
+        let name = row.event.name().map(|name| &**name);
         let attempt = attempts.get(route);
         let outcome = Outcome::unrenderable(row, error.to_string());
         let update = sink.resolve(&row.id, name, route, "", attempt, &outcome);

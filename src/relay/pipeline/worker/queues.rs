@@ -106,6 +106,19 @@ struct Turn<'a> {
     is_stopping: bool,
     /// Whether [`BUSY_MESSAGES`] are in flight.
     is_busy: bool,
+    now: Instant,
+}
+
+/// What a queue does when the driver refuses its next batch.
+enum Fallback {
+    /// Keeps the messages until the driver changes, or at most until this time.
+    Wait(Option<Instant>),
+    /// Keeps some messages until the backoff ends at this time, as candidates for the probe.
+    AwaitProbe(Instant),
+    /// Defers the messages, with this reason unless the driver knows a better one.
+    Postpone(&'static str),
+    /// Returns the messages to the outbox without a delay, because the worker is stopping.
+    GiveUp,
 }
 
 #[derive(Default)]
@@ -148,7 +161,9 @@ impl<'a> Queues<'a> {
             let entry = Entry::new(head, run, self.driver);
             let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
             queue.entries.push_front(entry);
-            queue.is_bisecting |= is_bisecting;
+            if is_bisecting {
+                queue.is_bisecting = true;
+            }
         }
     }
 
@@ -183,8 +198,8 @@ impl<'a> Queues<'a> {
 
         let mut queues = Vec::new();
         for (partition, by_group) in &mut self.by_partition {
-            let of_partition = by_group.iter_mut();
-            queues.extend(of_partition.map(|(group, queue)| (partition, *group, queue)));
+            let groups = by_group.iter_mut();
+            queues.extend(groups.map(|(group, queue)| (partition, *group, queue)));
         }
 
         let now = Instant::now();
@@ -204,13 +219,15 @@ impl<'a> Queues<'a> {
                 is_main: partition.is_empty() && !matches!(group, Group::HeldEvent(_)),
                 is_stopping,
                 is_busy: self.in_flight >= BUSY_MESSAGES,
+                now: Instant::now(),
             };
-            let mut start = |batch: Batch<'a>| {
+            let retry_at = queue.start_batches(self.driver, &mut self.jobs, turn, |batch| {
                 self.in_flight += batch.contents.messages.len();
                 start(batch);
-            };
-            let retry_at = queue.start_batches(self.driver, &mut self.jobs, turn, &mut start);
-            wake_at = wake_at.min(retry_at.unwrap_or(wake_at));
+            });
+            if let Some(retry_at) = retry_at {
+                wake_at = wake_at.min(retry_at);
+            }
         }
 
         self.by_partition.retain(|_, by_group| {
@@ -223,24 +240,33 @@ impl<'a> Queues<'a> {
 
     /// Reports the outcomes of a batch, or queues its messages again for bisection.
     pub(super) fn finish(&mut self, FinishedBatch { result, contents }: FinishedBatch) {
-        let Contents {
-            messages,
-            replies,
-            entries,
-        } = contents;
-        self.in_flight -= messages.len();
-        let outcomes = self.outcomes(result, &messages);
-        let mut sent = messages.into_iter().zip(replies);
-        let Some(outcomes) = outcomes else {
-            for (len, mut run) in entries.into_iter().rev() {
-                let messages = sent.by_ref().rev().take(len);
-                messages.for_each(|message| run.push_front(message));
-                self.requeue(run, true);
+        self.in_flight -= contents.messages.len();
+        match self.outcomes(result, &contents.messages) {
+            Some(outcomes) => self.report(contents, outcomes),
+            None => self.bisect(contents),
+        }
+    }
+
+    /// Puts the messages back at the front of their queues, in their original order and runs.
+    fn bisect(&mut self, contents: Contents) {
+        let mut sent = contents.messages.into_iter().zip(contents.replies).rev();
+        for (len, mut run) in contents.entries.into_iter().rev() {
+            for message in sent.by_ref().take(len) {
+                run.push_front(message);
             }
-            return;
-        };
-        let mut sent = sent.zip(outcomes);
-        for (len, rest) in entries {
+            self.requeue(run, true);
+        }
+    }
+
+    /// Records the outcomes of each run up to its first failure. The rest of a failed run gets no
+    /// outcome, and the unsent rest of a successful one is queued again.
+    fn report(&mut self, contents: Contents, outcomes: Vec<Outcome>) {
+        let mut sent = contents
+            .messages
+            .into_iter()
+            .zip(contents.replies)
+            .zip(outcomes);
+        for (len, unsent) in contents.entries {
             let mut has_failed = false;
             for ((message, reply), outcome) in sent.by_ref().take(len) {
                 if has_failed {
@@ -250,10 +276,11 @@ impl<'a> Queues<'a> {
                     self.jobs.record(reply, &message, &outcome);
                 }
             }
+
             if has_failed {
-                rest.into_iter().for_each(|it| self.jobs.release(it.1));
+                self.jobs.release_run(unsent);
             } else {
-                self.requeue(rest, false);
+                self.requeue(unsent, false);
             }
         }
     }
@@ -265,10 +292,8 @@ impl<'a> Queues<'a> {
             BatchResult::Overloaded(reason) => vec![Outcome::throttled(reason, None)],
             BatchResult::Bisect => return None,
             BatchResult::Aborted => {
-                return Some(vec![
-                    Outcome::throttled(LEASE_EXPIRED, None);
-                    messages.len()
-                ]);
+                let outcome = Outcome::throttled(LEASE_EXPIRED, None);
+                return Some(vec![outcome; messages.len()]);
             }
         };
 
@@ -286,16 +311,19 @@ fn queue_for<'q>(
     message: &Message,
     driver: &Driver,
 ) -> &'q mut Queue {
-    let by_group = by_partition.entry(message.partition().to_owned());
-    let queue = by_group.or_default().entry(driver.group(message));
-    queue.or_default()
+    by_partition
+        .entry(message.partition().to_owned())
+        .or_default()
+        .entry(driver.group(message))
+        .or_default()
 }
 
 impl Entry {
     fn new((message, reply): (Message, Reply), followers: Run, driver: &Driver) -> Self {
+        let following = followers.iter().map(|(message, _)| message);
         let mut entry = Self {
             len: 1 + followers.len(),
-            load: Load::of(once(&message).chain(followers.iter().map(|it| &it.0))),
+            load: Load::of(once(&message).chain(following)),
             queued_at: Instant::now(),
             kept_until: None,
             message,
@@ -344,79 +372,115 @@ impl Queue {
         driver: &'a Driver,
         jobs: &mut Jobs,
         turn: Turn<'_>,
-        start: &mut impl FnMut(Batch<'a>),
+        mut start: impl FnMut(Batch<'a>),
     ) -> Option<Instant> {
-        let partition = turn.partition;
-        let now = Instant::now();
         loop {
-            let queued_at = self.entries.front()?.queued_at;
+            let first = self.entries.front()?;
+            let queued_at = first.queued_at;
+
+            // Under load, give the batch a moment to fill.
             let fill_until = queued_at + FILL_DELAY;
-            let queued = || self.entries.iter().map(|entry| entry.len).sum();
-            if turn.is_busy && now < fill_until && driver.can_fill_batch(partition, queued()) {
+            if turn.is_busy
+                && turn.now < fill_until
+                && driver.can_fill_batch(turn.partition, self.batchable_len())
+            {
                 return Some(fill_until);
             }
-            if driver.needs_probe(&self.entries.front()?.message) {
-                if now < queued_at + PROBE_DELAY {
-                    return Some(queued_at + PROBE_DELAY);
+
+            // Collect several messages before choosing a probe among them.
+            if driver.needs_probe(&first.message) {
+                let probe_at = queued_at + PROBE_DELAY;
+                if turn.now < probe_at {
+                    return Some(probe_at);
                 }
                 self.sort_for_probe(driver);
             }
+
             let head = &self.entries.front()?.message;
             if !head.deadline.is_valid() {
                 self.release_expired(jobs);
                 continue;
             }
-            // The queue of a half-open breaker, and a run, can have both retries and new messages.
-            let fits = |(message, _): &(&Message, Load)| {
-                (message.attempt > 1) == (head.attempt > 1) && message.deadline.is_valid()
-            };
-            let mut messages = self.entries.iter().flat_map(|entry| {
-                let loads = once(entry.load).chain(repeat(Load::default()));
-                entry.messages().zip(loads)
-            });
-            let messages = messages.next().into_iter().chain(messages.take_while(fits));
-            let fallback = match driver.try_acquire(partition, messages) {
+
+            match driver.try_acquire(turn.partition, self.batchable_with(head)) {
                 Ok(slot) => {
-                    self.served_at = Some(now);
+                    self.served_at = Some(turn.now);
                     self.is_bisecting = false;
                     let contents = self.take(slot.size);
                     start(Batch { slot, contents });
-                    continue;
                 }
-                Err(Blocked::RateLimited(_)) if turn.is_stopping => {
-                    self.defer(jobs, UNAVAILABLE, None);
-                    return None;
-                }
-                Err(Blocked::RateLimited(until)) => return Some(until),
-                Err(Blocked::Busy(_)) if turn.is_main => return None,
-                Err(Blocked::Busy(progress_at)) => {
-                    let deadline = progress_at.min(queued_at) + MAX_PARTITION_WAIT;
-                    if now < deadline {
-                        return Some(deadline);
+                Err(blocked) => match self.fallback(blocked, turn, queued_at) {
+                    Fallback::Wait(until) => return until,
+                    Fallback::AwaitProbe(until) => {
+                        self.keep_for_probe(driver, jobs, until, turn.now);
+                        return Some(until);
                     }
-                    SLOW
+                    Fallback::Postpone(reason) => self.postpone(driver, jobs, reason),
+                    Fallback::GiveUp => self.defer(jobs, UNAVAILABLE, None),
+                },
+            }
+        }
+    }
+
+    /// Counts the messages that may be in the next batches.
+    fn batchable_len(&self) -> usize {
+        self.entries.iter().map(|entry| entry.len).sum()
+    }
+
+    /// Returns `head`, which is the first message, and those that may share its batch. The first
+    /// message of an entry carries the load of the whole entry.
+    fn batchable_with(&self, head: &Message) -> impl Iterator<Item = (&Message, Load)> {
+        let mut messages = self.entries.iter().flat_map(|entry| {
+            let loads = once(entry.load).chain(repeat(Load::default()));
+            entry.messages().zip(loads)
+        });
+        let first = messages.next();
+
+        // The queue of a half-open breaker, and a run, can have both retries and new messages.
+        let rest = messages.take_while(|(message, _)| {
+            (message.attempt > 1) == (head.attempt > 1) && message.deadline.is_valid()
+        });
+        first.into_iter().chain(rest)
+    }
+
+    /// Decides what becomes of the messages, which have waited since `queued_at`.
+    fn fallback(&self, blocked: Blocked, turn: Turn<'_>, queued_at: Instant) -> Fallback {
+        match blocked {
+            Blocked::RateLimited(_) if turn.is_stopping => Fallback::GiveUp,
+            Blocked::RateLimited(until) => Fallback::Wait(Some(until)),
+            Blocked::Busy(_) if turn.is_main => Fallback::Wait(None),
+            Blocked::Busy(progress_at) => {
+                let deadline = progress_at.min(queued_at) + MAX_PARTITION_WAIT;
+                if turn.now < deadline {
+                    Fallback::Wait(Some(deadline))
+                } else {
+                    Fallback::Postpone(SLOW)
                 }
-                Err(Blocked::Open(until)) if self.awaits_probe(until, now) => {
-                    let kept = self.entries.len().min(MAX_PROBE_CANDIDATES);
-                    let mut surplus = Self::from(self.entries.split_off(kept));
-                    surplus.postpone(driver, jobs, UNAVAILABLE);
-                    for entry in &mut self.entries {
-                        entry.queued_at = now;
-                        entry.kept_until = Some(until);
-                    }
-                    return Some(until);
-                }
-                Err(Blocked::Suspended | Blocked::Open(_)) => UNAVAILABLE,
-            };
-            self.postpone(driver, jobs, fallback);
+            }
+            Blocked::Open(until) if self.awaits_probe(until, turn.now) => {
+                Fallback::AwaitProbe(until)
+            }
+            Blocked::Open(_) | Blocked::Suspended => Fallback::Postpone(UNAVAILABLE),
         }
     }
 
     /// Returns `true` if the messages stay queued until the backoff ends at `until`. They stay for
     /// one backoff only, or a series of short ones would hold their permits indefinitely.
     fn awaits_probe(&self, until: Instant, now: Instant) -> bool {
-        let is_first = |entry: &Entry| entry.kept_until.is_none_or(|it| it == until);
+        let is_first = |entry: &Entry| entry.kept_until.is_none_or(|kept| kept == until);
         until <= now + MIN_BACKOFF && self.entries.iter().all(is_first)
+    }
+
+    /// Keeps the first messages for the backoff that ends at `until`, and defers the others.
+    fn keep_for_probe(&mut self, driver: &Driver, jobs: &mut Jobs, until: Instant, now: Instant) {
+        let kept = self.entries.len().min(MAX_PROBE_CANDIDATES);
+        let mut surplus = Self::from(self.entries.split_off(kept));
+        surplus.postpone(driver, jobs, UNAVAILABLE);
+
+        for entry in &mut self.entries {
+            entry.queued_at = now;
+            entry.kept_until = Some(until);
+        }
     }
 
     /// Defers all messages for as long as the driver expects the first to be held up.
@@ -461,43 +525,42 @@ impl Queue {
         let prefers_newest: bool = rand::random();
         let preferred_attempt = driver.attempt_for_probe();
 
-        self.entries.make_contiguous().sort_by_cached_key(|entry| {
-            let tiebreak = if prefers_newest {
-                entry.message.row.created_at()
-            } else {
-                rand::random()
-            };
-            let is_suspect = driver.is_suspect(&entry.message);
-            let message = &entry.message;
-            (
-                message.attempt != preferred_attempt,
-                message.attempt,
-                is_suspect,
-                message.is_waiting,
-                Reverse(tiebreak),
-            )
-        });
+        self.entries
+            .make_contiguous()
+            .sort_by_cached_key(|Entry { message, .. }| {
+                let tiebreak = if prefers_newest {
+                    message.row.created_at()
+                } else {
+                    rand::random()
+                };
+                (
+                    message.attempt != preferred_attempt,
+                    message.attempt,
+                    driver.is_suspect(message),
+                    message.is_waiting,
+                    Reverse(tiebreak),
+                )
+            });
     }
 
+    /// Returns all messages to the outbox. Only the first of each run gets an outcome.
     fn defer(&mut self, jobs: &mut Jobs, reason: &str, delay: Option<Duration>) {
         let outcome = Outcome::throttled(reason, delay);
         for entry in self.entries.drain(..) {
-            match delay.filter(|_| entry.message.is_waiting) {
-                Some(delay) => jobs.leave_waiting(entry.reply, delay),
-                None => jobs.record(entry.reply, &entry.message, &outcome),
+            match delay {
+                Some(delay) if entry.message.is_waiting => jobs.leave_waiting(entry.reply, delay),
+                _ => jobs.record(entry.reply, &entry.message, &outcome),
             }
-            entry
-                .followers
-                .into_iter()
-                .for_each(|it| jobs.release(it.1));
+            jobs.release_run(entry.followers);
         }
     }
 
     /// Releases the messages whose lease has ended, since another instance may now deliver them.
     fn release_expired(&mut self, jobs: &mut Jobs) {
-        let entries = self.entries.drain(..);
-        let (valid, expired): (_, VecDeque<_>) =
-            entries.partition(|entry| entry.message.deadline.is_valid());
+        let (valid, expired): (_, VecDeque<_>) = self
+            .entries
+            .drain(..)
+            .partition(|entry| entry.message.deadline.is_valid());
         self.entries = valid;
         Self::from(expired).defer(jobs, LEASE_EXPIRED, None);
     }
