@@ -113,6 +113,7 @@ impl Membership {
         let (unhealthy, unhealthy_rx) = watch::channel(UnhealthySinks::default());
         let leave = CancellationToken::new();
         let operations = Operations::default();
+
         let shared = Shared {
             instance: format!("{}-{:016x}", process_name(), rand::random::<u64>()),
             store,
@@ -123,6 +124,7 @@ impl Membership {
             operations: operations.clone(),
             leave: leave.clone(),
         };
+
         Self {
             leases: Leases {
                 instance: shared.instance.clone(),
@@ -142,6 +144,7 @@ impl Membership {
 async fn run_members(mut shared: Shared, groups: mpsc::UnboundedSender<(Arc<str>, Revocations)>) {
     let mut joined = BTreeSet::new();
     let mut members = FuturesUnordered::new();
+
     loop {
         tokio::select! {
             biased;
@@ -149,6 +152,7 @@ async fn run_members(mut shared: Shared, groups: mpsc::UnboundedSender<(Arc<str>
             Ok(()) = shared.subscriptions.changed() => {}
             Some(()) = members.next() => continue,
         }
+
         let sinks = shared.subscriptions.borrow().sinks();
         for sink in sinks {
             if joined.insert(sink.clone()) {
@@ -159,6 +163,7 @@ async fn run_members(mut shared: Shared, groups: mpsc::UnboundedSender<(Arc<str>
             }
         }
     }
+
     while members.next().await.is_some() {}
 }
 
@@ -206,6 +211,7 @@ impl Leases {
             let digests = component.iter().chain(&route.sink_digest).cloned();
             digests.reduce(|component, sink| component + &sink)
         });
+
         let subscriber = LaneSubscriber {
             name: outbox.to_owned(),
             routes: routes.ids(RouteSet::all()),
@@ -214,6 +220,7 @@ impl Leases {
             served: Mutex::default(),
             lanes,
         };
+
         Ownership {
             subscriber: Arc::new(subscriber),
             subscriptions: self.subscriptions.clone(),
@@ -311,6 +318,7 @@ impl Ownership {
     /// routes, so that it also polls the row.
     pub(crate) fn pick_lane(&self) -> u8 {
         let lanes = self.lanes().valid();
+
         let mut best = Vec::new();
         let mut max = 0;
         for lane in 0..LANES {
@@ -323,6 +331,7 @@ impl Ownership {
                 best.push(lane);
             }
         }
+
         best.choose(&mut rand::rng()).copied().unwrap_or_default()
     }
 
@@ -485,6 +494,7 @@ mod tests {
         assert_eq!(outbox.lanes().leases(4).len(), 1);
         assert_eq!(outbox.lanes().leases(5).len(), 2);
         assert!((0..100).all(|_| outbox.pick_lane() % 2 == 1));
+
         let expired = LeaseDeadline::At(BootInstant::default());
         assign(&outbox, 0, (0, 1), expired);
         let leases = outbox.lanes().leases(5);
@@ -496,9 +506,11 @@ mod tests {
     fn withdrawn_route_has_no_lanes() {
         let outbox = outbox();
         assign(&outbox, 0, (0, 1), LeaseDeadline::Never);
+
         let changes = outbox.subscriptions.subscribe();
         outbox.serve([0, 1].into_iter().collect());
         assert!(!changes.has_changed().unwrap());
+
         outbox.serve(RouteSet::single(1));
         assert!(changes.has_changed().unwrap());
         assert!(outbox.lanes().list().is_empty());

@@ -82,6 +82,7 @@ impl GroupMember {
         let operation = shared
             .operations
             .add_for_sink(name, &sink, IssueScope::Coordination);
+
         Self {
             protocol: Protocol::new(&shared.instance, Routes::default(), timing, sample.now),
             timing,
@@ -105,6 +106,7 @@ impl GroupMember {
     pub(super) async fn run(mut self) {
         self.load_routes();
         self.handle(Input::Tick);
+
         let mut hints = None;
         let mut leave_by = None;
         while !self.protocol.has_left()
@@ -130,6 +132,7 @@ impl GroupMember {
             };
             self.handle(input);
         }
+
         self.release();
     }
 
@@ -140,6 +143,7 @@ impl GroupMember {
             .borrow_and_update()
             .outboxes
             .clone();
+
         let mut outboxes = Vec::new();
         let mut served = BTreeSet::new();
         for outbox in subscribers {
@@ -148,6 +152,7 @@ impl GroupMember {
                 outbox.unassign(&self.sink);
                 continue;
             }
+
             let name = |route: usize| route_name(&outbox.name, &outbox.routes[route]);
             served.extend(routes.iter().map(name).map(Route::from));
             let marker = |digest| declaration_name(&outbox.name, digest).into();
@@ -157,6 +162,7 @@ impl GroupMember {
             served.extend(digests.map(marker));
             outboxes.push((outbox, routes));
         }
+
         self.outboxes = outboxes;
         if served != *self.served {
             self.log.route_count = served.len();
@@ -192,9 +198,11 @@ impl GroupMember {
             self.log.on_clock_jump();
             self.step(sample, Input::ClockJump);
         }
+
         self.step(sample, input);
         self.update_timing(sample);
         self.update_routes(sample);
+
         self.log
             .on_abort_deadline(self.protocol.abort_deadline(), sample.now);
         self.log.check_stalled(self.protocol.group(), sample.now);
@@ -248,10 +256,12 @@ impl GroupMember {
         if current.is_some() && self.is_applied {
             return;
         }
+
         for (outbox, routes) in &self.outboxes {
             let deadline = LeaseDeadline::Shared(deadline.clone());
             outbox.assign(&self.sink, self.lanes(outbox, *routes, deadline));
         }
+
         self.held = Some((ownership.epoch.clone(), deadline));
         self.is_applied = true;
         self.shared.assigned.send_replace(());
@@ -269,6 +279,7 @@ impl GroupMember {
         else {
             return SinkLanes::new(&[], false, deadline);
         };
+
         let order = routes.iter().next().map(|route| outbox.orders[route]);
         let outbox_name = &outbox.name;
         let order = order.unwrap_or_default();
@@ -312,9 +323,11 @@ impl GroupMember {
             }
             _ => false,
         };
+
         if std::mem::replace(&mut self.is_yielding, yields) != yields {
             self.log.on_yield_change(yields);
         }
+
         let routes = if yields {
             Routes::default()
         } else {
@@ -344,6 +357,7 @@ fn should_yield(
     {
         return Some(true);
     }
+
     let is_first = snapshot
         .members
         .first()
@@ -379,12 +393,15 @@ mod tests {
         let both = group(&[("a", &["r"]), ("b", &["r"])]);
         assert_eq!(yields(&both, "a"), Some(true));
         assert_eq!(yields(&both, "b"), Some(true));
+
         let neither = group(&[("a", &[]), ("b", &[])]);
         assert_eq!(yields(&neither, "a"), Some(false));
         assert_eq!(yields(&neither, "b"), None);
+
         let first = group(&[("a", &["r"]), ("b", &[])]);
         assert_eq!(yields(&first, "a"), Some(false));
         assert_eq!(yields(&first, "b"), Some(true));
+
         let other = group(&[("a", &["r"]), ("b", &["unrelated"])]);
         assert_eq!(yields(&other, "a"), Some(false));
     }

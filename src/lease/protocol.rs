@@ -272,10 +272,12 @@ impl Protocol {
     pub fn step(&mut self, now: BootInstant, input: Input) -> Vec<Output> {
         self.now = self.now.max(now);
         self.check_timeouts();
+
         let refreshed = self.handle_input(input);
         self.reconcile();
         self.send_next(refreshed);
         self.emit_assignment();
+
         std::mem::take(&mut self.outputs)
     }
 
@@ -334,6 +336,7 @@ impl Protocol {
             }
             (None, State::Left) => None,
         };
+
         let deadlines = [self.stop_at(), self.abort_at()]
             .into_iter()
             .flatten()
@@ -420,6 +423,7 @@ impl Protocol {
         else {
             return false;
         };
+
         match response {
             Response::Written(document) => return self.on_written(sent_at, &request, document),
             Response::Unmatched => self.on_unmatched(&request),
@@ -461,15 +465,18 @@ impl Protocol {
             self.state = State::Left;
             return false;
         }
+
         let State::Member(member) = &mut self.state else {
             return false;
         };
+
         let is_heartbeat = matches!(request, Request::Heartbeat { .. });
         let result = member.observe(self.now, document, is_heartbeat, &self.timing);
         if result.is_err() {
             self.reset();
             return false;
         }
+
         if is_heartbeat || matches!(request, Request::Join { .. } | Request::Create(_)) {
             self.renewed_at = Some(sent_at);
         }
@@ -509,6 +516,7 @@ impl Protocol {
                 let Some(current) = member.group.as_ref().map(|group| &group.epoch) else {
                     return;
                 };
+
                 let is_granted =
                     self.renewed_at.is_some() && member.granted_epoch(&self.timing).is_some();
                 match &self.holding {
@@ -530,6 +538,7 @@ impl Protocol {
             Holding::Releasing { abort: false } if abort => {}
             Holding::Nothing | Holding::Releasing { .. } => return,
         }
+
         let revocation = self.last_revocation;
         self.holding = Holding::Releasing { abort };
         self.outputs.push(if abort {
@@ -544,14 +553,17 @@ impl Protocol {
         if self.in_flight.is_some() || self.now < self.retry_at {
             return;
         }
+
         if self.leaving && self.holding.is_empty() && !self.must_leave() {
             self.state = State::Left;
         }
+
         let request = match self.state {
             State::Outside(step) => self.join_request(step),
             State::Member(_) => self.member_request(refreshed),
             State::Left => None,
         };
+
         if let Some(request) = request {
             self.last_request += 1;
             self.in_flight = Some((self.now, request.clone()));
@@ -572,6 +584,7 @@ impl Protocol {
         if !self.holding.is_empty() || self.leaving {
             return None;
         }
+
         match step {
             JoinStep::Watch { retry_at } | JoinStep::Standby { retry_at, .. }
                 if self.now < retry_at =>
@@ -583,6 +596,7 @@ impl Protocol {
             }
             JoinStep::Create | JoinStep::Join => {}
         }
+
         let member = Member {
             id: self.ids.next_id(),
             heartbeat: 0,
@@ -591,9 +605,11 @@ impl Protocol {
             lease: self.timing.lease,
         };
         let nonce = self.ids.next_id();
+
         let peers = std::mem::take(&mut self.admission).peers;
         self.state = State::Member(Membership::new(member.id.clone(), peers, self.now));
         self.renewed_at = None;
+
         Some(if step == JoinStep::Join {
             Request::Join { member, nonce }
         } else {
@@ -611,15 +627,18 @@ impl Protocol {
         let State::Member(member) = &mut self.state else {
             return None;
         };
+
         if self.leaving && self.holding.is_empty() {
             return Some(Request::Leave {
                 id: member.id.clone(),
                 nonce: self.ids.next_id(),
             });
         }
+
         if member.heartbeat_due(now, timing) {
             return Some(member.start_heartbeat(now));
         }
+
         if refreshed && let Some((other, epoch)) = member.expired_peer(now, timing) {
             let id = other.id.clone();
             let heartbeat = other.heartbeat;
@@ -631,6 +650,7 @@ impl Protocol {
                 nonce: self.ids.next_id(),
             });
         }
+
         let may_change = !member.needs_refresh && !self.leaving;
         if may_change && let Some(epoch) = member.epoch_to_renew(&self.routes, timing) {
             let id = member.id.clone();
@@ -644,6 +664,7 @@ impl Protocol {
                 nonce: self.ids.next_id(),
             });
         }
+
         if may_change
             && self.holding.is_empty()
             && let Some(epoch) = member.epoch_to_ack(now, timing)
@@ -653,6 +674,7 @@ impl Protocol {
                 epoch: epoch.clone(),
             });
         }
+
         member
             .refresh_due(now, timing)
             .then(|| member.start_heartbeat(now))
@@ -676,14 +698,17 @@ impl Protocol {
             State::Outside(_) => return Err(IdleReason::Joining),
             State::Member(member) => member,
         };
+
         let group = member.group.as_ref().ok_or(IdleReason::Joining)?;
         if member.is_waiting() {
             return Err(IdleReason::Waiting);
         }
+
         let until = self.stop_at().ok_or(IdleReason::LeaseExpired)?;
         let epoch = member
             .granted_epoch(&self.timing)
             .ok_or(IdleReason::Rebalancing)?;
+
         match &self.holding {
             Holding::Lanes(held) if held == epoch && self.now < until => {}
             Holding::Lanes(held) if held == epoch => return Err(IdleReason::LeaseExpired),
@@ -691,6 +716,7 @@ impl Protocol {
                 return Err(IdleReason::Draining);
             }
         }
+
         // Our slot of a route that we no longer serve stays unowned until the next epoch.
         let slots = group.slots(&member.id, &self.routes);
         if slots.is_empty() {
@@ -701,6 +727,7 @@ impl Protocol {
                 IdleReason::NoRoutes
             });
         }
+
         Ok(Ownership {
             epoch: epoch.clone(),
             slots: slots.into(),

@@ -98,6 +98,7 @@ pub(crate) fn empty_group(group: &str) -> Document {
         },
         members: Vec::new(),
     };
+
     let mut document = doc! { "_id": group };
     document.extend(state.encode());
     document
@@ -114,6 +115,7 @@ impl protocol::GroupState {
             document.insert("lease", millis(member.lease));
             document
         });
+
         doc! { "protocol": PROTOCOL_VERSION, "epoch": encode_epoch(&self.epoch), "members": members.collect::<Vec<_>>() }
     }
 }
@@ -135,6 +137,7 @@ fn parse_member(member: &Bson) -> Result<Member, String> {
         Some(Bson::Document(acked)) => Some(parse_epoch(acked)?),
         Some(_) => return Err("`ackedEpoch` is not a document".into()),
     };
+
     Ok(Member {
         id: get_name(member, "id")?,
         heartbeat: get_u64(member, "heartbeat")?,
@@ -222,6 +225,7 @@ mod tests {
         let group = write(&empty_group("g"), &join("a"), 1);
         let group = write(&group, &join("b"), 2);
         let group = write(&group, &Request::Heartbeat { id: "a".into() }, 3);
+
         let members = group.get_array("members").unwrap().iter();
         let times = members.map(|it| it["heartbeatAt"].as_datetime().unwrap().timestamp_millis());
         assert_eq!(Vec::from_iter(times), [3, 2]);

@@ -45,6 +45,7 @@ impl<'a> Owners<'a> {
                 Vec::from_iter(index.map(|index| widest[index].0))
             }
         };
+
         let prefix = route_name(outbox, RouteId::new(sink, NAMED_PREFIX));
         let patterns = group
             .members
@@ -56,6 +57,7 @@ impl<'a> Owners<'a> {
                 names.take_while(|name| name.starts_with(&prefix))
             })
             .collect();
+
         Self {
             group,
             preferred,
@@ -75,6 +77,7 @@ impl<'a> Owners<'a> {
         if !carriers.any(|route| self.preferred.iter().any(|it| it.routes.contains(route))) {
             return self.group.slot(member_id, self.widest_cover(route));
         }
+
         // Ranks by id like `GroupState::slot`, so that equal members get their usual lanes.
         let rank = self.preferred.iter().filter(|it| *it.id < *member_id);
         let rank = u8::try_from(rank.count());
@@ -88,6 +91,7 @@ impl<'a> Owners<'a> {
             let mut wider = self.patterns.iter().filter(|it| covers_route(it, pattern));
             wider.all(|it| covers_route(pattern, it))
         };
+
         let mut patterns = self.patterns.iter().copied();
         let widest = patterns.find(|it| covers_route(it, route) && is_widest(it));
         widest.unwrap_or(route)
@@ -105,13 +109,16 @@ fn widest<'a>(group: &'a GroupState, outbox: &str) -> Vec<(&'a Member, Vec<Route
             .map_while(|name| name.strip_prefix(&prefix));
         names.filter_map(RouteId::parse).collect()
     };
+
     let served: Vec<Vec<RouteId>> = group.members.iter().map(routes_of).collect();
     let all: BTreeSet<&RouteId> = served.iter().flatten().collect();
+
     let coverage = |own: &Vec<RouteId>| {
         let is_covered = |route: &RouteId| own.iter().any(|it| it == route || covers(it, route));
         all.iter().filter(|route| is_covered(route)).count()
     };
     let counts: Vec<usize> = served.iter().map(coverage).collect();
+
     let max = counts.iter().max().filter(|max| **max > 0);
     let members = group.members.iter().zip(served).zip(&counts);
     let widest = members.filter(|(_, count)| Some(*count) == max);
@@ -184,16 +191,19 @@ mod tests {
             let route = route_name("outbox0", route).into();
             ["0", "1", "2"].map(|member| owners.slot(member, &route))
         };
+
         let old = ["b"];
         let new = ["a", "b"];
         let other = ["b", "c"];
         let thirds = [0, 1, 2].map(|index| Slot::new(index, 3));
         assert_eq!(slots([&old, &old, &old], "b"), thirds);
+
         let halves = [Slot::new(0, 2), None, Slot::new(1, 2)];
         for label in ["a", "b"] {
             assert_eq!(slots([&new, &old, &new], label), halves);
             assert_eq!(slots([&new, &other, &new], label), halves);
         }
+
         assert_eq!(
             slots([&new, &other, &new], "c"),
             [None, Slot::new(0, 1), None]
@@ -208,6 +218,7 @@ mod tests {
             let route = route_name("outbox0", RouteId::new("hook", label)).into();
             ["0", "1", "2"].map(|member| owners.slot(member, &route))
         };
+
         for label in ["*:p*", "*:placed", "*:paid"] {
             assert_eq!(slots(label), [None, Slot::new(0, 2), Slot::new(1, 2)]);
         }

@@ -37,6 +37,7 @@ impl MembershipSnapshot {
     pub(crate) async fn load(store: &Arc<impl GroupStore + ?Sized>) -> Result<Self> {
         // Compare with the server's clock, which also wrote the timestamps.
         let (documents, now) = store.read_groups().await?;
+
         let mut snapshot = Self::default();
         for document in &documents {
             let Ok(sink) = document.get_str("_id").map(str::to_owned) else {
@@ -78,6 +79,7 @@ impl MembershipSnapshot {
                 *instances.entry(instance).or_insert(false) |= group.is_alive(member);
             }
         }
+
         let alive = instances.values().filter(|is_alive| **is_alive).count();
         (alive, instances.len())
     }
@@ -87,6 +89,7 @@ impl MembershipSnapshot {
         let Some(group) = self.groups.get(&*route.sink) else {
             return Vec::new();
         };
+
         let name = route_name(outbox, route);
         let members = group.live().filter(|member| member.routes.contains(&*name));
         members.map(|member| &*member.id).collect()
@@ -110,6 +113,7 @@ impl MembershipSnapshot {
         let Some(group) = self.groups.get(sink) else {
             return self.parse_errors.contains_key(sink);
         };
+
         group.live().any(|member| member.routes.is_empty())
             || group.serving(outbox).any(|member| group.is_alive(member))
     }
@@ -119,6 +123,7 @@ impl MembershipSnapshot {
     pub(crate) fn declarations(&self, outbox: &str, sink: &str) -> usize {
         let prefixes = [declaration_name(outbox, ""), route_name(outbox, "")];
         let members = self.groups.get(sink).into_iter().flat_map(Group::live);
+
         let declarations = members.filter_map(|member| {
             let names: Vec<_> = member
                 .routes
@@ -177,12 +182,14 @@ impl Group {
         if !self.state.is_stable() {
             return Vec::new();
         }
+
         let prefix = route_name(outbox, "");
         let routes = member.routes.iter();
         let slots: Vec<Slot> = routes
             .filter(|route| route.starts_with(&prefix))
             .filter_map(|route| owners.slot(&member.id, route))
             .collect();
+
         let is_owned = |lane: &u8| slots.iter().any(|slot| slot.owns(*lane));
         (0..LANES).filter(is_owned).collect()
     }
@@ -254,6 +261,7 @@ mod tests {
         let member = |id: &str, age: i64| doc! { "id": id, "lease": 6000, "heartbeatAt": DateTime::from_millis(100_000 - age) };
         let new = doc! { "id": "new" };
         let group = doc! { "members": [member("a", 100), member("b", 7000), new] };
+
         let alive = ["a", "new"].map(str::to_owned);
         assert_eq!(live_members(&group, now), alive.into());
     }
@@ -296,6 +304,7 @@ mod tests {
             groups: groups.into(),
             ..MembershipSnapshot::default()
         };
+
         assert_eq!(snapshot.instance_counts("pots_outbox"), (1, 1));
         let served_by = |sink| snapshot.served_by("pots_outbox", &RouteId::new(sink, "*"));
         assert_eq!(served_by("hook"), ["a.3"]);

@@ -61,6 +61,7 @@ impl GroupWatcher {
                         REBALANCE_POLLS
                     };
                     self.delay = self.heartbeat / polls;
+
                     if self.last.as_ref() != Some(&document) {
                         self.last = Some(document);
                         return;
@@ -108,6 +109,7 @@ fn is_stable(group: &Document) -> bool {
     if codec::protocol_version(group) != Ok(PROTOCOL_VERSION.into()) {
         return true;
     }
+
     let epoch = group.get("epoch");
     let members = group.get_array("members").map_or(&[][..], Vec::as_slice);
     members.iter().all(|member| {
@@ -128,9 +130,11 @@ mod tests {
         };
         assert!(is_stable(&group([7, 7])));
         assert!(!is_stable(&group([7, 6])));
+
         let mut created = group([7, 7]);
         created.insert("members", vec![doc! { "id": "creator" }]);
         assert!(!is_stable(&created));
+
         created.insert("protocol", PROTOCOL_VERSION + 1);
         assert!(
             is_stable(&created),

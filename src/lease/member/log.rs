@@ -68,6 +68,7 @@ impl MembershipLog {
             Err(RequestError::NotSent) => return,
             Err(error) => error,
         };
+
         self.log_throttle.log_similar(&error.to_string(), |count| {
             tracing::warn!(
                 sink,
@@ -89,6 +90,7 @@ impl MembershipLog {
         if assignment.is_ok() {
             self.owner = member_id.cloned();
         }
+
         let sink = &*self.sink;
         let member_id = member_id.map_or("none", |member_id| member_id);
         let state = assignment.clone().map(|ownership| ownership.epoch);
@@ -101,6 +103,7 @@ impl MembershipLog {
         if self.last_state.as_ref() == Some(&state) || (was_spare && !is_notable) {
             return;
         }
+
         metrics::set_members(sink, members);
         let slots = match assignment {
             Ok(ownership) => self.format_slots(ownership),
@@ -109,6 +112,7 @@ impl MembershipLog {
         // All processes on a machine share this clock, so their ownership periods can be compared.
         let now = now.0.as_nanos() as u64;
         tracing::debug!(sink, member_id, now, slots, "lane assignment changed");
+
         match assignment {
             Ok(ownership) => {
                 let epoch = ownership.epoch.number;
@@ -141,6 +145,7 @@ impl MembershipLog {
         if self.startup != Startup::Silent {
             return;
         }
+
         let lease = format_duration(self.lease);
         let message = match (reason, self.route_count) {
             (IdleReason::Waiting, 0) => {
@@ -161,6 +166,7 @@ impl MembershipLog {
             }
             _ => return,
         };
+
         tracing::info!(sink = &*self.sink, "{message}");
         self.startup = Startup::Announced;
     }
@@ -226,6 +232,7 @@ impl MembershipLog {
             self.warn_at = None;
             return;
         };
+
         if now <= *self.warn_at.get_or_insert(now + self.lease) {
             return;
         }
@@ -243,9 +250,11 @@ impl MembershipLog {
         let Some(member_id) = self.owner.as_deref() else {
             return;
         };
+
         let previous = std::mem::replace(&mut self.held_until, until);
         let sink = &*self.sink;
         let now = now.0.as_nanos() as u64;
+
         match until {
             Some(until) if previous != Some(until) => {
                 let until = until.0.as_nanos() as u64;
@@ -309,6 +318,7 @@ impl MembershipLog {
         for (route, slot) in ownership.slots.iter() {
             slots.entry(slot.to_string()).or_default().push(route);
         }
+
         match slots.len() {
             1 if ownership.slots.len() == self.route_count => slots.into_keys().collect(),
             _ => format!("{slots:?}"),

@@ -152,6 +152,7 @@ impl RequestRunner {
             }
             Err(_) => {}
         }
+
         Some((finished.id, finished.outcome.unwrap_or(Response::Failed)))
     }
 

@@ -96,6 +96,7 @@ impl GroupState {
                 .filter(|member| member.routes.contains(route))
                 .take(LANES.into())
         };
+
         serving().find(|member| &*member.id == id)?;
         let i = serving().filter(|member| &*member.id < id).count();
         Slot::new(u8::try_from(i).ok()?, u8::try_from(serving().count()).ok()?)

@@ -43,6 +43,7 @@ impl Peers {
         if last.is_some_and(|last| now.duration_since(last) > timing.stop_after) {
             previous.clear();
         }
+
         for member in peers {
             let heartbeat = member.heartbeat;
             let lease = member.lease;
@@ -82,16 +83,19 @@ impl Admission {
     /// Applies the result of a read. Returns `true` if the joiner may enter.
     pub fn observe(&mut self, now: BootInstant, document: &GroupState, timing: &Timing) -> bool {
         self.peers.observe(now, document.members.iter(), timing);
+
         let silent = self.silent.get_or_insert_with(|| {
             let members = document.members.iter();
             members
                 .map(|member| (member.id.clone(), member.heartbeat))
                 .collect()
         });
+
         silent.retain(|id, heartbeat| {
             let member = document.member(id);
             member.is_some_and(|member| member.heartbeat == *heartbeat)
         });
+
         let mut silent = silent.keys();
         silent.all(|id| self.peers.is_expired(id, now, timing))
     }

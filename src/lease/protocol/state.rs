@@ -60,12 +60,15 @@ impl Membership {
         if !self.is_successor(&document, entry, is_heartbeat) {
             return Err(MembershipLost);
         }
+
         self.waiting_since = self
             .waiting_since
             .or(Some(now))
             .filter(|_| entry.acked_epoch.is_none());
+
         let peers = document.members.iter().filter(|peer| peer.id != self.id);
         self.peers.observe(now, peers, timing);
+
         let adopted = is_heartbeat && self.group.is_none();
         if self.lease_expired || adopted {
             self.stale_epoch = Some(document.epoch.clone());
@@ -73,6 +76,7 @@ impl Membership {
         } else if self.stale_epoch.as_ref() != Some(&document.epoch) {
             self.stale_epoch = None;
         }
+
         self.group = Some(document);
         Ok(())
     }
@@ -83,6 +87,7 @@ impl Membership {
         let Some(group) = &self.group else {
             return true;
         };
+
         let min_heartbeat =
             self.own_entry().map_or(0, |entry| entry.heartbeat) + u64::from(is_heartbeat);
         let is_monotonic = document.epoch.number > group.epoch.number
