@@ -183,8 +183,8 @@ impl LaneSubscriber {
     }
 
     fn served_for(&self, sink: &str) -> RouteSet {
-        let routes = self.served().iter();
-        routes
+        self.served()
+            .iter()
             .filter(|&route| *self.routes[route].sink == *sink)
             .collect()
     }
@@ -285,10 +285,9 @@ impl Ownership {
 
     /// Returns `true` if the lease of `sink` is valid, or no route of the outbox needs it.
     pub(crate) fn has_lease(&self, sink: &str) -> bool {
-        let mut served = self.subscriber.served().iter();
+        let is_needed = !self.subscriber.served_for(sink).is_empty();
         let is_valid = |lanes: &Arc<SinkLanes>| lanes.deadline.is_valid();
-        served.all(|route| *self.subscriber.routes[route].sink != *sink)
-            || self.lanes.borrow().get(sink).is_some_and(is_valid)
+        !is_needed || self.lanes.borrow().get(sink).is_some_and(is_valid)
     }
 
     /// Returns a view limited to `routes`.
@@ -402,7 +401,7 @@ impl Lanes {
     pub(crate) fn list_for(&self, routes: RouteSet) -> Vec<u8> {
         let lanes = self.clone().valid();
         (0..LANES)
-            .filter(|&lane| !lanes.routes(lane).intersection(routes).is_empty())
+            .filter(|&lane| lanes.routes(lane).intersects(routes))
             .collect()
     }
 
@@ -413,18 +412,13 @@ impl Lanes {
     }
 
     fn routes(&self, lane: u8) -> RouteSet {
-        let routes = self
-            .sinks
-            .iter()
-            .map(|sink| sink.routes(lane))
-            .fold(RouteSet::default(), RouteSet::union);
+        let routes: RouteSet = self.sinks.iter().map(|sink| sink.routes(lane)).collect();
         routes.intersection(self.filter)
     }
 
     /// Returns the routes owned in at least one of `lanes`.
     pub(crate) fn routes_for(&self, lanes: &[u8]) -> RouteSet {
-        let routes = lanes.iter().map(|&lane| self.routes(lane));
-        routes.fold(RouteSet::default(), RouteSet::union)
+        lanes.iter().map(|&lane| self.routes(lane)).collect()
     }
 
     /// Returns one lease for each sink for which `lane` is owned.
@@ -449,8 +443,7 @@ impl Lanes {
 
 /// Returns the routes that `leases` cover.
 pub(crate) fn leased_routes(leases: &[Lease]) -> RouteSet {
-    let routes = leases.iter().map(|lease| lease.routes);
-    routes.fold(RouteSet::default(), RouteSet::union)
+    leases.iter().map(|lease| lease.routes).collect()
 }
 
 #[cfg(test)]

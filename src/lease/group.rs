@@ -48,14 +48,17 @@ pub(crate) fn route_name(outbox: &str, route: impl Display) -> String {
 
 /// Returns `true` if the route with the [name](route_name) `route` carries every event of `other`.
 pub(crate) fn covers_route(route: &str, other: &str) -> bool {
-    let label = |rest: &str| RouteId::new("", &format!("*{rest}"));
-    match (route.split_once("/*"), other.split_once("/*")) {
-        _ if route == other => true,
-        (Some((sink, wide)), Some((other_sink, narrow))) => {
-            sink == other_sink && covers(&label(wide), &label(narrow))
-        }
-        _ => false,
+    if route == other {
+        return true;
     }
+    let (Some((sink, wide)), Some((other_sink, narrow))) =
+        (route.split_once("/*"), other.split_once("/*"))
+    else {
+        return false;
+    };
+
+    let label = |rest: &str| RouteId::new("", &format!("*{rest}"));
+    sink == other_sink && covers(&label(wide), &label(narrow))
 }
 
 /// Returns the name under which a member lists its declaration of an outbox among its routes. It
@@ -66,5 +69,7 @@ pub(crate) fn declaration_name(outbox: &str, digest: &str) -> String {
 
 /// Returns the instance of a member. The member ids of one instance differ only in their suffix.
 pub(crate) fn instance_of(member: &str) -> &str {
-    member.rsplit_once('.').map_or(member, |id| id.0)
+    member
+        .rsplit_once('.')
+        .map_or(member, |(instance, _)| instance)
 }

@@ -136,6 +136,7 @@ impl GroupMember {
         self.release();
     }
 
+    /// Reads which routes to this sink the outboxes serve, and names them for the group.
     fn load_routes(&mut self) {
         let subscribers = self
             .shared
@@ -153,13 +154,12 @@ impl GroupMember {
                 continue;
             }
 
-            let name = |route: usize| route_name(&outbox.name, &outbox.routes[route]);
-            served.extend(routes.iter().map(name).map(Route::from));
-            let marker = |digest| declaration_name(&outbox.name, digest).into();
-            let digests = routes
-                .iter()
-                .filter_map(|route| outbox.declarations[route].as_deref());
-            served.extend(digests.map(marker));
+            for route in routes.iter() {
+                served.insert(route_name(&outbox.name, &outbox.routes[route]).into());
+                if let Some(digest) = &outbox.declarations[route] {
+                    served.insert(declaration_name(&outbox.name, digest).into());
+                }
+            }
             outboxes.push((outbox, routes));
         }
 
@@ -243,6 +243,7 @@ impl GroupMember {
         let _ = self.revocations.send(revocation);
     }
 
+    /// Extends the deadline, and publishes the lanes to the outboxes unless they are unchanged.
     fn acquire(&mut self, ownership: &Ownership, sample: ClockSample) {
         let current = self
             .held
@@ -280,20 +281,18 @@ impl GroupMember {
             return SinkLanes::new(&[], false, deadline);
         };
 
-        let order = routes.iter().next().map(|route| outbox.orders[route]);
-        let outbox_name = &outbox.name;
-        let order = order.unwrap_or_default();
-        let owners = Owners::new(group, outbox_name, &self.sink, order);
+        // All routes lead to one sink, so they have the same order.
+        let first = routes.iter().next();
+        let order = first.map(|route| outbox.orders[route]).unwrap_or_default();
+        let owners = Owners::new(group, &outbox.name, &self.sink, order);
+
         let slot = |route: usize| {
-            let name = route_name(outbox_name, &outbox.routes[route]).into();
+            let name = route_name(&outbox.name, &outbox.routes[route]).into();
             Some((route, owners.slot(member_id, &name)?))
         };
         let slots: Vec<_> = routes.iter().filter_map(slot).collect();
-        SinkLanes::new(
-            &slots,
-            order.has_cursor() && owners.prefers(member_id),
-            deadline,
-        )
+        let owns_cursor = order.has_cursor() && owners.prefers(member_id);
+        SinkLanes::new(&slots, owns_cursor, deadline)
     }
 
     fn release(&mut self) {
@@ -324,7 +323,8 @@ impl GroupMember {
             _ => false,
         };
 
-        if std::mem::replace(&mut self.is_yielding, yields) != yields {
+        if yields != self.is_yielding {
+            self.is_yielding = yields;
             self.log.on_yield_change(yields);
         }
 
@@ -348,13 +348,13 @@ fn should_yield(
     member_id: &str,
     routes: &BTreeSet<Route>,
 ) -> Option<bool> {
-    let mut others = snapshot
+    let is_shared = |route: &Route| routes.iter().any(|own| group::covers_route(own, route));
+    let has_substitute = snapshot
         .members
         .iter()
-        .filter(|member| *member.id != *member_id);
-    let is_covered = |route: &Route| routes.iter().any(|own| group::covers_route(own, route));
-    if others.any(|other| !other.routes.is_disjoint(routes) || other.routes.iter().any(is_covered))
-    {
+        .filter(|member| *member.id != *member_id)
+        .any(|peer| peer.routes.iter().any(is_shared));
+    if has_substitute {
         return Some(true);
     }
 

@@ -158,6 +158,9 @@ use document::IdGenerator;
 use peers::Admission;
 use state::Membership;
 
+/// Ticks are at least the retry delay divided by this apart, so that the host never spins.
+const MIN_TICK_DIVISOR: u32 = 16;
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Input {
     Tick,
@@ -324,28 +327,34 @@ impl Protocol {
 
     /// Returns when the host must send [`Input::Tick`] if no other input arrives first.
     pub fn next_tick(&self) -> BootInstant {
-        let request_at = match (&self.in_flight, &self.state) {
-            (Some((sent_at, _)), _) => Some(*sent_at + self.timing.timeout),
-            (
-                None,
-                State::Outside(JoinStep::Watch { retry_at } | JoinStep::Standby { retry_at, .. }),
-            ) => Some(*retry_at),
-            (None, State::Outside(_)) => self.holding.is_empty().then_some(self.retry_at),
-            (None, State::Member(member)) => {
-                Some(member.next_tick(self.now, &self.timing).max(self.retry_at))
-            }
-            (None, State::Left) => None,
-        };
-
         let deadlines = [self.stop_at(), self.abort_at()]
             .into_iter()
             .flatten()
             .filter(|at| *at > self.now);
+
         deadlines
-            .chain(request_at)
+            .chain(self.next_request_at())
             .min()
             .unwrap_or(self.now + self.timing.heartbeat)
-            .max(self.now + self.timing.retry_delay / 16)
+            .max(self.now + self.timing.retry_delay / MIN_TICK_DIVISOR)
+    }
+
+    /// Returns when the request in flight times out, or else when the next one is due.
+    fn next_request_at(&self) -> Option<BootInstant> {
+        if let Some((sent_at, _)) = &self.in_flight {
+            return Some(*sent_at + self.timing.timeout);
+        }
+
+        match &self.state {
+            State::Outside(JoinStep::Watch { retry_at } | JoinStep::Standby { retry_at, .. }) => {
+                Some(*retry_at)
+            }
+            State::Outside(_) => self.holding.is_empty().then_some(self.retry_at),
+            State::Member(member) => {
+                Some(member.next_tick(self.now, &self.timing).max(self.retry_at))
+            }
+            State::Left => None,
+        }
     }
 
     fn stop_at(&self) -> Option<BootInstant> {
@@ -357,8 +366,9 @@ impl Protocol {
     }
 
     fn check_timeouts(&mut self) {
-        let sent_at = self.in_flight.as_ref().map(|(sent_at, _)| *sent_at);
-        if sent_at.is_some_and(|sent_at| self.now >= sent_at + self.timing.timeout) {
+        if let Some((sent_at, _)) = self.in_flight
+            && self.now >= sent_at + self.timing.timeout
+        {
             self.on_no_reply();
         }
         if self.abort_at().is_some_and(|at| self.now >= at) {
@@ -418,6 +428,7 @@ impl Protocol {
         false
     }
 
+    /// Applies the response to the request in flight. Returns `true` if it refreshed the document.
     fn on_reply(&mut self, request_id: u64, response: Response) -> bool {
         let Some((sent_at, request)) = self.in_flight.take_if(|_| request_id == self.last_request)
         else {
@@ -455,6 +466,7 @@ impl Protocol {
         self.state = State::Outside(step);
     }
 
+    /// Applies an acknowledged write. Returns `true` if this process is still a member.
     fn on_written(
         &mut self,
         sent_at: BootInstant,
@@ -511,23 +523,19 @@ impl Protocol {
 
     /// Acquires or revokes lanes to match the epoch that the document grants.
     fn reconcile(&mut self) {
-        match &self.state {
-            State::Member(member) if !self.leaving => {
-                let Some(current) = member.group.as_ref().map(|group| &group.epoch) else {
-                    return;
-                };
+        let member = match &self.state {
+            State::Member(member) if !self.leaving => member,
+            State::Member(_) | State::Outside(_) | State::Left => return self.revoke(false),
+        };
+        let Some(GroupState { epoch, .. }) = &member.group else {
+            return;
+        };
 
-                let is_granted =
-                    self.renewed_at.is_some() && member.granted_epoch(&self.timing).is_some();
-                match &self.holding {
-                    Holding::Nothing if is_granted => {
-                        self.holding = Holding::Lanes(current.clone())
-                    }
-                    Holding::Lanes(held) if held != current => self.revoke(false),
-                    Holding::Nothing | Holding::Lanes(_) | Holding::Releasing { .. } => {}
-                }
-            }
-            State::Member(_) | State::Outside(_) | State::Left => self.revoke(false),
+        let is_granted = self.renewed_at.is_some() && member.granted_epoch(&self.timing).is_some();
+        match &self.holding {
+            Holding::Nothing if is_granted => self.holding = Holding::Lanes(epoch.clone()),
+            Holding::Lanes(held) if held != epoch => self.revoke(false),
+            Holding::Nothing | Holding::Lanes(_) | Holding::Releasing { .. } => {}
         }
     }
 
@@ -567,9 +575,8 @@ impl Protocol {
         if let Some(request) = request {
             self.last_request += 1;
             self.in_flight = Some((self.now, request.clone()));
-            let request_id = self.last_request;
             self.outputs.push(Output::Send {
-                request_id,
+                request_id: self.last_request,
                 request,
             });
         }
@@ -579,20 +586,18 @@ impl Protocol {
         matches!(&self.state, State::Member(member) if member.may_leave())
     }
 
-    /// A join acknowledges the epoch it starts, so it must wait until nothing is held.
+    /// Returns the request for `step`, if it is due. A join or create makes this process an
+    /// unconfirmed member under a new id.
     fn join_request(&mut self, step: JoinStep) -> Option<Request> {
+        // A join acknowledges the epoch it starts, so it must wait until nothing is held.
         if !self.holding.is_empty() || self.leaving {
             return None;
         }
 
         match step {
-            JoinStep::Watch { retry_at } | JoinStep::Standby { retry_at, .. }
-                if self.now < retry_at =>
-            {
-                return None;
-            }
-            JoinStep::Read | JoinStep::Watch { .. } | JoinStep::Standby { .. } => {
-                return Some(Request::Read);
+            JoinStep::Read => return Some(Request::Read),
+            JoinStep::Watch { retry_at } | JoinStep::Standby { retry_at, .. } => {
+                return (self.now >= retry_at).then_some(Request::Read);
             }
             JoinStep::Create | JoinStep::Join => {}
         }
@@ -620,6 +625,8 @@ impl Protocol {
         })
     }
 
+    /// Returns the most urgent request of a member, if any is due.
+    ///
     /// A due heartbeat has priority. Evictions precede acks, because they start a new epoch.
     fn member_request(&mut self, refreshed: bool) -> Option<Request> {
         let now = self.now;
@@ -640,26 +647,20 @@ impl Protocol {
         }
 
         if refreshed && let Some((other, epoch)) = member.expired_peer(now, timing) {
-            let id = other.id.clone();
-            let heartbeat = other.heartbeat;
-            let epoch = epoch.clone();
             return Some(Request::Evict {
-                id,
-                heartbeat,
-                epoch,
+                id: other.id.clone(),
+                heartbeat: other.heartbeat,
+                epoch: epoch.clone(),
                 nonce: self.ids.next_id(),
             });
         }
 
         let may_change = !member.needs_refresh && !self.leaving;
         if may_change && let Some(epoch) = member.epoch_to_renew(&self.routes, timing) {
-            let id = member.id.clone();
-            let epoch = epoch.clone();
-            let routes = self.routes.clone();
             return Some(Request::Renew {
-                id,
-                epoch,
-                routes,
+                id: member.id.clone(),
+                epoch: epoch.clone(),
+                routes: self.routes.clone(),
                 lease: timing.lease,
                 nonce: self.ids.next_id(),
             });
@@ -688,9 +689,12 @@ impl Protocol {
         }
     }
 
+    /// Returns the lanes that the host may use now, or the first reason why there are none.
     fn compute_assignment(&self) -> Assignment {
+        if self.leaving {
+            return Err(IdleReason::Left);
+        }
         let member = match &self.state {
-            _ if self.leaving => return Err(IdleReason::Left),
             State::Left => return Err(IdleReason::Left),
             State::Outside(JoinStep::Standby { protocol, .. }) => {
                 return Err(IdleReason::Incompatible(*protocol));
@@ -709,12 +713,11 @@ impl Protocol {
             .granted_epoch(&self.timing)
             .ok_or(IdleReason::Rebalancing)?;
 
-        match &self.holding {
-            Holding::Lanes(held) if held == epoch && self.now < until => {}
-            Holding::Lanes(held) if held == epoch => return Err(IdleReason::LeaseExpired),
-            Holding::Lanes(_) | Holding::Releasing { .. } | Holding::Nothing => {
-                return Err(IdleReason::Draining);
-            }
+        if !matches!(&self.holding, Holding::Lanes(held) if held == epoch) {
+            return Err(IdleReason::Draining);
+        }
+        if self.now >= until {
+            return Err(IdleReason::LeaseExpired);
         }
 
         // Our slot of a route that we no longer serve stays unowned until the next epoch.

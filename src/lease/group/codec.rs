@@ -34,7 +34,7 @@ pub(crate) enum RequestError {
     NotSent,
 }
 
-/// Returns the response to a [read](membership::Request::Read) that found `group`.
+/// Returns the response to a [read](Request::Read) that found `group`.
 pub(crate) fn parse_read(group: &Document) -> Result<Response, String> {
     match u32::try_from(protocol_version(group)?).unwrap_or(u32::MAX) {
         PROTOCOL_VERSION => decode(group).map(Response::Found),
@@ -61,30 +61,42 @@ pub(crate) fn apply(
     let Some(state) = state else {
         return Ok((Response::Unmatched, None));
     };
+
+    // The sender of a heartbeat and a new member get the current time. The others keep theirs.
     let heartbeat_at = |id: &str| {
-        let mut members = stored
-            .and_then(|it| it.get_array("members").ok())
-            .into_iter()
-            .flatten()
-            .filter_map(Bson::as_document);
         let is_renewed = matches!(request, Request::Heartbeat { id: sender } if **sender == *id);
-        match members.find(|member| member.get_str("id").ok() == Some(id)) {
+        let previous = stored
+            .into_iter()
+            .flat_map(members)
+            .find(|member| member.get_str("id").ok() == Some(id));
+        match previous {
             Some(previous) if !is_renewed => previous.get("heartbeatAt").cloned(),
             _ => Some(bson::DateTime::from_millis(now).into()),
         }
     };
-    let mut document = doc! { "_id": group };
-    document.extend(state.encode());
-    let entries = document.get_array_mut("members").into_iter().flatten();
-    for (entry, member) in entries
-        .filter_map(Bson::as_document_mut)
-        .zip(&state.members)
-    {
+
+    let mut document = encode_group(group, &state);
+    let entries = document
+        .get_array_mut("members")
+        .into_iter()
+        .flatten()
+        .filter_map(Bson::as_document_mut);
+    for (entry, member) in entries.zip(&state.members) {
         if let Some(at) = heartbeat_at(&member.id) {
             entry.insert("heartbeatAt", at);
         }
     }
+
     Ok((Response::Written(state), Some(document)))
+}
+
+/// Returns the entries of a stored group's members, skipping any that are malformed.
+pub(super) fn members(group: &Document) -> impl Iterator<Item = &Document> {
+    group
+        .get_array("members")
+        .into_iter()
+        .flatten()
+        .filter_map(Bson::as_document)
 }
 
 /// Returns a group with a new epoch and no members, whose first joiner owns its lanes at once.
@@ -99,6 +111,10 @@ pub(crate) fn empty_group(group: &str) -> Document {
         members: Vec::new(),
     };
 
+    encode_group(group, &state)
+}
+
+fn encode_group(group: &str, state: &protocol::GroupState) -> Document {
     let mut document = doc! { "_id": group };
     document.extend(state.encode());
     document
@@ -116,7 +132,11 @@ impl protocol::GroupState {
             document
         });
 
-        doc! { "protocol": PROTOCOL_VERSION, "epoch": encode_epoch(&self.epoch), "members": members.collect::<Vec<_>>() }
+        doc! {
+            "protocol": PROTOCOL_VERSION,
+            "epoch": encode_epoch(&self.epoch),
+            "members": members.collect::<Vec<_>>(),
+        }
     }
 }
 

@@ -36,13 +36,17 @@ impl<'a> Owners<'a> {
             Order::None => Vec::new(),
             Order::Key => {
                 let widest = widest(group, outbox);
-                let same = widest.iter().filter(|(_, routes)| *routes == widest[0].1);
-                same.map(|(member, _)| *member).take(LANES.into()).collect()
+                widest
+                    .iter()
+                    .filter(|(_, routes)| *routes == widest[0].1)
+                    .map(|(member, _)| *member)
+                    .take(LANES.into())
+                    .collect()
             }
             Order::Commit | Order::Audit => {
                 let widest = widest(group, outbox);
                 let index = (stable_hash(outbox, sink) as usize).checked_rem(widest.len());
-                Vec::from_iter(index.map(|index| widest[index].0))
+                index.map(|index| vec![widest[index].0]).unwrap_or_default()
             }
         };
 
@@ -50,12 +54,7 @@ impl<'a> Owners<'a> {
         let patterns = group
             .members
             .iter()
-            .flat_map(|member| {
-                let names = member
-                    .routes
-                    .range::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
-                names.take_while(|name| name.starts_with(&prefix))
-            })
+            .flat_map(|member| routes_with_prefix(member, &prefix))
             .collect();
 
         Self {
@@ -67,62 +66,91 @@ impl<'a> Owners<'a> {
 
     /// Returns `true` if the member is preferred. For a sink with a cursor, it owns the cursor.
     pub(crate) fn prefers(&self, member_id: &str) -> bool {
-        self.preferred.iter().any(|it| *it.id == *member_id)
+        self.preferred.iter().any(|member| *member.id == *member_id)
     }
 
     /// Returns the member's lanes on the route with the [name](route_name) `route`.
     pub(crate) fn slot(&self, member_id: &str, route: &Route) -> Option<Slot> {
-        let wider = self.patterns.iter().copied();
-        let mut carriers = wider.filter(|it| covers_route(it, route)).chain([route]);
-        if !carriers.any(|route| self.preferred.iter().any(|it| it.routes.contains(route))) {
+        // The preferred members take a route that they serve, or that one of their patterns covers.
+        let is_preferred = |route: &Route| {
+            self.preferred
+                .iter()
+                .any(|member| member.routes.contains(route))
+        };
+        let mut wider = self
+            .patterns
+            .iter()
+            .filter(|pattern| covers_route(pattern, route));
+        if !wider.any(|pattern| is_preferred(pattern)) && !is_preferred(route) {
             return self.group.slot(member_id, self.widest_cover(route));
+        }
+        if !self.prefers(member_id) {
+            return None;
         }
 
         // Ranks by id like `GroupState::slot`, so that equal members get their usual lanes.
-        let rank = self.preferred.iter().filter(|it| *it.id < *member_id);
-        let rank = u8::try_from(rank.count());
-        let count = u8::try_from(self.preferred.len());
-        Slot::new(rank.ok()?, count.ok()?).filter(|_| self.prefers(member_id))
+        let rank = self
+            .preferred
+            .iter()
+            .filter(|member| *member.id < *member_id)
+            .count();
+        Slot::new(
+            u8::try_from(rank).ok()?,
+            u8::try_from(self.preferred.len()).ok()?,
+        )
     }
 
     /// Returns the widest served pattern that covers `route`. Its owners send the events of both.
     fn widest_cover<'r>(&'r self, route: &'r Route) -> &'r Route {
         let is_widest = |pattern: &Route| {
-            let mut wider = self.patterns.iter().filter(|it| covers_route(it, pattern));
-            wider.all(|it| covers_route(pattern, it))
+            self.patterns
+                .iter()
+                .filter(|other| covers_route(other, pattern))
+                .all(|wider| covers_route(pattern, wider))
         };
 
-        let mut patterns = self.patterns.iter().copied();
-        let widest = patterns.find(|it| covers_route(it, route) && is_widest(it));
-        widest.unwrap_or(route)
+        self.patterns
+            .iter()
+            .copied()
+            .find(|pattern| covers_route(pattern, route) && is_widest(pattern))
+            .unwrap_or(route)
     }
+}
+
+fn routes_with_prefix<'a>(member: &'a Member, prefix: &str) -> impl Iterator<Item = &'a Route> {
+    member
+        .routes
+        .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
+        .take_while(move |name| name.starts_with(prefix))
 }
 
 /// Returns the members whose patterns cover the most routes of the outbox, with their routes.
 fn widest<'a>(group: &'a GroupState, outbox: &str) -> Vec<(&'a Member, Vec<RouteId>)> {
     let prefix = route_name(outbox, "");
     let routes_of = |member: &Member| -> Vec<RouteId> {
-        let from = (Bound::Included(&*prefix), Bound::Unbounded);
-        let names = member
-            .routes
-            .range::<str, _>(from)
-            .map_while(|name| name.strip_prefix(&prefix));
-        names.filter_map(RouteId::parse).collect()
+        routes_with_prefix(member, &prefix)
+            .filter_map(|name| RouteId::parse(&name[prefix.len()..]))
+            .collect()
     };
 
     let served: Vec<Vec<RouteId>> = group.members.iter().map(routes_of).collect();
     let all: BTreeSet<&RouteId> = served.iter().flatten().collect();
 
     let coverage = |own: &Vec<RouteId>| {
-        let is_covered = |route: &RouteId| own.iter().any(|it| it == route || covers(it, route));
+        let is_covered = |route: &RouteId| own.iter().any(|own| own == route || covers(own, route));
         all.iter().filter(|route| is_covered(route)).count()
     };
     let counts: Vec<usize> = served.iter().map(coverage).collect();
 
     let max = counts.iter().max().filter(|max| **max > 0);
-    let members = group.members.iter().zip(served).zip(&counts);
-    let widest = members.filter(|(_, count)| Some(*count) == max);
-    widest.map(|(member, _)| member).collect()
+    group
+        .members
+        .iter()
+        .zip(served)
+        .zip(&counts)
+        .filter(|(_, count)| Some(*count) == max)
+        .map(|(member, _)| member)
+        .collect()
 }
 
 /// FNV-1a, which is the same on every platform and in every build.

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use bson::{Bson, DateTime, Document};
+use bson::{DateTime, Document};
 
 use super::{GroupStore, Owners, codec, covers_route, declaration_name, instance_of, route_name};
 use crate::{
@@ -86,25 +86,19 @@ impl MembershipSnapshot {
 
     /// Returns the ids of the live members that serve a route of the outbox.
     pub(crate) fn served_by(&self, outbox: &str, route: &RouteId) -> Vec<&str> {
-        let Some(group) = self.groups.get(&*route.sink) else {
-            return Vec::new();
-        };
-
         let name = route_name(outbox, route);
-        let members = group.live().filter(|member| member.routes.contains(&*name));
-        members.map(|member| &*member.id).collect()
+        self.live_in(&route.sink)
+            .filter(|member| member.routes.contains(&*name))
+            .map(|member| &*member.id)
+            .collect()
     }
 
     /// Returns `true` if a live member sends the events of a route, perhaps under a wider pattern.
     pub(crate) fn is_covered(&self, outbox: &str, route: &RouteId) -> bool {
         let name = route_name(outbox, route);
-        let members = self
-            .groups
-            .get(&*route.sink)
-            .into_iter()
-            .flat_map(Group::live);
-        let mut served = members.flat_map(|member| member.routes.iter());
-        served.any(|served| covers_route(served, &name))
+        self.live_in(&route.sink)
+            .flat_map(|member| member.routes.iter())
+            .any(|served| covers_route(served, &name))
     }
 
     /// Returns `false` if it is certain that no live instance runs `sink` for the outbox. A member
@@ -122,13 +116,11 @@ impl MembershipSnapshot {
     /// `sink` for the outbox.
     pub(crate) fn declarations(&self, outbox: &str, sink: &str) -> usize {
         let prefixes = [declaration_name(outbox, ""), route_name(outbox, "")];
-        let members = self.groups.get(sink).into_iter().flat_map(Group::live);
-
-        let declarations = members.filter_map(|member| {
+        let declarations = self.live_in(sink).filter_map(|member| {
             let names: Vec<_> = member
                 .routes
                 .iter()
-                .filter(|name| prefixes.iter().any(|it| name.starts_with(it)))
+                .filter(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)))
                 .collect();
             (!names.is_empty()).then_some(names)
         });
@@ -138,17 +130,24 @@ impl MembershipSnapshot {
     /// Returns the routes of the outbox that any member serves, whether or not it is alive.
     pub(crate) fn routes(&self, outbox: &str) -> BTreeSet<RouteId> {
         let prefix = route_name(outbox, "");
-        let members = self.groups.values().flat_map(|group| &group.state.members);
-        let names = members.flat_map(|member| member.routes.iter());
-        names
+        self.groups
+            .values()
+            .flat_map(|group| &group.state.members)
+            .flat_map(|member| member.routes.iter())
             .filter_map(|name| RouteId::parse(name.strip_prefix(&prefix)?))
             .collect()
     }
 
     /// Returns the instances that are live members of the group of `sink`.
     pub(crate) fn live_instances(&self, sink: &str) -> BTreeSet<&str> {
-        let members = self.groups.get(sink).into_iter().flat_map(Group::live);
-        members.map(|member| instance_of(&member.id)).collect()
+        self.live_in(sink)
+            .map(|member| instance_of(&member.id))
+            .collect()
+    }
+
+    /// Returns the live members of the group of `sink`.
+    fn live_in(&self, sink: &str) -> impl Iterator<Item = &Member> + use<'_> {
+        self.groups.get(sink).into_iter().flat_map(Group::live)
     }
 
     pub(crate) fn live_members(&self) -> impl Iterator<Item = &Member> {
@@ -162,8 +161,10 @@ impl Group {
     }
 
     pub(crate) fn live(&self) -> impl Iterator<Item = &Member> {
-        let members = self.state.members.iter();
-        members.filter(|member| self.is_alive(member))
+        self.state
+            .members
+            .iter()
+            .filter(|member| self.is_alive(member))
     }
 
     pub(crate) fn live_count(&self) -> usize {
@@ -173,8 +174,10 @@ impl Group {
     /// Returns the members that serve a route of the outbox.
     pub(crate) fn serving(&self, outbox: &str) -> impl Iterator<Item = &Member> {
         let prefix = route_name(outbox, "");
-        let members = self.state.members.iter();
-        members.filter(move |member| member.routes.iter().any(|route| route.starts_with(&prefix)))
+        self.state
+            .members
+            .iter()
+            .filter(move |member| member.routes.iter().any(|route| route.starts_with(&prefix)))
     }
 
     /// Returns the lanes that `member` owns on at least one route of the outbox.
@@ -184,8 +187,9 @@ impl Group {
         }
 
         let prefix = route_name(outbox, "");
-        let routes = member.routes.iter();
-        let slots: Vec<Slot> = routes
+        let slots: Vec<Slot> = member
+            .routes
+            .iter()
             .filter(|route| route.starts_with(&prefix))
             .filter_map(|route| owners.slot(&member.id, route))
             .collect();
@@ -198,18 +202,17 @@ impl Group {
 /// Returns the ids of members whose last heartbeat is within their lease at server time `now`.
 /// A member without `heartbeatAt` counts as alive.
 fn live_members(group: &Document, now: DateTime) -> BTreeSet<String> {
-    let members = group.get_array("members").into_iter().flatten();
-    let live_id = |member: &Bson| {
-        let member = member.as_document()?;
+    let is_alive = |member: &&Document| {
         let lease = Duration::from_millis(codec::get_u64(member, "lease").unwrap_or(0));
-        let heartbeat_at = member.get_datetime("heartbeatAt");
-        let is_alive = heartbeat_at.map_or(true, |heartbeat_at| {
-            now.saturating_duration_since(*heartbeat_at) < lease
-        });
-        let id = member.get_str("id").ok()?;
-        is_alive.then(|| id.to_owned())
+        let heartbeat_at = member.get_datetime("heartbeatAt").ok();
+        heartbeat_at.is_none_or(|at| now.saturating_duration_since(*at) < lease)
     };
-    members.filter_map(live_id).collect()
+
+    codec::members(group)
+        .filter(is_alive)
+        .filter_map(|member| member.get_str("id").ok())
+        .map(str::to_owned)
+        .collect()
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use bson::{Bson, Document, doc};
+use bson::{Document, doc};
 use futures::{Stream, stream};
 
 use super::{GroupStoreRef, codec};
@@ -95,12 +95,9 @@ impl GroupWatcher {
 
 /// Returns the fields whose changes matter. Heartbeats leave them unchanged.
 fn watched_fields(group: &Document) -> Document {
-    let members = group
-        .get_array("members")
-        .into_iter()
-        .flatten()
-        .filter_map(Bson::as_document);
-    let members = Vec::from_iter(members.map(|it| doc! { "ackedEpoch": it.get("ackedEpoch") }));
+    let members: Vec<_> = codec::members(group)
+        .map(|member| doc! { "ackedEpoch": member.get("ackedEpoch") })
+        .collect();
     doc! { "protocol": group.get("protocol"), "epoch": group.get("epoch"), "members": members }
 }
 

@@ -80,6 +80,7 @@ impl MembershipLog {
         });
     }
 
+    /// Logs an assignment whose epoch or idle reason differs from the last one logged.
     pub(super) fn on_assignment(
         &mut self,
         assignment: &Assignment,
@@ -91,8 +92,6 @@ impl MembershipLog {
             self.owner = member_id.cloned();
         }
 
-        let sink = &*self.sink;
-        let member_id = member_id.map_or("none", |member_id| member_id);
         let state = assignment.clone().map(|ownership| ownership.epoch);
         // A spare has no lanes to lose, so do not log every rebalance.
         let was_spare = self.last_state == Some(Err(IdleReason::Spare));
@@ -104,6 +103,8 @@ impl MembershipLog {
             return;
         }
 
+        let sink = &*self.sink;
+        let member_id = member_id.map_or("none", |member_id| member_id);
         metrics::set_members(sink, members);
         let slots = match assignment {
             Ok(ownership) => self.format_slots(ownership),
@@ -115,11 +116,13 @@ impl MembershipLog {
 
         match assignment {
             Ok(ownership) => {
-                let epoch = ownership.epoch.number;
-                let prefix = match std::mem::replace(&mut self.startup, Startup::Begun) {
-                    Startup::Begun => "",
-                    Startup::Silent | Startup::Announced => "delivery has begun: ",
+                let prefix = if self.startup == Startup::Begun {
+                    ""
+                } else {
+                    "delivery has begun: "
                 };
+                self.startup = Startup::Begun;
+                let epoch = ownership.epoch.number;
                 tracing::info!(
                     sink,
                     member_id,
@@ -171,6 +174,7 @@ impl MembershipLog {
         self.startup = Startup::Announced;
     }
 
+    /// Logs why the member has no lanes.
     fn on_unassigned(&self, reason: IdleReason, member_id: &str) {
         let sink = &*self.sink;
         match reason {
@@ -222,20 +226,21 @@ impl MembershipLog {
         let members = group.map_or(&[][..], |group| &group.members);
         let is_new_group = members.iter().any(|member| member.acked_epoch.is_none());
         let reason = match self.last_state {
-            _ if is_new_group => None,
             None | Some(Err(IdleReason::Joining)) => Some("waiting to join the group"),
             Some(Err(IdleReason::Rebalancing | IdleReason::Draining)) => Some("rebalancing"),
             Some(Err(IdleReason::LeaseExpired)) => Some("heartbeats are failing"),
             Some(_) => None,
         };
-        let Some(reason) = reason else {
+        let Some(reason) = reason.filter(|_| !is_new_group) else {
             self.warn_at = None;
             return;
         };
 
-        if now <= *self.warn_at.get_or_insert(now + self.lease) {
+        let warn_at = *self.warn_at.get_or_insert(now + self.lease);
+        if now <= warn_at {
             return;
         }
+
         self.warn_at = Some(now + self.lease * STALL_LOG_LEASES);
         tracing::warn!(
             sink = &*self.sink,
@@ -319,9 +324,10 @@ impl MembershipLog {
             slots.entry(slot.to_string()).or_default().push(route);
         }
 
-        match slots.len() {
-            1 if ownership.slots.len() == self.route_count => slots.into_keys().collect(),
-            _ => format!("{slots:?}"),
+        if slots.len() == 1 && ownership.slots.len() == self.route_count {
+            slots.into_keys().collect()
+        } else {
+            format!("{slots:?}")
         }
     }
 }

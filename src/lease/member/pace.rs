@@ -41,8 +41,9 @@ impl Pace {
 
     /// Returns `true` if a recent request was too slow for the configured interval.
     pub(super) fn is_slow(&self) -> bool {
-        let mut latencies = self.latencies.iter();
-        latencies.any(|latency| *latency > self.configured.timeout)
+        self.latencies
+            .iter()
+            .any(|latency| *latency > self.configured.timeout)
     }
 
     /// Records the latency of a heartbeat, or of any request that succeeded after its timeout.

@@ -78,10 +78,12 @@ impl RequestRunner {
         self.pace.timing()
     }
 
+    /// Starts a request, whose response [`next`](Self::next) returns. It fails without being sent
+    /// while the member is muted or awaits an exclusive probe.
     pub(super) fn send(&mut self, id: u64, request: Request) {
         let sent_at = BootInstant::now();
-        if sent_at < self.muted_until || self.probe.as_ref().is_some_and(|probe| probe.is_exclusive)
-        {
+        let awaits_probe = self.probe.as_ref().is_some_and(|probe| probe.is_exclusive);
+        if sent_at < self.muted_until || awaits_probe {
             let unsent = FinishedRequest {
                 id,
                 request,
@@ -134,7 +136,8 @@ impl RequestRunner {
         let timing = self.timing();
         match &finished.outcome {
             Ok(Response::Written(_)) => {
-                (self.last_reply, self.last_write) = (now, now);
+                self.last_reply = now;
+                self.last_write = now;
                 self.operation.set_error(None);
             }
             Ok(_) => self.last_reply = now,
@@ -143,6 +146,7 @@ impl RequestRunner {
                 let name = self.store.groups_name();
                 let failure = Error::store("maintaining the lease", name, error.to_string());
                 self.operation.set_error(Some(&failure));
+
                 if matches!(error, RequestError::Unacknowledged(_))
                     && now.duration_since(self.last_reply) > timing.lease
                 {

@@ -98,8 +98,11 @@ impl GroupState {
         };
 
         serving().find(|member| &*member.id == id)?;
-        let i = serving().filter(|member| &*member.id < id).count();
-        Slot::new(u8::try_from(i).ok()?, u8::try_from(serving().count()).ok()?)
+        let rank = serving().filter(|member| &*member.id < id).count();
+        Slot::new(
+            u8::try_from(rank).ok()?,
+            u8::try_from(serving().count()).ok()?,
+        )
     }
 }
 

@@ -45,29 +45,30 @@ impl Peers {
         }
 
         for member in peers {
-            let heartbeat = member.heartbeat;
-            let lease = member.lease;
             let since = match previous.get(&member.id) {
-                Some(peer) if peer.heartbeat == heartbeat => peer.since,
+                Some(peer) if peer.heartbeat == member.heartbeat => peer.since,
                 _ => now,
             };
             let peer = PeerHeartbeat {
-                heartbeat,
+                heartbeat: member.heartbeat,
                 since,
-                lease,
+                lease: member.lease,
             };
             self.heartbeats.insert(member.id.clone(), peer);
         }
     }
 
     pub fn is_expired(&self, id: &str, now: BootInstant, timing: &Timing) -> bool {
-        let peer = self.heartbeats.get(id);
-        peer.is_some_and(|peer| now >= peer.expires_at(timing))
+        self.heartbeats
+            .get(id)
+            .is_some_and(|peer| now >= peer.expires_at(timing))
     }
 
     pub fn next_expiry(&self, timing: &Timing) -> Option<BootInstant> {
-        let peers = self.heartbeats.values();
-        peers.map(|peer| peer.expires_at(timing)).min()
+        self.heartbeats
+            .values()
+            .map(|peer| peer.expires_at(timing))
+            .min()
     }
 }
 
@@ -85,18 +86,21 @@ impl Admission {
         self.peers.observe(now, document.members.iter(), timing);
 
         let silent = self.silent.get_or_insert_with(|| {
-            let members = document.members.iter();
-            members
+            document
+                .members
+                .iter()
                 .map(|member| (member.id.clone(), member.heartbeat))
                 .collect()
         });
 
         silent.retain(|id, heartbeat| {
-            let member = document.member(id);
-            member.is_some_and(|member| member.heartbeat == *heartbeat)
+            document
+                .member(id)
+                .is_some_and(|member| member.heartbeat == *heartbeat)
         });
 
-        let mut silent = silent.keys();
-        silent.all(|id| self.peers.is_expired(id, now, timing))
+        silent
+            .keys()
+            .all(|id| self.peers.is_expired(id, now, timing))
     }
 }

@@ -59,19 +59,12 @@ impl GroupState {
     /// Applies a write to an existing group. Returns `None`, and changes nothing, if the request's
     /// precondition does not hold.
     pub fn apply(&mut self, request: &Request) -> Option<()> {
+        if !self.admits(request) {
+            return None;
+        }
+
         match request {
             Request::Read | Request::Create(_) => return None,
-            Request::Ack { epoch, .. }
-            | Request::Renew { epoch, .. }
-            | Request::Evict { epoch, .. }
-                if *epoch != self.epoch =>
-            {
-                return None;
-            }
-            Request::Join { member, .. } if self.member(&member.id).is_some() => return None,
-            Request::Evict { id, heartbeat, .. } if self.member(id)?.heartbeat != *heartbeat => {
-                return None;
-            }
             Request::Join { member, nonce } => {
                 self.epoch = self.epoch.successor(nonce.clone());
                 self.members.push(Member {
@@ -100,6 +93,26 @@ impl GroupState {
             }
         }
         Some(())
+    }
+
+    /// Checks the parts of a request's precondition that go beyond its sender being a member.
+    fn admits(&self, request: &Request) -> bool {
+        match request {
+            Request::Join { member, .. } => self.member(&member.id).is_none(),
+            Request::Ack { epoch, .. } | Request::Renew { epoch, .. } => *epoch == self.epoch,
+            Request::Evict {
+                id,
+                heartbeat,
+                epoch,
+                ..
+            } => {
+                *epoch == self.epoch
+                    && self
+                        .member(id)
+                        .is_some_and(|member| member.heartbeat == *heartbeat)
+            }
+            _ => true,
+        }
     }
 
     fn member_mut(&mut self, id: &str) -> Option<&mut Member> {

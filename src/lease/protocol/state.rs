@@ -61,16 +61,18 @@ impl Membership {
             return Err(MembershipLost);
         }
 
-        self.waiting_since = self
-            .waiting_since
-            .or(Some(now))
-            .filter(|_| entry.acked_epoch.is_none());
+        if entry.acked_epoch.is_some() {
+            self.waiting_since = None;
+        } else {
+            self.waiting_since.get_or_insert(now);
+        }
 
         let peers = document.members.iter().filter(|peer| peer.id != self.id);
         self.peers.observe(now, peers, timing);
 
-        let adopted = is_heartbeat && self.group.is_none();
-        if self.lease_expired || adopted {
+        // A heartbeat that is the first write to be answered follows an unanswered join.
+        let is_join_unanswered = is_heartbeat && self.group.is_none();
+        if self.lease_expired || is_join_unanswered {
             self.stale_epoch = Some(document.epoch.clone());
             self.lease_expired = false;
         } else if self.stale_epoch.as_ref() != Some(&document.epoch) {
@@ -121,9 +123,11 @@ impl Membership {
     /// Returns the first peer whose lease has expired. Call only right after a refresh.
     pub fn expired_peer(&self, now: BootInstant, timing: &Timing) -> Option<(&Member, &Epoch)> {
         let group = self.group.as_ref()?;
-        let mut members = group.members.iter();
-        let expired = members.find(|member| self.peers.is_expired(&member.id, now, timing));
-        Some((expired?, &group.epoch))
+        let expired = group
+            .members
+            .iter()
+            .find(|member| self.peers.is_expired(&member.id, now, timing))?;
+        Some((expired, &group.epoch))
     }
 
     /// Returns the current epoch if it is stale or has outdated routes or lease for this member.
