@@ -15,6 +15,7 @@ use crate::{
     model::{backlog_limit::BacklogLimit, sink::IssueScope},
     operations::{Operation, Operations},
     store::StoreRef,
+    telemetry::command::CliCommand,
     util::{clock::format_duration, lock::lock},
 };
 
@@ -104,8 +105,8 @@ impl BacklogLimiter {
             return self.operation.set_error(None);
         };
         let advice = format!(
-            "; the backlog limit is not enforced; run `toa-outbox init {}` if indexes are missing",
-            self.store.outbox()
+            "; the backlog limit is not enforced; run `{}` if indexes are missing",
+            CliCommand::init(self.store.outbox())
         );
         self.operation.fail(&error, &advice);
     }

@@ -19,7 +19,7 @@ use crate::{
     },
     routing::outbox_name::OutboxName,
     store::Hazard,
-    telemetry::log::shell_word,
+    telemetry::command::CliCommand,
     util::clock::format_secs,
 };
 pub(crate) use observer::{Observation, OutboxObserver};
@@ -65,11 +65,13 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 "the trigger that copies from {source} is missing or disabled, there or in a table \
                  that inherits from it, so new events in that table are not delivered"
             );
-            let source = shell_word(source);
+            let repeat = CliCommand::init(table).option("--from", source);
+            let remove = CliCommand::new("init")
+                .option("--from", source)
+                .flags("--remove");
             let remedy = format!(
-                "repeat `toa-outbox init {table} --from {source}` with its options, and select the \
-                 missed rows with --unsent; if that table is retired, run \
-                 `toa-outbox init --from {source} --remove`"
+                "repeat `{repeat}` with its options, and select the missed rows with --unsent; if \
+                 that table is retired, run `{remove}`"
             );
             report.add_in(
                 table,
@@ -112,7 +114,8 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 name,
                 "it had finished rows but no manifest, like a copy, so none of its rows expire",
                 format!(
-                    "choose a retention, or `forever`: `toa-outbox init {table} --retention DURATION`"
+                    "choose a retention, or `forever`: `{}`",
+                    CliCommand::init(table).flags("--retention DURATION")
                 ),
             ));
         }

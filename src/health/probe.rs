@@ -14,7 +14,7 @@ use crate::{
         check::{Drift, DriftKind, ServerReport, Wording, Writers},
         inspect::{InvalidRows, MAX_UNREADABLE, UnreadableReport},
     },
-    telemetry::log::shell_word,
+    telemetry::command::CliCommand,
     util::{
         clock::format_secs,
         text::{at_least, counted},
@@ -340,17 +340,18 @@ impl OutboxProbe {
             }
         }
         for (route, count) in &self.unknown_routes {
-            let sink = shell_word(&route.sink);
-            let label = shell_word(&route.label);
+            let discard = CliCommand::new("discard --state outstanding")
+                .option("--sink", &route.sink)
+                .option("--event", &route.label)
+                .option("--outbox", self.name.selector())
+                .flags("--limit 0");
             let rows = counted(count, "row is", "rows are");
             issues.push(error(
                 IssueKind::UnknownRoute,
                 name,
                 format!("{rows} outstanding for unknown route {route}"),
                 format!(
-                    "run a relay that serves this route, or drop the deliveries with \
-                     `toa-outbox discard --state outstanding --sink {sink} --event {label} {} --limit 0`",
-                    self.name.option()
+                    "run a relay that serves this route, or drop the deliveries with `{discard}`"
                 ),
             ));
         }
@@ -370,7 +371,8 @@ impl OutboxProbe {
 
 impl UnreadableProbe {
     fn issues(&self) -> impl Iterator<Item = Issue> {
-        let option = self.name.option();
+        let list =
+            CliCommand::new("list --state unreadable").option("--outbox", self.name.selector());
         let unreadable = &self.report;
         let issue = |invalid: &InvalidRows, [one, many]: [&str; 2], remedy: &str| {
             let count = match invalid.rows {
@@ -383,7 +385,7 @@ impl UnreadableProbe {
                 IssueKind::UnreadableRows,
                 self.name.to_string(),
                 format!("{}, such as {examples}", counted(count, one, many)),
-                format!("list them with `toa-outbox list --state unreadable {option}`{remedy}"),
+                format!("list them with `{list}`{remedy}"),
             ))
         };
         let fix_malformed = (self.wording.fix_malformed)(&self.name.table);

@@ -16,7 +16,7 @@ use crate::{
         transition::SkipCause,
     },
     routing::outbox_name::OutboxName,
-    telemetry::log::shell_word,
+    telemetry::command::CliCommand,
     util::{
         clock::{format_millis, format_secs},
         text::{at_least, counted, plural},
@@ -114,12 +114,11 @@ impl SinkStatus {
         }
         if self.dead > 0 {
             let count = at_least(self.dead, self.dead_more);
+            let list = CliCommand::new("list --state dead").option("--sink", name);
             report.add(self.issue(
                 IssueKind::DeadLetters,
                 counted(count, "delivery is", "deliveries are") + " dead-lettered",
-                format!(
-                    "list them with `toa-outbox list --state dead --sink {name}`, fix the cause, then replay or discard them"
-                ),
+                format!("list them with `{list}`, fix the cause, then replay or discard them"),
             ));
         }
         for (partition, &rows) in &self.unroutable {
@@ -196,34 +195,33 @@ impl SinkStatus {
     fn abandoned_issue(&self) -> Issue {
         let count = at_least(self.abandoned, is_truncated(self.abandoned));
         let count = counted(count, "row was", "rows were");
-        let filter = self.skipped_filter(SkipCause::Abandoned);
-        let approval = approval_option(self.abandoned);
+        let replay = self.replay_skipped(SkipCause::Abandoned, self.abandoned);
         self.issue(
             IssueKind::Abandoned,
             format!("{count} skipped as abandoned, because no instance ran the handler"),
             format!(
-                "once it runs, and before they expire, run `toa-outbox replay {filter}{approval}`; \
-                 or `discard` them with that filter"
+                "once it runs, and before they expire, run `{replay}`; or `discard` them with that \
+                 filter"
             ),
         )
     }
 
-    /// Returns the options that select the deliveries that were skipped for `cause`.
-    fn skipped_filter(&self, cause: SkipCause) -> String {
-        format!(
-            "{} --sink {} --state skipped --reason {} --limit 0",
-            self.title.option(),
-            self.sink,
-            cause.as_str()
-        )
+    /// Returns the command that replays the `rows` that were skipped for `cause`.
+    fn replay_skipped(&self, cause: SkipCause, rows: u64) -> CliCommand {
+        let replay = CliCommand::new("replay").option("--outbox", self.title.selector());
+        with_approval(select_skipped(replay, &self.sink, cause), rows)
+    }
+
+    /// Returns the command that drops the events that the sink no longer selects.
+    fn narrow_command(&self) -> CliCommand {
+        CliCommand::new("sinks narrow").arg(&self.sink)
     }
 
     fn unroutable_issue(&self, partition: &str, rows: u64) -> Issue {
         let count = at_least(rows, is_truncated(self.unroutable.values().sum()));
-        let filter = unroutable_filter(&self.sink, partition);
+        let replay = with_approval(replay_unroutable(&self.sink, partition), rows);
         let partition = Some(partition).filter(|name| !name.is_empty());
         let target = partition.map_or(String::new(), |name| format!(" to {name}"));
-        let approval = approval_option(rows);
         let issue = self.issue(
             IssueKind::Unroutable,
             counted(
@@ -232,7 +230,7 @@ impl SinkStatus {
                 &format!("messages{target} were unroutable and have reached no consumer"),
             ),
             format!(
-                "once a queue is bound, and before their rows expire, run `toa-outbox replay {filter}{approval}`; \
+                "once a queue is bound, and before their rows expire, run `{replay}`; \
                  or `discard` them with that filter; `mandatory = false` silences this issue"
             ),
         );
@@ -245,15 +243,14 @@ impl SinkStatus {
     fn unconfirmed_issue(&self) -> Issue {
         let count = at_least(self.unconfirmed, is_truncated(self.unconfirmed));
         let count = counted(count, "row was", "rows were");
-        let filter = self.skipped_filter(SkipCause::Unconfirmed);
-        let approval = approval_option(self.unconfirmed);
+        let replay = self.replay_skipped(SkipCause::Unconfirmed, self.unconfirmed);
         self.issue(
             IssueKind::Unconfirmed,
             format!(
                 "{count} marked as finished by another pump or by hand, with no record of a delivery to this sink"
             ),
             format!(
-                "stop whatever finishes them and, before they expire, run `toa-outbox replay {filter}{approval}`; \
+                "stop whatever finishes them and, before they expire, run `{replay}`; \
                  or `discard` them with that filter"
             ),
         )
@@ -280,14 +277,13 @@ impl SinkStatus {
 
         let start = "start a relay that serves this sink";
         // Limit the command to this outbox. Others may still use a sink with this name.
-        let remove = format!(
-            "toa-outbox sinks remove {name} {} --yes",
-            self.title.option()
-        );
+        let remove = CliCommand::new("sinks remove")
+            .arg(name)
+            .option("--outbox", self.title.selector())
+            .flags("--yes");
         let remedy = if self.is_deselected {
-            format!(
-                "add this outbox to its `events` or, to drop the rows, run `toa-outbox sinks narrow {name}`"
-            )
+            let narrow = self.narrow_command();
+            format!("add this outbox to its `events` or, to drop the rows, run `{narrow}`")
         } else if self.has_successor {
             format!(
                 "it is declared for this outbox; start a relay that declares it or, to hand it to \
@@ -320,13 +316,11 @@ impl SinkStatus {
             events += &format!(" (other than {})", list(&served));
         }
 
+        let narrow = self.narrow_command();
         self.issue(
             IssueKind::Orphaned,
             format!("no instance serves events {events}; any such events are kept"),
-            format!(
-                "start a relay that selects them or, to drop only those, run `toa-outbox sinks narrow {}`",
-                self.sink
-            ),
+            format!("start a relay that selects them or, to drop only those, run `{narrow}`"),
         )
     }
 }
@@ -414,11 +408,12 @@ pub(super) fn unregistered_dead_letters(sink: &str, outbox: &OutboxName, count: 
     let count = plural(at_least(count, is_truncated(count)), "dead letter");
     let cause = format!("it is not registered, but has {count}");
     // Limit the command to this outbox. Others may still use a sink with this name.
+    let discard = CliCommand::new("discard --state dead")
+        .option("--sink", sink)
+        .option("--outbox", outbox.selector())
+        .flags("--limit 0");
     let remedy = format!(
-        "start a relay with this sink and replay them or, if it is retired, run \
-         `toa-outbox discard --state dead --sink {} {} --limit 0`",
-        shell_word(sink),
-        outbox.option()
+        "start a relay with this sink and replay them or, if it is retired, run `{discard}`"
     );
     Issue {
         subject: format!("sink {sink} of {outbox}"),
@@ -448,8 +443,7 @@ fn paused(sink: &str, pause: &Pause) -> Issue {
         let delay = format_secs(seconds);
         cause += &format!("; the destination asked to retry after {delay}");
     }
-    let circuit = &pause.circuit;
-    let remedy = format!("resume it with `toa-outbox sinks resume {sink} --circuit {circuit}`");
+    let remedy = format!("resume it with `{}`", pause.resume_command(sink));
     Issue {
         since: Some(pause.since),
         ..of_sink(sink, IssueKind::Paused, cause, remedy)
@@ -468,21 +462,34 @@ fn fix(fault: Option<Fault>) -> &'static str {
 }
 
 fn retry_now(sink: &str) -> String {
-    format!("`toa-outbox replay --sink {sink} --state retrying` retries now")
+    let replay = CliCommand::new("replay")
+        .option("--sink", sink)
+        .flags("--state retrying");
+    format!("`{replay}` retries now")
 }
 
-/// Returns the options that select the messages of `partition` that were skipped as unroutable.
-fn unroutable_filter(sink: &str, partition: &str) -> String {
-    let filter = format!("--sink {sink} --state skipped --reason unroutable --limit 0");
+/// Limits `command` to all deliveries to `sink` that were skipped for `cause`.
+fn select_skipped(command: CliCommand, sink: &str, cause: SkipCause) -> CliCommand {
+    command
+        .option("--sink", sink)
+        .flags("--state skipped")
+        .option("--reason", cause.as_str())
+        .flags("--limit 0")
+}
+
+/// Returns the command that replays the messages of `partition` that were skipped as unroutable.
+fn replay_unroutable(sink: &str, partition: &str) -> CliCommand {
+    let replay = select_skipped(CliCommand::new("replay"), sink, SkipCause::Unroutable);
     if partition.is_empty() {
-        filter
+        replay
     } else {
-        format!("{filter} --exchange {}", shell_word(partition))
+        replay.option("--exchange", partition)
     }
 }
 
 fn skip_row(sink: &str) -> String {
-    format!("as a last resort, skip a blocking row: `toa-outbox discard ID --sink {sink}`")
+    let discard = CliCommand::new("discard ID").option("--sink", sink);
+    format!("as a last resort, skip a blocking row: `{discard}`")
 }
 
 /// Classifies a problem that an instance or a cursor reports.
@@ -512,8 +519,8 @@ pub(super) fn reported(
         IssueScope::Dropping(partition) => (
             IssueKind::Dropping,
             &format!(
-                "bind a queue, then resend the dropped messages: `toa-outbox replay {}`",
-                unroutable_filter(sink, partition)
+                "bind a queue, then resend the dropped messages: `{}`",
+                replay_unroutable(sink, partition)
             ),
         ),
         IssueScope::Throughput => (
@@ -560,11 +567,11 @@ pub(super) fn reported(
     issue
 }
 
-/// Returns what a command that replays `rows` needs in addition to its filter.
-fn approval_option(rows: u64) -> &'static str {
+/// Adds the approval that a command needs to replay this many `rows`, if any.
+fn with_approval(replay: CliCommand, rows: u64) -> CliCommand {
     if rows > APPROVAL_THRESHOLD {
-        " --approval TICKET"
+        replay.flags("--approval TICKET")
     } else {
-        ""
+        replay
     }
 }

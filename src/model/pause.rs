@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::model::row::Date;
+use crate::{model::row::Date, telemetry::command::CliCommand};
 
 const MAX_CIRCUIT_LEN: usize = 128;
 
@@ -34,6 +34,13 @@ pub struct Pause {
 }
 
 impl Pause {
+    /// Returns the command that ends this pause of `sink`.
+    pub(crate) fn resume_command(&self, sink: &str) -> CliCommand {
+        CliCommand::new("sinks resume")
+            .arg(sink)
+            .option("--circuit", &self.circuit)
+    }
+
     /// Returns when the sink was paused.
     pub fn since(&self) -> SystemTime {
         self.since.into()

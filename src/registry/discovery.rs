@@ -8,6 +8,7 @@ use crate::{
     registry::{Registry, RegistrySnapshot, renamed::RenamedOutbox},
     routing::component::Component,
     store::{DatabaseRef, FinishedRows, SampledContents, StoreOptions},
+    telemetry::command::CliCommand,
 };
 
 const CONCURRENCY: usize = 16;
@@ -29,9 +30,9 @@ pub(crate) enum SkipReason {
     #[error("{}", SampledContents::describe_foreign(.missing))]
     Foreign { missing: String },
     #[error(
-        "it is relayed by the service that writes it{}; if that service is retired, run \
-         `toa-outbox init --clear-embedded {outbox}`",
-        except(.kept_by)
+        "it is relayed by the service that writes it{}; if that service is retired, run `{}`",
+        except(.kept_by),
+        CliCommand::new("init --clear-embedded").arg(.outbox)
     )]
     Embedded {
         outbox: String,
@@ -43,8 +44,9 @@ pub(crate) enum SkipReason {
     )]
     Undeclared,
     #[error(
-        "{problem}; if it is not a copy, run `toa-outbox init {outbox}`, with the `--name`, \
-         `--retention` and `--ordered` that it had"
+        "{problem}; if it is not a copy, run `{}`, with the `--name`, `--retention` and \
+         `--ordered` that it had",
+        CliCommand::init(.outbox)
     )]
     Incomplete {
         outbox: String,
@@ -63,8 +65,9 @@ pub(crate) enum SkipReason {
     /// It may have been restored under another name, which leaves no trace of the former one.
     #[error(
         "it was relayed before but has no name, and the outbox of {} is gone; give it that name or \
-         another with `toa-outbox init {outbox} --name NAME`",
-        .vacant.join(", ")
+         another with `{}`",
+        .vacant.join(", "),
+        CliCommand::init(.outbox).flags("--name NAME")
     )]
     Unnamed { outbox: String, vacant: Vec<String> },
 }

@@ -34,6 +34,7 @@ use crate::{
         migration::{LATEST, Migration},
         try_set_retention,
     },
+    telemetry::command::CliCommand,
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -291,7 +292,8 @@ impl RegistrySnapshot {
             component: declared.to_owned(),
             problem: format!(
                 "the outbox in {outbox:?} is named {name}; declare it under that name, or rename it \
-                 with `toa-outbox init {outbox} --name {declared}`"
+                 with `{}`",
+                CliCommand::init(outbox).option("--name", declared)
             ),
         })
     }
@@ -500,7 +502,8 @@ impl Registry {
             None => tracing::warn!(
                 outbox = store.name(),
                 "the outbox had finished rows but no manifest, so none of its rows expire; to \
-                 adopt it, run `toa-outbox init {outbox} --retention DURATION`"
+                 adopt it, run `{}`",
+                CliCommand::init(outbox).flags("--retention DURATION")
             ),
             Some(retention) if settings.auto_migrate => try_set_retention(store, retention).await?,
             Some(_) => {}

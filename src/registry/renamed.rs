@@ -9,6 +9,7 @@ use crate::{
     error::Result,
     registry::RegistrySnapshot,
     store::{DatabaseRef, StoreOptions, backlog::RowFilter},
+    telemetry::command::CliCommand,
 };
 
 /// An outbox that had another name, and has no component name of its own.
@@ -70,10 +71,10 @@ impl fmt::Display for RenamedOutbox {
         let former = &self.former;
         write!(f, "it was renamed from {former}, so its rows wait; ")?;
         match &self.name {
-            Some(name) => write!(
-                f,
-                "give it the name that it had with `toa-outbox init {outbox} --name {name}`"
-            ),
+            Some(name) => {
+                let init = CliCommand::init(outbox).option("--name", name);
+                write!(f, "give it the name that it had with `{init}`")
+            }
             None => write!(
                 f,
                 "rename it back, or move its unfinished rows to {former} as in \

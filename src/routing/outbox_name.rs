@@ -6,8 +6,6 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use crate::telemetry::log::shell_word;
-
 /// Displays as the name, followed by the table if another outbox has that name too.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OutboxName {
@@ -32,11 +30,6 @@ impl OutboxName {
         } else {
             &self.name
         }
-    }
-
-    /// Returns the command-line option that selects this outbox and no other.
-    pub(crate) fn option(&self) -> String {
-        format!("--outbox {}", shell_word(self.selector()))
     }
 }
 

@@ -1,5 +1,7 @@
 //! What a store reports to the `check` command.
 
+use crate::telemetry::command::CliCommand;
+
 /// Above this skew, rows become due noticeably early or late.
 const MAX_SKEW_MS: i64 = 1000;
 
@@ -51,7 +53,7 @@ impl Drift {
 
     /// Returns a difference that running `init` on `outbox` removes.
     pub(crate) fn repairable(kind: DriftKind, message: impl Into<String>, outbox: &str) -> Self {
-        Self::new(kind, message, format!("run: toa-outbox init {outbox}"))
+        Self::new(kind, message, format!("run: {}", CliCommand::init(outbox)))
     }
 
     /// Reports key counters that are behind the rows, as after a restore of the outbox alone. A

@@ -9,7 +9,9 @@ use super::{
     check::{Drift, Writers},
     migration,
 };
-use crate::{error::Result, model::retention::Retention, settings::Settings};
+use crate::{
+    error::Result, model::retention::Retention, settings::Settings, telemetry::command::CliCommand,
+};
 
 /// Creates, migrates and verifies one outbox.
 #[async_trait]
@@ -90,11 +92,11 @@ pub(crate) trait Schema: Send + Sync {
 pub(crate) async fn try_set_retention(store: &dyn Store, retention: Retention) -> Result<()> {
     match store.set_retention(retention).await {
         Err(error) if error.is_refused() => {
-            let outbox = store.outbox();
+            let init = CliCommand::init(store.outbox());
             tracing::warn!(
                 outbox = store.name(),
                 %error,
-                "cannot apply the retention; ask an administrator to run `toa-outbox init {outbox}`"
+                "cannot apply the retention; ask an administrator to run `{init}`"
             );
             Ok(())
         }

@@ -30,16 +30,6 @@ fn needs_escape(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Formats a value for a suggested command, so that a shell reads it as one literal argument.
-pub(crate) fn shell_word(value: impl fmt::Display) -> String {
-    let text = Escaped(value).to_string();
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-:@/".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text;
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
 /// All counts are reset when this many distinct keys are exceeded.
 const MAX_KEYS: usize = 1000;
 
@@ -103,8 +93,6 @@ mod tests {
         let text = "ü\n\x1b[2J\u{9b}\u{202e}.";
         let expected = r"ü\n\u001b[2J\u009b\u202e.";
         assert_eq!(Escaped(text).to_string(), expected);
-        assert_eq!(shell_word("0193-a"), "0193-a");
-        assert_eq!(shell_word("$(a)'\n"), r"'$(a)'\''\n'");
     }
 
     #[test]

@@ -32,6 +32,7 @@ use crate::{
         copy_trigger::{CopyTrigger, CopyTriggers},
         migration::{self, LATEST, MIGRATIONS, Migration},
     },
+    telemetry::command::{CliCommand, cli_option},
     util::clock::format_duration,
 };
 
@@ -286,13 +287,14 @@ impl Init {
         if is_named || !outbox.is_chosen {
             return Ok(());
         }
+        let name_option = cli_option("--name", &id);
         let store = database.store(&outbox_name, StoreOptions::default());
         let renamed = RenamedOutbox::find_all(database, snapshot).await?;
         if let Some(renamed) = renamed.iter().find(|it| it.outbox == outbox_name)
             && store.has_rows().await?
         {
             return Err(CliError::Failed(format!(
-                "cannot derive a name for {outbox_name}: {renamed}; to start anew, pass --name {id}"
+                "cannot derive a name for {outbox_name}: {renamed}; to start anew, pass {name_option}"
             )));
         }
         let vacant = snapshot.vacant_names(&database.outbox_names().await?);
@@ -301,7 +303,7 @@ impl Init {
         }
         Err(CliError::Failed(format!(
             "{outbox_name} has rows but no name, and the outbox of {} is gone; if it was renamed, \
-             pass that name with --name, and otherwise --name {id}",
+             pass that name with --name, and otherwise {name_option}",
             vacant.join(", ")
         )))
     }
@@ -491,7 +493,10 @@ fn format_retention(retention: Option<Retention>, outbox: &str) -> String {
     match retention {
         Some(Retention::For(time)) => format!("for {}", format_duration(time)),
         Some(Retention::Forever) => "forever".to_owned(),
-        None => format!("until you run `toa-outbox init {outbox} --retention DURATION`"),
+        None => {
+            let init = CliCommand::init(outbox).flags("--retention DURATION");
+            format!("until you run `{init}`")
+        }
     }
 }
 
@@ -525,9 +530,8 @@ fn check_distinct(trigger: &CopyTrigger, outbox: &str, config: &Config) -> Resul
     if !is_same_schema || source.table.as_str() != outbox {
         return Ok(());
     }
-    let expected = format!(
-        "the new outbox needs a name of its own; run `toa-outbox init events_outbox --from {source}`"
-    );
+    let init = CliCommand::init("events_outbox").option("--from", source);
+    let expected = format!("the new outbox needs a name of its own; run `{init}`");
     Err(invalid_arg("--from", &source.to_string(), expected))
 }
 

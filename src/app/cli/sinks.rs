@@ -122,9 +122,8 @@ async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) ->
     } else {
         format!("already paused: {reason}")
     };
-    let text = format!(
-        "{name}: {status}; to resume it: toa-outbox sinks resume {name} --circuit {circuit}"
-    );
+    let resume = pause.resume_command(name);
+    let text = format!("{name}: {status}; to resume it: {resume}");
     Ok(Output::best_effort(options.json).print(&document, text)?)
 }
 

@@ -46,7 +46,7 @@ use crate::{
     },
     routing::routes::{RouteSet, Routes},
     store::{Fetched, Malformed, RemainingRoutes, StoreRef},
-    telemetry::log::LogThrottle,
+    telemetry::{command::CliCommand, log::LogThrottle},
     util::{
         clock::{BootInstant, LeaseDeadline},
         lock::lock,
@@ -207,12 +207,14 @@ impl Dispatcher {
         let records = snapshot.records(outbox);
         for record in records.iter().filter(|it| withheld.contains(&*it.sink)) {
             let sink = &record.sink;
-            let option = snapshot.names([]).get(outbox).option();
+            let remove = CliCommand::new("sinks remove")
+                .arg(sink)
+                .option("--outbox", snapshot.names([]).get(outbox).selector());
             tracing::warn!(
                 outbox = self.store.name(),
                 sink,
                 "leaving the sink to the instances that declare this outbox; if they are retired, \
-                 run `toa-outbox sinks remove {sink} {option}`"
+                 run `{remove}`"
             );
         }
     }

@@ -50,10 +50,7 @@ use crate::{
         BatchError, DynSink, Limits, Outcome,
         options::{AfterOutage, SinkOptions},
     },
-    telemetry::{
-        log::{LogThrottle, shell_word},
-        metrics,
-    },
+    telemetry::{command::CliCommand, log::LogThrottle, metrics},
     util::{
         clock::{format_duration, sleep_until_opt},
         lock::lock,
@@ -511,11 +508,14 @@ impl Driver {
     fn kept_outcome(&self, message: &Message) -> Outcome {
         let sink = self.name();
         let way_out = if self.mandatory.is_none() {
-            let partition = shell_word(message.partition());
-            format!("`toa-outbox sinks forget {sink} {partition}`, `discard` the rows")
+            let forget = CliCommand::new("sinks forget")
+                .arg(sink)
+                .arg(message.partition());
+            format!("`{forget}`, `discard` the rows")
         } else {
             // A filter by event would also discard messages that wait for another reason.
-            format!("`toa-outbox discard ID --sink {sink}` for their rows")
+            let discard = CliCommand::new("discard ID").option("--sink", sink);
+            format!("`{discard}` for their rows")
         };
         let reason = format!("{NO_CONSUMER} run {way_out} or set `mandatory = false`");
 
@@ -781,8 +781,8 @@ impl Driver {
             circuit,
             reason = pause.reason,
             retry_after_seconds = pause.retry_after_seconds,
-            "sink paused, messages stay in the outbox; resume it with: \
-             toa-outbox sinks resume {sink} --circuit {circuit}",
+            "sink paused, messages stay in the outbox; resume it with: {}",
+            pause.resume_command(sink),
         );
         self.pause_state.send_replace(PauseState::Requested(pause));
     }

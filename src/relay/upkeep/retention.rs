@@ -11,7 +11,7 @@ use crate::{
     operations::Operation,
     registry::{RegistrySnapshot, cache::RegistryCache},
     store::StoreRef,
-    telemetry::log::shell_word,
+    telemetry::command::CliCommand,
     util::clock::next_tick,
 };
 
@@ -31,8 +31,8 @@ impl Cleaner {
         let mut applied = None;
         loop {
             if let Err(error) = self.apply(&mut applied).await {
-                let outbox = shell_word(self.store.outbox());
-                let advice = format!("; ask an administrator to run `toa-outbox init {outbox}`");
+                let init = CliCommand::init(self.store.outbox());
+                let advice = format!("; ask an administrator to run `{init}`");
                 self.operation.fail(&error, &advice);
             } else {
                 let result = self.delete_all().await;

@@ -7,7 +7,7 @@ use lapin::{
 };
 
 use super::{ExchangeType, addressing::Addressing};
-use crate::telemetry::log::shell_word;
+use crate::telemetry::command::CliCommand;
 
 /// What the last lookup of an exchange found. This only saves lookups.
 #[derive(Clone, Copy, PartialEq)]
@@ -44,11 +44,8 @@ pub(super) fn creation_hint(exchange_type: ExchangeType, error: &str) -> String 
 
 /// Returns what an operator should do about a missing `exchange` that has had a consumer.
 pub(super) fn restoration_hint(sink: &str, exchange: &str) -> String {
-    let exchange = shell_word(exchange);
-    format!(
-        "declare it and bind its queues, or run `toa-outbox sinks forget {sink} {exchange}` if its \
-         consumers are gone for good"
-    )
+    let forget = CliCommand::new("sinks forget").arg(sink).arg(exchange);
+    format!("declare it and bind its queues, or run `{forget}` if its consumers are gone for good")
 }
 
 /// Succeeds if the exchange exists, whatever its type and arguments. Otherwise the broker closes

@@ -23,6 +23,7 @@ use crate::{
         check::{ClockSkew, CommitStall, ServerReport, Wording},
         feed::{InsertFeed, OutboxSet, change_stream::POLL_INTERVAL},
     },
+    telemetry::command::CliCommand,
     util::clock::format_secs,
 };
 
@@ -69,9 +70,10 @@ impl Database for MongoDatabase {
                                    password, tls options",
                 valid_outbox: "indexes, validator and rows are valid",
                 fix_malformed: |outbox| {
+                    let init = CliCommand::init(outbox);
                     format!(
-                        "fix or delete them, and run `toa-outbox init {outbox}` to install a \
-                         validator that rejects such rows"
+                        "fix or delete them, and run `{init}` to install a validator that rejects \
+                         such rows"
                     )
                 },
             },

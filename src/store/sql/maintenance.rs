@@ -21,6 +21,7 @@ use crate::{
         FinishedRows, Hazard, InitOptions, RelayRole, Schema, Store,
         check::{Drift, DriftKind, Writers},
     },
+    telemetry::command::CliCommand,
 };
 
 #[async_trait]
@@ -141,7 +142,8 @@ impl Schema for Table {
                 DriftKind::Broken,
                 problem,
                 format!(
-                    "as an administrator whose account will be kept, run: toa-outbox init --ordered {name}"
+"as an administrator whose account will be kept, run: {}",
+CliCommand::new("init --ordered").arg(name)
                 ),
             )),
             Numbering::Unverified => drift.push(Drift::new(

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{BATCH_SIZE, Completer};
 use crate::{
     error::Error, model::row::RowRef, operations::Operation,
-    relay::pipeline::completion::Completion, telemetry::log::shell_word,
+    relay::pipeline::completion::Completion, telemetry::command::CliCommand,
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ pub(crate) struct Rejections {
 impl Rejections {
     pub(super) fn report(&self, row: &RowRef, error: &Error) {
         if error.is_too_large() {
-            let advice = format!("; run `toa-outbox discard {}`", shell_word(&row.id));
+            let advice = format!("; run `{}`", CliCommand::new("discard").arg(&row.id));
             self.oversized.fail(error, &advice);
         } else {
             let advice =

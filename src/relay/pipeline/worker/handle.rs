@@ -23,7 +23,8 @@ use crate::{
     sink::Outcome,
     store::{Attempt, DeliveryUpdate, sanitize_error},
     telemetry::{
-        log::{Escaped, shell_word},
+        command::CliCommand,
+        log::Escaped,
         metrics::{FailureKind, SinkMetrics},
     },
     util::{clock::LeaseDeadline, lock::lock},
@@ -178,8 +179,8 @@ impl SinkHandle {
                 label,
                 attempts = attempt.attempts + 1,
                 reason = &**error,
-                "message dead-lettered; fix the cause, then run `toa-outbox replay {}`",
-                shell_word(row.0)
+                "message dead-lettered; fix the cause, then run `{}`",
+                CliCommand::new("replay").arg(row.0)
             );
         }
         update

@@ -14,6 +14,7 @@ use crate::{
         check::{Drift, DriftKind},
         mongo::collection::MongoStore,
     },
+    telemetry::command::CliCommand,
     util::clock::format_duration,
 };
 
@@ -61,18 +62,29 @@ pub(crate) enum SchemaDrift {
     Collation,
 }
 
+/// Returns the mongosh expression for a collection: `db.name`, if that is valid JavaScript.
+fn mongosh_collection(name: &str) -> String {
+    let is_identifier = name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    if is_identifier {
+        format!("db.{name}")
+    } else {
+        format!("db.getCollection({name:?})")
+    }
+}
+
 impl SchemaDrift {
     pub(crate) fn remedy(&self, collection: &str) -> String {
-        let init = format!("toa-outbox init {collection}");
+        let init = CliCommand::init(collection);
+        let target = mongosh_collection(collection);
+
         match self {
             Self::ForeignTtl { name, .. } => format!(
-                "to let toa-outbox manage retention, run db.{collection}.dropIndex({name:?}), \
-                 then: {init} --retention DURATION"
+                "to let toa-outbox manage retention, run {target}.dropIndex({name:?}), then: {}",
+                init.flags("--retention DURATION")
             ),
-            Self::IndexConflict(name) => {
-                format!("run db.{collection}.dropIndex({name:?}), then: {init}")
-            }
-            Self::HiddenIndex(name) => format!("run db.{collection}.unhideIndex({name:?})"),
+            Self::IndexConflict(name) => format!("run {target}.dropIndex({name:?}), then: {init}"),
+            Self::HiddenIndex(name) => format!("run {target}.unhideIndex({name:?})"),
             Self::Validator => format!("run, with the collMod privilege: {init}"),
             Self::ValidationOff => format!(
                 "unless that is intended, run db.runCommand({{ collMod: {collection:?}, \

@@ -9,6 +9,7 @@ use crate::{
         Hazard,
         mongo::{collection::MongoStore, connection::request::timed},
     },
+    telemetry::command::CliCommand,
     util::clock::format_duration,
 };
 
@@ -41,7 +42,8 @@ fn of_options(options: &Document, collection: &str) -> Option<Hazard> {
                 .into(),
             remedy: format!(
                 "stop its writers and relays, copy the rows to an uncapped collection, rename \
-                 that to {collection} with dropTarget, and run `toa-outbox init {collection}`"
+                 that to {collection} with dropTarget, and run `{}`",
+                CliCommand::init(collection)
             ),
         });
     }

@@ -10,6 +10,7 @@ use super::{catalog, drift, drift::SchemaDrift};
 use crate::{
     error::Result,
     store::mongo::{collection::MongoStore, connection::server::Hello},
+    telemetry::command::CliCommand,
 };
 
 impl MongoStore {
@@ -44,14 +45,14 @@ impl MongoStore {
         let operation = "creating the outbox collection and its indexes";
         match result.map_err(|error| self.error(operation, error)) {
             Err(error) if error.is_refused() => {
+                let init = CliCommand::new("init")
+                    .option("--database", self.db.name())
+                    .arg(&self.collection);
                 tracing::warn!(
                     table = self.namespace(),
                     %error,
-                    "cannot create the outbox or update its indexes; \
-                     ask an administrator to run `toa-outbox init --database {} {}`, \
-                     or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
-                    self.db.name(),
-                    self.collection,
+                    "cannot create the outbox or update its indexes; ask an administrator to run \
+                     `{init}`, or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
                 );
                 Ok(())
             }

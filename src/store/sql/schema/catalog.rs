@@ -10,6 +10,7 @@ use crate::{
         dialect::Dialect,
         names::META,
     },
+    telemetry::command::cli_option,
 };
 
 impl SqlHandle {
@@ -74,10 +75,14 @@ impl SqlHandle {
             return Vec::new();
         }
         let sql = format!(
-            "SELECT '--schema ' || schemaname FROM pg_tables WHERE tablename = '{META}' \
+            "SELECT schemaname::text FROM pg_tables WHERE tablename = '{META}' \
              AND schemaname <> current_schema()"
         );
-        self.catalog(NO_PARAMS, &sql).await.unwrap_or_default()
+        let schemas = self.catalog(NO_PARAMS, &sql).await.unwrap_or_default();
+        schemas
+            .iter()
+            .map(|schema| cli_option("--schema", schema))
+            .collect()
     }
 
     /// Returns a remedy for a missing table, to be appended to an error, or an empty string.

@@ -20,6 +20,7 @@ use crate::{
             names::META,
         },
     },
+    telemetry::command::CliCommand,
 };
 
 /// The key of the PostgreSQL advisory lock that serializes DDL.
@@ -109,21 +110,20 @@ impl SqlHandle {
             }
             Presence::Broken(problem) => format!("table {table} is not usable: {problem}"),
         };
-        let mut arguments = String::new();
+
+        let init = match section {
+            Section::Keys => CliCommand::new("init --ordered").arg(table),
+            Section::Outbox => CliCommand::init(table),
+            Section::Meta | Section::Inbox => CliCommand::new("init"),
+        };
         let mut restored = "";
         let mut elsewhere = String::new();
-        match section {
-            Section::Keys => arguments = format!(" --ordered {table}"),
-            Section::Outbox => arguments = format!(" {table}"),
-            Section::Meta => {
-                restored = " (for a moved outbox, with the `--name` and `--retention` that it had)";
-                elsewhere = self.suggest_schema().await;
-            }
-            Section::Inbox => {}
+        if section == Section::Meta {
+            restored = " (for a moved outbox, with the `--name` and `--retention` that it had)";
+            elsewhere = self.suggest_schema().await;
         }
         Err(self.unsupported(format!(
-            "{problem}; run `toa-outbox init{arguments}`{restored}, or add `--print` to see the \
-             DDL{elsewhere}"
+            "{problem}; run `{init}`{restored}, or add `--print` to see the DDL{elsewhere}"
         )))
     }
 

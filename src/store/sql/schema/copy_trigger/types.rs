@@ -7,6 +7,7 @@ use crate::{
         copy_trigger::{CopyTrigger, Identifier, PayloadFormat},
         sql::{column_type::ColumnType, dialect::Dialect},
     },
+    telemetry::command::cli_option,
 };
 
 /// The type of a row of `pg_attribute`, with domains resolved. `OFFSET` makes each step a lookup.
@@ -42,8 +43,9 @@ pub(super) fn check_not_before(trigger: &CopyTrigger, dialect: Dialect) -> Resul
     };
     let expected = match (trigger.type_of(column), dialect) {
         (None, Dialect::MySql) => format!(
-            "the trigger must know whether the column has a time zone; add \
-             `--column-type {column}=datetime`, or its other type"
+            "the trigger must know whether the column has a time zone; add `{}=datetime`, or its \
+             other type",
+            cli_option("--column-type", column)
         ),
         (None, _) | (_, Dialect::Sqlite) => return Ok(()),
         (Some(name), _) => match ColumnType::parse(name, dialect) {
