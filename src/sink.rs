@@ -18,6 +18,8 @@ mod handler;
 pub(crate) mod http;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
+#[cfg(feature = "cli")]
+pub(crate) mod kinds;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
 pub(crate) mod options;

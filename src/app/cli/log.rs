@@ -18,7 +18,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::{app::config::ProcessConfig, sink::config::KINDS, telemetry::log::Escaped};
+use crate::{app::config::ProcessConfig, sink::kinds::KINDS, telemetry::log::Escaped};
 
 const MAX_QUEUED_BYTES: usize = 8 << 20;
 

@@ -150,7 +150,7 @@ mod tests {
     use crate::{
         app::config::{ProcessConfig, Tables, component, sinks},
         settings::{Settings, de, section::Section},
-        sink::{config::KINDS, default_selector},
+        sink::{default_selector, kinds::KINDS},
     };
 
     /// The documents that contain configuration snippets.

@@ -29,8 +29,10 @@ use crate::{
     },
     sink::{
         DEFAULT_SINK,
-        config::{Context, KINDS, Kind, OPTIONAL_KINDS, Target},
-        default_selector, name_error,
+        config::{Context, Target},
+        default_selector,
+        kinds::{KINDS, Kind, OPTIONAL_KINDS},
+        name_error,
         options::{AfterOutage, START_NEEDS_CURSOR, SinkOptions},
     },
     util::clock::format_duration,
