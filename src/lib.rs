@@ -128,6 +128,7 @@ pub use error::{AsStdError, BoxError, Error, Result};
 pub use model::{
     backlog_limit::BacklogLimit,
     entity_fields::EntityFields,
+    failure::Reason,
     issue::{Issue, Severity},
     lane::LANES,
     rate_limit::RateLimit,

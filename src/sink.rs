@@ -32,7 +32,7 @@ use tokio::sync::watch;
 
 use crate::{
     error::BoxError,
-    model::{failure::Fault, row::Row, sink::HealthIssue},
+    model::{failure::Reason, row::Row, sink::HealthIssue},
     routing::{format::Format, message::Message, selector::Selector},
     settings::Settings,
     util::panic::catch_panic,
@@ -246,14 +246,14 @@ pub enum Outcome {
     /// [`SinkOptions::mandatory`] decides whether it is kept or skipped.
     Unroutable,
     /// The message failed for the given reason and should be retried.
-    Retry(String),
+    Retry(Reason),
     /// The message failed permanently, for the given reason.
-    Reject(String),
+    Reject(Reason),
     /// The destination is temporarily refusing the message. No attempt is counted, so return
     /// [`Retry`](Self::Retry) instead if the message itself may be the cause.
     Throttled {
         /// A one-line explanation.
-        reason: String,
+        reason: Reason,
         /// Minimum delay before a retry, clamped to between 100 ms and 24 hours. It applies only to
         /// this message; [`BatchError::Throttled`] delays the others too. If `None`, the message
         /// waits up to one poll interval.
@@ -262,7 +262,7 @@ pub enum Outcome {
     /// Pauses the sink until an operator resumes it.
     Pause {
         /// A one-line explanation.
-        reason: String,
+        reason: Reason,
         /// Identifies this pause when resuming: 1 to 128 letters, digits, `_` or `-`. An id is
         /// generated if this is `None` or invalid.
         circuit: Option<String>,
@@ -273,7 +273,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// Returns [`Throttled`](Self::Throttled).
-    pub fn throttled(reason: impl Into<String>, retry_after: Option<Duration>) -> Self {
+    pub fn throttled(reason: impl Into<Reason>, retry_after: Option<Duration>) -> Self {
         Self::Throttled {
             reason: reason.into(),
             retry_after,
@@ -282,7 +282,7 @@ impl Outcome {
 
     /// Returns the outcome of a message whose filter, template or encoding has failed.
     pub(crate) fn unrenderable(row: &Row, reason: String) -> Self {
-        let reason = Fault::Configuration.error(reason);
+        let reason = Reason::unbuildable(reason);
         match row.event.payload().content_type() {
             // A rule that reads fields can never succeed on opaque bytes.
             Some(_) => Self::Reject(reason),
@@ -292,11 +292,11 @@ impl Outcome {
 
     /// Returns the outcome of a message whose address or headers the protocol does not allow.
     pub(crate) fn unsendable(reason: String) -> Self {
-        Self::Reject(Fault::Configuration.error(reason))
+        Self::Reject(Reason::unbuildable(reason))
     }
 
     /// Returns the failure reason, or `None` if the message was accepted.
-    pub(crate) fn error(&self) -> Option<&str> {
+    pub(crate) fn error(&self) -> Option<&Reason> {
         match self {
             Self::Delivered | Self::Unroutable => None,
             Self::Retry(reason)
@@ -314,12 +314,12 @@ pub enum BatchError {
     ///
     /// A [handler](crate::Builder::consume) can return this too, if a dependency is down.
     #[error("{0}")]
-    Unavailable(String),
+    Unavailable(Reason),
     /// The destination asks to slow down, whatever the messages are. No attempt is counted.
     #[error("{reason}")]
     Throttled {
         /// A one-line explanation.
-        reason: String,
+        reason: Reason,
         /// How long the partition waits, clamped to between 100 ms and 24 hours. If `None`, it
         /// backs off as for [`Unavailable`](Self::Unavailable).
         retry_after: Option<Duration>,
@@ -329,21 +329,21 @@ pub enum BatchError {
     ///
     /// No attempt is counted, unless one message keeps failing while others are delivered.
     #[error("{0}")]
-    Overloaded(String),
+    Overloaded(Reason),
     /// One of the messages may be the cause, so the batch is bisected.
     #[error("{0}")]
-    Failed(String),
+    Failed(Reason),
 }
 
 impl BatchError {
     /// Returns [`Unavailable`](Self::Unavailable) with the text of `error`.
     pub fn unavailable(error: impl Display) -> Self {
-        Self::Unavailable(error.to_string())
+        Self::Unavailable(error.to_string().into())
     }
 
     /// Returns [`Failed`](Self::Failed) with the text of `error`.
     pub fn failed(error: impl Display) -> Self {
-        Self::Failed(error.to_string())
+        Self::Failed(error.to_string().into())
     }
 }
 

@@ -61,7 +61,7 @@ pub(crate) use id::{StoredId, any_rows};
 pub(crate) use scan::RowClass;
 pub(crate) use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema, try_set_retention};
 pub(crate) use state::{
-    Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
+    Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error, sanitize_reason,
 };
 
 /// The maximum number of rows that a lookup returns for a subsequent update.

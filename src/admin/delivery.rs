@@ -7,8 +7,9 @@ use serde::Serialize;
 use super::{Date, preview::Rendered};
 use crate::{
     model::{
+        failure::ABANDONED,
         route::RouteId,
-        transition::{ABANDONED, PARKED, SkipCause, SkippedDelivery},
+        transition::{PARKED, SkipCause, SkippedDelivery},
     },
     store::{
         Attempt, DeadDelivery, PendingDelivery,
@@ -182,7 +183,7 @@ impl Delivery {
     }
 
     fn from_dead(dead: &DeadDelivery) -> Self {
-        let error = Some(dead.error.as_str());
+        let error = Some(&*dead.error);
         Self {
             dead_at: Some(dead.at),
             ..Self::new(&dead.route, DeliveryState::Dead, dead.attempt, error)

@@ -11,7 +11,6 @@ use crate::{
     model::{
         failure::{Fault, Streak},
         sink::IssueScope,
-        transition::{ABANDONED, PASSED_OVER},
     },
     registry::HealthIssue,
     store::inspect::{FailureStats, cause, merge_by_cause},
@@ -149,6 +148,7 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
             cause::of(&error)
         },
         error,
+        fault: None,
         is_dead: false,
         deliveries: sink.outstanding,
         was_attempted: false,
@@ -163,7 +163,7 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
 
 /// Judges a group by its error and its sink's `streak`, and never by the current time.
 fn likely_cause(reason: &FailureStats, streak: Streak) -> LikelyCause {
-    if let Some(fault) = Fault::of(&reason.error) {
+    if let Some(fault) = reason.fault {
         return fault.into();
     }
     let is_outage = streak.failures >= Streak::OUTAGE;
@@ -172,11 +172,7 @@ fn likely_cause(reason: &FailureStats, streak: Streak) -> LikelyCause {
     let is_isolated = streak.failures <= 1 || reason.deliveries > streak.failures.into();
     // A removed sink has no recorded results, which is no evidence that it never delivered.
     let has_only_failed = !streak.has_delivered && streak.failures > 0;
-    if reason.error == ABANDONED {
-        LikelyCause::Relay
-    } else if reason.error == PASSED_OVER {
-        LikelyCause::Row
-    } else if !reason.was_attempted {
+    if !reason.was_attempted {
         LikelyCause::Destination
     } else if streak.has_delivered && (predates_streak || is_isolated && !is_outage) {
         LikelyCause::Message
@@ -191,7 +187,8 @@ impl From<Fault> for LikelyCause {
     fn from(fault: Fault) -> Self {
         match fault {
             Fault::Configuration => Self::Configuration,
-            Fault::Row => Self::Row,
+            Fault::Row | Fault::PassedOver => Self::Row,
+            Fault::Abandoned => Self::Relay,
         }
     }
 }
@@ -228,13 +225,14 @@ fn merge_groups(mut groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::row::Date;
+    use crate::model::{failure::Reason, row::Date};
 
     fn reason(deliveries: u64, at: Option<(i64, i64)>) -> FailureStats {
         FailureStats {
             sink: "hook".into(),
             error: "400 Bad Request".into(),
             cause: "400 Bad Request".into(),
+            fault: None,
             is_dead: at.is_some(),
             deliveries,
             was_attempted: true,
@@ -278,17 +276,14 @@ mod tests {
     #[test]
     fn unsent_deliveries_are_judged_by_their_error() {
         for (error, was_attempted, expected) in [
-            ("429".to_owned(), false, LikelyCause::Destination),
-            (ABANDONED.to_owned(), false, LikelyCause::Relay),
-            (PASSED_OVER.to_owned(), false, LikelyCause::Row),
-            (
-                Fault::Configuration.error("url"),
-                true,
-                LikelyCause::Configuration,
-            ),
+            (Reason::from("429"), false, LikelyCause::Destination),
+            (Reason::abandoned(), false, LikelyCause::Relay),
+            (Reason::passed_over(), false, LikelyCause::Row),
+            (Reason::unbuildable("url"), true, LikelyCause::Configuration),
         ] {
             let reason = FailureStats {
-                error,
+                error: error.to_string(),
+                fault: error.fault,
                 was_attempted,
                 ..reason(9, None)
             };

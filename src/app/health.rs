@@ -182,7 +182,7 @@ fn conceal(instance: &mut Instance, privacy: Privacy) {
     for (scope, reason) in problems {
         *reason = match scope {
             IssueScope::Key => "keys are blocked, see `toa-outbox status`".into(),
-            _ => privacy.apply(mem::take(reason)),
+            _ => reason.with_text(privacy.apply(reason.to_string())),
         };
     }
 }

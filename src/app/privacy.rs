@@ -16,6 +16,7 @@ use crate::{
     },
     error::Result,
     health::{Observations, probe::Probe},
+    model::failure::Reason,
     store::inspect::{
         Filter, StateFilter,
         cause::{self, HTTP_STATUS_PREFIX},
@@ -162,6 +163,12 @@ fn mask_subject(subject: &str) -> String {
 impl Conceal for String {
     fn conceal(&mut self) {
         *self = mask_error(self);
+    }
+}
+
+impl Conceal for Reason {
+    fn conceal(&mut self) {
+        *self = self.with_text(mask_error(self));
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{DELIVERY_GOES_ON, RESUMES, Report, error, sink::reported, warning};
 use crate::{
     model::{
-        failure::Fault,
+        failure::Reason,
         issue::{Issue, IssueKind, Severity},
         lane::LANES,
         sink::IssueScope,
@@ -43,7 +43,7 @@ pub(crate) struct Instance {
 pub(crate) struct LocalSink {
     pub(crate) name: String,
     pub(crate) is_connected: bool,
-    pub(crate) problems: Vec<(IssueScope, String)>,
+    pub(crate) problems: Vec<(IssueScope, Reason)>,
 }
 
 impl Instance {
@@ -117,7 +117,7 @@ impl LocalSink {
         for (scope, reason) in &problems {
             report.add(Issue {
                 severity,
-                ..reported(&self.name, scope, reason, Fault::of(reason))
+                ..reported(&self.name, scope, reason, reason.fault)
             });
         }
     }

@@ -99,7 +99,7 @@ impl SinkStatus {
             let error = self.error.as_deref().unwrap_or("no error was recorded");
             let count = at_least(self.retrying, self.retrying_more);
             let failed = counted(count, "delivery failed and is", "deliveries failed and are");
-            report.add(self.issue(
+            let issue = self.issue(
                 IssueKind::Retrying,
                 format!("{failed} being retried: {error}"),
                 format!(
@@ -107,7 +107,11 @@ impl SinkStatus {
                     fix(self.fault),
                     retry_now(name)
                 ),
-            ));
+            );
+            report.add(Issue {
+                fault: self.fault,
+                ..issue
+            });
         }
         if self.abandoned > 0 {
             report.add(self.abandoned_issue());
@@ -453,7 +457,7 @@ fn paused(sink: &str, pause: &Pause) -> Issue {
 /// Returns the first step of a remedy.
 fn fix(fault: Option<Fault>) -> &'static str {
     match fault {
-        None => "fix the cause",
+        None | Some(Fault::Abandoned | Fault::PassedOver) => "fix the cause",
         Some(Fault::Configuration) => {
             "correct the template, filter or expression in the configuration, and restart the relay"
         }
@@ -558,6 +562,7 @@ pub(super) fn reported(
         ),
     };
     let mut issue = of_sink(sink, kind, reason.to_owned(), remedy);
+    issue.fault = fault;
     // Many labels have no consumer on purpose. If one is expected, `Unroutable` counts its losses.
     if kind == IssueKind::Dropping || *scope == IssueScope::Auxiliary {
         issue.severity = Severity::Note;

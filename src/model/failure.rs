@@ -1,38 +1,150 @@
 //! The evidence of why deliveries fail.
 
-use std::fmt::Display;
+use std::{
+    fmt::{self, Display},
+    ops::Deref,
+    sync::Arc,
+};
+
+use serde::{Serialize, Serializer};
 
 use super::row::Date;
 
-/// A failure that happens before a message is sent, and so says nothing about the destination.
+/// The error of a dead letter of an abandoned handler, if it was never attempted.
+pub(crate) const ABANDONED: &str = "no instance ran the handler for its grace period";
+
+/// Why the relay failed before it sent a message. This says nothing about the destination.
 ///
-/// Rows, cursors and health reports store an error as text. A fixed phrase in that text is the
-/// stored form of its fault, which only this type writes and reads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Rows, cursors and health reports store it in a `fault` field, next to the error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Fault {
     /// A template, filter or other expression fails on the event, or yields an unusable value.
     Configuration,
     /// The row cannot be decoded.
     Row,
+    /// No instance ran the handler.
+    Abandoned,
+    /// An ordered sink's cursor has left the delivery to the pump.
+    PassedOver,
 }
 
 impl Fault {
-    fn phrase(self) -> &'static str {
+    const ALL: [Self; 4] = [
+        Self::Configuration,
+        Self::Row,
+        Self::Abandoned,
+        Self::PassedOver,
+    ];
+
+    /// Returns the stored form.
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::Configuration => "cannot build the message: ",
-            Self::Row => "the row is unreadable: ",
+            Self::Configuration => "configuration",
+            Self::Row => "row",
+            Self::Abandoned => "abandoned",
+            Self::PassedOver => "passedOver",
         }
     }
 
-    /// Returns the error to store for `problem`.
-    pub(crate) fn error(self, problem: impl Display) -> String {
-        format!("{}{problem}", self.phrase())
+    /// Reads the stored form.
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|fault| fault.as_str() == name)
+    }
+}
+
+/// A one-line explanation of a failure. It is logged and stored, so it must not contain secrets.
+///
+/// It converts from a string, dereferences to one, and is cheap to clone.
+///
+/// ```
+/// use toa_outbox::{Outcome, Reason};
+///
+/// let reason = Reason::from("no such account");
+/// assert!(reason.contains("account"));
+/// let outcome = Outcome::Reject(reason);
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Reason {
+    text: Arc<str>,
+    /// Only the relay sets this, so no response of a destination can pass for a fault.
+    pub(crate) fault: Option<Fault>,
+}
+
+impl Reason {
+    pub(crate) fn new(text: impl Into<Arc<str>>, fault: Option<Fault>) -> Self {
+        Self {
+            text: text.into(),
+            fault,
+        }
     }
 
-    /// Returns the fault of a stored error, or of a text that quotes one.
-    pub(crate) fn of(error: &str) -> Option<Self> {
-        let mut all = [Self::Configuration, Self::Row].into_iter();
-        all.find(|fault| error.contains(fault.phrase()))
+    /// Returns the reason for a message that the configuration cannot produce.
+    pub(crate) fn unbuildable(problem: impl Display) -> Self {
+        let text = format!("cannot build the message: {problem}");
+        Self::new(text, Some(Fault::Configuration))
+    }
+
+    /// Returns the reason for a row that cannot be decoded.
+    pub(crate) fn unreadable(problem: impl Display) -> Self {
+        Self::new(
+            format!("the row is unreadable: {problem}"),
+            Some(Fault::Row),
+        )
+    }
+
+    /// Returns the reason for a delivery to an abandoned handler that was never attempted.
+    pub(crate) fn abandoned() -> Self {
+        Self::new(ABANDONED, Some(Fault::Abandoned))
+    }
+
+    /// Returns the reason for a delivery that an ordered sink's cursor has left to the pump. It
+    /// lasts only if the pump cannot read the row either.
+    pub(crate) fn passed_over() -> Self {
+        let text = "passed over in commit order, probably as unreadable";
+        Self::new(text, Some(Fault::PassedOver))
+    }
+
+    /// Returns the same failure in other words, such as with added context.
+    pub(crate) fn with_text(&self, text: impl Into<Arc<str>>) -> Self {
+        Self::new(text, self.fault)
+    }
+
+    /// Returns the stored form of the fault.
+    pub(crate) fn fault_name(&self) -> Option<&'static str> {
+        self.fault.map(Fault::as_str)
+    }
+}
+
+impl From<String> for Reason {
+    fn from(text: String) -> Self {
+        Self::new(text, None)
+    }
+}
+
+impl From<&str> for Reason {
+    fn from(text: &str) -> Self {
+        Self::new(text, None)
+    }
+}
+
+impl Deref for Reason {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.text
+    }
+}
+
+impl Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.text.fmt(f)
+    }
+}
+
+/// Serializes as its text.
+impl Serialize for Reason {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self)
     }
 }
 
@@ -78,5 +190,27 @@ impl Streak {
             failures: Self::OUTAGE.min(self.failures.saturating_add(later.failures)),
             since: self.since.or(later.since),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fault_does_not_depend_on_the_text() {
+        let own = Reason::unbuildable("no such field");
+        let response = Reason::from(format!("HTTP 500; response: {own}"));
+
+        assert_eq!(response.fault, None);
+        assert_eq!(own.with_text("masked").fault, Some(Fault::Configuration));
+    }
+
+    #[test]
+    fn stored_fault_is_read_back() {
+        for fault in Fault::ALL {
+            assert_eq!(Fault::parse(fault.as_str()), Some(fault));
+        }
+        assert_eq!(Fault::parse("unknown"), None);
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::row::Date;
+use super::{failure::Fault, row::Date};
 use crate::telemetry::log::Escaped;
 
 /// Something that an operator should know, and what to do about it.
@@ -25,6 +25,9 @@ pub struct Issue {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) partition: Option<String>,
     pub(crate) cause: String,
+    /// The fault of the failure that `cause` quotes.
+    #[serde(skip)]
+    pub(crate) fault: Option<Fault>,
     pub(crate) remedy: String,
     pub(crate) since: Option<Date>,
 }
@@ -198,6 +201,7 @@ impl Issue {
             outbox: None,
             partition: None,
             cause: cause.into(),
+            fault: None,
             remedy: remedy.into(),
             since: None,
         }

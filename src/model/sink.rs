@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::transition::PARKED;
+use super::{failure::Reason, transition::PARKED};
 
 /// A sink's ordering mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -53,12 +53,12 @@ pub(crate) fn is_part_of(partition: &str, destination: &str) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthIssue {
     pub(crate) scope: IssueScope,
-    pub(crate) reason: String,
+    pub(crate) reason: Reason,
 }
 
 impl HealthIssue {
     /// Creates an issue of the whole sink from a one-line explanation without secrets.
-    pub fn new(reason: impl Into<String>) -> Self {
+    pub fn new(reason: impl Into<Reason>) -> Self {
         Self {
             scope: IssueScope::Sink,
             reason: reason.into(),
@@ -68,7 +68,10 @@ impl HealthIssue {
     /// Creates the issue of a sink that goes on with its previous credentials.
     pub(crate) fn credentials(reason: String) -> Self {
         let scope = IssueScope::Credentials;
-        Self { scope, reason }
+        Self {
+            scope,
+            reason: reason.into(),
+        }
     }
 }
 

@@ -24,6 +24,7 @@ use std::{sync::Arc, time::Duration};
 use serde::{Serialize, Serializer};
 
 use super::{
+    failure::Reason,
     route::RouteId,
     row::{Date, RowRef},
 };
@@ -35,13 +36,6 @@ pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
 } else {
     Duration::from_secs(10)
 };
-
-/// The error of a dead letter of an abandoned handler, if it was never attempted.
-pub(crate) const ABANDONED: &str = "no instance ran the handler for its grace period";
-
-/// The error of a delivery that an ordered sink's cursor has left to the pump. It lasts only if the
-/// pump cannot read the row either.
-pub(crate) const PASSED_OVER: &str = "passed over in commit order, probably as unreadable";
 
 /// The next attempt time of a delivery that waits for an earlier row of its key. The owner of the
 /// key sends it in turn. For a sink that no longer has key order, it is due.
@@ -144,7 +138,7 @@ pub(crate) struct PendingDelivery {
     pub(crate) next_attempt_at: Option<i64>,
     #[serde(flatten)]
     pub(crate) attempt: Attempt,
-    pub(crate) error: Option<String>,
+    pub(crate) error: Option<Reason>,
 }
 
 fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, S::Error> {
@@ -159,7 +153,7 @@ pub(crate) struct DeadDelivery {
     pub(crate) route: RouteId,
     #[serde(flatten)]
     pub(crate) attempt: Attempt,
-    pub(crate) error: String,
+    pub(crate) error: Reason,
     /// When it was dead-lettered. Distinguishes successive dead letters on the same route.
     #[serde(rename = "deadAt")]
     pub(crate) at: Date,
@@ -245,11 +239,11 @@ pub(crate) enum DeliveryUpdate {
     Failed {
         attempt: Attempt,
         delay: Duration,
-        error: Arc<str>,
+        error: Reason,
     },
     Dead {
         attempt: Attempt,
-        error: Arc<str>,
+        error: Reason,
     },
     /// The broker confirmed the message, but no queue received it.
     Unroutable {
@@ -264,7 +258,7 @@ pub(crate) enum DeliveryUpdate {
     Postponed {
         attempt: Attempt,
         delay: Duration,
-        error: Arc<str>,
+        error: Reason,
     },
     /// The row waits for an earlier row of its key. Does not apply to a delivery that has failed or
     /// is a replay, because those keep their own schedule.

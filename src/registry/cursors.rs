@@ -30,7 +30,7 @@ use super::{HealthIssue, Registry, RegistrySnapshot, encode_pause, get_date, pau
 use crate::{
     error::Result,
     model::{
-        failure::Fault,
+        failure::{Fault, Reason},
         pause::Pause,
         route::RouteId,
         row::{Date, RowId, RowRef},
@@ -182,7 +182,7 @@ impl SinkCursor {
         cursor: &mut Cursor,
         row: &RowRef,
         count: u32,
-        reason: &str,
+        reason: &Reason,
     ) -> Result<bool> {
         let error = sanitize_error(reason);
         let previous = cursor
@@ -197,6 +197,7 @@ impl SinkCursor {
             "stamp": row.stamp.map(|it| it.0),
             "count": i64::from(count),
             "error": &*error,
+            "fault": reason.fault_name(),
             "since": since,
         };
         if cursor.failure.as_ref() == Some(&failure) {
@@ -487,7 +488,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         sink: sink.to_owned(),
         outbox: Some(outbox.to_owned()),
         scope,
-        fault: Fault::of(&reason),
+        fault: None,
         reason,
         since,
         reporters: Vec::new(),
@@ -497,7 +498,10 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         let error = failure.get_str("error").unwrap_or_default();
         let reason = format!("blocked by row {row}: {error}");
         let since = get_date(failure, "since");
-        Some(issue(IssueScope::Sink, reason, since))
+        Some(HealthIssue {
+            fault: failure.get_str("fault").ok().and_then(Fault::parse),
+            ..issue(IssueScope::Sink, reason, since)
+        })
     });
     let lost = OrderLoss::parse(document).and_then(|loss| {
         let reason = loss.describe(get_date(document, "now")?)?;

@@ -2,7 +2,7 @@
 //!
 //! An instance renews its report even while it has no issue, so a missing report is itself one.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
 
@@ -10,7 +10,12 @@ use super::{Registry, RegistrySnapshot, edit::set_optional, get_date, get_dateti
 use crate::{
     error::Result,
     lease::group::{instance_of, snapshot::MembershipSnapshot},
-    model::{failure::Fault, route::RouteId, row::Date, sink::IssueScope},
+    model::{
+        failure::{Fault, Reason},
+        route::RouteId,
+        row::Date,
+        sink::IssueScope,
+    },
     store::documents::Query,
 };
 
@@ -128,12 +133,12 @@ impl Registry {
         sink: &str,
         instance: &str,
         selector: Option<&RouteId>,
-        reasons: &[(IssueScope, Arc<str>)],
+        reasons: &[(IssueScope, Reason)],
     ) -> Result<()> {
         let operation = "recording sink health";
         let id = report_id(sink, instance);
-        let encode = |(scope, reason): &(IssueScope, Arc<str>)| {
-            bson::serialize_to_bson(&(scope, &**reason)).ok()
+        let encode = |(scope, reason): &(IssueScope, Reason)| {
+            bson::serialize_to_bson(&(scope, reason, reason.fault_name())).ok()
         };
         let reasons: Vec<Bson> = reasons.iter().filter_map(encode).collect();
         self.upsert(operation, &id, |report, now| {
@@ -196,11 +201,11 @@ fn parse_report(document: &Document) -> Option<((String, String), Vec<HealthIssu
         .ok()?
         .iter()
         .filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
-    let to_issue = |(scope, reason): (IssueScope, String)| HealthIssue {
+    let to_issue = |(scope, reason, fault): (IssueScope, String, Option<String>)| HealthIssue {
         sink: sink.to_owned(),
         outbox: scope.outbox().map(str::to_owned),
         scope,
-        fault: Fault::of(&reason),
+        fault: fault.as_deref().and_then(Fault::parse),
         reason,
         since: get_date(health, "since"),
         reporters: vec![instance.to_owned()],

@@ -25,7 +25,7 @@ impl Consumer {
         let name = message.full_name();
         let is_match = |(pattern, _): &&(String, Handler)| pattern::matches(pattern, &name);
         let Some((_, handler)) = self.handlers.iter().find(is_match) else {
-            return Ok(Outcome::Retry(format!("no handler for {name}")));
+            return Ok(Outcome::Retry(format!("no handler for {name}").into()));
         };
         let future = async { handler(message.clone()).await };
         let future = trace::in_trace(message.headers(), message.label(), message.row_id(), future);
@@ -38,7 +38,7 @@ impl Consumer {
         {
             return Err(BatchError::unavailable(error));
         }
-        Ok(Outcome::Retry(error.to_string()))
+        Ok(Outcome::Retry(error.to_string().into()))
     }
 }
 

@@ -37,7 +37,7 @@ use self::{
 use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
     error::{BoxError, Error},
-    model::{failure::Fault, sink::HealthIssue},
+    model::{failure::Reason, sink::HealthIssue},
     routing::{cloud_event::delivery_kind, encoding::Encoding, format::Format, message::Message},
 };
 
@@ -216,7 +216,7 @@ impl Http {
         let credentials = self.credentials.current();
         let request = || {
             self.request(batch, &credentials)
-                .map_err(|error| BatchError::Failed(Fault::Configuration.error(error)))
+                .map_err(|error| BatchError::Failed(Reason::unbuildable(error)))
         };
         let mut result = credentials.pooled.execute(request()?).await;
         // The server may have closed an idle connection just as the request was sent. The other
@@ -242,7 +242,7 @@ impl Http {
                 let address = self.address();
                 let status = response.status;
                 let reason = format!("{address} responded with {status} to outdated credentials");
-                return Err(BatchError::Unavailable(reason));
+                return Err(BatchError::Unavailable(reason.into()));
             }
         }
         let excerpt = if self.captures_response {
@@ -263,9 +263,9 @@ impl Http {
         // With TLS 1.3, a rejected client certificate is reported only after the handshake.
         if let Some(cause) = causes(error).find(|cause| cause.is::<rustls::Error>()) {
             let hint = "check the server's certificate and the `ca`, `cert` and `key` settings";
-            return BatchError::Unavailable(format!(
-                "cannot connect to {address}: {cause}; {hint}"
-            ));
+            return BatchError::Unavailable(
+                format!("cannot connect to {address}: {cause}; {hint}").into(),
+            );
         }
         // `error` itself contains the URL, and its first cause only names the phase.
         let skipped = usize::from(causes(error).count() > 1);
@@ -276,9 +276,9 @@ impl Http {
         details.dedup();
         let details = details.join(": ");
         if error.is_connect() {
-            BatchError::Unavailable(format!("cannot connect to {address}: {details}"))
+            BatchError::Unavailable(format!("cannot connect to {address}: {details}").into())
         } else {
-            BatchError::Failed(format!("no response from {address}: {details}"))
+            BatchError::Failed(format!("no response from {address}: {details}").into())
         }
     }
 }

@@ -29,7 +29,7 @@ use self::{
 use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
     error::Error,
-    model::{failure::Fault, sink::HealthIssue},
+    model::{failure::Reason, sink::HealthIssue},
     routing::{format::Format, message::Message},
     util::text::abbreviate,
 };
@@ -121,7 +121,7 @@ impl Nats {
         let mut requests = Vec::with_capacity(messages.len());
         for message in messages {
             let headers = self.envelope.headers(message, nonce);
-            let failed = |error| BatchError::Failed(Fault::Configuration.error(error));
+            let failed = |error| BatchError::Failed(Reason::unbuildable(error));
             requests.push((headers.map_err(failed)?, message.body.clone()));
         }
         let size = |(headers, body): &(_, Bytes)| capacity::size(subject, headers, body);
@@ -177,7 +177,7 @@ impl Sink for Nats {
         }
         let mut outcomes = ack::outcomes(subject, replies, self.capacities.is_denied())?;
         if let Some(reason) = outcomes.last().and_then(Outcome::error) {
-            outcomes.resize(batch.len(), Outcome::throttled(reason, None));
+            outcomes.resize(batch.len(), Outcome::throttled(reason.clone(), None));
         }
         Ok(outcomes)
     }

@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer};
 use super::{StoredId, evidence::UnconfirmedRow};
 use crate::{
     error::Result,
-    model::{backlog_limit::BacklogLimit, row::Date},
+    model::{backlog_limit::BacklogLimit, failure::Reason, row::Date},
 };
 
 /// The bounded counts of one outbox, for metrics, health, `status` and the backlog limit.
@@ -109,7 +109,7 @@ pub(crate) struct BacklogStats {
     pub(crate) failed: u64,
     /// `true` if the row limit was reached, so `failed` is a lower bound.
     pub(crate) failed_truncated: bool,
-    pub(crate) error: Option<String>,
+    pub(crate) error: Option<Reason>,
     pub(crate) oldest: Option<OldestRow>,
 }
 

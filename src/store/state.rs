@@ -3,8 +3,8 @@
 //! ```js
 //! { _id, lane, pending, notBefore, event,
 //!   published: false,  // without `deliveries`: outstanding on every registered route
-//!   deliveries: [{ sink, label, nextAttemptAt, replays, attempts, error }],  // still outstanding
-//!   dead: [{ sink, label, replays, attempts, error, at }],                   // dead letters
+//!   deliveries: [{ sink, label, nextAttemptAt, replays, attempts, error, fault }],  // outstanding
+//!   dead: [{ sink, label, replays, attempts, error, fault, at }],                   // dead letters
 //!   skipped: [{ sink, label, replays, reason, partition, at }],  // ended without being delivered
 //!   reopened: [{ sink, label, replays }],             // ever replayed, backfilled or reassigned
 //!   routed,            // fingerprints of the routes that were registered when it was routed
@@ -30,6 +30,7 @@ use std::sync::Arc;
 use bson::{RawBsonRef, RawDocument};
 
 use crate::model::{
+    failure::{Fault, Reason},
     route::RouteId,
     transition::{DeadDelivery, SkipCause, SkippedDelivery},
 };
@@ -72,6 +73,17 @@ impl RemainingRoutes {
 pub(crate) fn sanitize_error(reason: &str) -> Arc<str> {
     let line = reason.chars().map(|c| if c.is_control() { ' ' } else { c });
     line.take(MAX_ERROR_LEN).collect::<String>().trim().into()
+}
+
+/// Like [`sanitize_error`], and keeps the fault.
+pub(crate) fn sanitize_reason(reason: &Reason) -> Reason {
+    reason.with_text(sanitize_error(reason))
+}
+
+/// Reads the fields `error` and `fault`.
+pub(crate) fn parse_error(entry: &RawDocument) -> Option<Reason> {
+    let fault = entry.get_str("fault").ok().and_then(Fault::parse);
+    Some(Reason::new(entry.get_str("error").ok()?, fault))
 }
 
 /// Returns `false` if the row was routed without any of `routes`, and none was added later.
@@ -121,7 +133,7 @@ pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
         Some(DeadDelivery {
             route: parse_route(entry)?,
             attempt: parse_attempt(entry),
-            error: entry.get_str("error").unwrap_or_default().to_owned(),
+            error: parse_error(entry).unwrap_or_default(),
             at: entry.get_datetime("at").ok()?.into(),
         })
     };
@@ -177,7 +189,7 @@ fn parse_delivery(entry: &RawDocument) -> Option<PendingDelivery> {
         route: parse_route(entry)?,
         next_attempt_at: get_i64(entry, "nextAttemptAt"),
         attempt: parse_attempt(entry),
-        error: entry.get_str("error").ok().map(str::to_owned),
+        error: parse_error(entry),
     })
 }
 

@@ -113,6 +113,7 @@ CREATE TABLE IF NOT EXISTS outbox_deliveries (
     replays  bigint NOT NULL,
     attempts bigint NOT NULL,
     error    text,
+    fault    text,
     msg_key  text COLLATE "C",
     seq      bigint,
     -- The partition that dropped the message.

@@ -53,11 +53,11 @@ fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
         IssueKind::Unserved | IssueKind::Unregistered | IssueKind::Unresponsive => {
             health.is_stopped()
         }
-        _ => Fault::of(&issue.cause) == Some(Fault::Row),
+        _ => issue.fault == Some(Fault::Row),
     };
     let leads_to = |cause: &Issue, symptom: &Issue| match (&symptom.sink, cause.kind) {
         (_, IssueKind::NoRelay) => health.is_stopped(),
-        (_, IssueKind::UnreadableRows) if Fault::of(&symptom.cause) == Some(Fault::Row) => true,
+        (_, IssueKind::UnreadableRows) if symptom.fault == Some(Fault::Row) => true,
         (Some(sink), _) if symptom.kind == IssueKind::Lagging => {
             cause.may_delay_rows() && cause.affects(sink, symptom.outbox.as_deref())
         }
@@ -97,7 +97,7 @@ fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
     use IssueKind::*;
     let stats = &failure.reason;
     let is_paused = failure.likely_cause == LikelyCause::Paused;
-    if issue.kind == UnreadableRows || Fault::of(&issue.cause) == Some(Fault::Row) {
+    if issue.kind == UnreadableRows || issue.fault == Some(Fault::Row) {
         return failure.likely_cause == LikelyCause::Row;
     }
     issue.sink.as_ref() == Some(&stats.sink)

@@ -1,11 +1,12 @@
 //! The definition of every [`Transition`], as a pure function of a row's state and the time.
 
 use super::{
-    ABANDONED, Attempt, DeadDelivery, DeliveryUpdate, PARKED, PendingDelivery, REGISTRY_MAX_AGE,
+    Attempt, DeadDelivery, DeliveryUpdate, PARKED, PendingDelivery, REGISTRY_MAX_AGE,
     RegisteredRoutes, SkipCause, SkippedDelivery, Transition,
 };
 use crate::{
     model::{
+        failure::Reason,
         route::RouteId,
         row::{Date, EventKind},
     },
@@ -54,7 +55,7 @@ impl Transition<'_> {
             }
             Self::DeadLetterAbandoned { route, .. } => {
                 if let Some(entry) = row.take_delivery(route) {
-                    let error = entry.error.as_deref().unwrap_or(ABANDONED);
+                    let error = entry.error.unwrap_or_else(Reason::abandoned);
                     row.dead_letter(route, entry.attempt, error, now);
                 }
             }
@@ -278,14 +279,14 @@ impl RowState {
             DeliveryUpdate::Failed { delay, error, .. }
             | DeliveryUpdate::Postponed { delay, error, .. } => {
                 entry.next_attempt_at = Some(now.0 + millis(*delay));
-                entry.error = Some(error.to_string());
+                entry.error = Some(error.clone());
                 if matches!(update, DeliveryUpdate::Failed { .. }) {
                     entry.attempt = next;
                 }
             }
             DeliveryUpdate::Dead { error, .. } => {
                 self.take_delivery(route);
-                self.dead_letter(route, next, error, now);
+                self.dead_letter(route, next, error.clone(), now);
             }
             DeliveryUpdate::Unroutable { partition, .. } => {
                 self.skip_delivery(route, SkipCause::Unroutable, now);
@@ -307,9 +308,9 @@ impl RowState {
         }
     }
 
-    fn dead_letter(&mut self, route: &RouteId, attempt: Attempt, error: &str, at: Date) {
+    fn dead_letter(&mut self, route: &RouteId, attempt: Attempt, error: Reason, at: Date) {
         let route = route.clone();
-        let error = error.to_owned();
+
         self.dead.retain(|dead| dead.route != route);
         self.dead.push(DeadDelivery {
             route,

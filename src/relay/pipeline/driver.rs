@@ -37,7 +37,7 @@ use super::{limit::max_rows, stats::StatsCollector};
 use crate::{
     error::BoxError,
     model::{
-        failure::{Fault, Streak},
+        failure::{Reason, Streak},
         pause::{Pause, PauseState},
         rate_limit::SlidingWindow,
         row::Date,
@@ -164,7 +164,7 @@ pub(crate) enum BatchResult {
     Bisect,
     /// The only message was refused or timed out, for the given reason. It uses no attempt, because
     /// the destination may be overloaded or down.
-    Overloaded(String),
+    Overloaded(Reason),
     /// [`Driver::abort`] cancelled the batch. The destination may have received it.
     Aborted,
 }
@@ -521,7 +521,7 @@ impl Driver {
 
         if self.limits.routes_by_content {
             // Counting an attempt keeps its retries apart from messages with other content.
-            Outcome::Retry(reason)
+            Outcome::Retry(reason.into())
         } else {
             Outcome::throttled(reason, None)
         }
@@ -551,15 +551,15 @@ impl Driver {
     }
 
     /// Returns why `message` has to wait, if the cause is a failure.
-    pub(crate) fn last_error(&self, message: &Message) -> Option<String> {
+    pub(crate) fn last_error(&self, message: &Message) -> Option<Reason> {
         self.read_partition(message, |partition| {
             let error = partition.last_error(message, Instant::now());
-            error.map(str::to_owned)
+            error.cloned()
         })
     }
 
     /// Opens the breaker of the event of `message`, for an outage that the caller has detected.
-    pub(crate) fn report_outage(&self, message: &Message, reason: &str) {
+    pub(crate) fn report_outage(&self, message: &Message, reason: &Reason) {
         let (mut state, name) = (lock(&self.state), message.partition());
         let partition = state.partitions.entry(name);
         if partition.failing_event(message).is_none() {
@@ -654,13 +654,18 @@ impl Driver {
         let is_throttled = |outcome: &&Outcome| matches!(outcome, Outcome::Throttled { .. });
         let refusal = match result {
             Ok(outcomes) => outcomes.iter().find(is_throttled).and_then(Outcome::error),
-            Err(BatchError::Overloaded(reason)) if size == 1 => Some(&**reason),
+            Err(BatchError::Overloaded(reason)) if size == 1 => Some(reason),
             Err(_) => None,
         };
         if let Some(reason) = refusal {
             state.log_throttle.log_similar(reason, |count| {
                 let sink = self.name();
-                tracing::warn!(sink, reason, count, "message refused, retrying later");
+                tracing::warn!(
+                    sink,
+                    reason = &**reason,
+                    count,
+                    "message refused, retrying later"
+                );
             });
         }
     }
@@ -854,7 +859,7 @@ impl Slot<'_> {
         let is_timeout = result.is_none();
         let mut result = result.unwrap_or_else(|| {
             let reason = format!("timed out after {}", format_duration(driver.timeout));
-            Err(BatchError::Overloaded(reason))
+            Err(BatchError::Overloaded(reason.into()))
         });
         let outcomes = result.as_deref_mut().unwrap_or_default();
         ended.kept = driver.keep_unroutable(state, batch, outcomes);
@@ -865,7 +870,7 @@ impl Slot<'_> {
             let sink = driver.name();
             let reason = error.to_string();
             tracing::debug!(sink, reason, "mixed batch failed, splitting it");
-            return Err(BatchError::Failed(reason));
+            return Err(BatchError::Failed(reason.into()));
         }
 
         let partition = state.partitions.entry(name);
@@ -893,7 +898,7 @@ impl Slot<'_> {
             state.log_throttle.log_similar(reason, |count| {
                 tracing::warn!(
                     sink,
-                    reason,
+                    reason = &**reason,
                     messages,
                     batch_size,
                     count,
@@ -909,7 +914,7 @@ impl Slot<'_> {
             match outcome {
                 Outcome::Delivered | Outcome::Unroutable => state.streak = Streak::DELIVERED,
                 Outcome::Retry(reason) | Outcome::Reject(reason) => {
-                    if message.attempt == 1 && !message.is_replay() && Fault::of(reason).is_none() {
+                    if message.attempt == 1 && !message.is_replay() && reason.fault.is_none() {
                         state.streak = state.streak.then(Streak::failed(Date::now()));
                     }
                 }
@@ -918,7 +923,11 @@ impl Slot<'_> {
                     reason,
                     circuit,
                     retry_after,
-                } => driver.pause(Pause::new(circuit.clone(), reason.clone(), *retry_after)),
+                } => driver.pause(Pause::new(
+                    circuit.clone(),
+                    reason.to_string(),
+                    *retry_after,
+                )),
             }
         }
 

@@ -16,6 +16,7 @@ use crate::{
     lease::Lease,
     model::{
         entity_fields::EntityFields,
+        failure::Reason,
         row::Row,
         sink::{HealthIssue, IssueScope},
     },
@@ -57,7 +58,7 @@ pub(crate) fn load(
     lease: &Lease,
     routes: &Routes,
     now: i64,
-) -> Result<Loaded<Sendable>, String> {
+) -> Result<Loaded<Sendable>, Reason> {
     let mut attempts = Attempts::default();
     let mut error = None;
     match remaining {
@@ -72,7 +73,7 @@ pub(crate) fn load(
                     continue;
                 };
 
-                error = delivery.error.as_deref().or(error);
+                error = delivery.error.as_ref().or(error);
                 // Without an error, the time comes from the writer's clock and does not matter.
                 if delivery.error.is_none() || delivery.next_attempt_at.is_none_or(|at| at <= now) {
                     attempts.add_stored(route, delivery);
@@ -82,8 +83,9 @@ pub(crate) fn load(
     }
 
     if attempts.routes.is_empty() {
-        let reason = error.unwrap_or("its deliveries are malformed");
-        return Err(format!("row {}: {reason}", row.id));
+        let malformed = Reason::from("its deliveries are malformed");
+        let reason = error.unwrap_or(&malformed);
+        return Err(reason.with_text(format!("row {}: {reason}", row.id)));
     }
 
     Ok(Loaded {
@@ -142,13 +144,15 @@ impl Sequencer {
     pub(crate) fn health_issues(&self) -> Vec<HealthIssue> {
         let outbox = &self.outbox;
         let keys = lock(&self.keys);
-        let mut reasons: Vec<String> = keys
+        let mut reasons: Vec<Reason> = keys
             .blocked()
             .take(MAX_REPORTED_KEYS)
-            .map(|(key, reason)| format!("key {key:?} in {outbox} is blocked by {reason}"))
+            .map(|(key, reason)| {
+                reason.with_text(format!("key {key:?} in {outbox} is blocked by {reason}"))
+            })
             .collect();
         if keys.blocked().len() > MAX_REPORTED_KEYS {
-            reasons.push(format!("more keys in {outbox} are blocked"));
+            reasons.push(format!("more keys in {outbox} are blocked").into());
         }
         let issues = reasons.into_iter().map(|reason| HealthIssue {
             scope: IssueScope::Key,
@@ -162,7 +166,8 @@ impl Sequencer {
                 "rows of {outbox} have a key but no sequence number, and are delivered in no \
                  order; open the outbox as ordered in every writer or, in SQL, run \
                  `toa-outbox init --ordered`"
-            ),
+            )
+            .into(),
         });
 
         issues.chain(unnumbered).collect()

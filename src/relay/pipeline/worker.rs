@@ -26,11 +26,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{driver::Driver, limit::InFlightLimit, sequencer::Sequencer, stats::StatsCollector};
 use crate::{
     health::instance::LocalSink,
-    model::sink::{IssueScope, Order},
+    model::{
+        failure::Reason,
+        sink::{IssueScope, Order},
+    },
     routing::format::Renderer,
     settings::Settings,
     sink::{DynSink, options::SinkOptions},
-    store::sanitize_error,
+    store::sanitize_reason,
     telemetry::log::LogThrottle,
     util::{clock::sleep_until_opt, lock::lock},
 };
@@ -56,7 +59,7 @@ pub(crate) struct Worker {
     /// One per outbox if the sink has key order. They report its blocked keys.
     sequencers: Mutex<Vec<Weak<Sequencer>>>,
     /// Why its ordered streams are blocked. Other processes learn that from the cursors.
-    blockages: Mutex<Vec<Weak<str>>>,
+    blockages: Mutex<Vec<Weak<Reason>>>,
     log_throttle: Mutex<LogThrottle>,
 }
 
@@ -133,7 +136,7 @@ impl Worker {
         Some(sequencer)
     }
 
-    pub(crate) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
+    pub(crate) fn health_issues(&self) -> Vec<(IssueScope, Reason)> {
         let sequencers = lock(&self.sequencers).clone();
         let key_issues = sequencers
             .iter()
@@ -144,7 +147,7 @@ impl Worker {
             .health_issues()
             .into_iter()
             .chain(key_issues)
-            .map(|issue| (issue.scope, sanitize_error(&issue.reason)))
+            .map(|issue| (issue.scope, sanitize_reason(&issue.reason)))
             .collect()
     }
 
@@ -153,21 +156,20 @@ impl Worker {
         let blockages = lock(&self.blockages).clone();
         let blocked = blockages
             .iter()
-            .filter_map(|reason| Some((IssueScope::Sink, reason.upgrade()?)));
+            .filter_map(Weak::upgrade)
+            .map(|reason| (IssueScope::Sink, Reason::clone(&reason)));
         let issues = self.health_issues().into_iter().chain(blocked);
 
         LocalSink {
             name: self.name.to_string(),
             is_connected: self.driver.is_ready(),
-            problems: issues
-                .map(|(scope, reason)| (scope, reason.to_string()))
-                .collect(),
+            problems: issues.collect(),
         }
     }
 
-    /// Reports that an ordered stream is blocked, until the returned text is dropped.
-    pub(crate) fn report_blockage(&self, reason: &str) -> Arc<str> {
-        let reason = sanitize_error(reason);
+    /// Reports that an ordered stream is blocked, until the returned value is dropped.
+    pub(crate) fn report_blockage(&self, reason: &Reason) -> Arc<Reason> {
+        let reason = Arc::new(sanitize_reason(reason));
         let mut blockages = lock(&self.blockages);
         blockages.retain(|blockage| blockage.strong_count() > 0);
         blockages.push(Arc::downgrade(&reason));

@@ -325,12 +325,12 @@ impl Sent {
             Some(Written::Refused) if self.len == 1 => {
                 let reason = format!("row {row}: the database rejects its update; discard the row");
                 // Blocks on the previous number, or every poll of the row would send it again.
-                keys.block(self.key, number - 1, reason);
+                keys.block(self.key, number - 1, reason.into());
             }
             // The row is still due, so a lookup would send it again at once. The pump paces that.
             None if self.is_waiting => {
                 let reason = format!("row {row}: its destination is backing off");
-                keys.keep_blocked(self.key, number, reason);
+                keys.keep_blocked(self.key, number, reason.into());
             }
             // The lookup tells which row is outstanding, and whether it is due again.
             Some(Written::Outstanding | Written::Refused) | None => keys.failed(self.key),

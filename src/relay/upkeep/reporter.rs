@@ -13,7 +13,7 @@ use crate::{
     operations::Operations,
     registry::{ISSUE_TTL, cache::RegistryCache},
     relay::pipeline::worker::Worker,
-    store::sanitize_error,
+    store::sanitize_reason,
     util::clock::ticker,
 };
 
@@ -88,7 +88,7 @@ impl Reporter {
             tick.tick().await;
             let mut issues = worker.health_issues();
             let failures = self.operations.failures_of(sink).into_iter();
-            issues.extend(failures.map(|(scope, cause)| (scope, sanitize_error(&cause))));
+            issues.extend(failures.map(|(scope, cause)| (scope, sanitize_reason(&cause.into()))));
             if issues == stored && Instant::now() < renew_at {
                 continue;
             }

@@ -97,7 +97,9 @@ impl Shared {
             Some(connection) => {
                 let _in_use = connection.in_use.lock().await;
                 let own = connection.session(&session.node).await.map_err(|error| {
-                    BatchError::Unavailable(format!("cannot open a separate connection: {error}"))
+                    BatchError::Unavailable(
+                        format!("cannot open a separate connection: {error}").into(),
+                    )
                 })?;
                 self.publish(&own, addressing, batch).await
             }
@@ -115,30 +117,32 @@ impl Shared {
             Err(PublishError::Missing(reason) | PublishError::ChannelClosed(reason))
                 if is_mixed =>
             {
-                return Err(BatchError::Failed(reason));
+                return Err(BatchError::Failed(reason.into()));
             }
             Err(PublishError::Missing(mut reason)) => {
                 lock(&self.exchanges).remove(exchange);
                 if batch[0].has_had_consumer {
                     reason += &format!("; {}", restoration_hint("SINK", exchange));
                 }
-                return Err(BatchError::Unavailable(reason));
+                return Err(BatchError::Unavailable(reason.into()));
             }
-            Err(PublishError::Unavailable(reason)) => return Err(BatchError::Unavailable(reason)),
-            Err(PublishError::Invalid(reason)) => return Err(BatchError::Failed(reason)),
+            Err(PublishError::Unavailable(reason)) => {
+                return Err(BatchError::Unavailable(reason.into()));
+            }
+            Err(PublishError::Invalid(reason)) => return Err(BatchError::Failed(reason.into())),
             Err(PublishError::ChannelClosed(reason)) if batch.len() == 1 => {
-                return Ok(vec![Outcome::Reject(reason)]);
+                return Ok(vec![Outcome::Reject(reason.into())]);
             }
             // Bisecting can close the connection too: lapin confirms a channel's closure ahead of
             // frames that it still has queued, and the broker answers those with a `CHANNEL_ERROR`.
             Err(PublishError::ChannelClosed(reason)) => {
                 self.isolation.isolate(exchange);
-                return Err(BatchError::Failed(reason));
+                return Err(BatchError::Failed(reason.into()));
             }
             Err(PublishError::ConnectionClosed(reason)) => {
                 self.isolation.isolate(exchange);
                 if isolated.is_some() {
-                    return Err(BatchError::Failed(reason));
+                    return Err(BatchError::Failed(reason.into()));
                 }
                 reason
             }
@@ -150,7 +154,7 @@ impl Shared {
             session.abort();
             self.monitor.wait_until_replaced(&session).await;
         }
-        Err(BatchError::Unavailable(reason))
+        Err(BatchError::Unavailable(reason.into()))
     }
 
     /// Publishes the batch in order on a dedicated channel, and waits for all confirms.
@@ -177,7 +181,8 @@ impl Shared {
             Ok(args) => args,
             Err(outcome) if batch.len() == 1 => return Ok(vec![outcome]),
             Err(outcome) => {
-                return Err(PublishError::Invalid(outcome.error().unwrap_or("").into()));
+                let reason = outcome.error().map(ToString::to_string);
+                return Err(PublishError::Invalid(reason.unwrap_or_default()));
             }
         };
         let _permit = session

@@ -51,7 +51,7 @@ impl Unrouted {
         let state = lock(&self.0);
         let issues = state.issues.iter().map(|(exchange, reason)| HealthIssue {
             scope: IssueScope::Dropping(exchange.clone()),
-            reason: format!("exchange {exchange}: {reason}, its messages are dropped"),
+            reason: format!("exchange {exchange}: {reason}, its messages are dropped").into(),
         });
         issues.collect()
     }

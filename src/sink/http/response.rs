@@ -113,7 +113,7 @@ impl Response {
             Ok(Dispositions::Each(each)) => (self.status_outcome(excerpt), each),
             // The body may have been meant as a refusal, so do not trust the 2xx.
             Err(reason) if self.status.is_success() => {
-                return Err(BatchError::Failed(format!("{reason}{excerpt}")));
+                return Err(BatchError::Failed(format!("{reason}{excerpt}").into()));
             }
             Err(_) => (self.status_outcome(excerpt), HashMap::new()),
         };
@@ -156,9 +156,12 @@ impl Response {
     ) -> Result<Vec<Outcome>, BatchError> {
         let outcomes = self.classify(batch, excerpt)?;
         if self.status == StatusCode::GONE && matches!(outcomes[..], [Outcome::Pause { .. }]) {
-            return Ok(vec![Outcome::Reject(format!(
-                "the destination returned HTTP 410; the URL of this message is gone{excerpt}"
-            ))]);
+            return Ok(vec![Outcome::Reject(
+                format!(
+                    "the destination returned HTTP 410; the URL of this message is gone{excerpt}"
+                )
+                .into(),
+            )]);
         }
         Ok(outcomes)
     }
@@ -233,24 +236,24 @@ impl Response {
         let reason = |hint: &str| format!("the destination returned HTTP {status}{hint}{excerpt}");
         match status {
             410 => Ok(Outcome::Pause {
-                reason: reason("; the endpoint is gone, check the URL and resume the sink"),
+                reason: reason("; the endpoint is gone, check the URL and resume the sink").into(),
                 circuit: None,
                 retry_after: delay,
             }),
             429 | 503 if delay.is_some() => {
                 Ok(Outcome::throttled(reason(long_delay_hint(delay)), delay))
             }
-            429 | 502..=504 => Err(BatchError::Overloaded(reason(""))),
+            429 | 502..=504 => Err(BatchError::Overloaded(reason("").into())),
             // One message can trigger a firewall rule, name an unknown entity or slow the upload.
-            403 | 404 | 408 => Ok(Outcome::Retry(reason(status_hint(status)))),
+            403 | 404 | 408 => Ok(Outcome::Retry(reason(status_hint(status)).into())),
             // These usually come from a deploy or a misconfiguration, not from the message.
             ..=399 | 401..=408 | 414 | 421 | 423 | 425 | 426 | 499 => {
                 Ok(Outcome::throttled(reason(status_hint(status)), None))
             }
-            400..=499 => Ok(Outcome::Reject(reason(
-                "; the message was rejected, see the destination's logs",
-            ))),
-            500.. => Ok(Outcome::Retry(reason(""))),
+            400..=499 => Ok(Outcome::Reject(
+                reason("; the message was rejected, see the destination's logs").into(),
+            )),
+            500.. => Ok(Outcome::Retry(reason("").into())),
         }
     }
 
@@ -304,13 +307,13 @@ impl Disposition {
         };
         match self.disposition {
             DispositionKind::Accepted | DispositionKind::Duplicate => Outcome::Delivered,
-            DispositionKind::Rejected => Outcome::Reject(reason("rejected", "")),
-            DispositionKind::Retry if delay.is_none() => Outcome::Retry(reason("retry", "")),
+            DispositionKind::Rejected => Outcome::Reject(reason("rejected", "").into()),
+            DispositionKind::Retry if delay.is_none() => Outcome::Retry(reason("retry", "").into()),
             DispositionKind::Retry => {
                 Outcome::throttled(reason("retry", long_delay_hint(delay)), delay)
             }
             DispositionKind::Paused => Outcome::Pause {
-                reason: reason("paused", ""),
+                reason: reason("paused", "").into(),
                 circuit: self.circuit.filter(|id| is_valid_circuit(id)),
                 retry_after: delay,
             },

@@ -139,7 +139,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             // The stall of one Kafka partition is no outage of its topic.
             let is_outage = is_ordered || batch[0].partition() != batch[0].destination();
             if is_outage && pending.is_empty() && outcomes.iter().all(Option::is_none) {
-                return Err(BatchError::Unavailable(reason));
+                return Err(BatchError::Unavailable(reason.into()));
             }
             rest = Outcome::throttled(reason, None);
         }
@@ -214,7 +214,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             match report {
                 Ok(()) => outcomes[record.index] = Some(Outcome::Delivered),
                 Err(code) if is_refusal(code) && is_exclusive => {
-                    outcomes[record.index] = Some(Outcome::Reject(rejection(record, code)));
+                    outcomes[record.index] = Some(Outcome::Reject(rejection(record, code).into()));
                     is_blocked = is_ordered;
                     rejected_runs.insert(record.message);
                 }
@@ -229,7 +229,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             }
             let (reason, is_outage) = explain(kafka, message, code);
             if is_outage && outcomes.iter().all(Option::is_none) {
-                return Err(BatchError::Unavailable(reason));
+                return Err(BatchError::Unavailable(reason.into()));
             }
             rest = Outcome::throttled(reason, None);
         }

@@ -251,7 +251,7 @@ impl Monitor {
         ];
         issues.extend(reasons.into_iter().flatten().map(|reason| HealthIssue {
             scope: IssueScope::Throughput,
-            reason: reason.to_owned(),
+            reason: reason.to_owned().into(),
         }));
         issues
     }

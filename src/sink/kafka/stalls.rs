@@ -278,7 +278,7 @@ impl Stalls {
             stalls.map(move |(&id, stall)| {
                 let name = partition_name(topic, id);
                 HealthIssue {
-                    reason: format!("{name}: {}", stall.reason(topic, id)),
+                    reason: format!("{name}: {}", stall.reason(topic, id)).into(),
                     scope: IssueScope::Partition(name),
                 }
             })

@@ -52,11 +52,11 @@ impl Ack {
         let reason = format!("stream {stream} refused the message: {description} ({code})");
         match code {
             // The body or the headers are too large.
-            10054 | 10097 => Ok(Outcome::Reject(format!(
-                "{reason}; raise the limit for {subject}"
-            ))),
+            10054 | 10097 => Ok(Outcome::Reject(
+                format!("{reason}; raise the limit for {subject}").into(),
+            )),
             // A file stores no record above 32 MiB. NATS 2.10 says "message to large".
-            10077 if description.ends_with(" large") => Ok(Outcome::Reject(reason)),
+            10077 if description.ends_with(" large") => Ok(Outcome::Reject(reason.into())),
             10002 | 10077 if are_limits_denied => Ok(Outcome::throttled(
                 format!("{reason}; to reject messages that can never fit, {DENIED_REMEDY}"),
                 None,
@@ -66,7 +66,7 @@ impl Ack {
             10002 | 10023 | 10077 | 10158 | 10167 | 0 => Ok(Outcome::throttled(reason, None)),
             // The stream has no leader, is not the expected one, is sealed or is offline.
             10008 | 10060 | 10109 | 10118 => Err(reason),
-            _ => Ok(Outcome::Retry(reason)),
+            _ => Ok(Outcome::Retry(reason.into())),
         }
     }
 }
@@ -79,13 +79,13 @@ pub(super) fn outcomes(
 ) -> Result<Vec<Outcome>, BatchError> {
     let classify = |reply: Result<Ack, NoReply>| match reply {
         Ok(ack) => ack.outcome(subject, are_limits_denied),
-        Err(NoReply::Oversized(reason)) => Ok(Outcome::Reject(reason)),
+        Err(NoReply::Oversized(reason)) => Ok(Outcome::Reject(reason.into())),
         Err(error @ NoReply::UnknownLimits(_)) => Err(format!(
             "{error}; check that the cluster and the stream have a leader"
         )),
-        Err(error @ NoReply::TooLarge(_)) => Ok(Outcome::Reject(format!(
-            "cannot publish to {subject}: {error}; raise the limit"
-        ))),
+        Err(error @ NoReply::TooLarge(_)) => Ok(Outcome::Reject(
+            format!("cannot publish to {subject}: {error}; raise the limit").into(),
+        )),
         Err(error @ NoReply::Withheld) => Ok(Outcome::throttled(error.to_string(), None)),
         Err(NoReply::NoResponders) => {
             Err("no stream covers the subject, or it has no leader; create or repair it".into())

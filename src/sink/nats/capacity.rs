@@ -155,7 +155,7 @@ impl Capacities {
     pub(super) fn health_issue(&self) -> Option<HealthIssue> {
         self.is_denied().then(|| HealthIssue {
             scope: IssueScope::Limits,
-            reason: format!("{DENIED}; the user may not publish to $JS.API.STREAM.LIST"),
+            reason: format!("{DENIED}; the user may not publish to $JS.API.STREAM.LIST").into(),
         })
     }
 

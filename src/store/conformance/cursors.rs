@@ -26,7 +26,7 @@ async fn new_owner_fences_the_previous_one() {
     let mut delayed = first.clone();
     assert!(
         store
-            .record_failure(&mut first, row, 3, "$503")
+            .record_failure(&mut first, row, 3, &"$503".into())
             .await
             .unwrap()
     );

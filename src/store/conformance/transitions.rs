@@ -8,6 +8,7 @@ use test_support::seeds;
 use super::*;
 use crate::{
     model::{
+        failure::{Fault, Reason},
         row::{EventKind, Row},
         transition::{DeadDelivery, PendingDelivery, UpdateGroup, apply::RowState},
     },
@@ -50,7 +51,12 @@ fn random_update(rng: &mut StdRng) -> DeliveryUpdate {
         replays: pick(rng, &[0, 0, 0, 1]),
         attempts: pick(rng, &[0, 0, 1, 2]),
     };
-    let error = pick(rng, &["503", "$error '\\\" 🫖"]).into();
+    let text = pick(rng, &["503", "$error '\\\" 🫖"]);
+    let error = if text == "503" {
+        Reason::from(text)
+    } else {
+        Reason::new(text, Some(Fault::Configuration))
+    };
     let delay = Duration::from_secs(pick(rng, &[0, 3600]));
     match rng.random_range(0..9) {
         0 | 1 => DeliveryUpdate::Failed {
@@ -66,7 +72,7 @@ fn random_update(rng: &mut StdRng) -> DeliveryUpdate {
         3 | 4 => DeliveryUpdate::Dead { attempt, error },
         5 => DeliveryUpdate::Unroutable {
             attempt,
-            partition: error,
+            partition: text.into(),
         },
         6 => DeliveryUpdate::Parked,
         7 => DeliveryUpdate::Filtered { attempt },
@@ -610,7 +616,11 @@ async fn groups_may_exceed_the_size_of_a_command() {
     assert!(store.complete(&groups, &registry(&["a"])).await.unwrap());
 
     for (row, state) in Model::load(store, &ids).await.0 {
-        assert!(state.dead[0].error == error(&row), "{}", row.to_ref());
+        assert!(
+            state.dead[0].error == error(&row).into(),
+            "{}",
+            row.to_ref()
+        );
     }
 }
 

@@ -5,7 +5,10 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use serde::{Serialize, Serializer};
 
 use super::cause;
-use crate::{error::Result, model::row::Date};
+use crate::{
+    error::Result,
+    model::{failure::Fault, row::Date},
+};
 
 /// The maximum number of groups per outbox and state.
 const MAX_GROUPS: usize = 100;
@@ -22,6 +25,8 @@ pub(crate) struct FailureStats {
     pub(crate) error: String,
     /// See [`cause::of`]. As [`Filter::reason`](super::Filter::reason), it selects the group.
     pub(crate) cause: String,
+    #[serde(skip)]
+    pub(crate) fault: Option<Fault>,
     #[serde(rename = "state", serialize_with = "serialize_state")]
     pub(crate) is_dead: bool,
     pub(crate) deliveries: u64,
@@ -46,6 +51,7 @@ impl FailureStats {
         if self.error != other.error {
             self.error.clone_from(&self.cause);
         }
+        self.fault = self.fault.or(other.fault);
         self.deliveries += other.deliveries;
         self.was_attempted |= other.was_attempted;
         let room = MAX_LABELS.saturating_sub(self.labels.len());

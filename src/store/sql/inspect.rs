@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    model::{route::RouteId, row::Date, transition::PARKED},
+    model::{failure::Fault, route::RouteId, row::Date, transition::PARKED},
     store::{
         ReadLimit, StoredId, any_rows,
         inspect::{
@@ -79,8 +79,11 @@ impl Inspector for Table {
         let mut seen = HashSet::new();
         for (is_dead, scan) in scans {
             let sql = format!(
-                "SELECT sink, error, attempts, dead_at, {name}, {id}, due FROM ({}) {} WHERE error IS NOT NULL",
-                scan.select("sink, error, attempts, dead_at, due, row_id", max_rows),
+                "SELECT sink, error, attempts, dead_at, {name}, {id}, due, fault FROM ({}) {} WHERE error IS NOT NULL",
+                scan.select(
+                    "sink, error, attempts, dead_at, due, fault, row_id",
+                    max_rows
+                ),
                 self.deliveries(),
             );
             for record in self
@@ -100,6 +103,7 @@ impl Inspector for Table {
                 failures.push(FailureStats {
                     sink: text(0),
                     cause: cause::of(&error),
+                    fault: record.text(7).and_then(Fault::parse),
                     error,
                     is_dead,
                     deliveries: 1,

@@ -301,7 +301,7 @@ impl Simulation {
             return None;
         }
         let number = self.attempts.fetch_add(1, Relaxed);
-        let error: Arc<str> = number.to_string().into();
+        let error = number.to_string().into();
         let mut history = self.history.lock().unwrap();
         history.started.insert(number, Instant::now());
         match rng.random_range(0.0..1.0) {

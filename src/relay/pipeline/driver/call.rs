@@ -53,7 +53,7 @@ fn validate(batch: &[Message], mut outcomes: Vec<Outcome>) -> Result<Vec<Outcome
         let actual = plural(outcomes.len(), "outcome");
         let expected = plural(batch.len(), "message");
         let reason = format!("the sink returned {actual} for {expected}");
-        return Err(BatchError::Failed(reason));
+        return Err(BatchError::Failed(reason.into()));
     }
     for outcome in &mut outcomes {
         if let Outcome::Throttled { retry_after, .. } = outcome {

@@ -17,7 +17,7 @@ use std::{
 use tokio::time::Instant;
 
 use super::breaker::Breaker;
-use crate::routing::message::Message;
+use crate::{model::failure::Reason, routing::message::Message};
 
 /// How many distinct recent messages the failure rate covers, at least and at most.
 const MIN_SAMPLES: usize = 5;
@@ -52,7 +52,7 @@ pub(super) struct Event {
     pub(super) name: String,
     pub(super) breaker: Breaker,
     /// Why the breaker last opened.
-    pub(super) reason: String,
+    pub(super) reason: Reason,
     /// Whether it opened for lack of a consumer. A new message is then still sent: that costs no
     /// more than postponing it, and the destination may route it by its content.
     pub(super) admits_new: bool,
@@ -98,7 +98,7 @@ impl Events {
         entry.or_insert_with(|| Event {
             name: message.full_name(),
             breaker: Breaker::new(self.max_backoff),
-            reason: String::new(),
+            reason: Reason::default(),
             admits_new: false,
             samples: VecDeque::new(),
             failures: 0,

@@ -26,6 +26,7 @@ use super::{
     suspects::{Cause, Suspects},
 };
 use crate::{
+    model::failure::Reason,
     routing::message::Message,
     sink::{BatchError, Limits, Outcome},
 };
@@ -63,7 +64,7 @@ pub(super) struct Partition {
     /// Whether it has its own metrics and log messages.
     pub(super) has_metrics: bool,
     /// Why messages are waiting, and when that stops being reported.
-    issue: Option<(String, Instant)>,
+    issue: Option<(Reason, Instant)>,
 }
 
 /// Identifies a batch in flight.
@@ -314,7 +315,7 @@ impl Partition {
     /// Opens the partition's breaker for `retry_after`, or else for the next backoff.
     pub(super) fn open(
         &mut self,
-        reason: &str,
+        reason: &Reason,
         retry_after: Option<Duration>,
         now: Instant,
     ) -> Signal {
@@ -323,14 +324,19 @@ impl Partition {
         self.set_issue(reason, now + retry_in);
 
         Signal::Opened {
-            reason: reason.to_owned(),
+            reason: reason.to_string(),
             event: None,
             retry_in,
         }
     }
 
     /// Opens the breaker of the event of `message`.
-    pub(super) fn open_event(&mut self, message: &Message, reason: &str, now: Instant) -> Signal {
+    pub(super) fn open_event(
+        &mut self,
+        message: &Message,
+        reason: &Reason,
+        now: Instant,
+    ) -> Signal {
         let was_closed = self.events.entry(message).breaker.is_closed();
         let retry_in = self.events.open(message, self.is_down, now);
         self.is_down |= was_closed;
@@ -344,7 +350,7 @@ impl Partition {
         event.admits_new = false;
         reason.clone_into(&mut event.reason);
         Signal::Opened {
-            reason: reason.to_owned(),
+            reason: reason.to_string(),
             event: Some(event.name.clone()),
             retry_in,
         }
@@ -597,27 +603,27 @@ impl Partition {
     }
 
     /// Reports `reason` as the cause of waiting messages, which are not retried before `retry_at`.
-    pub(super) fn set_issue(&mut self, reason: &str, retry_at: Instant) {
-        self.issue = Some((reason.to_owned(), retry_at + ISSUE_TTL));
+    pub(super) fn set_issue(&mut self, reason: &Reason, retry_at: Instant) {
+        self.issue = Some((reason.clone(), retry_at + ISSUE_TTL));
     }
 
     /// Returns why messages are waiting, if they all may be.
-    pub(super) fn issue(&self, now: Instant) -> Option<&str> {
+    pub(super) fn issue(&self, now: Instant) -> Option<&Reason> {
         let (reason, expires_at) = self.issue.as_ref()?;
         (self.breaker.open_until(now).is_some() || now < *expires_at).then_some(reason)
     }
 
     /// Returns the names of the failing events, each with the reason.
-    pub(super) fn event_issues(&self, now: Instant) -> impl Iterator<Item = (&str, &str)> {
+    pub(super) fn event_issues(&self, now: Instant) -> impl Iterator<Item = (&str, &Reason)> {
         self.events.failing().filter_map(move |event| {
             let expires_at = event.breaker.outage()?.probe_at + ISSUE_TTL;
-            (now < expires_at).then_some((&*event.name, &*event.reason))
+            (now < expires_at).then_some((&*event.name, &event.reason))
         })
     }
 
     /// Returns why `message` has to wait, if the cause is a failure.
-    pub(super) fn last_error(&self, message: &Message, now: Instant) -> Option<&str> {
-        let of_event = self.events.holding(message).map(|event| &*event.reason);
+    pub(super) fn last_error(&self, message: &Message, now: Instant) -> Option<&Reason> {
+        let of_event = self.events.holding(message).map(|event| &event.reason);
         of_event.or(self.issue(now))
     }
 }

@@ -123,14 +123,14 @@ impl Partitions {
         let omitted = failing.len().saturating_sub(MAX_ISSUES);
         let issues = failing.iter().take(MAX_ISSUES).enumerate();
         let issues = issues.map(|(index, &(name, reason))| match name {
-            WHOLE_SINK => HealthIssue::new(reason),
+            WHOLE_SINK => HealthIssue::new(reason.clone()),
             _ => HealthIssue {
                 scope: IssueScope::Partition(name.to_owned()),
-                reason: if omitted > 0 && index + 1 == MAX_ISSUES {
+                reason: reason.with_text(if omitted > 0 && index + 1 == MAX_ISSUES {
                     format!("{name} and {}: {reason}", plural(omitted, "other"))
                 } else {
                     format!("{name}: {reason}")
-                },
+                }),
             },
         });
         issues.collect()
@@ -149,7 +149,9 @@ mod tests {
         let mut partitions = Partitions::new("sink", Limits::default(), second, second);
         let busy = partitions.entry("busy");
         busy.begin(&message("a", "{}"), 1, Default::default(), now);
-        partitions.entry("failing").open("refused", None, now);
+        partitions
+            .entry("failing")
+            .open(&"refused".into(), None, now);
         for index in 0..MAX_PARTITIONS * 3 {
             partitions.entry(&index.to_string());
             assert!(partitions.by_name.len() <= MAX_PARTITIONS);
@@ -166,10 +168,13 @@ mod tests {
         for index in 0..MAX_ISSUES + 5 {
             partitions
                 .entry(&format!("t{index:03}"))
-                .set_issue("missing", now);
+                .set_issue(&"missing".into(), now);
         }
         let issues = partitions.issues(now);
         assert_eq!(issues.len(), MAX_ISSUES);
-        assert_eq!(issues[MAX_ISSUES - 1].reason, "t099 and 5 others: missing");
+        assert_eq!(
+            &*issues[MAX_ISSUES - 1].reason,
+            "t099 and 5 others: missing"
+        );
     }
 }

@@ -34,12 +34,12 @@ impl Spans {
         for (index, span) in self.0.drain(..) {
             let (outcome, reason) = match result {
                 Ok(outcomes) => (name(&outcomes[index]), outcomes[index].error()),
-                Err(BatchError::Unavailable(reason)) => ("unavailable", Some(&**reason)),
-                Err(BatchError::Throttled { reason, .. }) => ("throttled", Some(&**reason)),
-                Err(BatchError::Overloaded(reason)) => ("overloaded", Some(&**reason)),
-                Err(BatchError::Failed(reason)) => ("failed", Some(&**reason)),
+                Err(BatchError::Unavailable(reason)) => ("unavailable", Some(reason)),
+                Err(BatchError::Throttled { reason, .. }) => ("throttled", Some(reason)),
+                Err(BatchError::Overloaded(reason)) => ("overloaded", Some(reason)),
+                Err(BatchError::Failed(reason)) => ("failed", Some(reason)),
             };
-            end(span, outcome, reason);
+            end(span, outcome, reason.map(|reason| &**reason));
         }
     }
 }

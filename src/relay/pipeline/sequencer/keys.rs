@@ -17,7 +17,10 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    model::row::{RowRef, Sequence},
+    model::{
+        failure::Reason,
+        row::{RowRef, Sequence},
+    },
     relay::pipeline::limit::WAIT_REFILL,
 };
 
@@ -102,7 +105,7 @@ struct ActiveKey<T> {
 struct BlockedKey {
     lane: u8,
     number: i64,
-    reason: String,
+    reason: Reason,
 }
 
 pub(crate) struct Loaded<T> {
@@ -131,7 +134,7 @@ pub(crate) enum Found<T> {
         has_more: bool,
     },
     /// The first outstanding row cannot be sent now.
-    Blocked { number: i64, reason: String },
+    Blocked { number: i64, reason: Reason },
     /// The lookup ended before it reached the key.
     Unreached,
 }
@@ -548,7 +551,7 @@ impl<T> Keys<T> {
     }
 
     /// Forgets the key until the row with `number` is offered again.
-    pub(crate) fn block(&mut self, name: Arc<str>, number: i64, reason: String) {
+    pub(crate) fn block(&mut self, name: Arc<str>, number: i64, reason: Reason) {
         let Some(ActiveKey { lane, polled, .. }) = self.forget(&name) else {
             return;
         };
@@ -567,7 +570,7 @@ impl<T> Keys<T> {
     }
 
     /// Like [`block`](Self::block), but keeps the reason if the key is blocked already.
-    pub(crate) fn keep_blocked(&mut self, name: Arc<str>, number: i64, reason: String) {
+    pub(crate) fn keep_blocked(&mut self, name: Arc<str>, number: i64, reason: Reason) {
         let known = self.blocked.get(&name).map(|head| head.reason.clone());
         self.block(name, number, known.unwrap_or(reason));
     }
@@ -626,9 +629,9 @@ impl<T> Keys<T> {
     }
 
     /// Returns the blocked keys in sorted order, each with the reason.
-    pub(crate) fn blocked(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
+    pub(crate) fn blocked(&self) -> impl ExactSizeIterator<Item = (&str, &Reason)> {
         self.blocked
             .iter()
-            .map(|(key, blocked)| (&**key, &*blocked.reason))
+            .map(|(key, blocked)| (&**key, &blocked.reason))
     }
 }

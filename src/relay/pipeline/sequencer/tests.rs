@@ -230,7 +230,10 @@ impl Simulation {
         if let Some(&(number, State::BackingOff)) = outstanding.first() {
             let number = number as i64;
             let reason = String::new();
-            return Found::Blocked { number, reason };
+            return Found::Blocked {
+                number,
+                reason: reason.into(),
+            };
         }
         let rows = outstanding
             .iter()

@@ -21,7 +21,7 @@ use crate::{
         routes::{Rendering, RouteSet, Routes},
     },
     sink::Outcome,
-    store::{Attempt, DeliveryUpdate, sanitize_error},
+    store::{Attempt, DeliveryUpdate, sanitize_error, sanitize_reason},
     telemetry::{
         command::CliCommand,
         log::Escaped,
@@ -157,13 +157,13 @@ impl SinkHandle {
             Outcome::Delivered | Outcome::Unroutable => {}
             // Debug level, because the driver logs outages and pauses.
             Outcome::Throttled { reason, .. } | Outcome::Pause { reason, .. } => {
-                tracing::debug!(%row, sink, label, reason, "delivery deferred");
+                tracing::debug!(%row, sink, label, reason = &**reason, "delivery deferred");
             }
             Outcome::Retry(reason) | Outcome::Reject(reason) => {
                 let mut log_throttle = lock(&worker.log_throttle);
                 log_throttle.log_similar(&format!("{label}: {reason}"), |count| {
                     tracing::warn!(
-                        %row, sink, label, reason, count,
+                        %row, sink, label, reason = &**reason, count,
                         "message delivery failed"
                     );
                 });
@@ -246,14 +246,14 @@ fn to_update(
             return retry_after.map(|delay| DeliveryUpdate::Postponed {
                 attempt,
                 delay,
-                error: sanitize_error(reason),
+                error: sanitize_reason(reason),
             });
         }
         Outcome::Retry(reason) => (reason, policy.after_failure(attempt.attempts + 1)),
         Outcome::Reject(reason) => (reason, policy.after_rejection(attempt.attempts + 1)),
     };
 
-    let error = sanitize_error(reason);
+    let error = sanitize_reason(reason);
     Some(match decision {
         RetryDecision::Retry(delay) => DeliveryUpdate::Failed {
             attempt,

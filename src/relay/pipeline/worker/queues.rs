@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::job::{Jobs, Reply, Run};
 use crate::{
+    model::failure::Reason,
     relay::pipeline::driver::{BatchResult, Blocked, Driver, Group, Load, MIN_BACKOFF, Slot},
     routing::message::Message,
     sink::Outcome,
@@ -184,7 +185,7 @@ impl<'a> Queues<'a> {
     /// Returns all queued messages to the outbox.
     pub(super) fn clear(&mut self) {
         for (_, mut queue) in mem::take(&mut self.by_partition).into_values().flatten() {
-            queue.defer(&mut self.jobs, LEASE_EXPIRED, None);
+            queue.defer(&mut self.jobs, LEASE_EXPIRED.into(), None);
         }
     }
 
@@ -416,7 +417,7 @@ impl Queue {
                         return Some(until);
                     }
                     Fallback::Postpone(reason) => self.postpone(driver, jobs, reason),
-                    Fallback::GiveUp => self.defer(jobs, UNAVAILABLE, None),
+                    Fallback::GiveUp => self.defer(jobs, UNAVAILABLE.into(), None),
                 },
             }
         }
@@ -488,7 +489,7 @@ impl Queue {
         if let Some(Entry { message, .. }) = self.entries.front() {
             let reason = driver.last_error(message);
             let delay = driver.deferral(message);
-            self.defer(jobs, reason.as_deref().unwrap_or(default_reason), delay);
+            self.defer(jobs, reason.unwrap_or_else(|| default_reason.into()), delay);
         }
     }
 
@@ -544,7 +545,7 @@ impl Queue {
     }
 
     /// Returns all messages to the outbox. Only the first of each run gets an outcome.
-    fn defer(&mut self, jobs: &mut Jobs, reason: &str, delay: Option<Duration>) {
+    fn defer(&mut self, jobs: &mut Jobs, reason: Reason, delay: Option<Duration>) {
         let outcome = Outcome::throttled(reason, delay);
         for entry in self.entries.drain(..) {
             match delay {
@@ -562,6 +563,6 @@ impl Queue {
             .drain(..)
             .partition(|entry| entry.message.deadline.is_valid());
         self.entries = valid;
-        Self::from(expired).defer(jobs, LEASE_EXPIRED, None);
+        Self::from(expired).defer(jobs, LEASE_EXPIRED.into(), None);
     }
 }

@@ -9,8 +9,8 @@ use super::{Owner, StopReason, check_saved, item::Item};
 use crate::{
     error::Result,
     model::{
+        failure::Reason,
         row::{RowId, RowRef},
-        transition::PASSED_OVER,
     },
     registry::cursors::Cursor,
     relay::pipeline::{completion::Completion, in_flight::OrderedGuard},
@@ -182,7 +182,7 @@ impl Owner<'_> {
         let update = DeliveryUpdate::Postponed {
             attempt: Attempt::default(),
             delay: Duration::ZERO,
-            error: PASSED_OVER.into(),
+            error: Reason::passed_over(),
         };
         let completions = outstanding
             .iter()

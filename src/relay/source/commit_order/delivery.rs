@@ -21,7 +21,10 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::row::{Date, RowRef, now_millis},
+    model::{
+        failure::Reason,
+        row::{Date, RowRef, now_millis},
+    },
     registry::cursors::Cursor,
     relay::pipeline::driver::BatchResult,
     routing::message::Message,
@@ -59,7 +62,7 @@ struct Stall {
     /// When to read the row again. No later than `retry_at`.
     reload_at: Instant,
     /// Keeps the stall in the health report of this instance.
-    blockage: Option<Arc<str>>,
+    blockage: Option<Arc<Reason>>,
 }
 
 impl Stall {
@@ -415,7 +418,7 @@ impl<'a> DeliveryLoop<'a> {
     }
 
     /// Retries the head after `delay`. Logs the reason and stores it in the cursor for operators.
-    async fn block(&mut self, delay: Duration, reason: &str) -> Result<(), StopReason> {
+    async fn block(&mut self, delay: Duration, reason: &Reason) -> Result<(), StopReason> {
         let stream = self.owner.stream;
         let now = Instant::now();
         self.write_checkpoint().await?;
@@ -428,14 +431,19 @@ impl<'a> DeliveryLoop<'a> {
         let failures = stall.policy.failures;
         let outbox = stream.dispatcher.store.name();
         let blockage = format!("ordered delivery from {outbox} is blocked by row {row}: {reason}");
-        stall.blockage = Some(stream.sink.worker.report_blockage(&blockage));
+        stall.blockage = Some(
+            stream
+                .sink
+                .worker
+                .report_blockage(&reason.with_text(blockage)),
+        );
         self.log_throttle.log(&format!("{row}: {reason}"), |_| {
             tracing::warn!(
                 outbox = stream.dispatcher.store.name(),
                 sink = stream.driver().name(),
                 %row,
                 failures,
-                reason,
+                reason = &**reason,
                 "ordered delivery is blocked on a row, later rows are waiting"
             );
         });

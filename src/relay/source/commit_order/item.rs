@@ -4,7 +4,7 @@ use bson::Bson;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
-    model::row::RowRef,
+    model::{failure::Reason, row::RowRef},
     relay::pipeline::{
         completion::{Completion, EventKey},
         in_flight::Attempts,
@@ -35,7 +35,7 @@ pub(super) struct Item {
     /// The partition of each route whose message was unroutable.
     pub(super) partitions: Vec<(RouteSet, String)>,
     /// Why the row can be neither delivered nor dead-lettered.
-    pub(super) blocked: Option<String>,
+    pub(super) blocked: Option<Reason>,
     /// In Unix milliseconds.
     pub(super) created_at: Option<i64>,
     /// When the row was last known to exist and not to be discarded.

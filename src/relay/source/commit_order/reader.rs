@@ -12,7 +12,7 @@ use tokio::{
 use super::{CommitOrderDelivery, StopReason, item::Item};
 use crate::{
     error::Result,
-    model::failure::Fault,
+    model::failure::Reason,
     registry::cursors::Cursor,
     relay::pipeline::{completion::EventKey, in_flight::Attempts, worker::RENDER_SLICE},
     sink::Outcome,
@@ -104,7 +104,7 @@ impl CommitOrderDelivery {
             }
             Err(malformed) => {
                 metrics.malformed.increment(1);
-                item.blocked = Some(Fault::Row.error(&malformed.problem));
+                item.blocked = Some(Reason::unreadable(&malformed.problem));
                 return item;
             }
         };
@@ -131,7 +131,7 @@ impl CommitOrderDelivery {
         for (route, error) in rendered.failed {
             let label = &*self.routes().list[route].id.label;
             let reason = format!("label {}: {error}", item.event_name().unwrap_or(label));
-            let reason = Fault::Configuration.error(reason);
+            let reason = Reason::unbuildable(reason);
             if dead_letters {
                 item.results.push((route, first, Outcome::Reject(reason)));
             } else {

@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 use crate::{
     error::Result,
     lease::Lease,
-    model::{failure::Fault, row::Sequence},
+    model::{failure::Reason, row::Sequence},
     relay::pipeline::{
         dispatcher::Dispatcher,
         sendable::Sendable,
@@ -73,8 +73,8 @@ impl Lookup {
                     }
                     Err(malformed) => {
                         dispatcher.report_malformed(malformed);
-                        let problem = Fault::Row.error(&malformed.problem);
-                        Err(row_problem(&malformed.id, &problem))
+                        let problem = Reason::unreadable(&malformed.problem);
+                        Err(problem.with_text(row_problem(&malformed.id, &problem)))
                     }
                 };
                 match loaded {

@@ -15,6 +15,7 @@ use crate::{
             expr::{array_or_empty, filter_array},
             rows::update::distinct_deliveries,
         },
+        state::parse_error,
     },
 };
 
@@ -54,7 +55,7 @@ fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
         doc! { "$project": { field: distinct_deliveries(failed), "event.name": 1 } },
         doc! { "$unwind": list },
         doc! { "$group": {
-            "_id": { "sink": path("sink"), "error": path("error") },
+            "_id": { "sink": path("sink"), "error": path("error"), "fault": path("fault") },
             "deliveries": { "$sum": 1_i64 },
             "attempts": { "$max": path("attempts") },
             "labels": { "$addToSet": { "label": path("label"), "name": "$event.name" } },
@@ -71,7 +72,7 @@ impl FailureStats {
     fn from_raw(group: &RawDocument, is_dead: bool) -> Option<Self> {
         let key = group.get_document("_id").ok()?;
         let sink = key.get_str("sink").ok()?;
-        let error = key.get_str("error").ok()?;
+        let error = parse_error(key)?;
         let labels = group
             .get_array("labels")
             .ok()?
@@ -90,8 +91,9 @@ impl FailureStats {
         let get_date = |field| group.get_datetime(field).ok().map(Date::from);
         Some(Self {
             sink: sink.to_owned(),
-            error: error.to_owned(),
-            cause: cause::of(error),
+            error: error.to_string(),
+            cause: cause::of(&error),
+            fault: error.fault,
             is_dead,
             deliveries: codec::get_i64(group, "deliveries")?.unsigned_abs(),
             was_attempted: codec::get_i64(group, "attempts").is_some_and(|attempts| attempts > 0),

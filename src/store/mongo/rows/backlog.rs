@@ -35,7 +35,7 @@ use crate::{
             expr::{filter_array, has_type, map_array, matches_sink},
             schema::ddl,
         },
-        state::LISTS,
+        state::{LISTS, parse_error},
     },
     util::clock::millis,
 };
@@ -432,7 +432,7 @@ fn read_stats(totals: &RawDocument, max: u64) -> BacklogStats {
         toa_rows,
         failed,
         failed_truncated: failed > 0 && rows >= max,
-        error: totals.get_str("error").ok().map(str::to_owned),
+        error: totals.get_document("failure").ok().and_then(parse_error),
         oldest: first.and_then(|first| OldestRow::from_row(first, "id", now)),
     }
 }
@@ -454,9 +454,10 @@ fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
         let earliest = doc! { "$min": map_array(&entries, entry_due_at) };
         due_at = doc! { "$max": [earliest, due_at] };
         let failed = filter_array(entries, &doc! { "$gt": ["$$this.attempts", 0] });
+        let failure = doc! { "error": "$$this.error", "fault": "$$this.fault" };
         group.extend(doc! {
             "failed": { "$sum": { "$size": distinct_deliveries(failed.clone()) } },
-            "error": { "$max": { "$max": map_array(failed, "$$this.error") } },
+            "failure": { "$max": { "$max": map_array(failed, failure) } },
         });
     }
     let due_at = doc! { "$cond": [is_toa_managed, NEVER, due_at] };

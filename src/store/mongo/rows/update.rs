@@ -13,11 +13,12 @@ use mongodb::options::UpdateModifications;
 
 use crate::{
     model::{
+        failure::{ABANDONED, Fault, Reason},
         route::RouteId,
         row::{EventKind, RowRef},
         transition::{
-            ABANDONED, Attempt, DeadDelivery, DeliveryUpdate, PARKED, REGISTRY_MAX_AGE,
-            RegisteredRoute, RegisteredRoutes, SkipCause, Transition, UpdateGroup,
+            Attempt, DeadDelivery, DeliveryUpdate, PARKED, REGISTRY_MAX_AGE, RegisteredRoute,
+            RegisteredRoutes, SkipCause, Transition, UpdateGroup,
         },
     },
     store::{
@@ -278,6 +279,7 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             let fields = doc! {
                 "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
                 "error": { "$ifNull": ["$$this.error", ABANDONED] },
+                "fault": { "$cond": ["$$this.error", "$$this.fault", Fault::Abandoned.as_str()] },
             };
             let change = move_entries("deliveries", "dead", &matches_route(route), fields);
             (Some(registry), vec![change])
@@ -407,7 +409,7 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
                 delay,
                 error,
             } => {
-                let fields = doc! { "nextAttemptAt": now_plus(*delay), "error": literal(error) };
+                let fields = with_error(doc! { "nextAttemptAt": now_plus(*delay) }, error);
                 changes.push(update_deliveries(&is_current(attempt), &fields));
             }
             DeliveryUpdate::Failed {
@@ -415,15 +417,12 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
                 delay,
                 error,
             } => {
-                let fields = doc! {
-                    "nextAttemptAt": now_plus(*delay),
-                    "attempts": next(attempt),
-                    "error": literal(error),
-                };
+                let fields = doc! { "nextAttemptAt": now_plus(*delay), "attempts": next(attempt) };
+                let fields = with_error(fields, error);
                 changes.push(update_deliveries(&is_current(attempt), &fields));
             }
             DeliveryUpdate::Dead { attempt, error } => {
-                let fields = doc! { "attempts": next(attempt), "error": literal(error) };
+                let fields = with_error(doc! { "attempts": next(attempt) }, error);
                 let is_current = is_current(attempt);
                 changes.push(move_entries("deliveries", "dead", &is_current, fields));
             }
@@ -448,6 +447,18 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
         });
     }
     changes
+}
+
+/// Adds `error` and its fault to the new `fields` of an entry.
+fn with_error(mut fields: Document, error: &Reason) -> Document {
+    // `$mergeObjects` cannot remove a field, so the fault of an earlier error becomes null.
+    let no_fault = || doc! { "$cond": ["$$this.fault", null, "$$REMOVE"] }.into();
+    fields.insert("error", literal(error));
+    fields.insert(
+        "fault",
+        error.fault_name().map_or_else(no_fault, Bson::from),
+    );
+    fields
 }
 
 /// Adds an unscheduled delivery, unless the route is outstanding, dead or of the wrong kind. It is

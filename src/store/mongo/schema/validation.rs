@@ -132,8 +132,10 @@ fn states() -> [(&'static str, Document); 5] {
         entry.extend(doc! { "sink": "amqp", "label": "created", "replays": 0_i64 });
         vec![entry]
     };
-    let retry = list(doc! { "nextAttemptAt": now_millis(), "attempts": 1_i64, "error": "failed" });
-    let dead = list(doc! { "attempts": 1_i64, "error": "failed", "at": now });
+    let retry = list(
+        doc! { "nextAttemptAt": now_millis(), "attempts": 1_i64, "error": "failed", "fault": "row" },
+    );
+    let dead = list(doc! { "attempts": 1_i64, "error": "failed", "fault": "row", "at": now });
     let skipped = list(doc! { "reason": SkipCause::Discarded.as_str(), "at": now });
     let mut states = [
         ("delivered", doc! { "published": true, "publishedAt": now }),

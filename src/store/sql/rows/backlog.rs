@@ -11,7 +11,11 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{backlog_limit::BacklogLimit, row::Date},
+    model::{
+        backlog_limit::BacklogLimit,
+        failure::{Fault, Reason},
+        row::Date,
+    },
     store::{
         BATCH_SIZE, StoredId,
         backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter, ranges_between},
@@ -106,8 +110,8 @@ impl Table {
         Ok((rows, bytes))
     }
 
-    /// Returns the row id, due time, error and label of the first `max` outstanding deliveries of
-    /// `sink`, among the labels that compare to `label` as `operator` says.
+    /// Returns the row id, due time, error, label and fault of the first `max` outstanding deliveries
+    /// of `sink`, among the labels that compare to `label` as `operator` says.
     async fn list_outstanding(
         &self,
         sink: &str,
@@ -120,7 +124,7 @@ impl Table {
         // A replay has been due only since it was requested, however old its row is.
         let sql = format!(
             "SELECT row_id, CASE WHEN replays > 0 AND attempts = 0 THEN due ELSE {} END, \
-             CASE WHEN attempts > 0 THEN error END, label FROM {source} WHERE due IS NOT NULL \
+             CASE WHEN attempts > 0 THEN error END, label, fault FROM {source} WHERE due IS NOT NULL \
              AND sink = {} AND label {operator} {} AND {} ORDER BY label, due, row_id LIMIT {}",
             self.lookup("pending", "TRUE"),
             params.bind(sink),
@@ -157,8 +161,13 @@ impl Backlog for Table {
                 candidates.extend(records.iter().map(|it| (it.int(1), it.int(0))));
                 let failures = records.iter().filter(|it| it.text(2).is_some());
                 failed.extend(failures.map(|it| it.int(0)));
-                let errors = records.iter().filter_map(|it| it.text(2));
-                stats.error = stats.error.max(errors.max().map(text::decode));
+                let errors = records
+                    .iter()
+                    .filter_map(|record| Some((record.text(2)?, record.text(4))));
+                let error = errors.max().map(|(error, fault)| {
+                    Reason::new(text::decode(error), fault.and_then(Fault::parse))
+                });
+                stats.error = stats.error.max(error);
             }
             let ids: HashSet<i64> = candidates.iter().map(|(_, id)| *id).collect();
             stats.rows = max.min(ids.len() as u64);

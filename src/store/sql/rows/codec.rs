@@ -8,6 +8,7 @@ use super::copied;
 use crate::{
     model::{
         canonical,
+        failure::Reason,
         lane::LANES,
         payload::Payload,
         raw_event::RawEvent,
@@ -356,13 +357,14 @@ pub(super) fn encode_state(
 /// Copies the unknown fields of the `stored` entries that are still in `list`, and the skipped
 /// entries that are not `known`, because their reason is new.
 fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &[Bson]) {
-    const FIELDS: [&str; 9] = [
+    const FIELDS: [&str; 10] = [
         "sink",
         "label",
         "replays",
         "nextAttemptAt",
         "attempts",
         "error",
+        "fault",
         "at",
         "reason",
         "partition",
@@ -395,12 +397,21 @@ fn encode_delivery(row: &RowState) -> Document {
     };
     let deliveries = row.deliveries.iter().flatten().map(|it| {
         let attempts = Some(it.attempt.attempts).filter(|&attempts| attempts > 0);
-        let fields =
-            doc! { "nextAttemptAt": it.next_attempt_at, "attempts": attempts, "error": &it.error };
+        let fields = doc! {
+            "nextAttemptAt": it.next_attempt_at,
+            "attempts": attempts,
+            "error": it.error.as_deref(),
+            "fault": it.error.as_ref().and_then(Reason::fault_name),
+        };
         entry(&it.route, it.attempt.replays, fields)
     });
     let dead = row.dead.iter().map(|it| {
-        let fields = doc! { "attempts": it.attempt.attempts, "error": &it.error, "at": it.at };
+        let fields = doc! {
+            "attempts": it.attempt.attempts,
+            "error": &*it.error,
+            "fault": it.error.fault_name(),
+            "at": it.at,
+        };
         entry(&it.route, it.attempt.replays, fields)
     });
     let skipped = row.skipped.iter().map(|it| {

@@ -21,6 +21,7 @@ use super::{
 use crate::{
     error::Result,
     model::{
+        failure::Reason,
         route::RouteId,
         row::RowRef,
         transition::{Attempt, apply::RowState},
@@ -56,13 +57,14 @@ struct Entry<'a> {
     key: Option<&'a str>,
     seq: Option<i64>,
     unroutable: Option<String>,
+    fault: Option<&'a str>,
 }
 
 impl<'a> Entry<'a> {
     /// Returns the entries of the row in `record`, if its state is `row`.
     fn derive(record: &'a Record, row: &'a RowState) -> Vec<Self> {
         let entry =
-            |route: &'a RouteId, attempt: Attempt, error: Option<&'a str>, due: Option<i64>| {
+            |route: &'a RouteId, attempt: Attempt, error: Option<&'a Reason>, due: Option<i64>| {
                 let is_in_sequence =
                     due.is_some() && attempt.replays == 0 && row.not_before.is_none();
                 let sequence = record.text(column::KEY).zip(record.int_opt(column::SEQ));
@@ -75,10 +77,11 @@ impl<'a> Entry<'a> {
                     dead_at: dead.map(|it| it.at.0),
                     replays: attempt.replays.into(),
                     attempts: attempt.attempts.into(),
-                    error: error.map(text::encode),
+                    error: error.map(|error| text::encode(error)),
                     key,
                     seq,
                     unroutable: None,
+                    fault: error.and_then(Reason::fault_name),
                 }
             };
         let outstanding = row.deliveries.as_deref().unwrap_or_default();
@@ -89,7 +92,7 @@ impl<'a> Entry<'a> {
             .filter(|dead| outstanding.iter().all(|it| it.route != dead.route));
         let outstanding = outstanding.iter().map(|it| {
             let due = it.next_attempt_at.map_or(UNSCHEDULED, |at| at.max(0));
-            entry(&it.route, it.attempt, it.error.as_deref(), Some(due))
+            entry(&it.route, it.attempt, it.error.as_ref(), Some(due))
         });
         let dead = dead.map(|it| entry(&it.route, it.attempt, Some(&it.error), None));
         let skipped = row
@@ -118,6 +121,7 @@ impl<'a> Entry<'a> {
             key: record.text(8),
             seq: record.int_opt(9),
             unroutable: record.text(10).map(str::to_owned),
+            fault: record.text(11),
         }
     }
 
@@ -134,6 +138,7 @@ impl<'a> Entry<'a> {
             params.bind_opt(self.key),
             or_null(self.seq),
             params.bind_opt(self.unroutable.as_deref()),
+            params.bind_opt(self.fault),
         ];
         format!("({})", columns.join(", "))
     }

@@ -6,7 +6,7 @@ pub(crate) const OUTBOX_COLUMNS: &str = "id, event_id, name, payload, content_ty
     state, delivery, done_at";
 
 pub(crate) const DELIVERY_COLUMNS: &str =
-    "row_id, sink, label, due, dead_at, replays, attempts, error, msg_key, seq, unroutable";
+    "row_id, sink, label, due, dead_at, replays, attempts, error, msg_key, seq, unroutable, fault";
 
 // The values of the `state` column.
 pub(crate) const NEW: i64 = 0;

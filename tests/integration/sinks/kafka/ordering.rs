@@ -123,7 +123,7 @@ impl Sink for Impatient {
             return self.kafka.send(batch).await;
         }
         let result = tokio::time::timeout(self.patience, self.kafka.send(batch)).await;
-        Ok(vec![Outcome::Reject(format!("{result:?}"))])
+        Ok(vec![Outcome::Reject(format!("{result:?}").into())])
     }
 
     fn format(&self) -> Format {

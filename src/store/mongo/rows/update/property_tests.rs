@@ -13,6 +13,7 @@ use test_support::{shared_mongo, unique};
 use super::*;
 use crate::{
     model::{
+        failure::{Fault, Reason},
         row::{Date, now_millis},
         transition::apply::RowState,
     },
@@ -172,7 +173,8 @@ impl Generator {
 
     fn update(&mut self) -> DeliveryUpdate {
         let attempt = self.attempt();
-        let error = self.pick(&["503", "$error"]).into();
+        let text = self.pick(&["503", "$error"]);
+        let error = Reason::new(text, self.pick(&[None, Some(Fault::Configuration)]));
         let delay = Duration::from_secs(self.pick(&[0, 3600]));
         match self.rng.random_range(0..7) {
             0 => DeliveryUpdate::Failed {
@@ -188,7 +190,7 @@ impl Generator {
             2 => DeliveryUpdate::Dead { attempt, error },
             3 => DeliveryUpdate::Unroutable {
                 attempt,
-                partition: error,
+                partition: text.into(),
             },
             4 => DeliveryUpdate::Parked,
             _ => DeliveryUpdate::Delivered,
@@ -201,7 +203,7 @@ impl Generator {
         letters.push(DeadDelivery {
             route: self.route(),
             attempt: self.attempt(),
-            error: String::new(),
+            error: String::new().into(),
             at: self.past(),
         });
         self.pick(&letters)

@@ -72,6 +72,7 @@ CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
     replays  bigint NOT NULL,
     attempts bigint NOT NULL,
     error    text,
+    fault    varchar(32),
     msg_key  varchar(255),
     seq      bigint,
     -- The partition that dropped the message.

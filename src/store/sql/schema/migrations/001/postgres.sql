@@ -105,6 +105,7 @@ CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
     replays  bigint NOT NULL,
     attempts bigint NOT NULL,
     error    text,
+    fault    text,
     msg_key  text COLLATE "C",
     seq      bigint,
     -- The partition that dropped the message.

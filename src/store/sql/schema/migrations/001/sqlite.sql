@@ -60,6 +60,7 @@ CREATE TABLE IF NOT EXISTS {table}_deliveries (
     replays  integer NOT NULL,
     attempts integer NOT NULL,
     error    text,
+    fault    text,
     msg_key  text,
     seq      integer,
     -- The partition that dropped the message.
