@@ -4,12 +4,12 @@
 //! console run the same code, with the same safety rules:
 //!
 //! - A replay or discard needs row ids, a sink or a state, and by default selects at most 100 rows.
-//! - Replaying or resuming more than 100 rows needs an [approval](Limits::approval).
+//! - Replaying or resuming more than 100 rows needs an [approval](ActionLimits::approval).
 //! - A sink that no outbox of the database has is an error, not an empty result.
 //! - Discarding an outstanding delivery is recorded in the audit log.
 //!
 //! ```no_run
-//! use toa_outbox::admin::{Admin, Filter, Limits, StateFilter};
+//! use toa_outbox::admin::{Admin, Filter, ActionLimits, StateFilter};
 //!
 //! async fn repair(admin: Admin) -> toa_outbox::Result<()> {
 //!     let dead = Filter::new().state(StateFilter::Dead).sink("billing");
@@ -20,11 +20,11 @@
 //!     }
 //!
 //!     // Sends one row first, and the rest only if that is delivered.
-//!     let summary = admin.replay(dead).limits(Limits::new().canary(true)).await?;
+//!     let summary = admin.replay(dead).limits(ActionLimits::new().canary(true)).await?;
 //!     println!("replayed {} deliveries", summary.deliveries);
 //!
 //!     let pause = admin.pause("billing", "the ledger is being migrated").await?;
-//!     admin.resume("billing", &pause.circuit, Limits::new()).await?;
+//!     admin.resume("billing", &pause.circuit, ActionLimits::new()).await?;
 //!     Ok(())
 //! }
 //! ```
@@ -62,7 +62,7 @@ pub use self::{
     details::RowDetails,
     filter::Filter,
     handle::{Action, Admin},
-    limits::Limits,
+    limits::ActionLimits,
     replay::Summary,
     reports::{ListedRow, OutboxStatus, RowList, SinkSummary},
 };

@@ -6,8 +6,8 @@ use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Filter, Limits, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause, RowDetails, RowList,
-    Summary, Terms,
+    ActionLimits, Filter, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause, RowDetails,
+    RowList, Summary, Terms,
     details::row_details,
     preview::Preview,
     replay::{Operation, Plan, SkipReason},
@@ -29,10 +29,10 @@ const TERMS: Terms = Terms {
     sink: "Filter::sink",
     state: "Filter::state",
     all_dead: "Filter::new().state(StateFilter::Dead)",
-    approval: "Limits::approval",
-    max_rows: "Limits::max_rows",
-    max_bytes: "Limits::max_bytes",
-    max_time: "Limits::max_time",
+    approval: "ActionLimits::approval",
+    max_rows: "ActionLimits::max_rows",
+    max_bytes: "ActionLimits::max_bytes",
+    max_time: "ActionLimits::max_time",
     dry_run: "Action::dry_run",
     show: "Admin::show",
     status: "Admin::status",
@@ -193,19 +193,19 @@ impl Admin {
     /// Resumes a sink in every outbox of the database. Returns `false` if it was not paused.
     ///
     /// `circuit` is the [id of the pause](Pause::circuit), so that a later pause is not lifted by
-    /// accident. With [`Limits::canary`] or [`Limits::max_time`], this waits for deliveries.
+    /// accident. With [`ActionLimits::canary`] or [`ActionLimits::max_time`], this waits for deliveries.
     ///
     /// # Errors
     ///
     /// - [`Error::Setting`] for an unknown sink, another circuit id, or a backlog that exceeds
-    ///   `limits` or needs an [approval](Limits::approval). The sink stays paused.
+    ///   `limits` or needs an [approval](ActionLimits::approval). The sink stays paused.
     /// - [`Error::ActionFailed`] if the wait fails. The sink is then paused again.
     /// - [`Error::Store`], after which the sink may be resumed.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future while it waits leaves the sink resumed.
-    pub async fn resume(&self, sink: &str, circuit: &str, limits: Limits) -> Result<bool> {
+    pub async fn resume(&self, sink: &str, circuit: &str, limits: ActionLimits) -> Result<bool> {
         let stop = CancellationToken::new();
         sinks::resume(self.operator(), sink, circuit, &limits, &stop).await
     }
@@ -246,7 +246,7 @@ impl Admin {
             admin: self.clone(),
             operation,
             filter,
-            limits: Limits::default(),
+            limits: ActionLimits::default(),
             dry_run: false,
         }
     }
@@ -273,9 +273,9 @@ impl fmt::Debug for Admin {
 ///
 /// - [`Error::Setting`], and nothing is changed, if the filter has no id, sink or state, if it is
 ///   invalid as for [`Admin::list`], if a discard selects delivered rows, or if a replay needs an
-///   [approval](Limits::approval).
+///   [approval](ActionLimits::approval).
 /// - [`Error::Unsupported`] if a newer release has upgraded the outbox's format.
-/// - [`Error::ActionFailed`] if the [canary](Limits::canary) is not delivered.
+/// - [`Error::ActionFailed`] if the [canary](ActionLimits::canary) is not delivered.
 /// - [`Error::Store`] if the database fails. Some deliveries may have been changed.
 ///
 /// # Cancel safety
@@ -288,7 +288,7 @@ pub struct Action {
     admin: Admin,
     operation: Operation,
     filter: Filter,
-    limits: Limits,
+    limits: ActionLimits,
     dry_run: bool,
 }
 
@@ -300,7 +300,7 @@ impl Action {
     }
 
     /// Sets the limits. A discard needs no approval and has no canary, so it ignores those two.
-    pub fn limits(mut self, limits: Limits) -> Self {
+    pub fn limits(mut self, limits: ActionLimits) -> Self {
         self.limits = limits;
         self
     }
@@ -348,7 +348,9 @@ mod tests {
         assert_spawnable(|admin| async move { admin.show("id").await });
         assert_spawnable(|admin| async move { admin.replay(Filter::new()).await });
         assert_spawnable(|admin| async move { admin.pause("sink", "reason").await });
-        assert_spawnable(|admin| async move { admin.resume("sink", "id", Limits::new()).await });
+        assert_spawnable(
+            |admin| async move { admin.resume("sink", "id", ActionLimits::new()).await },
+        );
         assert_spawnable(|admin| async move { admin.status().await });
     }
 }

@@ -21,7 +21,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// set by default.
 #[derive(Clone, Debug, Default)]
 #[must_use]
-pub struct Limits {
+pub struct ActionLimits {
     pub(crate) max_rows: Option<u64>,
     pub(crate) max_bytes: Option<u64>,
     pub(crate) max_time: Option<Duration>,
@@ -29,7 +29,7 @@ pub struct Limits {
     pub(crate) approval: Option<String>,
 }
 
-impl Limits {
+impl ActionLimits {
     /// Creates limits of which none is set.
     pub fn new() -> Self {
         Self::default()
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn approval_is_required_above_threshold() {
-        let mut limits = Limits::default();
+        let mut limits = ActionLimits::default();
         assert!(
             limits
                 .check_approval(APPROVAL_THRESHOLD, false, "approval", "list")

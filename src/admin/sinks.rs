@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Operator, OutboxHandle, Terms, invalid_arg,
-    limits::{Limits, POLL_INTERVAL},
+    limits::{ActionLimits, POLL_INTERVAL},
     load_registry,
     preview::render,
 };
@@ -112,7 +112,7 @@ pub(crate) async fn resume(
     operator: Operator<'_>,
     name: &str,
     circuit: &str,
-    limits: &Limits,
+    limits: &ActionLimits,
     stop: &CancellationToken,
 ) -> Result<bool> {
     let database = operator.database;
@@ -255,7 +255,7 @@ impl Resumption<'_> {
         Ok(total)
     }
 
-    async fn check_limits(&self, limits: &Limits, backlog: &BacklogStats) -> Result<()> {
+    async fn check_limits(&self, limits: &ActionLimits, backlog: &BacklogStats) -> Result<()> {
         let terms = self.terms;
         let truncated = is_truncated(backlog.rows);
         limits.check_approval(backlog.rows, truncated, terms.approval, terms.status)?;

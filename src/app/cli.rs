@@ -27,7 +27,7 @@ use clap::{FromArgMatches, Parser, Subcommand, error::ErrorKind};
 use clap_complete::Shell;
 
 use crate::{
-    admin::{limits::Limits, replay::Operation},
+    admin::{limits::ActionLimits, replay::Operation},
     app::config::mask_uris,
 };
 use failure::{CliResult, print_stderr};
@@ -205,7 +205,7 @@ impl Cli {
                 args.run(Operation::Replay, &limits.into(), options).await
             }
             Command::Discard(args) => {
-                args.run(Operation::Discard, &Limits::default(), options)
+                args.run(Operation::Discard, &ActionLimits::default(), options)
                     .await
             }
             Command::Tail(tail) => tail.run(options).await,

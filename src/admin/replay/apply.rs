@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     admin::{
-        Limits,
+        ActionLimits,
         audit_log::{AuditEntry, AuditLog, AuditResult},
     },
     error::Result,
@@ -40,7 +40,7 @@ impl Plan<'_> {
     /// [`summary`](Self::summary) is accurate in any case.
     pub(crate) async fn run(
         &mut self,
-        limits: &Limits,
+        limits: &ActionLimits,
         dry_run: bool,
         actor: Option<&str>,
         stop: &CancellationToken,
@@ -80,7 +80,7 @@ impl Plan<'_> {
 
     async fn apply(
         &mut self,
-        limits: &Limits,
+        limits: &ActionLimits,
         dry_run: bool,
         stop: &CancellationToken,
         mut report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
@@ -185,7 +185,7 @@ impl Plan<'_> {
     }
 
     /// Checks and records the approval. Clearing a backoff sends nothing new, so it needs none.
-    async fn authorize(&self, limits: &Limits) -> Result<()> {
+    async fn authorize(&self, limits: &ActionLimits) -> Result<()> {
         let rows = self
             .items
             .iter()

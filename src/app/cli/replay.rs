@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     admin::{
-        limits::{Limits, parse_approval},
+        limits::{ActionLimits, parse_approval},
         replay::{Operation, Plan, SkipReason},
     },
     app::{outboxes::CLI_TERMS, parse},
@@ -46,7 +46,7 @@ pub(super) struct LimitArgs {
     approval: Option<String>,
 }
 
-impl From<LimitArgs> for Limits {
+impl From<LimitArgs> for ActionLimits {
     fn from(args: LimitArgs) -> Self {
         Self {
             max_rows: args.max_rows,
@@ -72,7 +72,7 @@ impl ReplayArgs {
     pub(super) async fn run(
         self,
         operation: Operation,
-        limits: &Limits,
+        limits: &ActionLimits,
         options: &Options,
     ) -> CliResult {
         let Selector { filter, target } = self.selector;

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     failure::CliResult, options::Options, output::Output, replay::LimitArgs, target::Target,
 };
-use crate::admin::{limits::Limits, sinks};
+use crate::admin::{limits::ActionLimits, sinks};
 
 /// Pause, resume, narrow or remove a sink, or forget its consumers.
 ///
@@ -127,7 +127,7 @@ async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) ->
     Ok(Output::best_effort(options.json).print(&document, text)?)
 }
 
-async fn resume(name: &str, circuit: &str, limits: &Limits, options: &Options) -> CliResult {
+async fn resume(name: &str, circuit: &str, limits: &ActionLimits, options: &Options) -> CliResult {
     let (_, outboxes) = Target::default().open(options).await?;
     let stop = CancellationToken::new();
     let is_resumed = sinks::resume(outboxes.operator(), name, circuit, limits, &stop).await?;

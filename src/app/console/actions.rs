@@ -35,7 +35,7 @@ use crate::{
         Date, Operator,
         audit_log::{AuditEntry, AuditResult},
         invalid_arg,
-        limits::{Limits, parse_approval},
+        limits::{ActionLimits, parse_approval},
         replay::{Operation, Plan, SkipReason},
         sinks::{pause, resume},
     },
@@ -151,16 +151,16 @@ pub(super) fn deliveries_name(search: &Search) -> [&'static str; 2] {
     }
 }
 
-fn parse_limits(fields: &Fields) -> Result<Limits> {
+fn parse_limits(fields: &Fields) -> Result<ActionLimits> {
     let parse_count = |text: &str| match text.parse() {
         Ok(count @ 1..) => Ok(count),
         _ => Err("expected a positive integer".to_owned()),
     };
-    Ok(Limits {
+    Ok(ActionLimits {
         max_rows: fields.parse_field("max_rows", parse_count)?,
         canary: fields.get("canary").is_some(),
         approval: fields.parse_field("approval", parse_approval)?,
-        ..Limits::default()
+        ..ActionLimits::default()
     })
 }
 

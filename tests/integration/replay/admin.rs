@@ -13,7 +13,7 @@ use bson::{Document, doc};
 use test_support::{Store, TIMEOUT, eventually, store_test};
 use toa_outbox::{
     Error, Event, Result, RetryPolicy, RowId, SinkOptions,
-    admin::{Admin, DeliveryState, Filter, Limits, SinkState, StateFilter},
+    admin::{ActionLimits, Admin, DeliveryState, Filter, SinkState, StateFilter},
 };
 
 use crate::common::{Library, Service};
@@ -222,10 +222,10 @@ async fn outbox_without_sinks_pauses_and_resumes_a_handler() {
     assert_eq!(state(&admin, "a").await, DeliveryState::Outstanding);
     assert!(handler.handled().is_empty());
 
-    let stale = admin.resume(SINK, "stale", Limits::new()).await;
+    let stale = admin.resume(SINK, "stale", ActionLimits::new()).await;
     assert_refused(stale, "different circuit id");
-    let limited = admin.resume(SINK, &pause.circuit, Limits::new().max_rows(1));
-    assert_refused(limited.await, "Limits::max_rows");
+    let limited = admin.resume(SINK, &pause.circuit, ActionLimits::new().max_rows(1));
+    assert_refused(limited.await, "ActionLimits::max_rows");
     let discarded = admin.discard(Filter::new().id("b").sink(SINK)).await;
     assert_eq!(discarded.unwrap().deliveries, 1);
     let audit_log = match &library.store {
@@ -246,7 +246,9 @@ async fn outbox_without_sinks_pauses_and_resumes_a_handler() {
     );
 
     for was_paused in [true, false] {
-        let resumed = admin.resume(SINK, &pause.circuit, Limits::new()).await;
+        let resumed = admin
+            .resume(SINK, &pause.circuit, ActionLimits::new())
+            .await;
         assert_eq!(resumed.unwrap(), was_paused);
     }
     wait_delivered(&admin, "a").await;
@@ -275,16 +277,19 @@ async fn unsafe_actions_are_refused() {
     assert_refused(admin.list(dead().sink("biling")).await, unknown);
     assert_refused(admin.discard(dead().sink("biling")).await, unknown);
     assert_refused(admin.pause("biling", "typo").await, unknown);
-    assert_refused(admin.resume("biling", "id", Limits::new()).await, unknown);
+    assert_refused(
+        admin.resume("biling", "id", ActionLimits::new()).await,
+        unknown,
+    );
     let replay_all = || admin.replay(delivered().limit(1000));
     assert_refused(replay_all().await, "101 rows requires approval");
-    let invalid = Limits::new().approval("two words");
-    assert_refused(replay_all().limits(invalid).await, "Limits::approval");
+    let invalid = ActionLimits::new().approval("two words");
+    assert_refused(replay_all().limits(invalid).await, "ActionLimits::approval");
 
     let preview = admin.replay(delivered()).dry_run(true).await.unwrap();
     assert_eq!((preview.rows, preview.truncated), (100, true));
     assert_eq!(preview.remaining, None);
-    let approved = replay_all().limits(Limits::new().approval("OPS-17"));
+    let approved = replay_all().limits(ActionLimits::new().approval("OPS-17"));
     assert_eq!(approved.await.unwrap().rows, 101);
 }
 

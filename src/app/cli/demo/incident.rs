@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     admin::{
-        limits::{Limits, POLL_INTERVAL},
+        limits::{ActionLimits, POLL_INTERVAL},
         replay::{Operation, Plan},
     },
     app::{config::Config, outboxes::Outboxes},
@@ -128,9 +128,9 @@ Waiting for you. Press Ctrl-C to stop.\n"
     /// Does what the visitor would do, and waits until every event has arrived.
     pub(super) async fn resolve(&self) -> Result<()> {
         print("Replaying the dead letters, and retrying the failed events now.")?;
-        let limits = Limits {
+        let limits = ActionLimits {
             approval: Some("demo".into()),
-            ..Limits::default()
+            ..ActionLimits::default()
         };
         let operator = self.outboxes.operator();
         let stop = CancellationToken::new();
