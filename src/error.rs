@@ -26,11 +26,14 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The errors returned by this crate. Their messages never contain credentials.
+///
+/// A later release may add variants, and fields to a variant, so match them with `..`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A setting or argument is invalid.
     #[error("invalid {}`{name}` ({origin}): {expected}", value_prefix(value))]
+    #[non_exhaustive]
     Setting {
         /// The environment variable, flag, configuration key or struct field.
         name: String,
@@ -44,6 +47,7 @@ pub enum Error {
 
     /// An [`Inbox`](crate::Inbox) cannot build a deduplication key, so the handler was not run.
     #[error("consumer {consumer:?} cannot deduplicate the message: {missing}")]
+    #[non_exhaustive]
     MissingMessageId {
         /// The consumer's name.
         consumer: String,
@@ -53,6 +57,7 @@ pub enum Error {
 
     /// A [`Component`](crate::Component) definition is invalid.
     #[error("component {component}: {problem}")]
+    #[non_exhaustive]
     Component {
         /// The component, as `<namespace>.<name>`.
         component: String,
@@ -62,6 +67,7 @@ pub enum Error {
 
     /// A database operation failed, or the server is unreachable.
     #[error("{operation} on {collection}: {}", describe(source))]
+    #[non_exhaustive]
     Store {
         /// The operation, such as `starting a session`.
         operation: &'static str,
@@ -74,6 +80,7 @@ pub enum Error {
     /// The state of the session or the relay, or the server's topology, contents or privileges,
     /// rule out the call.
     #[error("database {database}: {problem}")]
+    #[non_exhaustive]
     Unsupported {
         /// The database name.
         database: String,
@@ -83,6 +90,7 @@ pub enum Error {
 
     /// A temporary file cannot be opened.
     #[error("cannot open {}: {source}{}", path.display(), open_hint(source))]
+    #[non_exhaustive]
     File {
         /// The path of the file.
         path: PathBuf,
@@ -105,6 +113,7 @@ pub enum Error {
         "commit on {collection}: outcome unknown after {seconds}s: {}; read the entity to check whether it committed",
         describe_driver(.source)
     )]
+    #[non_exhaustive]
     OutcomeUnknown {
         /// The outbox or inbox collection, as `<database>.<collection>`.
         collection: String,
@@ -118,6 +127,7 @@ pub enum Error {
     #[error(
         "row of {component} is too large: {size} bytes exceeds the limit of {limit}; reduce its payload, state, origin or input"
     )]
+    #[non_exhaustive]
     TooLarge {
         /// The component, as `<namespace>.<name>`.
         component: String,
@@ -131,6 +141,7 @@ pub enum Error {
     #[error(
         "backlog limit of {limit} reached, row not written; retry after the backlog drains, or raise TOA_OUTBOX_BACKLOG_LIMIT (on SQLite, also `init --max-size`)"
     )]
+    #[non_exhaustive]
     BacklogFull {
         /// The configured limit with its unit, such as `1000 rows`.
         limit: String,
@@ -139,6 +150,7 @@ pub enum Error {
     /// A value cannot be stored or redacted, or an event's name, id, content type or ordering key
     /// is invalid.
     #[error("cannot encode {field} of {component} as {format}: {reason}")]
+    #[non_exhaustive]
     Unencodable {
         /// The part that failed, such as `the state`.
         field: &'static str,
@@ -154,6 +166,7 @@ pub enum Error {
     #[error(
         "entity {entity} of {component} was modified concurrently on all {attempts} attempts; retry later"
     )]
+    #[non_exhaustive]
     Conflict {
         /// The `_id` or the filter of the entity.
         entity: String,
@@ -167,6 +180,7 @@ pub enum Error {
     #[error(
         "row {id} already exists in {outbox} with a different event; use a unique id for each event"
     )]
+    #[non_exhaustive]
     IdTaken {
         /// The row id.
         id: String,
@@ -176,6 +190,7 @@ pub enum Error {
 
     /// The entity does not exist.
     #[error("entity {entity} of {component} does not exist")]
+    #[non_exhaustive]
     NotFound {
         /// The `_id` or the filter of the entity.
         entity: String,
@@ -187,6 +202,7 @@ pub enum Error {
     #[error(
         "event of {component} was not published within {seconds}s: {reason}; the state change was saved, but a standalone server stores no row to retry"
     )]
+    #[non_exhaustive]
     NotPublished {
         /// The component, as `<namespace>.<name>`.
         component: String,
@@ -197,9 +213,13 @@ pub enum Error {
     },
 
     /// An [operator action](crate::admin) did not reach its goal, for example because its canary
-    /// was not delivered. The message says what was changed.
-    #[error("{0}")]
-    ActionFailed(String),
+    /// was not delivered.
+    #[error("{problem}")]
+    #[non_exhaustive]
+    ActionFailed {
+        /// What went wrong, and what was changed.
+        problem: String,
+    },
 }
 
 impl Error {
@@ -240,7 +260,7 @@ impl Error {
             | Self::Unsupported { .. }
             | Self::File { .. }
             | Self::Aborted(_)
-            | Self::ActionFailed(_)
+            | Self::ActionFailed { .. }
             | Self::TooLarge { .. }
             | Self::Unencodable { .. }
             | Self::IdTaken { .. }
@@ -274,6 +294,12 @@ impl Error {
     pub(crate) fn unsupported(database: impl Into<String>, problem: impl Into<String>) -> Self {
         Self::Unsupported {
             database: database.into(),
+            problem: problem.into(),
+        }
+    }
+
+    pub(crate) fn action_failed(problem: impl Into<String>) -> Self {
+        Self::ActionFailed {
             problem: problem.into(),
         }
     }
@@ -359,8 +385,11 @@ pub trait AsStdError<Marker> {
 }
 
 mod marker {
+    #[derive(Debug)]
     pub enum Concrete {}
+    #[derive(Debug)]
     pub enum Boxed {}
+    #[derive(Debug)]
     pub enum Deref {}
 }
 

@@ -22,12 +22,12 @@
 //! # Example
 //!
 //! ```no_run
-//! use bson::doc;
-//! use toa_outbox::{Component, Outbox, Settings};
+//! use toa_outbox::{Component, Outbox, Settings, bson::doc, mongodb};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = mongodb::Client::with_uri_str("mongodb://localhost/?replicaSet=rs0").await?;
-//! let settings = Settings { amqp: vec!["amqp://localhost".into()], ..Settings::from_env()? };
+//! let mut settings = Settings::from_env()?;
+//! settings.amqp = vec!["amqp://localhost".into()];
 //! let pots = Component::new("tea", "pots");
 //! let pots = Outbox::open(&client.database("tea"), pots, settings).await?;
 //!
@@ -57,6 +57,13 @@
 //! - `opentelemetry`: propagates the current trace context through events. The binary also exports
 //!   delivery spans over OTLP.
 //!
+//! The crates whose types appear in this API, such as `mongodb`, `bson` and `sqlx`, are re-exported.
+//! Use them through `toa_outbox` to get matching versions.
+//!
+//! # Platforms
+//!
+//! Linux and macOS are supported. Other Unix systems are untested, and Windows is a compile error.
+//!
 //! # Tour
 //!
 //! - **Write** events with [`Outbox::transaction`] and [`Event`], or with entity helpers such as
@@ -71,7 +78,9 @@
 //! - **Configure** the relay with [`Settings`], in code or from the environment.
 
 #![forbid(unsafe_code)]
-#![warn(missing_docs)]
+#![warn(missing_docs, missing_debug_implementations)]
+// Adding a field or a variant must not be a breaking change.
+#![warn(clippy::exhaustive_enums, clippy::exhaustive_structs)]
 #![cfg_attr(
     not(all(feature = "mongodb", feature = "sidecar", feature = "sqlite")),
     expect(
@@ -86,6 +95,11 @@
 )]
 // Users copy imports from examples, and doctests allow unused ones by default.
 #![doc(test(attr(allow(unused), deny(unused_imports))))]
+
+#[cfg(not(unix))]
+compile_error!(
+    "toa-outbox supports Linux and macOS. On Windows, build it in WSL or in a container."
+);
 
 pub mod admin;
 #[cfg(feature = "cli")]
@@ -108,6 +122,21 @@ mod sink;
 mod store;
 mod telemetry;
 mod util;
+
+// The crates whose types appear in this API.
+#[cfg(feature = "nats")]
+pub use async_nats;
+pub use bson;
+#[cfg(feature = "amqp")]
+pub use lapin;
+#[cfg(feature = "mongodb")]
+pub use mongodb;
+#[cfg(feature = "kafka")]
+pub use rdkafka;
+pub use serde_json;
+#[cfg(feature = "sql")]
+pub use sqlx;
+pub use uuid;
 
 #[cfg(feature = "sql")]
 pub use client::sql::{SqlDatabase, SqlInbox, SqlOutbox};

@@ -2,6 +2,7 @@
 
 pub(crate) mod de;
 pub(crate) mod env;
+pub(crate) mod keys;
 pub(crate) mod layer;
 pub(crate) mod query;
 pub(crate) mod section;
@@ -29,24 +30,20 @@ pub(crate) const MIN_CONNECTIONS: u32 = 2;
 
 /// Settings of an outbox and its relay.
 ///
-/// Start from [`Settings::default`] or [`Settings::from_env`] and override fields.
+/// Start from [`Settings::default`] or [`Settings::from_env`] and assign to its fields.
 ///
 /// ```
 /// # use std::time::Duration;
 /// use toa_outbox::Settings;
 ///
-/// let settings = Settings { interval: Duration::from_secs(1), ..Settings::default() };
+/// let mut settings = Settings::default();
+/// settings.interval = Duration::from_secs(1);
 /// assert_eq!(settings.gap(), Duration::from_secs(3));
 /// ```
 #[derive(Clone, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct Settings {
-    /// URL of the database. Only the sidecar uses it; the library is given a connection.
-    /// Set by `TOA_OUTBOX_STORE` or `TOA_OUTBOX_STORE_FILE`, or their aliases `TOA_OUTBOX_MONGODB`
-    /// and `TOA_OUTBOX_MONGODB_FILE`.
-    pub store: Option<String>,
-    /// Database name. Only the sidecar uses it. Set by `TOA_OUTBOX_DATABASE`.
-    pub database: Option<String>,
     /// The most connections that this process opens to a SQL database, from 2 to 100. Defaults to
     /// 4, of which one is reserved for leases. All outboxes that were opened with one sqlx pool
     /// share the largest of their values. Set by `TOA_OUTBOX_MAX_CONNECTIONS`.
@@ -150,8 +147,6 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            store: None,
-            database: None,
             max_connections: 4,
             amqp: Vec::new(),
             amqp_file: None,
@@ -183,8 +178,6 @@ impl Default for Settings {
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Settings")
-            .field("store", &self.store.as_ref().map(|_| "…"))
-            .field("database", &self.database)
             .field("max_connections", &self.max_connections)
             .field("amqp", &format_args!("{}", plural(self.amqp.len(), "node")))
             .field("amqp_file", &self.amqp_file)
@@ -404,7 +397,8 @@ mod tests {
     fn mongodb_is_an_alias_of_store() {
         let vars = ["TOA_OUTBOX_STORE", "TOA_OUTBOX_MONGODB"].map(|name| (name, "mongodb://db"));
         for var in vars {
-            assert_eq!(load(&[var]).unwrap().store.unwrap(), "mongodb://db");
+            let layer = env::load([(var.0.into(), var.1.into())].into_iter()).unwrap();
+            assert_eq!(layer.values["store"].to_string(), "mongodb://db");
         }
         let text = load(&vars).unwrap_err().to_string();
         assert!(text.contains("`TOA_OUTBOX_MONGODB`"), "{text}");

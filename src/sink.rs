@@ -180,9 +180,12 @@ pub trait Sink: Send + Sync + 'static {
 /// ```
 /// use toa_outbox::Limits;
 ///
-/// let limits = Limits { batch_size: 1, concurrency: 32, ..Limits::default() };
+/// let mut limits = Limits::default();
+/// limits.batch_size = 1;
+/// limits.concurrency = 32;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Limits {
     /// Maximum messages per batch. Defaults to 100. The relay waits for a batch to fill only under
     /// load, for up to 10 ms, and only while its named partition has another batch in flight.
@@ -251,6 +254,7 @@ pub enum Outcome {
     Reject(Reason),
     /// The destination is temporarily refusing the message. No attempt is counted, so return
     /// [`Retry`](Self::Retry) instead if the message itself may be the cause.
+    #[non_exhaustive]
     Throttled {
         /// A one-line explanation.
         reason: Reason,
@@ -260,6 +264,7 @@ pub enum Outcome {
         retry_after: Option<Duration>,
     },
     /// Pauses the sink until an operator resumes it.
+    #[non_exhaustive]
     Pause {
         /// A one-line explanation.
         reason: Reason,
@@ -276,6 +281,19 @@ impl Outcome {
     pub fn throttled(reason: impl Into<Reason>, retry_after: Option<Duration>) -> Self {
         Self::Throttled {
             reason: reason.into(),
+            retry_after,
+        }
+    }
+
+    /// Returns [`Pause`](Self::Pause).
+    pub fn pause(
+        reason: impl Into<String>,
+        circuit: Option<String>,
+        retry_after: Option<Duration>,
+    ) -> Self {
+        Self::Pause {
+            reason: reason.into(),
+            circuit,
             retry_after,
         }
     }
@@ -309,6 +327,7 @@ impl Outcome {
 
 /// The failure of a whole batch. The text is logged, so it must not contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum BatchError {
     /// The destination cannot be reached, whatever the messages are. No attempt is counted.
     ///
@@ -317,6 +336,7 @@ pub enum BatchError {
     Unavailable(Reason),
     /// The destination asks to slow down, whatever the messages are. No attempt is counted.
     #[error("{reason}")]
+    #[non_exhaustive]
     Throttled {
         /// A one-line explanation.
         reason: Reason,
@@ -339,6 +359,14 @@ impl BatchError {
     /// Returns [`Unavailable`](Self::Unavailable) with the text of `error`.
     pub fn unavailable(error: impl Display) -> Self {
         Self::Unavailable(error.to_string().into())
+    }
+
+    /// Returns [`Throttled`](Self::Throttled).
+    pub fn throttled(reason: impl Into<String>, retry_after: Option<Duration>) -> Self {
+        Self::Throttled {
+            reason: reason.into(),
+            retry_after,
+        }
     }
 
     /// Returns [`Failed`](Self::Failed) with the text of `error`.

@@ -34,11 +34,9 @@ pub async fn mongo(size: &Scale) -> Vec<Metric> {
     let mut outboxes = Vec::new();
     for is_ordered in [false, true] {
         // Without a sink, the library would write no rows. These settings keep it from sending.
-        let settings = Settings {
-            defer: true,
-            interval: Duration::from_secs(3600),
-            ..broker_settings().await
-        };
+        let mut settings = broker_settings().await;
+        settings.defer = true;
+        settings.interval = Duration::from_secs(3600);
         let db = store.create_db(&launch).await;
         let component = db.component().ordered(is_ordered);
         let outbox = Outbox::open(&db.database, component, settings).await;
@@ -97,10 +95,8 @@ pub async fn postgres(size: &Scale) -> Vec<Metric> {
 /// Compares the library's writes while the broker is unreachable with those while it is up.
 pub async fn outage(size: &Scale) -> Vec<Metric> {
     let (store, mut pairs) = (Mongo::start().await, Vec::new());
-    let closed_port = Settings {
-        amqp: vec!["amqp://127.0.0.1:1".into()],
-        ..Settings::default()
-    };
+    let mut closed_port = Settings::default();
+    closed_port.amqp = vec!["amqp://127.0.0.1:1".into()];
     for _ in 0..=size.pairs() {
         let mut rates = Vec::new();
         for settings in [closed_port.clone(), broker_settings().await] {
@@ -202,8 +198,7 @@ pub async fn open(
 }
 
 async fn broker_settings() -> Settings {
-    Settings {
-        amqp: vec![broker().await.rabbit.uri()],
-        ..Settings::default()
-    }
+    let mut settings = Settings::default();
+    settings.amqp = vec![broker().await.rabbit.uri()];
+    settings
 }

@@ -73,7 +73,7 @@ pub(crate) async fn pause(
     // Read it back, because a concurrent pause may have won.
     let Some(pause) = registry.load().await?.paused.remove(name) else {
         let message = format!("{name}: paused, but immediately resumed by another process");
-        return Err(Error::ActionFailed(message));
+        return Err(Error::action_failed(message));
     };
     let is_new = pause.circuit == requested.circuit;
     Ok((pause, is_new))
@@ -298,7 +298,7 @@ impl Resumption<'_> {
         let name = self.name;
         loop {
             if let Some(pause) = self.registry.load().await?.paused.get(name) {
-                return Err(Error::ActionFailed(format!(
+                return Err(Error::action_failed(format!(
                     "{name}: paused again: {}; see `{}`",
                     pause.reason, self.terms.status
                 )));
@@ -311,11 +311,11 @@ impl Resumption<'_> {
             if is_stopped || is_done == Some(false) || Instant::now() >= deadline {
                 self.registry.pause(name, &self.pause).await?;
                 if is_stopped {
-                    return Err(Error::ActionFailed(format!(
+                    return Err(Error::action_failed(format!(
                         "{name}: cancelled, so the sink was paused again with the same circuit id"
                     )));
                 }
-                return Err(Error::ActionFailed(format!(
+                return Err(Error::action_failed(format!(
                     "{name}: {failure}, so the sink was paused again with the same circuit id; check that a relay serves it, and read the relay's log"
                 )));
             }

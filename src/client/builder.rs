@@ -2,6 +2,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
+    fmt,
     sync::Arc,
 };
 
@@ -51,6 +52,15 @@ pub struct Builder<D> {
     handler_options: HashMap<String, SinkOptions>,
     #[cfg(feature = "mongodb")]
     pub(super) context: super::outbox::open::HandlerContext,
+}
+
+impl<D> fmt::Debug for Builder<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("component", &self.component)
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
+    }
 }
 
 struct HandlerSpec {

@@ -108,6 +108,10 @@ impl<T> InboxMessage for ToaMessage<T> {
 /// assert_eq!(id.row_id().as_deref(), Some("order 7"));
 /// ```
 #[derive(Clone, Copy, Debug)]
+#[expect(
+    clippy::exhaustive_structs,
+    reason = "it wraps the value of one header"
+)]
 pub struct WebhookId<'a>(pub &'a str);
 
 impl WebhookId<'_> {

@@ -46,6 +46,7 @@ pub struct Event {
 
 /// The result of [cancelling](crate::Transaction::cancel) a scheduled event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Cancellation {
     /// The event is never delivered, provided that the transaction commits.
     Cancelled,

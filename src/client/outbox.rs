@@ -6,7 +6,7 @@ mod entity;
 pub(super) mod open;
 mod transaction;
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bson::{Document, RawDocumentBuf};
 use mongodb::{ClientSession, Collection, Database};
@@ -71,6 +71,14 @@ const MAX_ROW_BYTES: usize = 16 * 1024 * 1024 - 16 * 1024;
 #[derive(Clone)]
 pub struct Outbox {
     inner: Arc<Inner>,
+}
+
+impl fmt::Debug for Outbox {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Outbox")
+            .field("component", &self.inner.component)
+            .finish_non_exhaustive()
+    }
 }
 
 struct Inner {
@@ -502,6 +510,14 @@ pub struct StagedRow {
     /// `false` for scheduled rows and duplicates, and with [`Settings::defer`].
     publish_now: bool,
     guard: Option<HoldGuard>,
+}
+
+impl fmt::Debug for StagedRow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StagedRow")
+            .field("id", self.id())
+            .finish_non_exhaustive()
+    }
 }
 
 impl StagedRow {

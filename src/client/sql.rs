@@ -2,7 +2,7 @@
 
 mod inbox;
 
-use std::{marker::PhantomData, sync::Arc};
+use std::{fmt, marker::PhantomData, sync::Arc};
 
 use bson::Bson;
 use sqlx::{Pool, Transaction};
@@ -65,6 +65,14 @@ impl<DB: Driver> SqlDatabase for DB {}
 pub struct SqlOutbox<DB> {
     inner: Arc<Inner>,
     driver: PhantomData<fn() -> DB>,
+}
+
+impl<DB> fmt::Debug for SqlOutbox<DB> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SqlOutbox")
+            .field("component", &self.inner.component)
+            .finish_non_exhaustive()
+    }
 }
 
 struct Inner {

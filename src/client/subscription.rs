@@ -5,6 +5,7 @@
 
 use std::{
     collections::{HashSet, VecDeque},
+    fmt,
     sync::{Arc, Mutex, Weak},
     time::Duration,
 };
@@ -39,6 +40,12 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 pub struct Subscription {
     buffer: Arc<Mutex<Buffer>>,
     pushed: watch::Receiver<()>,
+}
+
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription").finish_non_exhaustive()
+    }
 }
 
 /// An event received from a [`Subscription`].

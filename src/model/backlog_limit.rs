@@ -11,6 +11,7 @@ use crate::{
 
 /// The maximum backlog size. See [`Settings::backlog_limit`](crate::Settings::backlog_limit).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum BacklogLimit {
     /// A number of rows.
     Rows(u64),

@@ -35,6 +35,7 @@ pub struct Issue {
 /// How urgent an [`Issue`] is, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum Severity {
     /// Needs no action, and leaves every sink's state unchanged.
     Note,

@@ -18,6 +18,7 @@ use crate::{
 /// assert!("0".parse::<Retention>().is_err(), "zero is ambiguous");
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Retention {
     /// Deletes rows after this duration, in whole seconds from 1 to 2,147,483,647.
     For(Duration),

@@ -236,6 +236,7 @@ impl fmt::Display for RowRef {
 
 /// The `_id` of a row. This crate generates UUIDv7 ids; other writers may use any variant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
 pub enum RowId {
     /// A UUID, BSON binary subtype 4.
     Uuid(Uuid),

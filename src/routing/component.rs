@@ -513,7 +513,7 @@ mod tests {
             routes::{Routes, matches_name},
             selector::{Selector, build_routes},
         },
-        settings::env::labels_var,
+        settings::keys::labels_var,
     };
 
     fn pots() -> Component {

@@ -11,7 +11,7 @@ use crate::{
         component::Component,
         routes::{Route, Routes},
     },
-    settings::env::labels_var,
+    settings::keys::labels_var,
 };
 
 /// The events that a sink receives, also from outboxes that do not exist yet.

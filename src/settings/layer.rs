@@ -5,7 +5,10 @@ use std::{borrow::Borrow, collections::HashMap, fs, path::Path};
 use config::{ConfigError, Map, Value};
 use serde::de::DeserializeOwned;
 
-use super::mask_uris;
+use super::{
+    keys::{ALIASES, FILE_KEYS, key_for_var},
+    mask_uris,
+};
 use crate::error::{Error, Result};
 
 /// The values from one source, or from several merged sources.
@@ -39,7 +42,7 @@ impl Layer {
         if let Some((key, _)) = self.values.iter().find(|(_, value)| is_empty(value)) {
             return Err(self.error(key, "", "expected a value; omit it to use the default"));
         }
-        for (alias, key) in super::env::ALIASES {
+        for (alias, key) in ALIASES {
             let Some(value) = self.values.remove(alias) else {
                 continue;
             };
@@ -49,7 +52,7 @@ impl Layer {
                 self.origins.insert(key.into(), origin);
             }
         }
-        for (key, file_key) in super::env::FILE_KEYS {
+        for (key, file_key) in FILE_KEYS {
             let Some(Origin { name, location }) = self.origins.get(file_key) else {
                 continue;
             };
@@ -123,7 +126,7 @@ impl Layer {
         else {
             return error;
         };
-        let key = super::env::key_for_var(name).unwrap_or(name);
+        let key = key_for_var(name).unwrap_or(name);
         self.error(&join(table, key), value, expected)
     }
 }

@@ -29,6 +29,7 @@ mod unrouted;
 use std::{
     borrow::Cow,
     collections::HashMap,
+    fmt,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -91,6 +92,12 @@ pub struct Amqp {
     addressing: Addressing,
     batching: Batching,
     _stop_guard: Arc<DropGuard>,
+}
+
+impl fmt::Debug for Amqp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Amqp").finish_non_exhaustive()
+    }
 }
 
 struct Shared {

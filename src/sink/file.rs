@@ -7,6 +7,7 @@
 pub(super) mod config;
 
 use std::{
+    fmt,
     fs::{File, Metadata, OpenOptions, TryLockError},
     io::{self, Read, Seek, SeekFrom, Write},
     os::unix::fs::MetadataExt,
@@ -53,6 +54,14 @@ pub struct JsonLines {
     file: Arc<LazyFile>,
     format: Format,
     rotation: Option<Rotation>,
+}
+
+impl fmt::Debug for JsonLines {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JsonLines")
+            .field("path", &self.file.path)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The maximum file size in bytes, and the number of rotated files to keep.

@@ -53,6 +53,7 @@ pub struct SinkOptions {
 /// a single request to slow down. It is not remembered across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum AfterOutage {
     /// Resumes delivery as soon as a probe succeeds. The default.
     #[default]

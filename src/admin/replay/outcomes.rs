@@ -115,7 +115,7 @@ pub(super) async fn await_canary(
                 terms.status
             ),
         };
-        return Err(Error::ActionFailed(format!(
+        return Err(Error::action_failed(format!(
             "replay stopped: canary row {} {problem}",
             item.id
         )));

@@ -65,8 +65,8 @@ fn summarize(config: &Config) -> Value {
     let retention = settings.retention.map(|retention| retention.describe());
     let log_format = if process.json_logs { "json" } else { "text" };
     let values = [
-        ("store", masked(settings.store.as_deref())),
-        ("database", masked(settings.database.as_deref())),
+        ("store", masked(process.store.as_deref())),
+        ("database", masked(process.database.as_deref())),
         ("schema", masked(process.schema.as_deref())),
         ("mandatory", json!(settings.mandatory)),
         ("interval", duration(settings.interval)),

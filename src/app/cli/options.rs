@@ -10,7 +10,7 @@ use super::config::format_plain;
 use crate::{
     app::config::{Config, sinks::validate_files},
     error::Error,
-    settings::{env::accepted_keys, layer::Layer},
+    settings::{keys::accepted_keys, layer::Layer},
     store::{ConnectError, ConnectOptions, DatabaseRef, connect, database::Purpose},
 };
 
@@ -142,7 +142,7 @@ impl Options {
     /// Loads the configuration and validates its URIs without connecting.
     pub(super) fn load_config(&self) -> Result<Config, Error> {
         let mut config = Config::load(self.layer()?)?;
-        if let Some(url) = &config.settings.store {
+        if let Some(url) = &config.process.store {
             connect::validate_url(url, &mut config.process.schema)
                 .map_err(|error| config.connect_error(error))?;
             config.resolve_outboxes(connect::url_kind(url))?;
@@ -222,7 +222,7 @@ impl Config {
     }
 
     pub(super) fn store_url(&self) -> Result<&str, Error> {
-        let url = self.settings.store.as_deref();
+        let url = self.process.store.as_deref();
         url.ok_or_else(|| missing("TOA_OUTBOX_STORE", "set it, or pass --store"))
     }
 
@@ -230,7 +230,7 @@ impl Config {
         let url = self.store_url()?;
         let options = ConnectOptions {
             url_file: self.store_file(),
-            database: self.settings.database.clone(),
+            database: self.process.database.clone(),
             schema: self.process.schema.clone(),
             may_create: self.process.may_create,
             max_connections: self.settings.max_connections,
@@ -272,7 +272,7 @@ fn missing(variable: &str, remedy: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::env::KEYS;
+    use crate::settings::keys::KEYS;
 
     const BEGIN: &str = "cargo test --lib documentation -->\n";
     const END: &str = "<!-- end -->";
@@ -284,7 +284,7 @@ mod tests {
             let name = KEYS.into_iter().find(|key| argument.get_id() == key)?;
             let help = argument.get_help()?.to_string().replace('|', "\\|");
             let (description, _) = help.rsplit_once(" [")?;
-            let variable = crate::settings::env::var_name(name);
+            let variable = crate::settings::keys::var_name(name);
             Some(format!("| `{name}` | `{variable}` | {description} |\n"))
         };
         let rows: String = command.get_arguments().filter_map(row).collect();

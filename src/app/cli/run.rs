@@ -86,7 +86,7 @@ pub(super) async fn start(
         workers.add(&sink.name, started, sink.options.clone(), &config.settings);
     }
     let privacy = Privacy::new(config.process.console_payloads);
-    let kind = url_kind(config.settings.store.as_deref().unwrap_or_default());
+    let kind = url_kind(config.process.store.as_deref().unwrap_or_default());
     let health = Health::new(workers.workers.clone(), privacy, kind);
     spawn(sighup.reload(workers.workers.clone()));
     let shutdown = CancellationToken::new();

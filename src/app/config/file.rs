@@ -11,7 +11,7 @@ use toml::{
 use crate::{
     error::{Error, Result},
     settings::{
-        env::accepted_keys,
+        keys::accepted_keys,
         layer::{Layer, Origin, join, unknown_name},
     },
 };

@@ -14,10 +14,14 @@ use crate::{
 /// Minimum length of a console token, to resist guessing.
 const MIN_TOKEN_LEN: usize = 20;
 
-/// Listener, console and logging settings, and the defaults of components.
-#[derive(Debug, Deserialize)]
+/// Connection, listener, console and logging settings, and the defaults of components.
+#[derive(Deserialize)]
 #[serde(default)]
 pub(crate) struct ProcessConfig {
+    /// The URL of the database, which may contain credentials.
+    pub(crate) store: Option<String>,
+    /// The name of the database, if the URL has none or another.
+    pub(crate) database: Option<String>,
     /// The SQL schema of the outboxes.
     pub(crate) schema: Option<String>,
     /// Set by the commands that create a missing database file.
@@ -48,6 +52,8 @@ pub(crate) struct ProcessConfig {
 impl Default for ProcessConfig {
     fn default() -> Self {
         Self {
+            store: None,
+            database: None,
             schema: None,
             may_create: false,
             listen: None,

@@ -126,11 +126,11 @@ pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields)
     }
     if fields.get("selection").is_some() && fields.get("dead_letter").is_none() {
         let problem = "No rows are selected. Go back and select at least one.";
-        return Err(Error::ActionFailed(problem.into()));
+        return Err(Error::action_failed(problem));
     }
     if !search.is_specific() && fields.get("all").is_none() {
         let problem = "A filter is required. Specify row ids, a sink, an event, a reason, a key or an outbox, or pass all=1 to match all rows in the state.";
-        return Err(Error::ActionFailed(problem.into()));
+        return Err(Error::action_failed(problem));
     }
 
     Ok(search)

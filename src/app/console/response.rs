@@ -82,7 +82,7 @@ impl From<Error> for HttpError {
     fn from(error: Error) -> Self {
         let status = match &error {
             Error::Setting { .. } => StatusCode::BAD_REQUEST,
-            Error::ActionFailed(_) => StatusCode::CONFLICT,
+            Error::ActionFailed { .. } => StatusCode::CONFLICT,
             _ => StatusCode::BAD_GATEWAY,
         };
         Self::new(status, error.to_string())

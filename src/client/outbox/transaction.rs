@@ -1,6 +1,6 @@
 //! Transactions that commit application writes together with outbox rows.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bson::Document;
 use futures::{
@@ -36,6 +36,14 @@ pub struct Transaction {
     staged: Vec<(Outbox, StagedRow)>,
     /// Rows to publish inline on a standalone server.
     inline_rows: Vec<(Outbox, Row)>,
+}
+
+impl fmt::Debug for Transaction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transaction")
+            .field("outbox", &self.outbox)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Transaction {

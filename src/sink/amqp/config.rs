@@ -23,7 +23,7 @@ use crate::{
         message::Message,
         template::Template,
     },
-    settings::{Settings, de, env::key_for_var, layer::read_secret, mask_uris, section::Section},
+    settings::{Settings, de, keys::key_for_var, layer::read_secret, mask_uris, section::Section},
     sink::{
         DEFAULT_SINK, DynSink, MANDATORY_REQUIRED,
         common::{content::Headers, limits::Batching, tls::Tls},

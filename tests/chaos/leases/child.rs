@@ -45,7 +45,7 @@ async fn child_process() {
     let component =
         Component::new(var(NAMESPACE), "pots").labels(labels.split_whitespace().map(label));
     let amqp = Amqp::start(&settings).unwrap();
-    let url = settings.store.as_deref().unwrap();
+    let url = &var("TOA_OUTBOX_STORE");
     // The outboxes of the stores have these methods in common, but no trait.
     macro_rules! serve {
         ($outbox:ident, $database:expr, $write:expr) => {{

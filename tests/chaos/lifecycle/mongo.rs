@@ -268,6 +268,7 @@ fn to_document(row: &Row) -> Document {
         RowId::Uuid(uuid) => Bson::from(bson::Uuid::from(uuid)),
         RowId::ObjectId(id) => id.into(),
         RowId::Text(text) => text.into(),
+        other => panic!("unexpected id {other}"),
     };
     let event = match event.name {
         "created" => doc! { "origin": null, "state": event.body() },

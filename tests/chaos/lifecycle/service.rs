@@ -144,14 +144,12 @@ fn configure(config: &Config) -> (Component, Settings) {
         _ => Label::new(label),
     });
     let component = Component::new("tea", *config.components.first().unwrap()).labels(labels);
-    let mut settings = Settings {
-        interval: Duration::from_millis(INTERVAL_MS),
-        heartbeat: Duration::from_millis(HEARTBEAT_MS),
-        retention: Some(Retention::For(Duration::from_secs(RETENTION_SECS))),
-        // Otherwise, a service without sinks would publish to the default broker.
-        events: [(events_variable(config), Vec::new())].into(),
-        ..Settings::default()
-    };
+    let mut settings = Settings::default();
+    settings.interval = Duration::from_millis(INTERVAL_MS);
+    settings.heartbeat = Duration::from_millis(HEARTBEAT_MS);
+    settings.retention = Some(Retention::For(Duration::from_secs(RETENTION_SECS)));
+    // Otherwise, a service without sinks would publish to the default broker.
+    settings.events = [(events_variable(config), Vec::new())].into();
     if config.components.contains(RETAINED) {
         settings.retention = Some(Retention::Forever);
         settings.consumer_grace = Duration::from_secs(SHORT_GRACE_SECS);

@@ -36,13 +36,13 @@ impl Library {
     }
 
     pub fn on(base: &Fixture) -> Self {
+        let mut settings = Settings::default();
+        settings.interval = Duration::from_millis(100);
+
         Self {
             base: base.sibling(&format!("{}_pots_outbox", base.name)),
             component: Component::new(&base.name, "pots").labels(Label::defaults()),
-            settings: Settings {
-                interval: Duration::from_millis(100),
-                ..Settings::default()
-            },
+            settings,
         }
     }
 

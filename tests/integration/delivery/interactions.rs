@@ -17,11 +17,7 @@ async fn open(fixture: &Library, name: &str, sink: &RecordingSink) -> Service {
 }
 
 fn paused_sink() -> RecordingSink {
-    RecordingSink::new(Outcome::Pause {
-        reason: "closed".into(),
-        circuit: None,
-        retry_after: None,
-    })
+    RecordingSink::new(Outcome::pause("closed", None, None))
 }
 
 /// Rows are resent to the broker after a disconnect while they are still in flight to a slow sink.

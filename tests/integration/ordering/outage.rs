@@ -47,11 +47,7 @@ impl Sink for PausingSink {
         }
         let accepted = usize::from(self.1.rows().is_empty());
         let mut outcomes = self.1.send(&batch[..accepted]).await?;
-        let pause = Outcome::Pause {
-            reason: "tea time".into(),
-            circuit: Some("tea".into()),
-            retry_after: None,
-        };
+        let pause = Outcome::pause("tea time", Some("tea".into()), None);
         outcomes.resize(batch.len(), pause);
         Ok(outcomes)
     }

@@ -196,10 +196,7 @@ impl Sink for FlakySink {
         if batch.len() > 1 && !has_failed {
             return Err(BatchError::failed("batch too large"));
         }
-        let throttled = Outcome::Throttled {
-            reason: "one at a time".into(),
-            retry_after: None,
-        };
+        let throttled = Outcome::throttled("one at a time", None);
         let mut outcomes = vec![throttled; batch.len()];
         outcomes[0] = Outcome::Delivered;
         Ok(outcomes)
@@ -238,10 +235,9 @@ impl Sink for UnbatchedSink {
     }
 
     fn limits(&self) -> Limits {
-        Limits {
-            batch_size: 1,
-            ..Limits::default()
-        }
+        let mut limits = Limits::default();
+        limits.batch_size = 1;
+        limits
     }
 }
 

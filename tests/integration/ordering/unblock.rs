@@ -35,10 +35,9 @@ impl Sink for Receiver {
     }
 
     fn limits(&self) -> Limits {
-        Limits {
-            batch_size: 1,
-            ..Limits::default()
-        }
+        let mut limits = Limits::default();
+        limits.batch_size = 1;
+        limits
     }
 }
 

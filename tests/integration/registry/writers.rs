@@ -9,13 +9,15 @@ use crate::common::Library;
 /// Declares the outbox as `shop.sales`, with the default timers. Discovery derives another name.
 fn library(fixture: &Fixture) -> Library {
     let component = Component::new("shop", "sales").outbox(OUTBOX);
+    let mut settings = Settings::default();
+    settings
+        .events
+        .insert("TOA_EVENTS_SHOP_SALES".into(), Vec::new());
+
     Library {
         base: fixture.clone(),
         component: component.labels([Label::created()]),
-        settings: Settings {
-            events: [("TOA_EVENTS_SHOP_SALES".into(), Vec::new())].into(),
-            ..Settings::default()
-        },
+        settings,
     }
 }
 

@@ -80,10 +80,7 @@ impl Sink for RecordingSink {
             if self.is_down.load(Relaxed) {
                 let retry_after = Some(Duration::from_millis(100));
                 let reason = "sink is down".into();
-                return Outcome::Throttled {
-                    reason,
-                    retry_after,
-                };
+                return Outcome::throttled(reason, retry_after);
             }
             if self.rejects.load(Relaxed) {
                 return Outcome::Reject("injected rejection".into());

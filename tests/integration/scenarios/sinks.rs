@@ -124,21 +124,21 @@ impl Sink for MockSink {
             "hangs" => std::future::pending().await,
             "is unavailable" => Err(BatchError::unavailable("injected outage")),
             "requests a pause" => Ok(vec![
-                Outcome::Pause {
-                    reason: "closed for tea".into(),
-                    circuit: Some("closed-for-tea".into()),
-                    retry_after: None,
-                };
+                Outcome::pause(
+                    "closed for tea",
+                    Some("closed-for-tea".into()),
+                    None
+                );
                 batch.len()
             ]),
             "rejects" if pot.is_some() && batch.len() > 1 => {
                 Err(BatchError::failed("invalid batch"))
             }
             "rejects" => Ok(vec![Outcome::Reject("invalid message".into()); batch.len()]),
-            "throttles" => Err(BatchError::Throttled {
-                reason: "too many requests".into(),
-                retry_after: Some(Duration::from_millis(300)),
-            }),
+            "throttles" => Err(BatchError::throttled(
+                "too many requests",
+                Some(Duration::from_millis(300)),
+            )),
             other => panic!("unknown fault: {other}"),
         }
     }

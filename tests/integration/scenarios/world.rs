@@ -110,13 +110,14 @@ impl TestWorld {
             let create = format!("CREATE TABLE pots ({columns})");
             fixture.sql().execute(&create).await;
         }
+
+        let mut settings = Settings::default();
+        settings.amqp = proxy_uri.into_iter().collect();
+        settings.interval = Duration::from_millis(100);
+
         Self {
             fixture: fixture.sibling(&format!("{namespace}_pots_outbox")),
-            settings: Settings {
-                amqp: proxy_uri.into_iter().collect(),
-                interval: Duration::from_millis(100),
-                ..Settings::default()
-            },
+            settings,
             namespace,
             proxy,
             recorder: Recorder::default(),

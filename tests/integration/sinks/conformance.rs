@@ -107,10 +107,8 @@ impl SinkHarness for Broker {
         let [created, named] = ["created", EVENT].map(|label| pattern.replace('*', label));
         let consumer = TestConsumer::bind_all(&self.uri, &[&created, &named]).await;
         self.consumer.get_or_init(|| consumer);
-        let settings = Settings {
-            amqp: vec![format!("amqp://127.0.0.1:{}", self.proxy.port())],
-            ..Settings::default()
-        };
+        let mut settings = Settings::default();
+        settings.amqp = vec![format!("amqp://127.0.0.1:{}", self.proxy.port())];
         builder.sink(name, &[pattern], Amqp::start(&settings).unwrap())
     }
 

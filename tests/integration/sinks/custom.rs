@@ -34,10 +34,7 @@ struct ThrottledSink(Arc<Notify>);
 impl Sink for ThrottledSink {
     async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         self.0.notify_one();
-        Err(BatchError::Throttled {
-            reason: "closed".into(),
-            retry_after: Some(DAY),
-        })
+        Err(BatchError::throttled("closed", Some(DAY)))
     }
 }
 
@@ -62,10 +59,10 @@ impl Sink for RecoveringSink {
         if self.delivered.load(Relaxed) == 0 {
             self.delivered.store(1, Relaxed);
             self.hung.notified().await;
-            return Err(BatchError::Throttled {
-                reason: "starting".into(),
-                retry_after: Some(Duration::from_secs(1)),
-            });
+            return Err(BatchError::throttled(
+                "starting",
+                Some(Duration::from_secs(1)),
+            ));
         }
         self.delivered.fetch_add(batch.len(), Relaxed);
         Ok(vec![Outcome::Delivered; batch.len()])
@@ -84,10 +81,9 @@ impl Sink for SyncHangingSink {
     }
 
     fn limits(&self) -> Limits {
-        Limits {
-            batch_size: 1,
-            ..Limits::default()
-        }
+        let mut limits = Limits::default();
+        limits.batch_size = 1;
+        limits
     }
 }
 

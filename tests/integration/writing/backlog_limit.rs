@@ -216,7 +216,7 @@ async fn full_outbox_accepts_only_duplicate_appends() {
     append(&id).await.unwrap();
     let error = append(&RowId::new()).await.unwrap_err();
     assert!(matches!(
-        &error, Error::BacklogFull { limit } if limit == "1 row"
+        &error, Error::BacklogFull { limit, .. } if limit == "1 row"
     ));
     assert!(
         error.is_retryable() && !error.to_string().contains("secret"),

@@ -144,10 +144,8 @@ async fn relays_of_one_pool_share_its_budget() {
             Component::new("tea", format!("pots{number}")),
             handled.clone(),
         );
-        let settings = Settings {
-            max_connections: 2,
-            ..Settings::default()
-        };
+        let mut settings = Settings::default();
+        settings.max_connections = 2;
         let builder = SqlOutbox::builder(&pool, component, settings);
         let builder = builder.consume("counter", format!("tea.pots{number}.*"), move |_| {
             handled.fetch_add(1, Relaxed);

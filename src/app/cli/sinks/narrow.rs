@@ -188,5 +188,5 @@ fn disagreement(name: &str) -> Error {
 }
 
 fn refusal(name: &str, problem: &str) -> Error {
-    Error::ActionFailed(format!("cannot narrow {name}: {problem}"))
+    Error::action_failed(format!("cannot narrow {name}: {problem}"))
 }

@@ -140,7 +140,7 @@ impl RemoveArgs {
         if members.is_empty() || self.force {
             return Ok(());
         }
-        Err(Error::ActionFailed(format!(
+        Err(Error::action_failed(format!(
             "cannot remove {}: it is served by {}; stop those instances first, or pass --force",
             self.name,
             Vec::from_iter(members).join(", ")

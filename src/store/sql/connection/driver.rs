@@ -120,12 +120,13 @@ pub(super) fn postgres_literal(value: &str) -> String {
 }
 
 /// SQL that is ready to be sent. Without parameters, it may have any number of statements.
+#[derive(Debug)]
 pub struct Statement {
     pub(crate) sql: String,
     params: Params,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct Output {
     /// The rows of each statement.
     pub(crate) results: Vec<Vec<Record>>,

@@ -20,10 +20,8 @@ fn child_process() {
         let component = Component::new(&namespace, "pots").ordered(true);
         // Publishes nothing itself, and writes rows for the sidecars' sinks.
         let variable = format!("TOA_EVENTS_{namespace}_POTS").to_uppercase();
-        let settings = Settings {
-            events: [(variable.replace('-', "_"), Vec::new())].into(),
-            ..Settings::default()
-        };
+        let mut settings = Settings::default();
+        settings.events = [(variable.replace('-', "_"), Vec::new())].into();
         Outbox::open(&database, component, settings).await.unwrap()
     });
     println!("reply ready");

@@ -121,10 +121,8 @@ async fn library_publishes_to_two_brokers() {
     let uri = shared_rabbit().await.create_vhost().await;
     let main = fixture.consumer(EVENT).await;
     let replica = TestConsumer::bind(&uri, &fixture.exchange(EVENT)).await;
-    let settings = Settings {
-        amqp: vec![uri],
-        ..Settings::default()
-    };
+    let mut settings = Settings::default();
+    settings.amqp = vec![uri];
     let second = Amqp::start(&settings).unwrap();
     let builder = fixture.builder().amqp_options(SinkOptions::commit_order());
     let builder = builder.sink_with("replica", &["*"], second, SinkOptions::new());

@@ -279,10 +279,8 @@ async fn uri_file_is_read_on_reload_and_reconnect() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let write = |uri: &str| std::fs::write(file.path(), uri).unwrap();
     write(&proxy_uri(&first));
-    let settings = Settings {
-        amqp_file: Some(file.path().into()),
-        ..Settings::default()
-    };
+    let mut settings = Settings::default();
+    settings.amqp_file = Some(file.path().into());
     let log = LogCapture::start();
     let wait_for = async |proxy: &Proxy, text: &str, count: usize| {
         eventually(TIMEOUT, text, async || {

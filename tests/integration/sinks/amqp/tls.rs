@@ -40,13 +40,12 @@ impl TlsBroker {
     /// Returns `settings` with a valid TLS configuration for this broker.
     fn settings(&self, settings: &Settings) -> Settings {
         let port = self.rabbit.tls_port();
-        Settings {
-            amqp: vec![format!("amqps://guest:guest@{HOST}:{port}/%2f")],
-            amqp_ca: Some(self.authority.ca_path()),
-            amqp_cert: Some(self.client.cert.clone()),
-            amqp_key: Some(self.client.key.clone()),
-            ..settings.clone()
-        }
+        let mut settings = settings.clone();
+        settings.amqp = vec![format!("amqps://guest:guest@{HOST}:{port}/%2f")];
+        settings.amqp_ca = Some(self.authority.ca_path());
+        settings.amqp_cert = Some(self.client.cert.clone());
+        settings.amqp_key = Some(self.client.key.clone());
+        settings
     }
 
     /// Makes the broker reload its certificate files now, instead of minutes later.
@@ -113,9 +112,9 @@ async fn untrusted_broker_certificate_is_rejected() {
     let broker = tls_broker().await;
     let untrusted_ca = CertAuthority::new();
     let (trusted, untrusted) = (broker.authority.ca_path(), untrusted_ca.ca_path());
-    let configure = |settings| Settings {
-        amqp_ca: Some(untrusted.clone()),
-        ..settings
+    let configure = |mut settings: Settings| {
+        settings.amqp_ca = Some(untrusted.clone());
+        settings
     };
     // Replace the CA file in place, as a certificate rotation does.
     let repair = async || {
@@ -128,11 +127,9 @@ async fn untrusted_broker_certificate_is_rejected() {
 async fn missing_client_certificate_is_reported() {
     let broker = tls_broker().await;
     let mut fixture = on_broker(&broker.rabbit.uri()).await;
-    fixture.settings = Settings {
-        amqp_cert: None,
-        amqp_key: None,
-        ..broker.settings(&fixture.settings)
-    };
+    fixture.settings = broker.settings(&fixture.settings);
+    fixture.settings.amqp_cert = None;
+    fixture.settings.amqp_key = None;
     let log = LogCapture::start();
     let outbox = fixture.open().await;
     let port = broker.rabbit.tls_port().to_string();
@@ -146,10 +143,10 @@ async fn untrusted_client_certificate_is_reported_until_replaced() {
     let broker = tls_broker().await;
     let untrusted_ca = CertAuthority::new();
     let untrusted = untrusted_ca.issue("untrusted", &[]);
-    let configure = |settings| Settings {
-        amqp_cert: Some(untrusted.cert.clone()),
-        amqp_key: Some(untrusted.key.clone()),
-        ..settings
+    let configure = |mut settings: Settings| {
+        settings.amqp_cert = Some(untrusted.cert.clone());
+        settings.amqp_key = Some(untrusted.key.clone());
+        settings
     };
     let repair = async || {
         fs::copy(&broker.client.cert, &untrusted.cert).unwrap();

@@ -1,0 +1,64 @@
+//! The names of the settings, and of the environment variables that set them.
+
+pub(super) const PREFIX: &str = "TOA_OUTBOX_";
+pub(super) const EVENTS_PREFIX: &str = "TOA_EVENTS_";
+
+/// Every top-level key. Includes the sidecar's, because a service may share its environment.
+pub(crate) const KEYS: [&str; 27] = [
+    "store",
+    "store_file",
+    "database",
+    "schema",
+    "max_connections",
+    "amqp",
+    "amqp_file",
+    "amqp_ca",
+    "amqp_cert",
+    "amqp_key",
+    "mandatory",
+    "interval",
+    "batch",
+    "retention",
+    "defer",
+    "max_in_flight",
+    "max_in_flight_bytes",
+    "heartbeat",
+    "auto_migrate",
+    "backlog_limit",
+    "entity_fields",
+    "listen",
+    "console_tokens",
+    "console_payloads",
+    "log_format",
+    "log_level",
+    "config",
+];
+
+/// Alternative names, each with the key that it stands for.
+pub(super) const ALIASES: [(&str, &str); 2] =
+    [("mongodb", "store"), ("mongodb_file", "store_file")];
+
+/// The keys whose value can be read from a file, each with the key that names the file.
+pub(super) const FILE_KEYS: [(&str, &str); 2] = [("store", "store_file"), ("amqp", "amqp_file")];
+
+/// Returns every key and alias.
+pub(crate) fn accepted_keys() -> impl Iterator<Item = &'static str> {
+    KEYS.into_iter().chain(ALIASES.map(|(alias, _)| alias))
+}
+
+pub(crate) fn var_name(key: &str) -> String {
+    match key {
+        "heartbeat" => "TOA_ATOMICITY_INTERVAL".to_owned(),
+        key => format!("{PREFIX}{}", key.to_uppercase()),
+    }
+}
+
+/// Returns the variable that lists the labels of the component `id`.
+pub(crate) fn labels_var(id: &str) -> String {
+    let name = id.to_uppercase().replace(['-', '.'], "_");
+    format!("{EVENTS_PREFIX}{name}")
+}
+
+pub(crate) fn key_for_var(name: &str) -> Option<&'static str> {
+    accepted_keys().find(|key| var_name(key) == name)
+}
