@@ -1,5 +1,8 @@
 //! Configures sinks and handlers, and starts the relay of an outbox.
 
+#[cfg(feature = "mongodb")]
+mod mongo;
+
 use std::{
     collections::{HashMap, HashSet},
     fmt,
@@ -51,7 +54,7 @@ pub struct Builder<D> {
     handlers: Vec<HandlerSpec>,
     handler_options: HashMap<String, SinkOptions>,
     #[cfg(feature = "mongodb")]
-    pub(super) context: super::outbox::open::HandlerContext,
+    context: mongo::HandlerContext,
 }
 
 impl<D> fmt::Debug for Builder<D> {

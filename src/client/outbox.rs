@@ -3,7 +3,6 @@
 mod cancel;
 pub(super) mod commit;
 mod entity;
-pub(super) mod open;
 mod transaction;
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -15,7 +14,6 @@ use tokio_util::sync::DropGuard;
 
 use super::{
     backlog::BacklogLimiter,
-    builder::Builder,
     event::{Content, Event, trace_and_redact},
     health::HealthReport,
     key::ordering_key,
@@ -70,7 +68,7 @@ const MAX_ROW_BYTES: usize = 16 * 1024 * 1024 - 16 * 1024;
 /// a warning. Each operation publishes inline and waits for the sinks. A crash can lose events.
 #[derive(Clone)]
 pub struct Outbox {
-    inner: Arc<Inner>,
+    pub(super) inner: Arc<Inner>,
 }
 
 impl fmt::Debug for Outbox {
@@ -81,25 +79,25 @@ impl fmt::Debug for Outbox {
     }
 }
 
-struct Inner {
-    component: Component,
-    settings: Settings,
-    database: Database,
-    entities: Collection<Document>,
+pub(super) struct Inner {
+    pub(super) component: Component,
+    pub(super) settings: Settings,
+    pub(super) database: Database,
+    pub(super) entities: Collection<Document>,
     /// Set after the first attempt to create the entity collection.
-    entities_created: OnceCell<()>,
-    store: MongoStore,
+    pub(super) entities_created: OnceCell<()>,
+    pub(super) store: MongoStore,
     /// The longest possible transaction. Read from the server at the first cancellation.
-    cancel_margin: OnceCell<Duration>,
-    routes: Arc<Routes>,
-    mode: Mode,
+    pub(super) cancel_margin: OnceCell<Duration>,
+    pub(super) routes: Arc<Routes>,
+    pub(super) mode: Mode,
     /// `None` if the backlog is unlimited.
-    limiter: Option<BacklogLimiter>,
-    subscriptions: SubscriptionHub,
-    admin: Admin,
+    pub(super) limiter: Option<BacklogLimiter>,
+    pub(super) subscriptions: SubscriptionHub,
+    pub(super) admin: Admin,
 }
 
-enum Mode {
+pub(super) enum Mode {
     /// Events are committed as rows and delivered by the relay.
     Relayed(Box<Relay>, Arc<AttachedOutbox>),
     /// On a standalone server, each operation publishes its own events.
@@ -113,47 +111,6 @@ enum Mode {
 }
 
 impl Outbox {
-    /// Opens the outbox of `component` in `database`, with its own RabbitMQ connection.
-    ///
-    /// Shorthand for [`builder`](Self::builder) followed by [`Builder::open`].
-    ///
-    /// # Errors
-    ///
-    /// See [`Builder::open`].
-    pub async fn open(
-        database: &Database,
-        component: Component,
-        settings: Settings,
-    ) -> Result<Self> {
-        Self::builder(database, component, settings).open().await
-    }
-
-    /// Returns a builder for an outbox with custom sinks, handlers or a shared RabbitMQ connection.
-    ///
-    /// ```no_run
-    /// # use toa_outbox::{BatchError, Component, Message, Outbox, Outcome, Result, Settings, Sink};
-    /// # struct Search;
-    /// # impl Sink for Search {
-    /// #     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
-    /// #         Ok(vec![Outcome::Delivered; batch.len()])
-    /// #     }
-    /// # }
-    /// # async fn example(database: mongodb::Database) -> Result<()> {
-    /// let pots = Component::new("tea", "pots");
-    /// let pots = Outbox::builder(&database, pots, Settings::from_env()?)
-    ///     .sink("search", ["tea.pots.*"], Search)
-    ///     .open()
-    ///     .await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn builder(
-        database: &Database,
-        component: Component,
-        settings: Settings,
-    ) -> Builder<Database> {
-        Builder::new(database, component, settings)
-    }
-
     /// Writes `event` in the transaction that the caller has started on `session`.
     ///
     /// Prefer [`transaction`](Self::transaction) unless you manage transactions yourself. After the

@@ -244,7 +244,7 @@ async fn abort_and_check(session: &mut ClientSession) -> bool {
 
 /// Returns whether the driver error behind `error` is labelled `TransientTransactionError`, or
 /// `None` if the source chain contains neither a driver error nor an [`Error`].
-pub(super) fn transient_label(error: &(dyn StdError + 'static)) -> Option<bool> {
+pub(crate) fn transient_label(error: &(dyn StdError + 'static)) -> Option<bool> {
     if let Some(error) = error.downcast_ref::<Error>() {
         return Some(match error {
             Error::Aborted(reason) => transient_label(reason.as_ref()).unwrap_or(false),

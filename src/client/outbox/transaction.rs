@@ -30,7 +30,7 @@ pub struct Transaction {
     /// Events emitted in the current attempt.
     emitted: usize,
     /// Set for `consume_once` handlers, which must be able to emit for a full backlog to drain.
-    pub(super) bypass_limit: bool,
+    pub(in crate::client) bypass_limit: bool,
     /// Events for outboxes that have no sink. One may be registered before the commit.
     unwritten: Vec<(Outbox, Event, RowId)>,
     staged: Vec<(Outbox, StagedRow)>,

@@ -9,18 +9,22 @@ use futures::future::BoxFuture;
 use mongodb::Database;
 use tokio::sync::{OnceCell, watch};
 
-use super::{Inner, Mode, Outbox, Transaction, commit::transient_label};
+use super::Builder;
 use crate::{
     admin::Admin,
     client::{
-        backlog::BacklogLimiter, builder::Builder, dedup::dedup_key, inbox::Inbox,
+        backlog::BacklogLimiter,
+        dedup::dedup_key,
+        inbox::Inbox,
+        outbox::{Inner, Mode, Outbox, Transaction, commit::transient_label},
         subscription::SubscriptionHub,
     },
     error::{BoxError, Error, Result},
     model::sink::Order,
     operations::Operations,
     relay::{attach::registration::Activation, pipeline::stats::StatsWriter},
-    routing::{message::Message, routes::Routes},
+    routing::{component::Component, message::Message, routes::Routes},
+    settings::Settings,
     sink::BatchError,
     store::{
         DatabaseRef, StoreOptions, StoreRef,
@@ -30,7 +34,50 @@ use crate::{
 
 /// Passes the opened outbox to `consume_once` handlers. Weak, because the outbox owns them.
 #[derive(Default)]
-pub(in crate::client) struct HandlerContext(watch::Sender<Option<(Weak<Inner>, Inbox)>>);
+pub(super) struct HandlerContext(watch::Sender<Option<(Weak<Inner>, Inbox)>>);
+
+impl Outbox {
+    /// Opens the outbox of `component` in `database`, with its own RabbitMQ connection.
+    ///
+    /// Shorthand for [`builder`](Self::builder) followed by [`Builder::open`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Builder::open`].
+    pub async fn open(
+        database: &Database,
+        component: Component,
+        settings: Settings,
+    ) -> Result<Self> {
+        Self::builder(database, component, settings).open().await
+    }
+
+    /// Returns a builder for an outbox with custom sinks, handlers or a shared RabbitMQ connection.
+    ///
+    /// ```no_run
+    /// # use toa_outbox::{BatchError, Component, Message, Outbox, Outcome, Result, Settings, Sink};
+    /// # struct Search;
+    /// # impl Sink for Search {
+    /// #     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+    /// #         Ok(vec![Outcome::Delivered; batch.len()])
+    /// #     }
+    /// # }
+    /// # async fn example(database: mongodb::Database) -> Result<()> {
+    /// let pots = Component::new("tea", "pots");
+    /// let pots = Outbox::builder(&database, pots, Settings::from_env()?)
+    ///     .sink("search", ["tea.pots.*"], Search)
+    ///     .open()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn builder(
+        database: &Database,
+        component: Component,
+        settings: Settings,
+    ) -> Builder<Database> {
+        Builder::new(database, component, settings)
+    }
+}
 
 impl Builder<Database> {
     /// Adds a handler like [`consume`](Self::consume) whose database writes take effect only once.
