@@ -37,7 +37,7 @@ async fn place_order(
         tx.emit(Event::named("placed", &order).key(id)).await
     });
     match transaction.await {
-        Ok(()) => Ok((StatusCode::CREATED, id.to_hex())),
+        Ok(_event_id) => Ok((StatusCode::CREATED, id.to_hex())),
         Err(error) if error.is_retryable() => {
             Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
         }
@@ -51,7 +51,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .with_env_filter("info,lapin=off")
         .init();
     let settings = Settings::from_env()?;
-    let uri = settings.store.clone().ok_or("set TOA_OUTBOX_MONGODB")?;
+    let uri = std::env::var("TOA_OUTBOX_MONGODB").map_err(|_| "set TOA_OUTBOX_MONGODB")?;
     let shop = Client::with_uri_str(uri).await?.database("shop");
     let bills = shop.collection::<Document>("bills");
     // `consume_once` deduplicates, so each order is billed once.

@@ -15,7 +15,7 @@ use crate::{
     error::{BoxError, Error, Result},
     lease::Membership,
     model::sink::Order,
-    registry::{Registry, RegistrySnapshot},
+    registry::{Author, Registry, RegistrySnapshot},
     relay::{
         AttachedOutbox, Relay,
         attach::{self, Attacher, registration::Activation},
@@ -33,7 +33,7 @@ use crate::{
         name_error,
         options::{START_NEEDS_CURSOR, SinkOptions},
     },
-    store::{DatabaseRef, RelayRole, StoreRef},
+    store::{DatabaseRef, RelayRole, Store, StoreRef},
 };
 
 #[cfg(feature = "amqp")]
@@ -423,6 +423,21 @@ impl<D> Builder<D> {
         snapshot.check_format(&outbox)?;
         snapshot.check_name(&outbox, &self.component.id())?;
         Ok(snapshot)
+    }
+
+    /// Stores the component's name and retention for the relays of an outbox that only writes.
+    pub(super) async fn declare(
+        &self,
+        database: &DatabaseRef,
+        store: &dyn Store,
+        snapshot: &RegistrySnapshot,
+    ) -> Result<()> {
+        let name = self.component.id();
+        let author = Author::Declaration(&name);
+        Registry::new(database)
+            .write_manifest(store, snapshot, author, self.settings.retention)
+            .await?;
+        Ok(())
     }
 
     /// Registers the routes and starts the relay. A widened pattern also serves its earlier routes.

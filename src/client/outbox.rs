@@ -60,7 +60,7 @@ const MAX_ROW_BYTES: usize = 16 * 1024 * 1024 - 16 * 1024;
 ///
 /// While no instance has registered a sink for the component, transactions still commit but write
 /// no rows. Writing starts a few seconds after a sink is registered, and goes on until an operator
-/// removes it, even if it expires.
+/// removes it. A [writer](Self::writer), which leaves delivery to a sidecar, always writes rows.
 ///
 /// # Standalone servers
 ///
@@ -100,6 +100,8 @@ pub(super) struct Inner {
 pub(super) enum Mode {
     /// Events are committed as rows and delivered by the relay.
     Relayed(Box<Relay>, Arc<AttachedOutbox>),
+    /// Events are committed as rows, which another process delivers.
+    Writer(Operations),
     /// On a standalone server, each operation publishes its own events.
     Inline {
         workers: Vec<Arc<Worker>>,
@@ -143,6 +145,7 @@ impl Outbox {
         }
         self.write_row(session, event.into(), RowId::new(), false)
             .await
+            .map(Some)
     }
 
     /// Starts delivering a row from [`append`](Self::append). Call this after the commit.
@@ -187,7 +190,8 @@ impl Outbox {
     ///
     /// It starts the delivery of numbered rows to a sink with key order, but does not wait for it.
     ///
-    /// Does nothing on a standalone server or after [`shutdown`](Self::shutdown).
+    /// Does nothing in a [writer](Self::writer), on a standalone server or after
+    /// [`shutdown`](Self::shutdown).
     ///
     /// # Errors
     ///
@@ -200,7 +204,7 @@ impl Outbox {
     pub async fn run_once(&self) -> Result<()> {
         match &self.inner.mode {
             Mode::Relayed(relay, attached) => relay.run_once(attached).await,
-            Mode::Inline { .. } => Ok(()),
+            Mode::Writer(_) | Mode::Inline { .. } => Ok(()),
         }
     }
 
@@ -234,16 +238,23 @@ impl Outbox {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`] if the pattern cannot match, [`Error::Unsupported`] on a
-    /// standalone server, and [`Error::Store`] if the change stream cannot be opened.
+    /// Returns [`Error::Setting`] if the pattern cannot match or the outbox has no relay,
+    /// [`Error::Unsupported`] on a standalone server, and [`Error::Store`] if the change stream
+    /// cannot be opened.
     pub async fn subscribe(&self, pattern: &str) -> Result<Subscription> {
         let inner = &self.inner;
         subscription::check_pattern(&inner.component, &inner.routes, pattern)?;
-        let Mode::Relayed(relay, outbox) = &inner.mode else {
-            let reason = "has no change streams, which subscriptions need";
-            return Err(Error::standalone(&inner.database, reason));
-        };
-        inner.subscriptions.subscribe(relay, outbox, pattern).await
+
+        match &inner.mode {
+            Mode::Relayed(relay, outbox) => {
+                inner.subscriptions.subscribe(relay, outbox, pattern).await
+            }
+            Mode::Writer(_) => Err(subscription::no_relay(pattern)),
+            Mode::Inline { .. } => {
+                let reason = "has no change streams, which subscriptions need";
+                Err(Error::standalone(&inner.database, reason))
+            }
+        }
     }
 
     /// Returns the current issues of this instance's relay. Does no I/O.
@@ -261,6 +272,7 @@ impl Outbox {
     pub fn health(&self) -> HealthReport {
         match &self.inner.mode {
             Mode::Relayed(relay, _) => HealthReport::new(relay.observe()),
+            Mode::Writer(operations) => HealthReport::without_relay(&[], operations),
             Mode::Inline {
                 workers,
                 operations,
@@ -284,6 +296,7 @@ impl Outbox {
     pub async fn shutdown(&self) -> ShutdownReport {
         match &self.inner.mode {
             Mode::Relayed(relay, _) => relay.shutdown().await,
+            Mode::Writer(_) => ShutdownReport::default(),
             Mode::Inline { stats, .. } => {
                 stats.shutdown().await;
                 ShutdownReport::default()
@@ -302,7 +315,11 @@ impl Outbox {
 
     /// Returns `true` if events must be stored as rows.
     fn has_sinks(&self) -> bool {
-        matches!(&self.inner.mode, Mode::Relayed(_, outbox) if outbox.dispatcher.has_consumers())
+        match &self.inner.mode {
+            Mode::Relayed(_, outbox) => outbox.dispatcher.has_consumers(),
+            Mode::Writer(_) => true,
+            Mode::Inline { .. } => false,
+        }
     }
 
     /// Inserts the row for `event`, using `id` unless the event has its own.
@@ -312,19 +329,17 @@ impl Outbox {
         event: Event,
         id: RowId,
         bypass_limit: bool,
-    ) -> Result<Option<StagedRow>> {
-        let Mode::Relayed(relay, attached) = &self.inner.mode else {
-            return Ok(None);
-        };
-        // Only logged, because another instance or a restart delivers the row.
-        let _ = relay.check_alive();
+    ) -> Result<StagedRow> {
+        if let Mode::Relayed(relay, _) = &self.inner.mode {
+            // Only logged, because another instance or a restart delivers the row.
+            let _ = relay.check_alive();
+        }
         commit::require_transaction(session, self.inner.database.name()).await?;
         let content = prepare_content(&self.inner.component, event.content)?;
-        if let Some(id) = &event.id {
-            let existing = self.find_duplicate(session, id, &content).await?;
-            if existing.is_some() {
-                return Ok(existing);
-            }
+        if let Some(id) = &event.id
+            && let Some(existing) = self.find_duplicate(session, id, &content).await?
+        {
+            return Ok(existing);
         }
         let mut row = self.build_row(content, event.id.unwrap_or(id), event.not_before)?;
         // Reject the row before taking a number, or a transaction that continues would leave a gap.
@@ -352,14 +367,17 @@ impl Outbox {
             document = self.encode_row(&row)?;
         }
         // Hold the row before inserting it, so that a local poll cannot also send it.
-        let guard = attached.dispatcher.in_flight.hold(&row);
+        let guard = match &self.inner.mode {
+            Mode::Relayed(_, attached) => attached.dispatcher.in_flight.hold(&row),
+            Mode::Writer(_) | Mode::Inline { .. } => None,
+        };
         self.inner.store.insert(session, &document).await?;
-        Ok(Some(StagedRow {
+        Ok(StagedRow {
             // Scheduled rows are left to the pump.
             publish_now: row.not_before.is_none() && !self.inner.settings.defer,
             row: Arc::new(row),
             guard,
-        }))
+        })
     }
 
     /// Looks up a caller-supplied id first, because a duplicate key would abort the transaction.
@@ -422,8 +440,7 @@ impl Outbox {
                 let delay = if publish_now { gap } else { 0 };
                 (dispatcher.lanes.pick_lane(), now.saturating_add(delay))
             }
-            // Inline rows are never stored, so these values are unused.
-            (Mode::Inline { .. }, None) => (0, now.saturating_add(gap)),
+            (Mode::Writer(_) | Mode::Inline { .. }, None) => (random_lane(), now),
         };
         Ok(Row {
             id,
@@ -512,7 +529,7 @@ mod tests {
         assert_spawnable(|outbox| async move { outbox.shutdown().await });
         assert_spawnable(|outbox| async move {
             let name = String::from("glass");
-            let body = async move |tx: &mut Transaction| -> Result<()> {
+            let body = async move |tx: &mut Transaction| -> Result<RowId> {
                 tx.cancel(&RowId::new()).await?;
                 tx.emit(Event::created(bson::doc! { "name": &name })).await
             };

@@ -13,7 +13,7 @@ use super::{
     event::{Cancellation, Event, trace_and_redact},
     health::HealthReport,
     key::ordering_key,
-    subscription::{Subscription, SubscriptionHub, check_pattern},
+    subscription::{Subscription, SubscriptionHub, check_pattern, no_relay},
     value::Value,
 };
 use crate::{
@@ -21,7 +21,6 @@ use crate::{
     error::{BoxError, Error, Result},
     model::row::{EventData, RowId},
     operations::Operations,
-    registry::{Author, Registry},
     relay::ShutdownReport,
     routing::component::Component,
     settings::Settings,
@@ -136,12 +135,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
             let is_ordered = self.component.ordered;
             let mut result = tables.ensure_outbox(table, is_ordered).await;
             if !has_relay && result.is_ok() {
-                let registry = Registry::new(&database);
-                let id = self.component.id();
-                let author = Author::Declaration(&id);
-                let retention = self.settings.retention;
-                let written = registry.write_manifest(&*store, &snapshot, author, retention);
-                result = written.await.map(drop);
+                result = self.declare(&database, &*store, &snapshot).await;
             }
             if let Err(error) = result {
                 // A writer needs only `INSERT` on an outbox that an administrator has created.
@@ -323,9 +317,11 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// Returns [`Error::Setting`] if the pattern cannot match or the outbox has no relay, and
     /// [`Error::Store`] if the table cannot be read.
     pub async fn subscribe(&self, pattern: &str) -> Result<Subscription> {
-        let no_relay =
-            || Error::setting("pattern", "subscribe", pattern, "this outbox has no relay");
-        let started = self.inner.started.as_ref().ok_or_else(no_relay)?;
+        let started = self
+            .inner
+            .started
+            .as_ref()
+            .ok_or_else(|| no_relay(pattern))?;
         check_pattern(&self.inner.component, &started.routes, pattern)?;
         self.inner
             .subscriptions

@@ -146,6 +146,11 @@ pub(super) fn check_pattern(component: &Component, routes: &Routes, pattern: &st
     Ok(())
 }
 
+/// Returns the error of a subscription to an outbox that only writes.
+pub(super) fn no_relay(pattern: &str) -> Error {
+    Error::setting("pattern", "subscribe", pattern, "this outbox has no relay")
+}
+
 /// A weak handle to the running [`Broadcaster`], so that subscriptions end when its task does.
 #[derive(Default)]
 pub(super) struct SubscriptionHub(tokio::sync::Mutex<Weak<Broadcaster>>);

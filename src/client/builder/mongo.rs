@@ -27,7 +27,7 @@ use crate::{
     settings::Settings,
     sink::BatchError,
     store::{
-        DatabaseRef, StoreOptions, StoreRef,
+        DatabaseRef, Schema, StoreOptions,
         mongo::{MongoDatabase, MongoStore},
     },
 };
@@ -76,6 +76,39 @@ impl Outbox {
         settings: Settings,
     ) -> Builder<Database> {
         Builder::new(database, component, settings)
+    }
+
+    /// Opens the outbox without a relay, because a sidecar or another process delivers its rows.
+    ///
+    /// A writer stores every event, even before a relay has started. It joins no group, runs no
+    /// background task, and ignores the RabbitMQ settings. Labels and sinks are the relay's to
+    /// configure.
+    ///
+    /// A user who may not read `outbox_sinks` cannot look the collection up by the component's name.
+    /// Set [`Component::outbox`] then, unless the collection has the default name.
+    ///
+    /// ```no_run
+    /// # use toa_outbox::{Component, Event, Outbox, Result, Settings, bson::doc};
+    /// # async fn example(shop: mongodb::Database) -> Result<()> {
+    /// let orders = Component::new("shop", "orders");
+    /// let orders = Outbox::writer(&shop, orders, Settings::from_env()?).await?;
+    ///
+    /// let placed = Event::named("placed", doc! { "order": 7 });
+    /// orders.transaction(async move |tx| tx.emit(placed.clone()).await).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// See [`Builder::open`]. Returns [`Error::Unsupported`] on a standalone server.
+    pub async fn writer(
+        database: &Database,
+        component: Component,
+        settings: Settings,
+    ) -> Result<Self> {
+        Self::builder(database, component, settings)
+            .open_writer()
+            .await
     }
 }
 
@@ -176,47 +209,116 @@ impl Builder<Database> {
     pub async fn open(mut self) -> Result<Outbox> {
         // Reject an invalid configuration before connecting.
         self.routes()?;
-        let database = MongoDatabase::new(&self.database);
-        let has_transactions = database.topology().await?.supports_transactions();
-        let database: DatabaseRef = Arc::new(database);
+
+        let (database, has_transactions) = self.connect().await?;
         if has_transactions {
             self.locate(&database).await?;
         }
         let routes = self.routes()?;
+
         // Only `consume_once` handlers subscribe to the context.
-        let inbox = match self.context.0.receiver_count() {
+        let context = self.context.0.clone();
+        let inbox = match context.receiver_count() {
             0 => None,
             _ => Some(Inbox::open(&self.database).await?),
         };
+
+        let store = self.store();
+        let (routes, mode, activation) = if has_transactions {
+            let started = self
+                .start_relay(&database, Arc::new(store.clone()), routes)
+                .await?;
+            let mode = Mode::Relayed(Box::new(started.relay), started.outbox);
+            (started.routes, mode, started.activation)
+        } else {
+            let mode = self.start_inline(&database, &routes)?;
+            (Arc::new(routes), mode, Activation::default())
+        };
+
+        let outbox = self.finish(&database, store, routes, mode);
+        if let Some(inbox) = inbox {
+            context.send_replace(Some((Arc::downgrade(&outbox.inner), inbox)));
+        }
+
+        activation.wait().await;
+        Ok(outbox)
+    }
+
+    async fn open_writer(mut self) -> Result<Outbox> {
+        // Reject an invalid configuration before connecting.
+        self.routes()?;
+
+        let (database, has_transactions) = self.connect().await?;
+        if !has_transactions {
+            let reason = "has no transactions, which a writer needs";
+            return Err(Error::standalone(&self.database, reason));
+        }
+
+        let snapshot = self.locate(&database).await?;
+        let routes = Arc::new(self.routes()?);
+        let store = self.store();
+        if self.component.ordered {
+            store.ensure_keys(&self.settings).await?;
+        }
+
+        if self.settings.auto_migrate {
+            store.ensure_schema(true).await?;
+            match self.declare(&database, &store, &snapshot).await {
+                // A writer needs only `insert` on an outbox that an administrator has created.
+                Err(error) if error.is_unauthorized() => {
+                    tracing::debug!(%error, "skipping migration for lack of privileges");
+                }
+                result => result?,
+            }
+        }
+
+        let mode = Mode::Writer(Operations::default());
+        Ok(self.finish(&database, store, routes, mode))
+    }
+
+    /// Returns the database, and whether its server supports transactions.
+    async fn connect(&self) -> Result<(DatabaseRef, bool)> {
+        let database = MongoDatabase::new(&self.database);
+        let has_transactions = database.topology().await?.supports_transactions();
+        Ok((Arc::new(database), has_transactions))
+    }
+
+    fn store(&self) -> MongoStore {
         let options = StoreOptions {
             name: Some(self.component.id()),
             gap: self.settings.gap(),
             takes_over: self.component.was_taken_over,
             ..StoreOptions::default()
         };
-        let store =
-            MongoStore::new(&self.database, &self.component.outbox_name()).with_options(options);
-        let shared: StoreRef = Arc::new(store.clone());
-        let (routes, mode, activation) = if has_transactions {
-            let started = self.start_relay(&database, shared.clone(), routes).await?;
-            let mode = Mode::Relayed(Box::new(started.relay), started.outbox);
-            (started.routes, mode, started.activation)
-        } else {
-            let (routes, mode) = self.start_inline(&database, routes)?;
-            (routes, mode, Activation::default())
-        };
+        MongoStore::new(&self.database, &self.component.outbox_name()).with_options(options)
+    }
+
+    /// Assembles the outbox, once `mode` has started.
+    fn finish(
+        self,
+        database: &DatabaseRef,
+        store: MongoStore,
+        routes: Arc<Routes>,
+        mode: Mode,
+    ) -> Outbox {
         let (operations, workers) = match &mode {
             Mode::Relayed(relay, _) => (&relay.operations, &relay.dispatchers.workers[..]),
+            Mode::Writer(operations) => (operations, &[][..]),
             Mode::Inline {
                 operations,
                 workers,
                 ..
             } => (operations, &workers[..]),
         };
-        let limit = self.settings.backlog_limit;
-        let inner = Arc::new(Inner {
-            admin: Admin::new(&database, &self.component, routes.clone(), workers),
-            limiter: limit.map(|limit| BacklogLimiter::new(limit, shared, operations)),
+        let admin = Admin::new(database, &self.component, routes.clone(), workers);
+        let limiter = self
+            .settings
+            .backlog_limit
+            .map(|limit| BacklogLimiter::new(limit, Arc::new(store.clone()), operations));
+
+        let inner = Inner {
+            admin,
+            limiter,
             entities: self
                 .database
                 .collection(&self.component.entity_collection()),
@@ -229,21 +331,15 @@ impl Builder<Database> {
             settings: self.settings,
             mode,
             subscriptions: SubscriptionHub::default(),
-        });
-        if let Some(inbox) = inbox {
-            let outbox = Arc::downgrade(&inner);
-            self.context.0.send_replace(Some((outbox, inbox)));
+        };
+        Outbox {
+            inner: Arc::new(inner),
         }
-        activation.wait().await;
-        Ok(Outbox { inner })
     }
 
-    fn start_inline(
-        &mut self,
-        database: &DatabaseRef,
-        routes: Routes,
-    ) -> Result<(Arc<Routes>, Mode)> {
-        let workers = self.build_workers(&routes)?;
+    /// Starts the sinks for a standalone server, where each operation publishes its own events.
+    fn start_inline(&mut self, database: &DatabaseRef, routes: &Routes) -> Result<Mode> {
+        let workers = self.build_workers(routes)?;
         let operations = Operations::default();
         let stats = StatsWriter::new(database, workers.stats.clone(), &operations);
         let (workers, _shutdown_guard) = workers.detach();
@@ -259,13 +355,12 @@ impl Builder<Database> {
             "standalone server has no transactions, so events are published inline and a crash can \
              lose them; run MongoDB as a replica set (one member is enough)"
         );
-        let mode = Mode::Inline {
+        Ok(Mode::Inline {
             workers,
             stats: stats.detach(),
             operations,
             _shutdown_guard,
-        };
-        Ok((Arc::new(routes), mode))
+        })
     }
 }
 

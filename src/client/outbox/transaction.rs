@@ -65,7 +65,8 @@ impl Transaction {
         self.outbox.inner.entities.clone()
     }
 
-    /// Writes `event` to the outbox in this transaction. It is published after the commit.
+    /// Writes `event` to the outbox in this transaction, and returns its id. It is published after
+    /// the commit.
     ///
     /// # Errors
     ///
@@ -74,7 +75,7 @@ impl Transaction {
     /// - [`Error::Store`] if MongoDB fails. Return it from the body so that it can be retried.
     /// - [`Error::Unsupported`] on a standalone server, for an event
     ///   [scheduled](Event::not_before) for the future.
-    pub async fn emit(&mut self, event: impl Into<Event>) -> Result<()> {
+    pub async fn emit(&mut self, event: impl Into<Event>) -> Result<RowId> {
         let outbox = self.outbox.clone();
         self.emit_to(&outbox, event).await
     }
@@ -85,7 +86,7 @@ impl Transaction {
     ///
     /// See [`emit`](Self::emit). Also returns [`Error::Unsupported`] if only one of the two
     /// outboxes was opened on a standalone server.
-    pub async fn emit_to(&mut self, outbox: &Outbox, event: impl Into<Event>) -> Result<()> {
+    pub async fn emit_to(&mut self, outbox: &Outbox, event: impl Into<Event>) -> Result<RowId> {
         if outbox.is_inline() != self.outbox.is_inline() {
             let inline = if outbox.is_inline() {
                 outbox
@@ -100,15 +101,12 @@ impl Transaction {
             return Err(Error::unsupported(inline.inner.database.name(), problem));
         }
         let event = event.into();
-        let index = self.emitted;
-        self.emitted += 1;
-        if self.row_ids.len() == index {
-            self.row_ids.push(RowId::new());
-        }
+        let generated = self.next_id();
+        let id = event.id.clone().unwrap_or(generated);
+
         match outbox.inner.mode {
-            Mode::Relayed(..) => {
-                let id = self.row_ids[index].clone();
-                self.unwritten.push((outbox.clone(), event, id));
+            Mode::Relayed(..) | Mode::Writer(_) => {
+                self.unwritten.push((outbox.clone(), event, id.clone()));
                 if outbox.has_sinks() {
                     self.write_rows(None).await?;
                 }
@@ -118,13 +116,23 @@ impl Transaction {
                 return Err(Error::standalone(&outbox.inner.database, reason));
             }
             Mode::Inline { .. } => {
-                let id = event.id.unwrap_or_else(RowId::new);
                 let content = super::prepare_content(&outbox.inner.component, event.content)?;
-                let row = outbox.build_row(content, id, None)?;
+                let row = outbox.build_row(content, id.clone(), None)?;
                 self.inline_rows.push((outbox.clone(), row));
             }
         }
-        Ok(())
+
+        Ok(id)
+    }
+
+    /// Returns an id for the next event. It is the one that this position had in earlier attempts.
+    fn next_id(&mut self) -> RowId {
+        let index = self.emitted;
+        self.emitted += 1;
+        if index == self.row_ids.len() {
+            self.row_ids.push(RowId::new());
+        }
+        self.row_ids[index].clone()
     }
 
     /// Cancels the [scheduled](Event::not_before) event with this [id](Event::id), which may have
@@ -177,7 +185,7 @@ impl Transaction {
             let staged = outbox
                 .write_row(&mut self.session, event, id, self.bypass_limit)
                 .await?;
-            self.staged.extend(staged.map(|staged| (outbox, staged)));
+            self.staged.push((outbox, staged));
         }
         Ok(())
     }
@@ -224,13 +232,13 @@ impl Outbox {
     /// # use bson::doc;
     /// # use toa_outbox::{Event, Outbox, Result};
     /// # async fn example(pots: Outbox) -> Result<()> {
-    /// pots.transaction(async move |tx| {
+    /// let event_id = pots.transaction(async move |tx| {
     ///     let pot = doc! { "_id": 1, "_version": 1, "material": "glass" };
     ///     tx.entities().insert_one(&pot).session(tx.session()).await?;
     ///     tx.emit(Event::created(pot)).await
     /// })
-    /// .await
-    /// # }
+    /// .await?;
+    /// # Ok(()) }
     /// ```
     ///
     /// # Errors

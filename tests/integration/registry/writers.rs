@@ -1,7 +1,9 @@
-//! Services without sinks of their own. On MongoDB they omit rows while no sink is registered.
+//! Services without sinks of their own. On MongoDB they omit rows while no sink is registered,
+//! unless they were opened as writers.
 
+use bson::doc;
 use test_support::{Fixture, OUTBOX, store_test};
-use toa_outbox::{Component, Label, Settings};
+use toa_outbox::{Component, Error, Event, Label, Outbox, RowId, Settings, Transaction};
 
 use super::{embedded::create, new_fixture, start_ready};
 use crate::common::Library;
@@ -63,4 +65,37 @@ async fn discovering_sink_matches_component_name_of_writer() {
     fixture.wait_published().await;
     assert_eq!(fixture.distinct("hook"), 6);
     service.shutdown().await;
+}
+
+#[store_test(mongodb)]
+async fn mongodb_writer_stores_events_for_a_sidecar_that_starts_later() {
+    let fixture = Fixture::empty().await;
+    let sales = Component::new("shop", "sales").outbox(OUTBOX).ordered(true);
+    let writer = Outbox::writer(fixture.mongo(), sales, Settings::default())
+        .await
+        .unwrap();
+
+    let own_id = RowId::Text("order-7".into());
+    let with_own_id = Event::named("placed", 2).key(7).id(own_id.clone());
+    let emit = async move |tx: &mut Transaction| -> Result<_, Error> {
+        let generated = tx.emit(Event::named("placed", 1).key(7)).await?;
+        Ok([generated, tx.emit(with_own_id.clone()).await?])
+    };
+    let ids = writer.transaction(emit).await.unwrap();
+    writer.create(doc! {}, doc! {}).await.unwrap();
+
+    assert_eq!(ids[1], own_id);
+    for (id, number) in ids.iter().zip(1..) {
+        assert_eq!(
+            fixture.row(&id.to_string()).await.get_i64("seq").unwrap(),
+            number
+        );
+    }
+    assert!(writer.health().is_ready());
+    assert!(writer.subscribe("shop.sales.*").await.is_err());
+
+    let sink = fixture.sink("hook", "events = ['shop.sales.*']");
+    let _sidecar = start_ready(&fixture, &sink).await;
+    fixture.wait_published().await;
+    assert_eq!(fixture.distinct("hook"), 3);
 }

@@ -79,8 +79,7 @@ impl Sink for RecordingSink {
         let outcome = |message: &Message| {
             if self.is_down.load(Relaxed) {
                 let retry_after = Some(Duration::from_millis(100));
-                let reason = "sink is down".into();
-                return Outcome::throttled(reason, retry_after);
+                return Outcome::throttled("sink is down", retry_after);
             }
             if self.rejects.load(Relaxed) {
                 return Outcome::Reject("injected rejection".into());

@@ -100,7 +100,7 @@ async fn apply(tx: &mut Transaction, operation: Operation) -> Result<()> {
     match operation {
         Operation::Create(state) => {
             pots.insert_one(&state).session(tx.session()).await?;
-            tx.emit(Event::created(state)).await
+            tx.emit(Event::created(state)).await.map(drop)
         }
         Operation::Increment(pot) => {
             let origin = doc! { "_id": pot };
@@ -108,9 +108,9 @@ async fn apply(tx: &mut Transaction, operation: Operation) -> Result<()> {
             let query = pots.find_one_and_update(origin.clone(), update);
             let query = query.return_document(ReturnDocument::After);
             let state = query.session(tx.session()).await?.expect("the pot");
-            tx.emit(Event::changed(origin, state)).await
+            tx.emit(Event::changed(origin, state)).await.map(drop)
         }
-        Operation::Emit(event) => tx.emit(event).await,
+        Operation::Emit(event) => tx.emit(event).await.map(drop),
         Operation::EmitConflict(event) => {
             assert_conflict(tx.emit(event).await);
             Ok(())
@@ -120,7 +120,7 @@ async fn apply(tx: &mut Transaction, operation: Operation) -> Result<()> {
     }
 }
 
-pub fn assert_conflict(result: Result<()>) {
+pub fn assert_conflict<T: std::fmt::Debug>(result: Result<T>) {
     let error = result.unwrap_err();
     assert!(matches!(error, Error::IdTaken { .. }), "{error}");
     assert!(!error.is_retryable());

@@ -10,7 +10,7 @@ use test_support::{
     CliOutput, EVENT, Fixture, ReplicaSet, Sidecar, Store, TIMEOUT, event, eventually, row,
     shared_rabbit, store_test,
 };
-use toa_outbox::{Error, Inbox};
+use toa_outbox::{Error, Event, Inbox, Outbox};
 use tokio::process::Command;
 
 use super::{PASSWORD, admin_uri, assert_finding, shared_auth_mongo, start_auth_mongo};
@@ -500,4 +500,21 @@ async fn reports_missing_privileges() {
     fixture.url = admin.url.replace("admin:", "unknown:");
     let output = check(&fixture).await;
     assert_finding(&output, "error", "mongodb:", "user and password");
+}
+
+#[store_test(mongodb, nightly)]
+async fn writer_needs_only_the_insert_privilege() {
+    let admin = Library::on(&admin().await);
+    let service = service_with(&admin, "writer", &vec![(&*admin.outbox, vec!["insert"])]).await;
+    let writer = Outbox::writer(
+        service.mongo(),
+        service.bare_component(),
+        service.settings.clone(),
+    );
+    let writer = writer.await.unwrap();
+
+    let emitted = writer.transaction(async move |tx| tx.emit(Event::named("placed", 1)).await);
+    emitted.await.unwrap();
+
+    assert_eq!(admin.rows().await.len(), 1);
 }

@@ -20,7 +20,7 @@ async fn library_on(uri: &str) -> Library {
 async fn create(tx: &mut Transaction, id: i32) -> toa_outbox::Result<()> {
     let (entities, entity) = (tx.entities(), doc! { "_id": id, "_version": 1 });
     entities.insert_one(&entity).session(tx.session()).await?;
-    tx.emit(Event::created(entity)).await
+    tx.emit(Event::created(entity)).await.map(drop)
 }
 
 async fn insert_and_emit(outbox: &Outbox, id: i32) -> toa_outbox::Result<()> {

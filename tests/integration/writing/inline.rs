@@ -87,6 +87,18 @@ async fn inline_webhook_recovers_after_410() {
 }
 
 #[store_test(mongodb, nightly)]
+async fn writer_is_refused_on_standalone_server() {
+    let library = standalone().await;
+    let writer = Outbox::writer(
+        library.mongo(),
+        library.bare_component(),
+        library.settings.clone(),
+    );
+    let error = writer.await.unwrap_err();
+    assert!(matches!(error, Error::Unsupported { .. }), "{error:?}");
+}
+
+#[store_test(mongodb, nightly)]
 async fn append_fails_on_standalone_server() {
     let outbox = open_standalone(RejectingSink(Arc::default())).await;
     let mut session = outbox.entities().client().start_session().await.unwrap();

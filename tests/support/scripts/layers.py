@@ -31,7 +31,7 @@ LAYERS = {
     ],
     ("relay",): ["attach", "standalone supervisor upkeep", "source", "pipeline"],
 }
-ACYCLIC = {"relay", "store"}
+ACYCLIC = {"client", "settings", "relay", "store"}
 WITHOUT_SIDECAR = {"model", "store"}
 MAX_FILES = 20
 

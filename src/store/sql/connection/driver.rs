@@ -21,7 +21,7 @@ enum Param {
 }
 
 /// The parameters of a statement. Integers are written into the SQL.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Params {
     values: Vec<Param>,
     /// Whether the connection keeps the statement prepared. By default it is planned each time.
@@ -151,7 +151,7 @@ pub(crate) fn or_null(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "NULL".to_owned(), |value| value.to_string())
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 enum Value {
     Null,
     Integer(i64),
@@ -161,7 +161,7 @@ enum Value {
 }
 
 /// One row of a result.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Record(Vec<Value>);
 
 impl Record {

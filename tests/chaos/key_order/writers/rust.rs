@@ -18,11 +18,9 @@ fn child_process() {
         let client = Client::with_uri_str(&uri).await.unwrap();
         let database = client.database(&namespace);
         let component = Component::new(&namespace, "pots").ordered(true);
-        // Publishes nothing itself, and writes rows for the sidecars' sinks.
-        let variable = format!("TOA_EVENTS_{namespace}_POTS").to_uppercase();
-        let mut settings = Settings::default();
-        settings.events = [(variable.replace('-', "_"), Vec::new())].into();
-        Outbox::open(&database, component, settings).await.unwrap()
+        Outbox::writer(&database, component, Settings::default())
+            .await
+            .unwrap()
     });
     println!("reply ready");
     thread::scope(|scope| {
