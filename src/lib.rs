@@ -187,7 +187,7 @@ pub use sink::{
     stdout::Stdout,
 };
 
-/// Compiles the examples in `docs/` as doctests.
+/// Compiles the examples in the README and in `docs/` as doctests.
 #[cfg(all(doctest, feature = "http", feature = "mongodb"))]
 mod documentation {
     macro_rules! pages {
@@ -196,6 +196,7 @@ mod documentation {
         };
     }
     pages! {
+        Readme: "../README.md",
         Routing: "../docs/guides/routing.md",
         Rust: "../docs/guides/rust.md",
         Handlers: "../docs/sinks/files-and-handlers.md",
