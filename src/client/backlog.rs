@@ -68,6 +68,7 @@ impl BacklogLimiter {
                 self.recount().await;
             }
         }
+
         let mut estimate = lock(&self.estimate);
         if !estimate.fits(weight) {
             return Err(Error::BacklogFull {
@@ -95,12 +96,14 @@ impl BacklogLimiter {
                 cause,
             ))
         });
+
         lock(&self.estimate).last_count = Some(Count {
             backlog: backlog.as_ref().ok().copied(),
             written_before,
             finished: Instant::now(),
             duration: started.elapsed(),
         });
+
         let Err(error) = backlog else {
             return self.operation.set_error(None);
         };

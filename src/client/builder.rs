@@ -242,6 +242,7 @@ impl<D> Builder<D> {
         self.settings.validate("builder")?;
         self.group_handlers()?;
         self.validate()?;
+
         let selectors = self.selectors();
         let sinks = selectors.iter().map(|(name, selector)| (*name, selector));
         let routes = build_routes(&self.component, sinks)?;
@@ -419,6 +420,7 @@ impl<D> Builder<D> {
         let registry = Registry::new(database);
         let snapshot = registry.load_optional().await?;
         self.component = registry.locate(self.component.clone(), &snapshot).await?;
+
         let outbox = self.component.outbox_name();
         snapshot.check_format(&outbox)?;
         snapshot.check_name(&outbox, &self.component.id())?;
@@ -451,18 +453,22 @@ impl<D> Builder<D> {
         // Name the outbox rather than the registry if the user may write neither.
         store.check_access(role).await?;
         let (guard, cache) = attach::claim(database, &self.settings, role).await?;
+
         let workers = self.build_workers(&routes)?;
         let membership = Membership::new(&self.settings, database.clone());
         let attacher = Attacher::new(&self.settings, role, cache, &workers);
+
         let outbox = attacher.plan(&self.component, store, routes)?;
         let routes = outbox.routes.clone();
         let prepared = attacher.prepare_declared(vec![outbox]).await?;
+
         if self.settings.defer {
             tracing::info!(
                 outbox = self.component.id(),
                 "TOA_OUTBOX_DEFER is set, so rows are delivered by polling instead of on commit"
             );
         }
+
         let relay = Relay::start(&attacher, membership, workers, guard, false);
         Ok(StartedRelay {
             outbox: relay.attach(prepared.outboxes).swap_remove(0),

@@ -162,6 +162,7 @@ pub(super) fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<S
             "the consumer name must not be empty or contain a slash",
         ));
     }
+
     let row_id = message
         .row_id()
         .filter(|id| !id.is_empty())

@@ -77,6 +77,7 @@ impl Inbox {
             let reason = "has no transactions, which an inbox needs";
             return Err(Error::standalone(database, reason));
         }
+
         let store_error = |error| Error::store("opening an inbox", inbox.namespace(), error);
         let sample = inbox.records.find_one(doc! {}).await.map_err(store_error)?;
         if sample.is_some_and(|document| !is_inbox_record(&document)) {
@@ -86,6 +87,7 @@ impl Inbox {
             );
             return Err(Error::unsupported(database.name(), problem));
         }
+
         let options = IndexOptions::builder().expire_after(RETENTION).build();
         let index = IndexModel::builder()
             .keys(doc! { "at": 1 })
@@ -114,6 +116,7 @@ impl Inbox {
             }
             Err(error) => return Err(Error::store("opening an inbox", self.namespace(), error)),
         };
+
         let is_ttl = |index: &IndexModel| {
             let options = index.options.as_ref();
             index.keys.contains_key("at")
@@ -122,6 +125,7 @@ impl Inbox {
         if indexes.iter().any(is_ttl) {
             return Ok(());
         }
+
         Err(Error::Unsupported {
             database: self.records.namespace().db,
             problem: format!(
@@ -157,6 +161,7 @@ impl Inbox {
         let key = dedup_key(consumer, message)?;
         let namespace = self.namespace();
         let mut session = start_session(self.records.client(), &namespace).await?;
+
         let inbox = self.clone();
         // `async move` keeps the future spawnable; see `Outbox::transaction`.
         let mut body = async move |session: &mut Session| {

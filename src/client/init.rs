@@ -40,6 +40,7 @@ pub async fn init(
     let registry = Registry::new(&MongoDatabase::shared(database));
     let snapshot = registry.load().await?;
     snapshot.check_format(collection)?;
+
     let store = MongoStore::new(database, collection);
     registry.refuse_hazards(&store).await?;
     store.create().await?;

@@ -143,6 +143,7 @@ impl Outbox {
         if !self.has_sinks() {
             return Ok(None);
         }
+
         self.write_row(session, event.into(), RowId::new(), false)
             .await
             .map(Some)
@@ -335,12 +336,14 @@ impl Outbox {
             let _ = relay.check_alive();
         }
         commit::require_transaction(session, self.inner.database.name()).await?;
+
         let content = prepare_content(&self.inner.component, event.content)?;
         if let Some(id) = &event.id
             && let Some(existing) = self.find_duplicate(session, id, &content).await?
         {
             return Ok(existing);
         }
+
         let mut row = self.build_row(content, event.id.unwrap_or(id), event.not_before)?;
         // Reject the row before taking a number, or a transaction that continues would leave a gap.
         // The placeholder has the same encoded size as the real number.
@@ -355,17 +358,20 @@ impl Outbox {
                 limit: MAX_ROW_BYTES,
             });
         }
+
         match &self.inner.limiter {
             Some(limiter) if bypass_limit => limiter.record(size),
             Some(limiter) => limiter.admit(size).await?,
             None => {}
         }
+
         if let Some(key) = key {
             let (sequence, lane) = self.inner.store.next_sequence(session, key).await?;
             row.sequence = Some(sequence);
             row.lane = lane;
             document = self.encode_row(&row)?;
         }
+
         // Hold the row before inserting it, so that a local poll cannot also send it.
         let guard = match &self.inner.mode {
             Mode::Relayed(_, attached) => attached.dispatcher.in_flight.hold(&row),
@@ -391,6 +397,7 @@ impl Outbox {
         let Some(stored) = store.find_by_id(session, id).await? else {
             return Ok(None);
         };
+
         match stored {
             // The original writer publishes it.
             Ok((row, _)) if is_same_event(&row.event.decoded(), event) => Ok(Some(StagedRow {
@@ -428,6 +435,7 @@ impl Outbox {
     fn build_row(&self, event: EventData, id: RowId, not_before: Option<i64>) -> Result<Row> {
         let event = RawEvent::encode(&event)
             .map_err(|error| encode_error(&self.inner.component, "the event", error))?;
+
         let settings = &self.inner.settings;
         let now = now_millis();
         let gap = millis(settings.gap());
@@ -442,6 +450,7 @@ impl Outbox {
             }
             (Mode::Writer(_) | Mode::Inline { .. }, None) => (random_lane(), now),
         };
+
         Ok(Row {
             id,
             lane,

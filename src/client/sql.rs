@@ -233,6 +233,7 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
             // Only logged, because another instance or a restart delivers the row.
             let _ = started.relay.check_alive();
         }
+
         let row = self.inner.build_row(event)?;
         let admission = match &self.inner.limiter {
             Some(limiter) => limiter.admit(row.size()).await,
@@ -246,6 +247,7 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
             }
             Err(full) => return Err(full),
         };
+
         if !is_stored {
             return Err(Error::IdTaken {
                 id: row.id,

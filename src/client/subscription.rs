@@ -165,6 +165,7 @@ impl SubscriptionHub {
     ) -> Result<Subscription> {
         relay.check_alive()?;
         let outbox = &outbox.dispatcher;
+
         let (sender, pushed) = watch::channel(());
         let buffer = Arc::new(Mutex::new(Buffer {
             max_bytes: relay.settings.max_in_flight_bytes,
@@ -176,6 +177,7 @@ impl SubscriptionHub {
             buffer: buffer.clone(),
             sender,
         };
+
         let mut current = self.0.lock().await;
         if let Some(broadcaster) = current.upgrade() {
             let mut subscribers = lock(&broadcaster.subscribers);
@@ -184,6 +186,7 @@ impl SubscriptionHub {
                 return Ok(Subscription { buffer, pushed });
             }
         }
+
         let stream = outbox.store.watch().await?;
         let name = format!("reading {} for subscribers", outbox.store.name());
         let broadcaster = Arc::new(Broadcaster {
@@ -237,6 +240,7 @@ impl Broadcaster {
         if row.not_before.is_some() {
             return;
         }
+
         let subscribers = lock(&self.subscribers);
         // A label that is routed to several sinks is broadcast once.
         let mut seen = HashSet::new();
@@ -245,6 +249,7 @@ impl Broadcaster {
             let Some(name) = route.event_name(&row.event) else {
                 continue;
             };
+
             let full_name = format!("{}.{name}", self.routes.component());
             let mut matching = subscribers
                 .iter()

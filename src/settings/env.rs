@@ -23,10 +23,12 @@ fn is_service_link(name: &str, value: &str) -> bool {
 pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<Layer> {
     let mut layer = Layer::default();
     let mut events = Map::new();
+
     for (name, value) in vars {
         let name = name.to_string_lossy();
         let value = value.to_string_lossy();
         let value = value.trim();
+
         if let Some(key) = key_for_var(&name) {
             // Toa defines these variables as bare numbers.
             let unit = match (key, value.parse::<u64>()) {
@@ -43,6 +45,7 @@ pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<L
             events.insert(name.into_owned(), labels);
         }
     }
+
     layer.values.insert("events".into(), events.into());
     layer.finish()
 }

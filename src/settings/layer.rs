@@ -42,6 +42,7 @@ impl Layer {
         if let Some((key, _)) = self.values.iter().find(|(_, value)| is_empty(value)) {
             return Err(self.error(key, "", "expected a value; omit it to use the default"));
         }
+
         for (alias, key) in ALIASES {
             let Some(value) = self.values.remove(alias) else {
                 continue;
@@ -52,6 +53,7 @@ impl Layer {
                 self.origins.insert(key.into(), origin);
             }
         }
+
         for (key, file_key) in FILE_KEYS {
             let Some(Origin { name, location }) = self.origins.get(file_key) else {
                 continue;
@@ -62,6 +64,7 @@ impl Layer {
             let location = format!("{location}, from {path}");
             self.insert(key, content.trim().to_owned(), &name, &location);
         }
+
         Ok(self)
     }
 

@@ -47,6 +47,7 @@ impl<'a> Query<'a> {
             base,
             params: Vec::new(),
         };
+
         for (number, pair) in (1..).zip(text.split('&').filter(|pair| !pair.is_empty())) {
             let Some((name, value)) = pair.split_once('=') else {
                 return Err(format!("parameter {number} is not of the form name=value"));
@@ -54,6 +55,7 @@ impl<'a> Query<'a> {
             if query.add(name, value, rules)? {
                 continue;
             }
+
             if pair.contains('@') && !base.contains('@') {
                 return Err("special characters in a password have to be percent-encoded".into());
             }
@@ -154,6 +156,7 @@ fn check_delimiters(url: &str) -> Result<(), &'static str> {
     if address.contains('#') || query.contains('#') {
         return Err("a URL cannot have a fragment; remove it, or write `#` as %23");
     }
+
     let hides_parameter = |text: &str| {
         let rest = text.split_once(['?', '&', ';']);
         rest.is_some_and(|(_, rest)| rest.contains('='))

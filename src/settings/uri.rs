@@ -26,6 +26,7 @@ pub(crate) fn mask_uris(text: &str) -> String {
             _ => uris.push(word.to_owned()),
         }
     }
+
     let masked: Vec<String> = uris.iter().map(|uri| mask_uri(uri)).collect();
     masked.join(" ")
 }
@@ -34,6 +35,7 @@ fn mask_uri(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else {
         return text.to_owned();
     };
+
     // Split at the last `@` before the query, because a password can contain an unescaped one.
     let query_start = rest.find('?').filter(|&at| is_query(rest.split_at(at)));
     let base = &rest[..query_start.unwrap_or(rest.len())];
@@ -41,6 +43,7 @@ fn mask_uri(text: &str) -> String {
         Some(at) => ("…@", &rest[at + 1..]),
         None => ("", rest),
     };
+
     // If that `@` was in the query after all, the remaining parameters start with `&`.
     match rest.find(['?', '&']).map(|at| rest.split_at(at + 1)) {
         Some((host, query)) => format!("{scheme}://{credentials}{host}{}", mask_query(query)),

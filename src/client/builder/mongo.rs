@@ -343,6 +343,7 @@ impl Builder<Database> {
         let operations = Operations::default();
         let stats = StatsWriter::new(database, workers.stats.clone(), &operations);
         let (workers, _shutdown_guard) = workers.detach();
+
         if let Some(worker) = workers.iter().find(|it| it.options.order != Order::None) {
             let reason = format!(
                 "has no change streams, which the ordered sink {:?} needs",
@@ -350,11 +351,13 @@ impl Builder<Database> {
             );
             return Err(Error::standalone(&self.database, &reason));
         }
+
         tracing::warn!(
             outbox = self.component.id(),
             "standalone server has no transactions, so events are published inline and a crash can \
              lose them; run MongoDB as a replica set (one member is enough)"
         );
+
         Ok(Mode::Inline {
             workers,
             stats: stats.detach(),
@@ -370,6 +373,7 @@ async fn is_handler_error(error: &BoxError, has_run: bool, inbox: &Inbox) -> boo
     if matches!(error.downcast_ref(), Some(Error::OutcomeUnknown { .. })) {
         return false;
     }
+
     // Persistent transient errors with MongoDB reachable mean that the handler swallows a driver
     // error, or conflicts with its own write outside the transaction.
     transient_label(error.as_ref()) != Some(true) || has_run && inbox.is_reachable().await

@@ -29,12 +29,14 @@ impl Outbox {
             return Err(Error::standalone(&inner.database, reason));
         }
         require_transaction(session, inner.database.name()).await?;
+
         // Promise success only if the row cannot become due while the transaction is open.
         let load = || store.max_transaction_duration();
         let margin = *inner.cancel_margin.get_or_try_init(load).await?;
         if store.delete_scheduled(session, id, margin).await? {
             return Ok(Cancellation::Cancelled);
         }
+
         // The commit still prevents the delivery of a row that is due within the margin.
         store.delete_scheduled(session, id, Duration::ZERO).await?;
         Ok(Cancellation::MayBeDelivered)

@@ -161,6 +161,7 @@ async fn abort_dropped(session: Arc<Mutex<ClientSession>>, collection: String, t
     if session.abort_transaction().await.is_err() {
         return;
     }
+
     let Some((database, name)) = collection.split_once('.') else {
         return;
     };
@@ -196,6 +197,7 @@ pub(super) async fn require_transaction(session: &mut ClientSession, database: &
         Err(error) if matches!(*error.kind, ErrorKind::Transaction { .. }) => return Ok(()),
         Err(error) => return Err(Error::store("checking the transaction", database, error)),
     }
+
     let problem = "the session has no open transaction; start one, or retry it if it was aborted";
     Err(Error::unsupported(database, problem))
 }
@@ -214,6 +216,7 @@ async fn commit_with_retry(
         if !error.contains_label(UNKNOWN_TRANSACTION_COMMIT_RESULT) {
             return Err(Error::store("committing a transaction", collection, error));
         }
+
         if !backoff.wait().await {
             return Err(Error::OutcomeUnknown {
                 collection: collection.to_owned(),

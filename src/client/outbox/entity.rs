@@ -37,16 +37,19 @@ impl Outbox {
         let mut entity = doc! { "_id": id };
         entity.extend(state);
         entity.insert(self.version_field(), INITIAL_VERSION);
+
         let change = Change {
             input: input.into(),
             ..Change::created(entity.clone())
         };
+
         if self.inner.settings.auto_migrate {
             let created = &self.inner.entities_created;
             created
                 .get_or_init(|| self.create_entity_collection())
                 .await;
         }
+
         self.save(change).await?;
         Ok(entity)
     }
@@ -85,15 +88,19 @@ impl Outbox {
     {
         let id = id.into();
         let input = input.into();
+
         for attempt in 0..MAX_ATTEMPTS {
             let entity = self.find(equals("_id", &id)).await?;
             let origin = entity.ok_or_else(|| self.not_found(&id))?;
+
             let mut state = origin.clone();
             let mut trailers = Document::new();
             update(&mut state, &mut trailers)?;
+
             state.insert("_id", id.clone());
             let field = self.version_field();
             state.insert(field, version(&origin, field) + 1);
+
             let change = Change {
                 input: input.clone(),
                 trailers: trailers.into(),
@@ -102,8 +109,10 @@ impl Outbox {
             if self.save(change).await? {
                 return Ok(state);
             }
+
             tokio::time::sleep(retry_delay(attempt)).await;
         }
+
         Err(self.conflict(&id))
     }
 
@@ -111,10 +120,13 @@ impl Outbox {
     async fn save(&self, change: Change) -> Result<bool> {
         let origin = change.origin.as_ref();
         let filter = origin.map(|origin| version_filter(origin, self.version_field()));
+
         let document = self.encode_document("the state", &change.state)?;
         let metadata = doc! { "input": &change.input, "trailers": &change.trailers };
         self.encode_document("the event", &metadata)?;
+
         let change = rename_ids(change, self.inner.component.fields());
+
         self.transaction(async move |tx| {
             let entities = tx.entities().clone_with_type::<RawDocumentBuf>();
             if let Some(filter) = &filter {
@@ -125,6 +137,7 @@ impl Outbox {
             } else {
                 entities.insert_one(&document).session(tx.session()).await?;
             }
+
             tx.emit(change.clone()).await?;
             Ok(true)
         })
@@ -167,11 +180,13 @@ impl Outbox {
             if let Some(state) = assign.await? {
                 return Ok(state);
             }
+
             if self.find(filter.clone()).await?.is_none() {
                 return Err(self.not_found(&filter.into()));
             }
             tokio::time::sleep(retry_delay(attempt)).await;
         }
+
         Err(self.conflict(&filter.into()))
     }
 
@@ -190,6 +205,7 @@ impl Outbox {
             let Some(origin) = query.await? else {
                 return Ok(None);
             };
+
             // Keep the caller's filter, which the positional `$` operator depends on.
             let mut versioned = filter.clone();
             versioned.extend(version_filter(&origin, &fields.version));
@@ -200,6 +216,7 @@ impl Outbox {
             let Some(state) = action.await? else {
                 return Ok(None);
             };
+
             let change = Change {
                 input: input.clone(),
                 ..Change::changed(origin, state.clone())

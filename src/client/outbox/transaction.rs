@@ -100,6 +100,7 @@ impl Transaction {
             );
             return Err(Error::unsupported(inline.inner.database.name(), problem));
         }
+
         let event = event.into();
         let generated = self.next_id();
         let id = event.id.clone().unwrap_or(generated);
@@ -181,6 +182,7 @@ impl Transaction {
                 index += 1;
                 continue;
             }
+
             let (outbox, event, id) = self.unwritten.remove(index);
             let staged = outbox
                 .write_row(&mut self.session, event, id, self.bypass_limit)
@@ -265,6 +267,7 @@ impl Outbox {
             staged: Vec::new(),
             inline_rows: Vec::new(),
         };
+
         let timeout = self.inner.settings.transaction_timeout;
         if !self.is_inline() {
             let value = run_transaction(&collection, timeout, &mut tx, &mut body).await?;
@@ -276,6 +279,7 @@ impl Outbox {
             }
             return Ok(value);
         }
+
         let value = body(&mut tx).await?;
         publish_inline(tx.inline_rows, timeout).await?;
         Ok(value)
