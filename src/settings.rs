@@ -10,7 +10,7 @@ mod uri;
 
 use std::{collections::HashMap, fmt, path::PathBuf, time::Duration};
 
-use bytesize::ByteSize;
+use bytesize::{ByteSize, GIB, KIB};
 use serde::Deserialize;
 
 use crate::{
@@ -220,35 +220,49 @@ impl Settings {
 
     pub(crate) fn load(layer: &Layer) -> Result<Self> {
         let settings: Self = layer.deserialize()?;
-        let result = settings.validate("settings");
-        result.map_err(|error| layer.locate("", error))?;
+        settings
+            .validate("settings")
+            .map_err(|error| layer.locate("", error))?;
         Ok(settings)
     }
 
     /// Checks that every value is in range. Errors report `origin` as the source of the value.
     pub(crate) fn validate(&self, origin: &'static str) -> Result<()> {
-        const MINUTE: u64 = 60_000;
-        const DAY: u64 = 24 * 60 * MINUTE;
+        const MILLISECOND: Duration = Duration::from_millis(1);
+        const MINUTE: Duration = Duration::from_mins(1);
+        const DAY: Duration = Duration::from_hours(24);
+
         let invalid = |name: &str, value: &dyn fmt::Display, expected: &str| {
             let expected = format!("expected {expected}");
             Err(Error::setting(name, origin, value.to_string(), expected))
         };
-        for (name, value, min_millis, max_millis) in [
-            ("interval", self.interval, 10, 60 * MINUTE),
-            ("heartbeat", self.heartbeat, 10, MINUTE),
-            ("transaction_timeout", self.transaction_timeout, 1, DAY),
-            ("confirm_timeout", self.confirm_timeout, 1, DAY),
-            ("sink_timeout", self.sink_timeout, 1, DAY),
-            ("consumer_grace", self.consumer_grace, 1, DAY),
-            ("shutdown_timeout", self.shutdown_timeout, 1, DAY),
-        ] {
-            let [min, max] = [min_millis, max_millis].map(Duration::from_millis);
+
+        let durations = [
+            ("interval", self.interval, 10 * MILLISECOND, 60 * MINUTE),
+            ("heartbeat", self.heartbeat, 10 * MILLISECOND, MINUTE),
+            (
+                "transaction_timeout",
+                self.transaction_timeout,
+                MILLISECOND,
+                DAY,
+            ),
+            ("confirm_timeout", self.confirm_timeout, MILLISECOND, DAY),
+            ("sink_timeout", self.sink_timeout, MILLISECOND, DAY),
+            ("consumer_grace", self.consumer_grace, MILLISECOND, DAY),
+            ("shutdown_timeout", self.shutdown_timeout, MILLISECOND, DAY),
+        ];
+        for (name, value, min, max) in durations {
             if !(min..=max).contains(&value) {
-                let [value, min, max] = [value, min, max].map(format_duration);
-                return invalid(name, &value, &format!("a duration from {min} to {max}"));
+                let expected = format!(
+                    "a duration from {} to {}",
+                    format_duration(min),
+                    format_duration(max)
+                );
+                return invalid(name, &format_duration(value), &expected);
             }
         }
-        for (name, value, min, max) in [
+
+        let integers = [
             ("batch", self.batch, 1, 10_000),
             ("max_in_flight", self.max_in_flight, 1, 100_000),
             (
@@ -257,12 +271,16 @@ impl Settings {
                 MIN_CONNECTIONS,
                 100,
             ),
-        ] {
-            if let Some(value) = value.filter(|it| !(min..=max).contains(it)) {
+        ];
+        for (name, value, min, max) in integers {
+            if let Some(value) = value
+                && !(min..=max).contains(&value)
+            {
                 return invalid(name, &value, &format!("an integer from {min} to {max}"));
             }
         }
-        if !(1 << 10..=64 << 30).contains(&self.max_in_flight_bytes) {
+
+        if !(KIB..=64 * GIB).contains(&self.max_in_flight_bytes) {
             let value = ByteSize(self.max_in_flight_bytes);
             return invalid("max_in_flight_bytes", &value, "a size from 1KiB to 64GiB");
         }

@@ -5,7 +5,7 @@ mod mongo;
 
 use std::{
     collections::{HashMap, HashSet},
-    fmt,
+    fmt, mem, slice,
     sync::Arc,
 };
 
@@ -38,6 +38,10 @@ use crate::{
 
 #[cfg(feature = "amqp")]
 use crate::sink::amqp::Amqp;
+
+const ORDER_REQUIRED: &str = "this sink requires an order, because sharing a partition does not \
+    order events; add it with `sink_with` and `SinkOptions::key_order()` for the order of each \
+    key, `commit_order()` for that of the whole outbox, or `new()` if consumers accept any order";
 
 /// Configures an outbox in `D`, a `mongodb::Database` or a sqlx pool; see
 /// [`Outbox::builder`](crate::Outbox::builder). Sinks cannot be changed after opening.
@@ -237,7 +241,7 @@ impl<D> Builder<D> {
         self
     }
 
-    /// Validates the configuration and returns the routes. Call this once, before starting.
+    /// Validates the configuration and returns the routes.
     pub(super) fn routes(&mut self) -> Result<Routes> {
         self.settings.validate("builder")?;
         self.group_handlers()?;
@@ -252,72 +256,85 @@ impl<D> Builder<D> {
 
     /// Combines the handlers that share a name into one sink.
     fn group_handlers(&mut self) -> Result<()> {
-        let component = &self.component;
         let mut consumers: Vec<(Arc<str>, Consumer)> = Vec::new();
-        for spec in self.handlers.drain(..) {
-            let HandlerSpec {
-                name,
-                pattern,
-                handler,
-            } = spec;
-            let labels = |pattern: &String| -> Vec<Arc<str>> {
-                let routes = component.sink_routes(&name, std::slice::from_ref(pattern));
-                routes.into_iter().map(|route| route.id.label).collect()
-            };
-            let new_labels = labels(&pattern);
-            let index = consumers
-                .iter()
-                .position(|(other, _)| *other == name)
-                .unwrap_or_else(|| {
-                    consumers.push((name.clone(), Consumer::default()));
-                    consumers.len() - 1
-                });
-            let handlers = &mut consumers[index].1.handlers;
-            let overlaps = |(existing, _): &&(String, Handler)| {
-                labels(existing)
-                    .iter()
-                    .any(|label| new_labels.contains(label))
-            };
-            if let Some((existing, _)) = handlers.iter().find(overlaps) {
-                let expected = format!(
+        for spec in mem::take(&mut self.handlers) {
+            match consumers.iter_mut().find(|(name, _)| *name == spec.name) {
+                Some((_, consumer)) => {
+                    self.check_overlap(&spec, consumer)?;
+                    consumer.handlers.push((spec.pattern, spec.handler));
+                }
+                None => {
+                    let handlers = vec![(spec.pattern, spec.handler)];
+                    consumers.push((spec.name, Consumer { handlers }));
+                }
+            }
+        }
+
+        for (name, consumer) in consumers {
+            self.add_consumer(name, consumer)?;
+        }
+
+        // Each consumer has taken its options, so any that remain belong to none.
+        if let Some(name) = self.handler_options.keys().min() {
+            let problem = "expected the name of a handler added with `consume` or `consume_once`";
+            return Err(Error::setting("handler_options", "builder", name, problem));
+        }
+        Ok(())
+    }
+
+    /// Fails if `new` matches a label that `consumer` already has a handler for.
+    fn check_overlap(&self, new: &HandlerSpec, consumer: &Consumer) -> Result<()> {
+        let labels = |pattern: &String| -> HashSet<Arc<str>> {
+            let routes = self
+                .component
+                .sink_routes(&new.name, slice::from_ref(pattern));
+            routes.into_iter().map(|route| route.id.label).collect()
+        };
+
+        let new_labels = labels(&new.pattern);
+        for (existing, _) in &consumer.handlers {
+            if !labels(existing).is_disjoint(&new_labels) {
+                let setting = format!("consumer.{}.pattern", new.name);
+                let problem = format!(
                     "overlaps the pattern {existing:?} of another handler with the same name"
                 );
-                let setting = format!("consumer.{name}.pattern");
-                return Err(Error::setting(setting, "builder", pattern, expected));
+                return Err(Error::setting(setting, "builder", &new.pattern, problem));
             }
-            handlers.push((pattern, handler));
         }
-        let invalid =
-            |name: &str, problem: &str| Error::setting("handler_options", "builder", name, problem);
-        for (name, consumer) in consumers {
-            let options = self
-                .handler_options
-                .remove(&*name)
-                .unwrap_or_default()
-                .or(consumer.default_options());
-            if matches!(options.order, Order::Commit | Order::Audit) {
-                let problem = "handlers support only key order; for commit or audit order, \
-                               implement `Sink`";
-                return Err(invalid(&name, problem));
-            }
-            let patterns = consumer.handlers.iter().map(|(pattern, _)| pattern);
-            self.sinks.push(SinkSpec {
-                name,
-                patterns: patterns.cloned().collect(),
-                sink: Arc::new(consumer),
-                options: SinkOptions {
-                    grace: Some(self.settings.consumer_grace),
-                    ..options
-                },
-            });
+        Ok(())
+    }
+
+    /// Adds `consumer` as a sink, with the handler options of its name.
+    fn add_consumer(&mut self, name: Arc<str>, consumer: Consumer) -> Result<()> {
+        let mut options = self
+            .handler_options
+            .remove(&*name)
+            .unwrap_or_default()
+            .or(consumer.default_options());
+        options.grace = Some(self.settings.consumer_grace);
+        if matches!(options.order, Order::Commit | Order::Audit) {
+            let problem =
+                "handlers support only key order; for commit or audit order, implement `Sink`";
+            return Err(Error::setting(
+                "handler_options",
+                "builder",
+                &*name,
+                problem,
+            ));
         }
-        match self.handler_options.keys().min() {
-            Some(name) => Err(invalid(
-                name,
-                "expected the name of a handler added with `consume` or `consume_once`",
-            )),
-            None => Ok(()),
-        }
+
+        let patterns = consumer
+            .handlers
+            .iter()
+            .map(|(pattern, _)| pattern.clone())
+            .collect();
+        self.sinks.push(SinkSpec {
+            name,
+            patterns,
+            sink: Arc::new(consumer),
+            options,
+        });
+        Ok(())
     }
 
     /// Returns the name and the events of each sink. The default sink is one of them if it has a
@@ -326,42 +343,38 @@ impl<D> Builder<D> {
         let has_broker = !self.settings.amqp.is_empty();
         #[cfg(feature = "amqp")]
         let has_broker = has_broker || self.amqp.is_some() || self.amqp_options.is_some();
-        let has_default = has_broker || self.sinks.is_empty();
-        let default = has_default.then(|| (DEFAULT_SINK, default_selector(&self.settings)));
-        let others = self
-            .sinks
-            .iter()
-            .map(|sink| (&*sink.name, Selector::Patterns(sink.patterns.clone())));
-        default.into_iter().chain(others).collect()
+
+        let mut selectors = Vec::new();
+        if has_broker || self.sinks.is_empty() {
+            selectors.push((DEFAULT_SINK, default_selector(&self.settings)));
+        }
+        for sink in &self.sinks {
+            selectors.push((&sink.name, Selector::Patterns(sink.patterns.clone())));
+        }
+        selectors
     }
 
+    /// Checks the name, the patterns and the order of each sink.
     fn validate(&self) -> Result<()> {
         let mut names = HashSet::new();
-        for SinkSpec {
-            name,
-            patterns,
-            options,
-            ..
-        } in &self.sinks
-        {
-            let problem = match name_error(name) {
-                Some(problem) => Some(problem),
-                None if !names.insert(name) => Some("duplicate sink name"),
-                None if patterns.is_empty() => Some("expected at least one event pattern"),
-                None if options.requires_order => Some(
-                    "this sink requires an order, because sharing a partition does not order \
-                     events; add it with `sink_with` and `SinkOptions::key_order()` for the order \
-                     of each key, `commit_order()` for that of the whole outbox, or `new()` if \
-                     consumers accept any order",
-                ),
-                None => None,
-            };
-            if let Some(problem) = problem {
-                return Err(Error::setting("sink", "builder", &**name, problem));
+        for sink in &self.sinks {
+            let invalid = |problem| Err(Error::setting("sink", "builder", &*sink.name, problem));
+            if let Some(problem) = name_error(&sink.name) {
+                return invalid(problem);
             }
-            for pattern in patterns {
+            if !names.insert(&sink.name) {
+                return invalid("duplicate sink name");
+            }
+            if sink.patterns.is_empty() {
+                return invalid("expected at least one event pattern");
+            }
+            if sink.options.requires_order {
+                return invalid(ORDER_REQUIRED);
+            }
+
+            for pattern in &sink.patterns {
                 if let Some(problem) = self.component.pattern_error(pattern) {
-                    let setting = format!("sink.{name}.patterns");
+                    let setting = format!("sink.{}.patterns", sink.name);
                     return Err(Error::setting(setting, "builder", pattern, problem));
                 }
             }
@@ -369,49 +382,50 @@ impl<D> Builder<D> {
         Ok(())
     }
 
+    /// Creates a worker for each sink, and checks that the sink's options suit it.
     pub(super) fn build_workers(&mut self, routes: &Routes) -> Result<Workers> {
         let mut workers = Workers::default();
         if !routes.for_sink(DEFAULT_SINK).is_empty() {
-            #[cfg(feature = "amqp")]
-            {
-                let amqp = match &self.amqp {
-                    Some(amqp) => amqp.clone(),
-                    None => Amqp::start(&self.settings)?,
-                };
-                let options = self
-                    .amqp_options
-                    .take()
-                    .unwrap_or_default()
-                    .or(amqp.default_options());
-                workers.add(DEFAULT_SINK, Arc::new(amqp), options, &self.settings);
-            }
-            #[cfg(not(feature = "amqp"))]
-            return Err(Error::setting(
-                "amqp",
-                "builder",
-                "…",
-                "RabbitMQ needs the `amqp` feature; enable it, or unset `amqp` and add another sink",
-            ));
+            let (amqp, options) = self.default_sink()?;
+            workers.add(DEFAULT_SINK, amqp, options, &self.settings);
         }
         for spec in self.sinks.drain(..) {
             workers.add(&spec.name, spec.sink, spec.options, &self.settings);
         }
 
         for worker in &workers.workers {
+            let name = &*worker.name;
             if worker.options.starts_now && !worker.options.order.has_cursor() {
-                return Err(Error::setting(
-                    "sink",
-                    "builder",
-                    &*worker.name,
-                    START_NEEDS_CURSOR,
-                ));
+                return Err(Error::setting("sink", "builder", name, START_NEEDS_CURSOR));
             }
             if worker.driver.limits.routes_by_content && worker.options.mandatory.is_none() {
-                let setting = format!("sink.{}.mandatory", worker.name);
+                let setting = format!("sink.{name}.mandatory");
                 return Err(Error::setting(setting, "builder", "", MANDATORY_REQUIRED));
             }
         }
         Ok(workers)
+    }
+
+    /// Returns the RabbitMQ sink and its options. Starts a connection unless one was given.
+    #[cfg(feature = "amqp")]
+    fn default_sink(&mut self) -> Result<(Arc<dyn DynSink>, SinkOptions)> {
+        let amqp = match &self.amqp {
+            Some(amqp) => amqp.clone(),
+            None => Amqp::start(&self.settings)?,
+        };
+        let options = self
+            .amqp_options
+            .take()
+            .unwrap_or_default()
+            .or(amqp.default_options());
+        Ok((Arc::new(amqp), options))
+    }
+
+    #[cfg(not(feature = "amqp"))]
+    fn default_sink(&self) -> Result<(Arc<dyn DynSink>, SinkOptions)> {
+        let problem =
+            "RabbitMQ needs the `amqp` feature; enable it, or unset `amqp` and add another sink";
+        Err(Error::setting("amqp", "builder", "…", problem))
     }
 
     /// Points the component at its outbox, and returns the registry as far as the user can read it.

@@ -196,13 +196,13 @@ impl Event {
     /// numbers and booleans are sent as JSON.
     pub fn header(mut self, name: impl Into<String>, value: impl Serialize) -> Self {
         let name = name.into();
-        match (
-            self.data_mut(),
-            Value::new(value).and_then(Value::into_bson),
-        ) {
-            (Some(data), Ok(value)) => drop(data.headers_mut().insert(name, value)),
-            (Some(_), Err(error)) => self.content = Err(format!("invalid header {name}: {error}")),
-            (None, _) => {}
+        let Some(data) = self.data_mut() else {
+            return self;
+        };
+
+        match Value::new(value).and_then(Value::into_bson) {
+            Ok(value) => drop(data.headers_mut().insert(name, value)),
+            Err(error) => self.content = Err(format!("invalid header {name}: {error}")),
         }
         self
     }

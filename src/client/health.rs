@@ -45,7 +45,9 @@ impl HealthReport {
     /// cannot poll or record results, and once it has shut down or one of its tasks has died. A
     /// failing destination is only a warning, because the other sinks are still served.
     pub fn is_ready(&self) -> bool {
-        self.issues.iter().all(|it| it.severity != Severity::Error)
+        self.issues
+            .iter()
+            .all(|issue| issue.severity != Severity::Error)
     }
 
     /// Returns the issues, most severe first.

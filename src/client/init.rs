@@ -44,11 +44,15 @@ pub async fn init(
     let store = MongoStore::new(database, collection);
     registry.refuse_hazards(&store).await?;
     store.create().await?;
-    let name = None;
-    let is_chosen = true;
-    let author = Author::Init { name, is_chosen };
-    let manifest = registry.write_manifest(&store, &snapshot, author, retention);
-    match manifest.await?.retention() {
+
+    let author = Author::Init {
+        name: None,
+        is_chosen: true,
+    };
+    let manifest = registry
+        .write_manifest(&store, &snapshot, author, retention)
+        .await?;
+    match manifest.retention() {
         Some(retention) => try_set_retention(&store, retention).await,
         None => Ok(()),
     }

@@ -438,14 +438,17 @@ impl Outbox {
 
         let settings = &self.inner.settings;
         let now = now_millis();
-        let gap = millis(settings.gap());
         let (lane, pending) = match (&self.inner.mode, not_before) {
             (_, Some(not_before)) => (random_lane(), not_before.max(now)),
             (Mode::Relayed(relay, attached), None) => {
                 let dispatcher = &attached.dispatcher;
                 let publish_now =
                     !settings.defer && dispatcher.can_deliver(&event) && !relay.is_stopping();
-                let delay = if publish_now { gap } else { 0 };
+                let delay = if publish_now {
+                    millis(settings.gap())
+                } else {
+                    0
+                };
                 (dispatcher.lanes.pick_lane(), now.saturating_add(delay))
             }
             (Mode::Writer(_) | Mode::Inline { .. }, None) => (random_lane(), now),
@@ -467,8 +470,10 @@ impl Outbox {
 
 /// Converts an event to BSON, adds the trace context to its headers and applies redactions.
 fn prepare_content(component: &Component, content: Result<Content, String>) -> Result<EventData> {
-    let data = content.map_err(BoxError::from).and_then(Content::into_bson);
-    data.and_then(|data| trace_and_redact(component, data))
+    content
+        .map_err(BoxError::from)
+        .and_then(Content::into_bson)
+        .and_then(|data| trace_and_redact(component, data))
         .map_err(|error| encode_error(component, "the event", error))
 }
 

@@ -4,7 +4,7 @@ mod inbox;
 
 use std::{fmt, marker::PhantomData, sync::Arc};
 
-use bson::Bson;
+use bson::{Bson, Document};
 use sqlx::{Pool, Transaction};
 
 use super::{
@@ -25,7 +25,7 @@ use crate::{
     routing::component::Component,
     settings::Settings,
     store::{
-        DatabaseRef, StoreOptions,
+        DatabaseRef, StoreOptions, StoreRef,
         sql::{self, Driver, NewPayload, NewRow, TableName, Writer},
     },
 };
@@ -108,39 +108,44 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         self.open_with(true).await
     }
 
+    /// Opens the outbox. It gets a relay if `with_relay` is set and it has a route.
     async fn open_with(mut self, with_relay: bool) -> Result<SqlOutbox<DB>> {
         let mut schema = None;
         if self.component.names_outbox() {
-            let name = TableName::parse(&self.component.outbox_name())?;
             // The registry is in the table's schema, and knows it by its unqualified name.
-            (self.component, schema) = (self.component.outbox(name.table), name.schema);
+            let name = TableName::parse(&self.component.outbox_name())?;
+            self.component = self.component.outbox(name.table);
+            schema = name.schema;
         }
+
         // Reject an invalid configuration before connecting.
         self.routes()?;
+
         let max_connections = self.settings.max_connections;
-        let tables = sql::SqlHandle::beside(&self.database, schema.as_deref(), max_connections)?;
-        let database: DatabaseRef = Arc::new(tables.clone());
+        let handle = sql::SqlHandle::beside(&self.database, schema.as_deref(), max_connections)?;
+        let database: DatabaseRef = Arc::new(handle.clone());
         let snapshot = self.locate(&database).await?;
-        let table = self.component.outbox_name();
-        let name = TableName { schema, table };
         let routes = self.routes()?;
+        let has_relay = with_relay && !routes.list.is_empty();
+
+        let table = self.component.outbox_name();
         let options = StoreOptions {
             name: Some(self.component.id()),
             ..StoreOptions::default()
         };
-        let store = database.store(&name.table, options);
-        let has_relay = with_relay && !routes.list.is_empty();
+        let store = database.store(&table, options);
+
         if self.settings.auto_migrate {
-            let table = &name.table;
             let is_ordered = self.component.ordered;
-            let mut result = tables.ensure_outbox(table, is_ordered).await;
+            let mut result = handle.ensure_outbox(&table, is_ordered).await;
             if !has_relay && result.is_ok() {
                 result = self.declare(&database, &*store, &snapshot).await;
             }
+
             if let Err(error) = result {
                 // A writer needs only `INSERT` on an outbox that an administrator has created.
                 let is_optional = !has_relay && error.is_unauthorized();
-                if !is_optional || !tables.accepts_rows(table, is_ordered).await? {
+                if !is_optional || !handle.accepts_rows(&table, is_ordered).await? {
                     return Err(error);
                 }
                 tracing::debug!(%error, "skipping migration for lack of privileges");
@@ -149,26 +154,39 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         if self.needs_inbox {
             SqlInbox::open(&self.database).await?;
         }
+
         let mut started = None;
-        let mut operations = Operations::default();
         if has_relay {
             let relay = self.start_relay(&database, store.clone(), routes).await?;
             relay.activation.wait().await;
-            operations = relay.relay.operations.clone();
             started = Some(relay);
         }
-        let (routes, workers) = match &started {
-            Some(it) => (it.routes.clone(), &it.relay.dispatchers.workers[..]),
-            None => (Arc::new(self.routes()?), &[][..]),
+        self.finish(&database, store, &TableName { schema, table }, started)
+    }
+
+    /// Assembles the outbox, once its relay has `started`, if it has one.
+    fn finish(
+        mut self,
+        database: &DatabaseRef,
+        store: StoreRef,
+        table: &TableName,
+        started: Option<StartedRelay>,
+    ) -> Result<SqlOutbox<DB>> {
+        let (routes, workers, operations) = match &started {
+            Some(StartedRelay { relay, routes, .. }) => (
+                routes.clone(),
+                &relay.dispatchers.workers[..],
+                relay.operations.clone(),
+            ),
+            None => (Arc::new(self.routes()?), &[][..], Operations::default()),
         };
+        let limit = self.settings.backlog_limit;
+
         let inner = Inner {
-            admin: Admin::new(&database, &self.component, routes, workers),
+            admin: Admin::new(database, &self.component, routes, workers),
             component: self.component,
-            writer: Writer::new(DB::DIALECT, &name),
-            limiter: self
-                .settings
-                .backlog_limit
-                .map(|limit| BacklogLimiter::new(limit, store, &operations)),
+            writer: Writer::new(DB::DIALECT, table),
+            limiter: limit.map(|limit| BacklogLimiter::new(limit, store, &operations)),
             started,
             operations,
             subscriptions: SubscriptionHub::default(),
@@ -359,6 +377,7 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
 }
 
 impl Inner {
+    /// Redacts `event`, converts it to JSON, and checks that the table can hold it.
     fn build_row(&self, event: Event) -> Result<NewRow> {
         let component = &self.component;
         let content = event
@@ -370,37 +389,30 @@ impl Inner {
             let problem = "a SQL outbox holds only named events; use `Event::named`";
             return Err(Error::unsupported(&self.writer.name, problem));
         };
-        let to_json = |field, value: Result<Value, BoxError>| {
-            let json = value.and_then(|value| value.to_json());
-            json.map_err(|error| encode_error(component, field, error))
-        };
-        let payload = match (content.payload, named.payload, named.content_type) {
-            (Some(mut value), ..) => {
-                let value = value.redact(&component.redactions).map(|()| value);
-                NewPayload::Json(to_json("the payload", value)?)
-            }
-            (None, Bson::Binary(binary), Some(content_type)) => NewPayload::Binary {
-                content_type,
-                data: binary.bytes.into(),
-            },
-            // A binary payload that was redacted as a whole.
-            (None, value, _) => NewPayload::Json(to_json("the payload", Value::new(value))?),
-        };
+
+        let payload = encode_payload(
+            component,
+            content.payload,
+            named.payload,
+            named.content_type,
+        )
+        .map_err(|reason| encode_error(component, "the payload", reason))?;
         let key = ordering_key(&named.key)
             .map_err(|reason| encode_error(component, "the key", reason))?;
-        let headers = Some(named.headers).filter(|headers| !headers.is_empty());
+        let headers = encode_headers(named.headers)
+            .map_err(|reason| encode_error(component, "the headers", reason))?;
+
         let row = NewRow {
             has_own_id: event.id.is_some(),
             id: event.id.unwrap_or_default().to_string(),
             name: named.name,
             key: key.map(|key| key.to_string()),
             payload,
-            headers: headers
-                .map(|headers| to_json("the headers", Value::new(headers)))
-                .transpose()?,
+            headers,
             not_before: event.not_before,
             has_digest: component.integrity,
         };
+
         if row.size() > NewRow::MAX_BYTES {
             return Err(Error::TooLarge {
                 component: component.id(),
@@ -412,6 +424,35 @@ impl Inner {
             .map_err(|reason| encode_error(component, "the event", reason))?;
         Ok(row)
     }
+}
+
+/// Encodes the `value` of [`Event::named`], or else the `binary` payload of [`Event::binary`].
+fn encode_payload(
+    component: &Component,
+    value: Option<Value>,
+    binary: Bson,
+    content_type: Option<String>,
+) -> Result<NewPayload, BoxError> {
+    if let Some(mut value) = value {
+        value.redact(&component.redactions)?;
+        return Ok(NewPayload::Json(value.to_json()?));
+    }
+
+    match (binary, content_type) {
+        (Bson::Binary(binary), Some(content_type)) => Ok(NewPayload::Binary {
+            content_type,
+            data: binary.bytes.into(),
+        }),
+        // It was redacted as a whole.
+        (replacement, _) => Ok(NewPayload::Json(Value::new(replacement)?.to_json()?)),
+    }
+}
+
+fn encode_headers(headers: Document) -> Result<Option<String>, BoxError> {
+    if headers.is_empty() {
+        return Ok(None);
+    }
+    Value::new(headers)?.to_json().map(Some)
 }
 
 fn encode_error(component: &Component, field: &'static str, reason: impl ToString) -> Error {

@@ -80,7 +80,9 @@ impl Value {
             Self::Array(values) => {
                 json.push(b'[');
                 for (index, value) in values.iter().enumerate() {
-                    json.extend((index > 0).then_some(b','));
+                    if index > 0 {
+                        json.push(b',');
+                    }
                     value.write_json(json)?;
                 }
                 json.push(b']');
@@ -88,7 +90,9 @@ impl Value {
             Self::Object(fields) => {
                 json.push(b'{');
                 for (index, (name, value)) in fields.iter().enumerate() {
-                    json.extend((index > 0).then_some(b','));
+                    if index > 0 {
+                        json.push(b',');
+                    }
                     serde_json::to_writer(&mut *json, name)?;
                     json.push(b':');
                     value.write_json(json)?;
@@ -112,6 +116,7 @@ impl Value {
         Ok(())
     }
 
+    /// Applies `rule` to the field at `path`, in every element of the arrays on the way.
     fn redact_path(&mut self, rule: &Redact, path: &[&str]) -> Result<(), BoxError> {
         match (&mut *self, path) {
             (_, []) => {

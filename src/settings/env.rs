@@ -38,7 +38,8 @@ pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<L
             };
             layer.insert(key, format!("{value}{unit}"), &name, "environment");
         } else if name.starts_with(PREFIX) && !is_service_link(&name, value) {
-            let problem = unknown_name(&name, &Vec::from_iter(accepted_keys().map(var_name)));
+            let known: Vec<_> = accepted_keys().map(var_name).collect();
+            let problem = unknown_name(&name, &known);
             return Err(Error::setting(name, "environment", "…", problem));
         } else if name.starts_with(EVENTS_PREFIX) {
             let labels: Vec<_> = value.split_whitespace().map(str::to_owned).collect();

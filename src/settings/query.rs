@@ -40,6 +40,7 @@ pub(crate) struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
+    /// Splits `url`, and keeps, drops or refuses each parameter according to `rules`.
     pub(crate) fn parse(url: &'a str, rules: &Rules) -> Result<Self, String> {
         check_delimiters(url)?;
         let (base, text) = url.split_once('?').unwrap_or((url, ""));
@@ -65,7 +66,7 @@ impl<'a> Query<'a> {
 
             let is_word = name
                 .chars()
-                .all(|it| it.is_alphanumeric() || "-_.".contains(it));
+                .all(|c| c.is_alphanumeric() || "-_.".contains(c));
             // The rest of a password with an unescaped `&` looks like a parameter.
             if is_word && query.get("password").is_none() {
                 return Err(format!("parameter `{name}` {problem}"));
@@ -78,74 +79,57 @@ impl<'a> Query<'a> {
     /// Handles one parameter according to its rule. Returns `false` if it has none.
     pub(crate) fn add(&mut self, name: &str, value: &str, rules: &Rules) -> Result<bool, String> {
         let wanted = normalize(name);
-        let Some((name, names, rule)) = entries(rules).find(|it| normalize(it.0) == wanted) else {
+        let Some(known) = known_names(rules).find(|known| normalize(known.name) == wanted) else {
             return Ok(false);
         };
-        let decoded = decode(value);
-        let find = |values: &[&'static str]| {
-            let is_match = |spelling: &str| spelling.eq_ignore_ascii_case(&decoded);
-            let found = values.iter().find(|it| it.split(' ').any(is_match));
-            found.copied().map(first)
+
+        let invalid = |problem| format!("parameter `{}` {problem}", known.name);
+        let Some(value) = known.check(value).map_err(invalid)? else {
+            return Ok(true);
         };
-        let value = match rule {
-            Rule::Apply(values) => find(values).unwrap_or(value),
-            _ => value,
-        };
-        let problem = match rule {
-            Rule::Ignore => return Ok(true),
-            Rule::Refuse(harmless, _) if find(harmless).is_some() => return Ok(true),
-            Rule::Refuse(_, remedy) => format!("is not supported; {remedy}"),
-            // An unset variable in a template must not turn TLS off.
-            _ if value.is_empty() && mentions_tls(name) => {
-                "is empty; give it a value or remove it".into()
+
+        match self.get(known.canonical) {
+            Some(earlier) if earlier == decode(value) => {}
+            Some(_) => {
+                return Err(invalid(
+                    "is set twice, to different values; remove one".into(),
+                ));
             }
-            _ if value.is_empty() => return Ok(true),
-            Rule::Number if decoded.parse::<u32>().is_err() => "must be a number".into(),
-            Rule::Apply(values) if !values.is_empty() && find(values).is_none() => {
-                let values: Vec<_> = values.iter().copied().map(first).collect();
-                format!("must be one of {}", values.join(", "))
-            }
-            _ => match self.get(first(names)) {
-                Some(earlier) if earlier == decode(value) => return Ok(true),
-                Some(_) => "is set twice, to different values; remove one".into(),
-                None => {
-                    self.params.push((first(names), value.to_owned()));
-                    return Ok(true);
-                }
-            },
-        };
-        Err(format!("parameter `{name}` {problem}"))
+            None => self.params.push((known.canonical, value.to_owned())),
+        }
+        Ok(true)
     }
 
     /// Returns the decoded value of the parameter with this canonical name.
     pub(crate) fn get(&self, name: &str) -> Option<Cow<'_, str>> {
-        let (_, value) = self.params.iter().find(|it| it.0 == name)?;
+        let (_, value) = self.params.iter().find(|(key, _)| *key == name)?;
         Some(decode(value))
     }
 
     pub(crate) fn is(&self, name: &str, value: &str) -> bool {
-        self.get(name).is_some_and(|it| it == value)
+        self.get(name).is_some_and(|actual| actual == value)
     }
 
     pub(crate) fn remove(&mut self, name: &str) {
-        self.params.retain(|it| it.0 != name);
+        self.params.retain(|(key, _)| *key != name);
     }
 
     /// Renames the parameter `from`, unless `to` is set.
     pub(crate) fn rename(&mut self, from: &str, to: &'static str) {
         if self.get(to).is_none()
-            && let Some((name, _)) = self.params.iter_mut().find(|it| it.0 == from)
+            && let Some((name, _)) = self.params.iter_mut().find(|(key, _)| *key == from)
         {
             *name = to;
         }
     }
 
     pub(crate) fn to_url(&self) -> String {
-        let pairs = self
+        let pairs: Vec<_> = self
             .params
             .iter()
-            .map(|(name, value)| format!("{name}={value}"));
-        format!("{}?{}", self.base, Vec::from_iter(pairs).join("&"))
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        format!("{}?{}", self.base, pairs.join("&"))
     }
 }
 
@@ -167,11 +151,67 @@ fn check_delimiters(url: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Returns each name, with all the names of its rule and the rule.
-fn entries(rules: &Rules) -> impl Iterator<Item = (&'static str, &'static str, &Rule)> {
-    rules
+/// One of the names that a rule applies to.
+struct KnownName<'a> {
+    name: &'static str,
+    /// The first name of the rule.
+    canonical: &'static str,
+    rule: &'a Rule,
+}
+
+impl KnownName<'_> {
+    /// Returns the value to keep, `None` if the parameter is dropped, or why it is refused.
+    fn check<'v>(&self, value: &'v str) -> Result<Option<&'v str>, String> {
+        let choices = match *self.rule {
+            Rule::Ignore => return Ok(None),
+            Rule::Refuse(harmless, _) if find_choice(harmless, value).is_some() => return Ok(None),
+            Rule::Refuse(_, remedy) => return Err(format!("is not supported; {remedy}")),
+            Rule::Apply(choices) => choices,
+            Rule::Number => &[],
+        };
+
+        if value.is_empty() {
+            // An unset variable in a template must not turn TLS off.
+            if mentions_tls(self.name) {
+                return Err("is empty; give it a value or remove it".into());
+            }
+            return Ok(None);
+        }
+
+        if matches!(self.rule, Rule::Number) && decode(value).parse::<u32>().is_err() {
+            return Err("must be a number".into());
+        }
+        if choices.is_empty() {
+            return Ok(Some(value));
+        }
+
+        find_choice(choices, value).map(Some).ok_or_else(|| {
+            let choices: Vec<_> = choices.iter().copied().map(first).collect();
+            format!("must be one of {}", choices.join(", "))
+        })
+    }
+}
+
+fn known_names(rules: &Rules) -> impl Iterator<Item = KnownName<'_>> {
+    rules.iter().flat_map(|(names, rule)| {
+        let canonical = first(names);
+        names.split(' ').map(move |name| KnownName {
+            name,
+            canonical,
+            rule,
+        })
+    })
+}
+
+/// Returns the first spelling of the choice that `value` is a spelling of.
+fn find_choice(choices: &[&'static str], value: &str) -> Option<&'static str> {
+    let value = decode(value);
+    let is_match = |spelling: &str| spelling.eq_ignore_ascii_case(&value);
+    choices
         .iter()
-        .flat_map(|(names, rule)| names.split(' ').map(move |name| (name, *names, rule)))
+        .copied()
+        .find(|spellings| spellings.split(' ').any(is_match))
+        .map(first)
 }
 
 /// Returns why a parameter without a rule cannot be dropped.
@@ -187,11 +227,11 @@ fn check_unknown(name: &str, value: &str, rules: &Rules) -> Option<String> {
         strsim::damerau_levenshtein(&known, &name) <= (known.len() / 3).min(2)
             || (is_sensitive && known.starts_with(&name))
     };
-    let intended = entries(rules)
-        .filter(|(.., rule)| matches!(rule, Rule::Apply(_) | Rule::Number))
-        .find(|(known, ..)| is_typo_of(known));
-    if let Some((known, ..)) = intended {
-        return Some(format!("is unknown; did you mean `{known}`?"));
+    let intended = known_names(rules)
+        .filter(|known| matches!(known.rule, Rule::Apply(_) | Rule::Number))
+        .find(|known| is_typo_of(known.name));
+    if let Some(known) = intended {
+        return Some(format!("is unknown; did you mean `{}`?", known.name));
     }
 
     let problem = "is unknown, and may affect security; remove it, or replace it as in \

@@ -61,7 +61,10 @@ fn is_query((before, after): (&str, &str)) -> bool {
     let address = before.rsplit('@').next().unwrap_or_default();
     let hosts = address.split_once('/').map(|(hosts, _)| hosts);
     hosts.is_some_and(|hosts| hosts.split(',').all(is_host))
-        && after.split('@').next().is_some_and(|it| it.contains('='))
+        && after
+            .split('@')
+            .next()
+            .is_some_and(|text| text.contains('='))
 }
 
 fn mask_query(query: &str) -> String {

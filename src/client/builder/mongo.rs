@@ -84,8 +84,8 @@ impl Outbox {
     /// background task, and ignores the RabbitMQ settings. Labels and sinks are the relay's to
     /// configure.
     ///
-    /// A user who may not read `outbox_sinks` cannot look the collection up by the component's name.
-    /// Set [`Component::outbox`] then, unless the collection has the default name.
+    /// A user who may not read `outbox_sinks` cannot look the collection up by the component's
+    /// name. Set [`Component::outbox`] then, unless the collection has the default name.
     ///
     /// ```no_run
     /// # use toa_outbox::{Component, Event, Outbox, Result, Settings, bson::doc};
@@ -151,36 +151,36 @@ impl Builder<Database> {
         let name = name.into();
         let handler = Arc::new(handler);
         let context = self.context.0.subscribe();
-        let consumer = name.clone();
-        self.consume(name, pattern, move |message| {
-            let consumer = consumer.clone();
+
+        self.consume(name.clone(), pattern, move |message| {
+            let consumer = name.clone();
             let handler = handler.clone();
-            let mut context = context.clone();
+            let context = context.clone();
             async move {
-                let context = context
-                    .wait_for(Option::is_some)
-                    .await
-                    .ok()
-                    .and_then(|context| context.clone())
-                    .and_then(|(outbox, inbox)| Some((outbox.upgrade()?, inbox)));
-                let Some((inner, inbox)) = context else {
+                let Some((outbox, inbox)) = wait_until_open(context).await else {
                     return Err(BatchError::unavailable("the outbox is closed").into());
                 };
+
                 let has_run = Arc::new(AtomicBool::new(false));
-                let tx_inbox = inbox.clone();
-                let ran = has_run.clone();
-                let body = async move |tx: &mut Transaction| -> Result<(), BoxError> {
-                    let key = dedup_key(&consumer, &message)?;
-                    if !tx_inbox.insert_key(tx.session(), &key).await? {
-                        return Ok(());
+                let body = {
+                    let inbox = inbox.clone();
+                    let has_run = has_run.clone();
+                    async move |tx: &mut Transaction| -> Result<(), BoxError> {
+                        let key = dedup_key(&consumer, &message)?;
+                        if !inbox.insert_key(tx.session(), &key).await? {
+                            return Ok(());
+                        }
+
+                        has_run.store(true, Relaxed);
+                        tx.bypass_limit = true;
+                        handler(tx, message.clone()).await
                     }
-                    ran.store(true, Relaxed);
-                    tx.bypass_limit = true;
-                    handler(tx, message.clone()).await
                 };
-                let Err(error) = Outbox { inner }.transaction(body).await else {
+                let Err(error) = outbox.transaction(body).await else {
                     return Ok(());
                 };
+
+                // Only a failure of the handler itself costs the message an attempt.
                 if is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
                     Err(error)
                 } else {
@@ -193,8 +193,8 @@ impl Builder<Database> {
     /// Creates the outbox collection and indexes if needed, and starts the relay.
     ///
     /// Returns once the sinks are active: from then on, no instance completes or omits a row
-    /// without knowing them. That is immediate, unless a sink is new and the outbox has had a
-    /// writer without sinks, which gets up to 6 seconds to notice.
+    /// without knowing them. That is immediate, unless a sink is new and the outbox has had an
+    /// instance without sinks, which gets up to 6 seconds to notice.
     ///
     /// Must be called within a Tokio runtime that outlives the outbox. An unreachable broker is
     /// retried in the background.
@@ -344,7 +344,10 @@ impl Builder<Database> {
         let stats = StatsWriter::new(database, workers.stats.clone(), &operations);
         let (workers, _shutdown_guard) = workers.detach();
 
-        if let Some(worker) = workers.iter().find(|it| it.options.order != Order::None) {
+        if let Some(worker) = workers
+            .iter()
+            .find(|worker| worker.options.order != Order::None)
+        {
             let reason = format!(
                 "has no change streams, which the ordered sink {:?} needs",
                 worker.name
@@ -367,6 +370,15 @@ impl Builder<Database> {
     }
 }
 
+/// Waits for the outbox of a handler to open. Returns `None` if it failed to, or has been dropped.
+async fn wait_until_open(
+    mut context: watch::Receiver<Option<(Weak<Inner>, Inbox)>>,
+) -> Option<(Outbox, Inbox)> {
+    let (outbox, inbox) = context.wait_for(Option::is_some).await.ok()?.clone()?;
+    let inner = outbox.upgrade()?;
+    Some((Outbox { inner }, inbox))
+}
+
 /// Returns `true` if the failure is specific to this message rather than a database outage.
 async fn is_handler_error(error: &BoxError, has_run: bool, inbox: &Inbox) -> bool {
     // Safe to retry: if the commit succeeded, the inbox skips the redelivery.
@@ -376,5 +388,6 @@ async fn is_handler_error(error: &BoxError, has_run: bool, inbox: &Inbox) -> boo
 
     // Persistent transient errors with MongoDB reachable mean that the handler swallows a driver
     // error, or conflicts with its own write outside the transaction.
-    transient_label(error.as_ref()) != Some(true) || has_run && inbox.is_reachable().await
+    let is_transient = transient_label(error.as_ref()) == Some(true);
+    !is_transient || (has_run && inbox.is_reachable().await)
 }

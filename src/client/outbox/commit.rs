@@ -81,20 +81,17 @@ where
         timeout,
         is_finished: false,
     };
+
     let result = loop {
         context.reset();
         if let Err(error) = begin(collection, timeout, context.session()).await {
             break Err(error.into());
         }
-        let attempt = async {
-            let value = body(context).await?;
-            context.before_commit().await?;
-            Ok::<T, E>(value)
-        };
-        let (error, is_transient) = match AssertUnwindSafe(attempt).catch_unwind().await {
-            Ok(Ok(value)) => {
-                match commit_with_retry(collection, timeout, context.session(), &mut backoff).await
-                {
+
+        let (error, may_retry) = match run_body(context, body).await {
+            Ok(value) => {
+                let session = context.session();
+                match commit_with_retry(collection, timeout, session, &mut backoff).await {
                     Ok(()) => break Ok(value),
                     Err(error) => {
                         let is_transient = error.is_transient();
@@ -102,31 +99,60 @@ where
                     }
                 }
             }
-            Ok(Err(error)) => {
-                let is_transient = match transient_label(error.as_std_error()) {
-                    Some(is_transient) => {
-                        abort(context.session()).await;
-                        is_transient
-                    }
-                    None => {
-                        unknown_errors += 1;
-                        abort_and_check(context.session()).await
-                            && unknown_errors <= MAX_UNKNOWN_RETRIES
-                    }
-                };
-                (error, is_transient)
-            }
-            Err(panic) => {
-                abort(context.session()).await;
-                std::panic::resume_unwind(panic);
+            Err(error) => {
+                let label = transient_label(error.as_std_error());
+                let may_retry = abort_failed(context.session(), label, &mut unknown_errors).await;
+                (error, may_retry)
             }
         };
-        if !is_transient || !backoff.wait().await {
+
+        if !may_retry || !backoff.wait().await {
             break Err(error);
         }
     };
+
     guard.is_finished = true;
     result
+}
+
+/// Runs one attempt, up to its commit. If that panics, aborts the transaction before unwinding.
+async fn run_body<C, T, E, F>(context: &mut C, body: &mut F) -> Result<T, E>
+where
+    C: TransactionContext,
+    F: AsyncFnMut(&mut C) -> Result<T, E>,
+    E: From<Error>,
+{
+    let attempt = async {
+        let value = body(context).await?;
+        context.before_commit().await?;
+        Ok(value)
+    };
+
+    match AssertUnwindSafe(attempt).catch_unwind().await {
+        Ok(result) => result,
+        Err(panic) => {
+            abort(context.session()).await;
+            std::panic::resume_unwind(panic);
+        }
+    }
+}
+
+/// Aborts a transaction whose body has failed, and returns `true` if the body may run again.
+///
+/// `label` is the [`transient_label`] of the error. If there is none, the server is asked instead,
+/// and `unknown_errors` limits how often its answer counts.
+async fn abort_failed(
+    session: &mut ClientSession,
+    label: Option<bool>,
+    unknown_errors: &mut u32,
+) -> bool {
+    if let Some(is_transient) = label {
+        abort(session).await;
+        return is_transient;
+    }
+
+    *unknown_errors += 1;
+    abort_and_check(session).await && *unknown_errors <= MAX_UNKNOWN_RETRIES
 }
 
 /// Aborts the transaction in the background if its future is dropped.

@@ -162,19 +162,16 @@ impl Outbox {
     ) -> Result<Document> {
         let input = input.into();
         let increments = update.entry("$inc").or_insert(Document::new().into());
-        match increments {
-            Bson::Document(increments) => increments.insert(self.version_field(), 1_i64),
-            other => {
-                let reason = format!("expected a document, found {other}");
-                return Err(super::encode_error(
-                    &self.inner.component,
-                    "the update's $inc",
-                    reason,
-                ));
-            }
+        let Bson::Document(increments) = increments else {
+            let reason = format!("expected a document, found {increments}");
+            let component = &self.inner.component;
+            return Err(super::encode_error(component, "the update's $inc", reason));
         };
+        increments.insert(self.version_field(), 1_i64);
+
         self.encode_document("the update", &update)?;
         self.encode_document("the event", &doc! { "input": &input })?;
+
         for attempt in 0..MAX_ATTEMPTS {
             let assign = self.try_assign(filter.clone(), update.clone(), input.clone());
             if let Some(state) = assign.await? {
@@ -305,6 +302,7 @@ fn version(state: &Document, field: &str) -> i64 {
     }
 }
 
+/// Returns a random delay below a bound that doubles from 2 ms to 128 ms.
 fn retry_delay(attempt: u32) -> Duration {
     let max = Duration::from_millis(2 << attempt.min(6));
     max.mul_f64(rand::random::<f64>())

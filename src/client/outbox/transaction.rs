@@ -140,11 +140,11 @@ impl Transaction {
     /// been emitted in this transaction. A cancelled id can be emitted again.
     ///
     /// Deletes the row if it is not due yet, and otherwise changes nothing. The result is
-    /// [`Cancellation::Cancelled`]
-    /// only if the event is due later than any transaction can last: in more than 90 seconds by
-    /// default. That margin is the server's `transactionLifetimeLimitSeconds`, plus half of it, up
-    /// to a minute, for the server to notice the expiry. The limit is read once. Without the
-    /// `getParameter` privilege, it is assumed to be 60 seconds.
+    /// [`Cancellation::Cancelled`] only if the event is due later than any transaction can last: in
+    /// more than 90 seconds by default. That margin is the server's
+    /// `transactionLifetimeLimitSeconds`, plus half of it, up to a minute, for the server to notice
+    /// the expiry. The limit is read once. Without the `getParameter` privilege, it is assumed to
+    /// be 60 seconds.
     ///
     /// Needs the `remove` privilege on the outbox collection.
     ///

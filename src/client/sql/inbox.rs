@@ -134,16 +134,20 @@ fn message_key(consumer: &str, message: &impl InboxMessage) -> Result<String> {
 fn handler_budget<DB: SqlDatabase>(pool: &Pool<DB>) -> Arc<Semaphore> {
     static BUDGETS: Mutex<Vec<(usize, Weak<Semaphore>)>> = Mutex::new(Vec::new());
 
-    let (key, mut budgets) = (ptr::from_ref(pool.options()).addr(), lock(&BUDGETS));
+    let key = ptr::from_ref(pool.options()).addr();
+    let mut budgets = lock(&BUDGETS);
     budgets.retain(|(_, budget)| budget.strong_count() > 0);
-    let mut matches = budgets.iter().filter(|(other, _)| *other == key);
-    let existing = matches.find_map(|(_, budget)| budget.upgrade());
-    existing.unwrap_or_else(|| {
-        let permits = (pool.options().get_max_connections() / 2).max(1);
-        let budget = Arc::new(Semaphore::new(permits as usize));
-        budgets.push((key, Arc::downgrade(&budget)));
-        budget
-    })
+
+    if let Some((_, budget)) = budgets.iter().find(|(other, _)| *other == key)
+        && let Some(budget) = budget.upgrade()
+    {
+        return budget;
+    }
+
+    let permits = (pool.options().get_max_connections() / 2).max(1);
+    let budget = Arc::new(Semaphore::new(permits as usize));
+    budgets.push((key, Arc::downgrade(&budget)));
+    budget
 }
 
 impl<DB: SqlDatabase> Builder<Pool<DB>> {
@@ -177,27 +181,31 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
             Writer::new(DB::DIALECT, &table),
             handler,
         ));
+
         self.consume(name, pattern, move |message| {
             let shared = shared.clone();
             async move {
                 let (consumer, budget, pool, inbox, handler) = &*shared;
                 let key = message_key(consumer, &message)?;
                 let _permit = budget.acquire().await?;
+
                 // An outage costs no attempts.
                 let mut tx = pool
                     .begin_with(DB::DIALECT.begin())
                     .await
                     .map_err(BatchError::unavailable)?;
+
                 let claim = inbox.insert_key(DB::erase(&mut tx), &key).await;
                 if claim.map_err(BatchError::unavailable)? == Inserted::New {
                     handler(&mut tx, message).await?;
+
                     // Committing a transaction that the server has aborted reports success.
                     if !inbox.has_key(DB::erase(&mut tx), &key).await? {
-                        return Err(
-                            "the handler ignored an error that aborted its transaction".into()
-                        );
+                        let problem = "the handler ignored an error that aborted its transaction";
+                        return Err(problem.into());
                     }
                 }
+
                 Ok(tx.commit().await?)
             }
         })
