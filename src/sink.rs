@@ -287,7 +287,7 @@ impl Outcome {
 
     /// Returns [`Pause`](Self::Pause).
     pub fn pause(
-        reason: impl Into<String>,
+        reason: impl Into<Reason>,
         circuit: Option<String>,
         retry_after: Option<Duration>,
     ) -> Self {
@@ -362,7 +362,7 @@ impl BatchError {
     }
 
     /// Returns [`Throttled`](Self::Throttled).
-    pub fn throttled(reason: impl Into<String>, retry_after: Option<Duration>) -> Self {
+    pub fn throttled(reason: impl Into<Reason>, retry_after: Option<Duration>) -> Self {
         Self::Throttled {
             reason: reason.into(),
             retry_after,
