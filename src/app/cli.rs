@@ -170,6 +170,7 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error),
     };
+
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -177,10 +178,12 @@ pub fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     let result = runtime.block_on(cli.run());
     // Leak the runtime: the MongoDB driver panics if one of its tasks is dropped while another
     // still depends on it.
     std::mem::forget(runtime);
+
     let code = match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
@@ -226,6 +229,7 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
         let _ = error.print();
         return ExitCode::from(if is_help { 2 } else { 0 });
     }
+
     let text = error.render().to_string();
     let message = text.split("\nUsage:").next().unwrap_or_default();
     let lines = message
@@ -235,6 +239,7 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
     // Do not put a separator between a list's heading and its first item.
     let line = lines.collect::<Vec<_>>().join("; ").replace(":; ", ": ");
     let line = line.strip_prefix("error: ").unwrap_or(&line);
+
     print_stderr(&format!("{}; see --help", mask_uris(line)));
     ExitCode::from(2)
 }

@@ -75,14 +75,17 @@ impl Config {
             layer.values.extend(overrides.values);
             layer.origins.extend(overrides.origins);
         }
+
         let settings = Settings::load(&layer)?;
         let tables: Tables = layer.deserialize()?;
         let root = Section::root(&layer);
         let process = ProcessConfig::load(&layer)?;
         let fields = &process.entity_fields;
+
         let labels = default_selector(&settings);
         let (components, sources) =
             component::build_all(&tables.component, &root, &labels, fields)?;
+
         Ok(Self {
             process,
             sinks: sinks::build_all(tables.sink, &root, &components, &settings)?,
@@ -115,6 +118,7 @@ impl Config {
             } if name == "sink" => (value, expected),
             _ => return error,
         };
+
         match self.sinks.iter().find(|sink| sink.name == *value) {
             Some(sink) => {
                 let name = format!("sink {value}, order");
@@ -142,12 +146,14 @@ impl Config {
             .iter()
             .filter(|sink| sink.target.format().reaches_toa());
         let sinks = Vec::from_iter(sinks.map(|sink| (&*sink.name, &sink.selector)));
+
         for component in self.components.iter().filter(|it| it.was_taken_over) {
             let sent = build_routes(component, sinks.iter().copied())?.list;
             let consumed = self.labels.routes(DEFAULT_SINK, component);
             let labels = consumed.iter().filter(|it| it.kind() == EventKind::Change);
             let unsent = labels.filter(|it| sent.iter().all(|route| route.id.label != it.label));
             let unsent = Vec::from_iter(unsent.map(|it| &*it.label));
+
             if !unsent.is_empty() {
                 let problem = format!(
                     "Toa's receivers would lose the events {unsent:?}; set `amqp`, or select them \
@@ -168,10 +174,12 @@ impl Config {
         registry: &RegistrySnapshot,
     ) -> Result<Option<String>> {
         let routes = self.routes(component)?;
+
         let records = registry.records(&component.outbox_name());
         let registered = records
             .iter()
             .filter(|it| it.has_cursor() && !it.is_removed());
+
         let configured = self
             .sinks
             .iter()

@@ -26,6 +26,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let config = options.load_relay_config()?;
     let database = config.connect_fail_fast().await?;
     check_patterns(&database, &config).await?;
+
     let mut inspection = inspect(&database, &config, &target.names).await?;
     let mut failures = Vec::from_iter(check_listener(&config).await);
     if inspection.is_reachable {
@@ -36,6 +37,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         failures,
     });
     let report = assess(inspection.observed);
+
     let mut output = Output::best_effort(options.json);
     for Passed { subject, message } in &report.passed {
         let document = json!({ "severity": "ok", "subject": subject, "message": message });
@@ -45,6 +47,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     for issue in &report.issues {
         output.labeled(issue, severity_label(issue), issue)?;
     }
+
     if !output.is_json {
         output.line(match (report.has_errors(), report.tally()) {
             (true, tally) => format!("The check failed, with {tally}."),
@@ -52,6 +55,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
             (false, tally) => format!("The check passed, with {tally}."),
         })?;
     }
+
     if report.has_errors() {
         return Err(CliError::Reported(ExitCode::FAILURE));
     }

@@ -13,10 +13,12 @@ pub(super) fn run(options: &Options) -> CliResult {
     let mut output = Output::new(options.json);
     let config = options.load_relay_config()?;
     validate_patterns(&config.sinks, &[], &config.layer)?;
+
     let summary = summarize(&config);
     if output.is_json {
         return Ok(output.json(&summary)?);
     }
+
     let fields = |value: &Value| value.as_object().cloned().unwrap_or_default();
     for (key, setting) in fields(&summary["settings"]) {
         let value = format_plain(&setting["value"]);
@@ -29,6 +31,7 @@ pub(super) fn run(options: &Options) -> CliResult {
             "consumed             {labels:<40} environment: {variable}"
         ))?;
     }
+
     for (section, title) in [("sinks", "sink"), ("components", "component")] {
         for table in summary[section].as_array().into_iter().flatten() {
             let name = format_plain(&table["name"]);
@@ -64,6 +67,7 @@ fn summarize(config: &Config) -> Value {
     let duration = |duration| json!(format_duration(duration));
     let retention = settings.retention.map(|retention| retention.describe());
     let log_format = if process.json_logs { "json" } else { "text" };
+
     let values = [
         ("store", masked(process.store.as_deref())),
         ("database", masked(process.database.as_deref())),
@@ -89,6 +93,7 @@ fn summarize(config: &Config) -> Value {
         ("log_level", json!(process.log_level)),
         ("config", json!(config.file)),
     ];
+
     let values = values.into_iter().chain(config.broker_summary());
     let values = values.map(|(key, value)| {
         let origin = match config.layer.origins.get(key) {
@@ -97,6 +102,7 @@ fn summarize(config: &Config) -> Value {
         };
         (key.to_owned(), json!({ "value": value, "origin": origin }))
     });
+
     let components = config.components.iter().zip(&config.sources);
     let components = components.map(|(component, source)| {
         let mut summary = component.to_json();
@@ -106,6 +112,7 @@ fn summarize(config: &Config) -> Value {
         }
         summary
     });
+
     json!({
         "settings": values.collect::<Map<_, _>>(),
         "sinks": config.sinks.iter().map(|sink| &sink.summary).collect::<Vec<_>>(),

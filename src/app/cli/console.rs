@@ -21,14 +21,17 @@ const DEFAULT_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9465);
 pub(super) async fn run(options: &Options) -> CliResult {
     let mut signals = Signals::new();
     spawn(SighupListener::new().reload(Vec::new()));
+
     let config = options.load_config()?;
     log::init(&config.process);
     let database = config.connect().await?;
+
     let configured = config.process.listen;
     let address = configured.unwrap_or_else(|| DEFAULT_ADDRESS.into());
     let listener = bind(&config, address).await?;
     let local_addr = listener.local_addr()?;
     print_stderr(&format!("console listening on http://{local_addr}/"));
+
     let router = Console::new(&database, config.into(), address).router();
     tokio::select! {
         () = server::serve(listener, router, CancellationToken::new()) => Ok(()),

@@ -53,10 +53,12 @@ pub(super) async fn run(events: Option<usize>, options: &Options) -> CliResult {
 async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
     let mut signals = Signals::new();
     let is_unattended = count.is_some();
+
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("shop.db");
     let events = shop::events(count.unwrap_or(DEFAULT_EVENTS));
     let warehouse = watch::Sender::new(Warehouse::new(&events));
+
     let token = hex::encode(rand::random::<[u8; 16]>());
     let config = configure(
         &path,
@@ -65,6 +67,7 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
         options,
     )?;
     log::init(&config.process);
+
     let shop = Shop::create(&path).await?;
     let listener = run::listen(&config).await?.ok_or("no console address")?;
     let console = console_url(listener.local_addr()?);
@@ -76,6 +79,7 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
     let done = CancellationToken::new();
     let mut stop = Signals(done.clone().cancelled_owned().into_stream().boxed());
     let relay = run::start(&config, Some(listener), &mut stop, SighupListener::new());
+
     let mut rolled_back = 0;
     let story = async {
         rolled_back = shop.write(&events).await?;
@@ -89,6 +93,7 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
                 .await
         }
     };
+
     try_join!(relay.err_into(), async {
         let _stop_relay = done.drop_guard();
         tokio::select! {
@@ -115,6 +120,7 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
             warehouse.failed_attempts,
         ))?;
     }
+
     if warehouse.unexpected > 0 {
         Err("the webhook received an event that was not committed".into())
     } else if is_unattended && warehouse.out_of_order > 0 {
@@ -129,6 +135,7 @@ fn configure(database: &Path, url: &str, token: &str, options: &Options) -> Resu
     let file = database.with_extension("toml");
     let sink = "name = 'warehouse'\nkind = 'http'\norder = 'key'\ncapture_response = true";
     fs::write(&file, format!("[[sink]]\n{sink}\nurl = '{url}'"))?;
+
     let mut flags = Layer::default();
     for (key, value) in [
         ("config", file.display().to_string()),
@@ -143,10 +150,12 @@ fn configure(database: &Path, url: &str, token: &str, options: &Options) -> Resu
     ] {
         flags.insert(key, value, &format!("--{key}"), "command line");
     }
+
     let mut config = Config::load_with_env(flags, Layer::default()).map_err(CliError::from)?;
     for sink in &mut config.sinks {
         sink.options.retry = RetryPolicy::schedule([RETRY_DELAY]);
     }
+
     config.process.console_links = true;
     config.process.console_tokens = vec![Token {
         name: "visitor".into(),

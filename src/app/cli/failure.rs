@@ -39,6 +39,7 @@ impl CliError {
         if !tracing::enabled!(tracing::Level::ERROR) {
             return self;
         }
+
         tracing::error!("{self}");
         Self::Reported(self.exit_code())
     }

@@ -27,6 +27,7 @@ pub(super) fn command() -> Command {
     let root = root
         .about(format!("{about}\n\n{FIRST_COMMAND}"))
         .after_help(format!("{EXIT_CODES}\n\n{FIRST_COMMAND}"));
+
     let globals = Vec::from_iter(root.get_arguments().cloned());
     root.mut_subcommands(|command| {
         let name = command.get_name().to_owned();

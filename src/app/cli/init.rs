@@ -119,6 +119,7 @@ impl Init {
                 *name = connect::resolve_name(kind, name, &mut config.process.schema)?;
             }
         }
+
         let trigger = self.from.trigger()?;
         if let Some(trigger) = trigger.as_ref().filter(|_| kind == store::MONGODB) {
             return Err(no_triggers(trigger));
@@ -134,6 +135,7 @@ impl Init {
             }
             return Ok(output.verbatim(statements.join(BREAKPOINT))?);
         }
+
         config.process.may_create = trigger.is_none();
         let database = config.connect().await?;
         let copy = match (database.capabilities().copy_triggers, &trigger) {
@@ -151,6 +153,7 @@ impl Init {
                 invalid_arg("--max-size", "", "only SQLite supports it; omit the option").into(),
             );
         }
+
         if self.shard {
             database.probe().await?;
         }
@@ -158,6 +161,7 @@ impl Init {
             let message = "--shard needs a sharded cluster; connect to mongos, or omit the option";
             return Err(CliError::Failed(message.into()));
         }
+
         let snapshot = Registry::new(&database).load_optional().await?;
         let outboxes = self.select(&config, &database, &snapshot).await?;
         if outboxes.is_empty() {
@@ -177,6 +181,7 @@ impl Init {
                 snapshot.check_name(&outbox.component.outbox_name(), &outbox.component.id())?;
             }
         }
+
         let mut output = Output::best_effort(options.json);
         for outbox in &outboxes {
             let (json, lines) = self
@@ -221,6 +226,7 @@ impl Init {
         if let Some(trigger) = trigger.filter(|_| self.from.remove) {
             return connect::copy_trigger_ddl(kind, schema, trigger, None);
         }
+
         let mut tables = self.outboxes.clone();
         if tables.is_empty() {
             let mut schema = config.process.schema.clone();
@@ -232,6 +238,7 @@ impl Init {
             tables.push(DEFAULT_OUTBOX.into());
         }
         self.check_single(tables.len())?;
+
         let options = DdlOptions {
             migrations: self
                 .migration
@@ -243,6 +250,7 @@ impl Init {
             name: self.name.as_deref(),
             retention: config.settings.retention,
         };
+
         let mut statements = connect::ddl(kind, schema, &tables, &options)?;
         if let Some((trigger, outbox)) = trigger.zip(tables.first()) {
             check_distinct(trigger, outbox, config)?;
@@ -287,7 +295,7 @@ impl Init {
         if is_named || !outbox.is_chosen {
             return Ok(());
         }
-        let name_option = cli_option("--name", &id);
+
         let store = database.store(&outbox_name, StoreOptions::default());
         let renamed = RenamedOutbox::find_all(database, snapshot).await?;
         if let Some(renamed) = renamed.iter().find(|it| it.outbox == outbox_name)
@@ -297,6 +305,7 @@ impl Init {
                 "cannot derive a name for {outbox_name}: {renamed}; to start anew, pass {name_option}"
             )));
         }
+
         let vacant = snapshot.vacant_names(&database.outbox_names().await?);
         if vacant.is_empty() || vacant.contains(&id) || !store.has_rows().await? {
             return Ok(());
@@ -325,6 +334,7 @@ impl Init {
         if names.is_empty() && !is_filtered {
             names.extend(database.naming().await?.default_outbox.map(str::to_owned));
         }
+
         let mut selected = Vec::new();
         let known = snapshot.names(declared.iter().map(Component::table_and_name));
         for name in &names {
@@ -336,6 +346,7 @@ impl Init {
                 is_chosen: true,
             });
         }
+
         if names.is_empty() || is_filtered {
             let outboxes = Outboxes::find(database, config, &self.target.names).await?;
             for (outbox, _) in &outboxes.skipped {
@@ -365,6 +376,7 @@ impl Init {
         let ordered = self.ordered;
         let max_size = self.max_size;
         registry.refuse_hazards(&*store).await?;
+
         let before = snapshot.manifest(outbox_name);
         let pending = migration::after(before.map_or(0, |it| it.version));
         let migrations = if before.is_some() { pending } else { &[] };
@@ -383,6 +395,7 @@ impl Init {
         };
         let written = registry.write_manifest(&*store, snapshot, author, config.settings.retention);
         let manifest = written.await?;
+
         let retention = manifest.retention();
         if let Some(retention) = retention {
             store::try_set_retention(&*store, retention).await?;
@@ -405,6 +418,7 @@ impl Init {
                 "a relay that is running sends its events as {former} until it restarts"
             ));
         }
+
         if self.key_index {
             store.create_key_index().await?;
             report("finished rows are indexed by key".into());
@@ -478,6 +492,7 @@ impl Init {
             .filter(|drift| !matches!(drift.kind, DriftKind::Missing | DriftKind::Stale))
             .map(|drift| format!("{}; {}", drift.message, drift.remedy))
             .collect();
+
         if self.ordered && self.from.source.is_some() {
             warnings.push(
                 "with key counters, transactions that write the same keys in a different order can \
@@ -530,8 +545,10 @@ fn check_distinct(trigger: &CopyTrigger, outbox: &str, config: &Config) -> Resul
     if !is_same_schema || source.table.as_str() != outbox {
         return Ok(());
     }
-    let init = CliCommand::init("events_outbox").option("--from", source);
-    let expected = format!("the new outbox needs a name of its own; run `{init}`");
+
+    let expected = format!(
+        "the new outbox needs a name of its own; run `toa-outbox init events_outbox --from {source}`"
+    );
     Err(invalid_arg("--from", &source.to_string(), expected))
 }
 
@@ -577,6 +594,7 @@ fn find_component(
     if let Some(component) = component.cloned().or_else(|| snapshot.component(name)) {
         return Ok(component);
     }
+
     let suggestion = declared
         .iter()
         .find(|component| component.entity_collection() == name)

@@ -46,6 +46,7 @@ pub(super) fn init(config: &ProcessConfig) {
         .with_env_filter(EnvFilter::new(&config.log_level))
         .with_ansi(io::stderr().is_terminal());
     let secret_filter = filter_fn(|metadata| !may_leak_secrets(metadata.target()));
+
     // Keep the global subscriber if one is already installed.
     let _ = if config.json_logs {
         builder
@@ -78,6 +79,7 @@ pub(super) fn write_line(line: String) {
         let _ = io::stderr().write_all(line.as_bytes());
         return;
     };
+
     if QUEUED_BYTES.load(SeqCst) < MAX_QUEUED_BYTES {
         QUEUED_BYTES.fetch_add(line.len(), SeqCst);
         // The thread never ends.

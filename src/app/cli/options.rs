@@ -183,6 +183,7 @@ impl Config {
         for component in self.components.iter_mut().filter(|it| it.names_outbox()) {
             let name =
                 connect::resolve_name(kind, &component.outbox_name(), &mut self.process.schema)?;
+
             if !names.insert(name.clone()) {
                 let problem = format!("another component uses {name}; give each its own outbox");
                 return Err(Error::Component {
@@ -236,6 +237,7 @@ impl Config {
             max_connections: self.settings.max_connections,
             purpose,
         };
+
         let connect = || connect::connect(url, options);
         let result = if connect::has_one_pool(url) {
             self.database.get_or_try_init(connect).await.cloned()
@@ -287,6 +289,7 @@ mod tests {
             let variable = crate::settings::keys::var_name(name);
             Some(format!("| `{name}` | `{variable}` | {description} |\n"))
         };
+
         let rows: String = command.get_arguments().filter_map(row).collect();
         format!("\n| setting | variable | meaning |\n| --- | --- | --- |\n{rows}\n")
     }
@@ -301,6 +304,7 @@ mod tests {
         let (before, rest) = page.split_once(BEGIN).unwrap();
         let (actual, after) = rest.split_once(END).unwrap();
         let table = table();
+
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, format!("{before}{BEGIN}{table}{END}{after}")).unwrap();
         } else {

@@ -75,6 +75,7 @@ impl Output {
         if self.is_json {
             return self.json(document);
         }
+
         let style = Style::new().fg_color(Some(color.into()));
         self.verbatim(format_args!("{style}{label}{style:#}: {}", Escaped(text)))
     }
@@ -148,11 +149,13 @@ impl Output {
             .map(|item| cells(item, columns))
             .map(|row| row.iter().map(bound).collect());
         let lines: Vec<Vec<String>> = [names(columns)].into_iter().chain(rows).collect();
+
         let width = |column: usize| {
             let cells = lines.iter().map(|line| line[column].chars().count());
             cells.max().unwrap_or_default()
         };
         let widths: Vec<usize> = (0..columns.len()).map(width).collect();
+
         for line in &lines {
             self.line(align(line, &widths))?;
         }
@@ -179,6 +182,7 @@ pub(super) fn progress_bar(total: u64, unit: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(&style);
     let bar =
         ProgressBar::new(total).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+
     bar.enable_steady_tick(TICK_INTERVAL);
     bar
 }

@@ -78,6 +78,7 @@ impl ReplayArgs {
         let Selector { filter, target } = self.selector;
         let filter = Filter::from(filter);
         let is_by_key = filter.key.is_some() && filter.ids.is_empty() && filter.state.is_none();
+
         // The plan checks this too, but a usage error must not need a database.
         if let Err(error) = operation.check(&filter, &CLI_TERMS) {
             if is_by_key {
@@ -85,6 +86,7 @@ impl ReplayArgs {
             }
             return Err(error.into());
         }
+
         let (_, outboxes) = target.open(options).await?;
         // A name that several outboxes share must not widen a change.
         for name in &target.names {
@@ -95,11 +97,13 @@ impl ReplayArgs {
             let problem = format!("cannot use {name}: {reason}, or select others with --outbox");
             return Err(Error::unsupported(outboxes.database.name(), problem).into());
         }
+
         let plan = Plan::new(outboxes.operator(), operation, filter.clone());
         let mut plan = with_progress(&filter.progress, plan).await?;
         if is_by_key && plan.selected == 0 {
             print_stderr(BLOCKED_KEY_HINT);
         }
+
         // Warn first, so that the operator does not wait for a canary that cannot be delivered.
         let warnings = plan.warnings().await?.into_iter();
         for warning in warnings.chain(plan.order_warning().await) {
@@ -110,6 +114,7 @@ impl ReplayArgs {
         let stop = CancellationToken::new();
         let bar = progress_bar(plan.selected, "deliveries");
         let mut output = Output::best_effort(options.json);
+
         let report = |id: &str, route: &RouteId, skipped: Option<&SkipReason>| {
             bar.inc(1);
             let skipped = skipped.map(ToString::to_string);
@@ -122,6 +127,7 @@ impl ReplayArgs {
             // A failed write must not interrupt the operation. Printing the summary reports it.
             let _ = bar.suspend(|| output.print(&line, text));
         };
+
         let mut signals = Signals::new();
         let interrupt = async {
             signals.next().await;
@@ -139,11 +145,13 @@ impl ReplayArgs {
         document["dryRun"] = json!(self.dry_run);
         output.print(&document, plan.describe(self.dry_run))?;
         result?;
+
         if stop.is_cancelled() {
             return Err(CliError::Failed(
                 "interrupted; the remaining deliveries are unchanged".into(),
             ));
         }
+
         if plan.unblocks_key() && !self.dry_run && summary.deliveries > 0 {
             print_stderr(
                 "a key that was blocked continues within 12 poll intervals, by default a minute",
@@ -156,11 +164,13 @@ impl ReplayArgs {
                 ));
             }
         }
+
         if summary.truncated {
             print_stderr(
                 "more rows match than were selected; raise --limit, or continue with a narrower filter",
             );
         }
+
         let unchanged = plan.unchanged();
         if unchanged.is_empty() {
             return Ok(());

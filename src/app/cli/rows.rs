@@ -85,10 +85,12 @@ async fn open(target: &Target, options: &Options) -> Result<Outboxes, Error> {
 pub(super) async fn list(Selector { filter, target }: Selector, options: &Options) -> CliResult {
     let filter = &Filter::from(filter);
     let outboxes = open(&target, options).await?;
+
     let print = async {
         let mut rows = Listing::open(outboxes.operator(), filter).await?;
         let mut output = Output::new(options.json);
         output.header(&ROW_COLUMNS, &WIDTHS)?;
+
         let mut count = 0;
         while let Some(mut item) = rows.next().await? {
             if !output.is_json {
@@ -97,6 +99,7 @@ pub(super) async fn list(Selector { filter, target }: Selector, options: &Option
             output.row(&item, &ROW_COLUMNS, &WIDTHS)?;
             count += 1;
         }
+
         if filter.max_rows() == Some(count) {
             print_stderr("more rows may match; pass --limit 0 to list them all");
         }
@@ -115,6 +118,7 @@ fn format_state(item: &RowMatch) -> String {
         };
         return format!("{state} {at}");
     }
+
     if let Some(dead) = row.dead.last().filter(|_| row.is_published) {
         return format!("dead {}", dead.at);
     }
@@ -124,6 +128,7 @@ fn format_state(item: &RowMatch) -> String {
     if let Some(due) = row.scheduled_for() {
         return format!("scheduled {due}");
     }
+
     match row.due().map(|Date(due)| due) {
         Some(PARKED) => "waiting".into(),
         Some(due) if due > now_millis() => format!("due in {}", format_millis(due - now_millis())),
@@ -145,6 +150,7 @@ fn format_undelivered(row: &RowSummary) -> String {
         let route = row.display_route(&entry.route);
         format!("skipped: {route} ({})", entry.cause.as_str())
     });
+
     // A named event is listed under each pattern of a sink that selects it.
     let mut seen = std::collections::HashSet::new();
     let routes = routes.chain(skipped).filter(|it| seen.insert(it.clone()));
@@ -166,6 +172,7 @@ pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliRes
             outboxes.database.name(),
         )));
     }
+
     let mut output = Output::new(options.json);
     for row in &rows {
         if output.is_json {
@@ -181,10 +188,12 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
     output.line(format_args!("outbox {}", row.outbox))?;
     output.pretty(&row.row, "")?;
     output.line("")?;
+
     if let Some(problem) = &row.problem {
         output.line(format_args!("unreadable: {problem}"))?;
     }
     output.table(&DELIVERY_COLUMNS, row.deliveries())?;
+
     for (delivery, rendered) in &row.routes {
         let text = match rendered {
             Rendered::Unmatched | Rendered::Filtered => continue,
@@ -197,6 +206,7 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
                 destination.unwrap_or_default()
             }
         };
+
         output.line("")?;
         output.line(format_args!("{}{text}", delivery.route))?;
         if let Rendered::Message(rendered) = rendered {

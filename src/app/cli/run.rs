@@ -43,10 +43,12 @@ const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 pub(super) async fn run(options: &Options) -> CliResult {
     let mut signals = Signals::new();
     let sighup = SighupListener::new();
+
     let mut config = options.load_config()?;
     config.process.may_create = config.settings.auto_migrate && !config.components.is_empty();
     let config = Arc::new(config);
     log::init(&config.process);
+
     let result = async {
         config.require_sink()?;
         config.check_takeovers()?;
@@ -58,6 +60,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
         }
         Ok::<_, CliError>(())
     };
+
     match result.await {
         // Keep stderr valid JSON Lines.
         Err(error) if config.process.json_logs => Err(error.log()),
@@ -77,6 +80,7 @@ pub(super) async fn start(
         result = prepare_http(config, listener) => result?,
         () = signals.next() => return Ok(()),
     };
+
     let mut workers = Workers::default();
     for sink in &config.sinks {
         let started = sink
@@ -85,10 +89,12 @@ pub(super) async fn start(
             .map_err(|error| config.layer.locate(&sink.table, error))?;
         workers.add(&sink.name, started, sink.options.clone(), &config.settings);
     }
+
     let privacy = Privacy::new(config.process.console_payloads);
     let kind = url_kind(config.process.store.as_deref().unwrap_or_default());
     let health = Health::new(workers.workers.clone(), privacy, kind);
     spawn(sighup.reload(workers.workers.clone()));
+
     let shutdown = CancellationToken::new();
     let server = http.map(|(listener, metrics, console)| {
         health::serve(listener, health.clone(), metrics, console, shutdown.clone())
@@ -107,6 +113,7 @@ async fn connect(config: &Config, health: &Health) -> Result<Connections, Error>
     } else {
         Purpose::General
     };
+
     let connect = async || {
         config.connect_fail_fast().await?.probe().await?;
         let (rows, membership) = try_join!(config.connect_for(purpose), config.connect_lazy())?;
@@ -126,12 +133,14 @@ async fn run_relay(
         result = connect(config, health) => result?,
         () = signals.next() => return Ok(()),
     };
+
     let database = connections.rows.clone();
     let version = env!("CARGO_PKG_VERSION");
     let name = database.name();
     let sinks: Vec<&str> = config.sinks.iter().map(|sink| &*sink.name).collect();
     let sinks = sinks.join(" ");
     tracing::info!(version, database = name, sinks, "starting toa-outbox");
+
     let relay = async {
         let config = config.clone();
         let open = Sidecar::open(&connections, config, workers, health, has_metrics);
@@ -159,6 +168,7 @@ async fn run_until_signal(sidecar: &Sidecar, health: &Health, signals: &mut Sign
             Ok(())
         }
     };
+
     health.set_draining();
     tokio::select! {
         _ = sidecar.shutdown() => result,
@@ -180,6 +190,7 @@ async fn prepare_http(
     let Some((listener, address)) = listener.zip(config.process.listen) else {
         return Ok(None);
     };
+
     let to_error = |error: &dyn std::fmt::Display| {
         CliError::Failed(format!("failed to set up metrics: {error}"))
     };
@@ -187,9 +198,11 @@ async fn prepare_http(
     let metrics = recorder.handle();
     metrics::set_global_recorder(recorder).map_err(|error| to_error(&error))?;
     prometheus::init();
+
     if let Ok(address) = listener.local_addr() {
         tracing::info!(%address, "serving /livez, /readyz and /metrics");
     }
+
     // A `mongodb+srv` URL is resolved here.
     let database = outlast_outage(drop, async || config.connect_fail_fast().await).await?;
     let console = Console::new(&database, config.clone(), address).router();

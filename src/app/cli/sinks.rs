@@ -114,6 +114,7 @@ async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) ->
     let config = options.load_config()?;
     let may_be_new = may_be_new || config.selectors().any(|(sink, _)| sink == name);
     let (pause, is_new) = sinks::pause(&config.connect().await?, name, reason, may_be_new).await?;
+
     let circuit = &pause.circuit;
     let reason = &pause.reason;
     let document = json!({ "sink": name, "circuit": circuit, "reason": reason, "done": is_new });
@@ -131,6 +132,7 @@ async fn resume(name: &str, circuit: &str, limits: &ActionLimits, options: &Opti
     let (_, outboxes) = Target::default().open(options).await?;
     let stop = CancellationToken::new();
     let is_resumed = sinks::resume(outboxes.operator(), name, circuit, limits, &stop).await?;
+
     let status = if is_resumed {
         "resumed, delivery restarts within TOA_OUTBOX_INTERVAL"
     } else {
@@ -143,6 +145,7 @@ async fn resume(name: &str, circuit: &str, limits: &ActionLimits, options: &Opti
 
 async fn forget(name: &str, partitions: &[String], options: &Options) -> CliResult {
     sinks::forget(&options.load_config()?.connect().await?, name, partitions).await?;
+
     let document = json!({ "sink": name, "forgotten": partitions, "done": true });
     let text = format!(
         "{name}: forgot the consumers of {}; instances apply this within TOA_OUTBOX_INTERVAL",

@@ -59,17 +59,21 @@ impl BrokerNode {
 /// Fails after printing the rest if an outbox cannot be read. Other issues do not fail it.
 pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliResult {
     let (config, outboxes) = target.open(options).await?;
+
     let status = outboxes.status(&config, None);
     let nodes = try_join_all(config.sinks.iter().map(|sink| sink.target.nodes()));
     let ((backlogs, mut observed), nodes) = try_join!(status, nodes)?;
+
     let mut broker = Vec::new();
     for (sink, nodes) in config.sinks.iter().map(|it| it.name.clone()).zip(nodes) {
         broker.extend(nodes.iter().map(|node| BrokerNode::new(&sink, node)));
         observed.probes.push(Probe::Broker { sink, nodes });
     }
+
     let is_complete = observed.outboxes.iter().all(|it| it.error.is_none());
     let status = Status::new(&outboxes.handles, backlogs, observed, None).await?;
     let health = &status.health;
+
     let mut output = Output::new(options.json);
     if output.is_json {
         output.json_lines(&status.outboxes)?;
@@ -92,6 +96,7 @@ pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliRes
         let note = config.unchecked_broker_note(&health.sinks, checked);
         print_report(&mut output, &status, &broker, note, all)?;
     }
+
     if !is_complete {
         return Err(CliError::Reported(ExitCode::FAILURE));
     }
@@ -208,6 +213,7 @@ fn print_report(
     } else {
         output.line(format_args!("{verdict} Found {tally}."))?;
     }
+
     let mut limiter = LineLimiter { all, omitted: 0 };
     let is_unwell = |sink: &SinkHealth| sink.state != SinkState::Healthy;
     let outboxes = limiter.select(&status.outboxes, MAX_ROWS, |outbox| {
@@ -233,6 +239,7 @@ fn print_report(
         print_table(output, &INSTANCE_COLUMNS, Vec::from_iter(&instances))?;
     }
     print_table(output, &FAILURE_COLUMNS, Vec::from_iter(&status.failures))?;
+
     output.line("")?;
     for node in limiter.select(broker, MAX_LINES, |node| node.state != "up") {
         let address = &node.address;
@@ -241,9 +248,11 @@ fn print_report(
         output.line(format_args!("broker {address} (sink {sink}): {state}"))?;
     }
     broker_note.map_or(Ok(()), |note| output.line(note))?;
+
     for issue in limiter.select(&health.issues, MAX_LINES, |it| it.severity > Severity::Note) {
         output.labeled(issue, severity_label(issue), issue)?;
     }
+
     if limiter.omitted > 0 {
         let omitted = counted(limiter.omitted, "line needs", "lines need");
         output.line(format_args!(

@@ -42,6 +42,7 @@ impl Tail {
     pub(super) async fn run(self, options: &Options) -> CliResult {
         let config = options.load_config()?;
         let database = config.connect().await?;
+
         let mut signals = Signals::new();
         tokio::select! {
             result = self.follow(&config, &database, Output::new(options.json)) => result,
@@ -62,6 +63,7 @@ impl Tail {
             .iter()
             .map(|it| outboxes.names.get(it.name()).to_string())
             .collect();
+
         let mut stream = match RowTail::open(&outboxes, watch_all, self.state).await {
             Err(Error::Unsupported { database, problem }) => {
                 return Err(CliError::Failed(format!(
@@ -70,11 +72,13 @@ impl Tail {
             }
             result => result?,
         };
+
         print_stderr(&if watch_all {
             format!("following every outbox of {}", database.name())
         } else {
             format!("following {}", names.join(", "))
         });
+
         loop {
             if let Some(row) = stream.next().await? {
                 print_row(&mut output, &row)?;
@@ -123,6 +127,7 @@ impl RowTail {
             let names = components.iter().map(Component::outbox_name);
             OutboxSet::Only(names.collect())
         };
+
         Ok(Self {
             stream: database.tail(&watched, with_state).await?,
             database: database.clone(),
@@ -136,6 +141,7 @@ impl RowTail {
         let Some(inserted) = self.stream.next().await? else {
             return Ok(None);
         };
+
         let database = &self.database;
         let outbox = &*inserted.outbox;
         let declared = self
@@ -153,10 +159,12 @@ impl RowTail {
             }
             None => return Ok(None),
         };
+
         let decoded = inserted.row.ok().filter(|_| self.with_state);
         let event = decoded.as_ref().map(|(row, _)| &row.event);
         let payload = event.map(|it| it.payload_value()).unwrap_or_default();
         let content_type = event.and_then(|it| it.payload().content_type());
+
         let row = inserted.summary;
         Ok(Some(CommittedRow {
             id: row.id,
@@ -175,6 +183,7 @@ fn print_row(output: &mut Output, row: &CommittedRow) -> std::io::Result<()> {
     if output.is_json {
         return output.json(row);
     }
+
     let mut fields = vec![
         row.id.to_string(),
         row.component.to_string(),

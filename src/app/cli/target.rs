@@ -24,11 +24,13 @@ impl Target {
         let config = options.load_config()?;
         let database = &config.connect().await?;
         let outboxes = Outboxes::find(database, &config, &self.names).await?;
+
         let has_outbox = !outboxes.handles.is_empty() || !outboxes.skipped.is_empty();
         let registry = Registry::new(database);
         if has_outbox || !registry.load_optional().await?.sink_names().is_empty() {
             return Ok((config, outboxes));
         }
+
         let databases = database.other_databases().await;
         let remedy = if databases.is_empty() {
             "create one with `toa-outbox init NAME`, or by writing a first row from a service"
@@ -37,6 +39,7 @@ impl Target {
             &format!("found outboxes in these databases: {names}")
         };
         let expected = format!("the database has no outbox; {remedy}");
+
         // Attribute the error to the setting that named the database.
         let key = if config.layer.values.contains_key("database") {
             "database"

@@ -101,12 +101,14 @@ impl ComponentTable {
     fn build(&self, section: &Section<'_>, default_fields: &EntityFields) -> Result<Component> {
         section.require("namespace", &self.namespace)?;
         section.require("name", &self.name)?;
+
         let custom = self
             .label
             .iter()
             .enumerate()
             .map(|(index, table)| table.build(&section.element("label", index)))
             .collect::<Result<Vec<_>>>()?;
+
         let mut component = Component::new(&self.namespace, &self.name).integrity(self.integrity);
         component = match &self.toa_events {
             Some(events) => self.take_over(component, events, custom, section)?,
@@ -114,6 +116,7 @@ impl ComponentTable {
                 .entity_fields(default_fields.clone())
                 .labels([self.system_labels(section)?, custom].concat()),
         };
+
         if let Some(fields) = self.entity_fields.clone() {
             component = component.entity_fields(fields);
         }
@@ -137,6 +140,7 @@ impl ComponentTable {
         section.check_exclusive("toa_events", "labels")?;
         let component = component.take_over_from_toa(custom);
         let labels = component.label_names();
+
         if let Some(name) = events.iter().find(|it| !labels.contains(&it.as_str())) {
             let problem = format!(
                 "the event {name:?} would be lost, because its JavaScript cannot run here; declare \
@@ -144,6 +148,7 @@ impl ComponentTable {
             );
             return Err(section.error("toa_events", problem));
         }
+
         let is_missing = |label: &&&str| events.iter().all(|name| name != **label);
         let missing: Vec<_> = labels.iter().filter(is_missing).collect();
         if !missing.is_empty() {
@@ -160,6 +165,7 @@ impl ComponentTable {
         let Some(names) = &self.labels else {
             return Ok(Label::defaults().into());
         };
+
         let label = |name: &String| match name.as_str() {
             "created" => Ok(Label::created()),
             "updated" => Ok(Label::updated()),
@@ -177,6 +183,7 @@ impl ComponentTable {
 impl LabelTable {
     fn build(&self, section: &Section<'_>) -> Result<Label> {
         section.require("name", &self.name)?;
+
         let mut label = Label::new(self.name.clone());
         if let Some(text) = &self.when {
             label.condition =

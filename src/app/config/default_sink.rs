@@ -75,6 +75,7 @@ impl Config {
         } else {
             registered.iter().any(|it| it.status.sink == DEFAULT_SINK)
         };
+
         let note = "broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it";
         (is_used && checked.all(|sink| sink != DEFAULT_SINK)).then_some(note)
     }
@@ -89,11 +90,13 @@ impl Config {
         let Some(assumed) = assumed_sink()? else {
             return Ok(vec![Probe::NoBroker]);
         };
+
         let has_sinks = !self.sinks.is_empty();
         let kinds = || self.sinks.iter().map(|sink| sink.kind);
         if kinds().any(|kind| kind.name == assumed.kind.name) {
             return Ok(Vec::new());
         }
+
         let uses_others = |outbox: &OutboxHandle| {
             let mut registered = registry
                 .sinks_for(outbox.name())

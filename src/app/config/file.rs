@@ -25,10 +25,12 @@ pub(super) fn read(layers: [&Layer; 2]) -> Result<(Option<String>, Layer)> {
         .iter()
         .find_map(|layer| Some((layer, layer.values.get("config")?.to_string())));
     let path = explicit.as_ref().map_or(DEFAULT_PATH, |(_, path)| path);
+
     let error = match fs::read_to_string(path) {
         Ok(text) => return Ok((Some(path.to_owned()), parse(path, &text)?)),
         Err(error) => error,
     };
+
     let problem = format!("cannot read the file: {error}; check its path and permissions");
     match &explicit {
         Some((layer, _)) => Err(layer.error("config", path, problem)),
@@ -42,14 +44,17 @@ fn parse(file: &str, text: &str) -> Result<Layer> {
         let newlines = text.bytes().take(offset).filter(|byte| *byte == b'\n');
         format!("{file} line {}", newlines.count() + 1)
     };
+
     let table = DeTable::parse(text).map_err(|error| {
         // The error's `Display` quotes the line, which may contain a secret.
         let problem = format!("invalid TOML: {}", error.message().replace('\n', ", "));
         let offset = error.span().map_or(0, |span| span.start);
         Error::setting("config", location(offset), "…", problem)
     })?;
+
     let mut known = Vec::from_iter(accepted_keys().chain(["component", "sink"]));
     known.retain(|key| !["config", "backlog_limit"].contains(key));
+
     let mut layer = Layer::default();
     for (key, value) in table.get_ref() {
         let key: &str = key.get_ref();
@@ -58,6 +63,7 @@ fn parse(file: &str, text: &str) -> Result<Layer> {
             let problem = unknown_name(key, &known);
             return Err(Error::setting(mask_key(key), origin, "…", problem));
         }
+
         let value = convert(&mut layer, key, key, value, &location)?;
         layer.values.insert(key.to_owned(), value);
     }
@@ -78,6 +84,7 @@ fn convert(
         location: location(value.span().start),
     };
     layer.origins.insert(path.to_owned(), origin);
+
     Ok(match value.get_ref() {
         DeValue::String(text) => expand(text, |name| std::env::var(name).ok())
             .map_err(|problem| layer.error(path, "…", problem))?
@@ -126,6 +133,7 @@ fn mask_key(key: &str) -> &str {
 fn expand(mut text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<String, String> {
     const HINT: &str = "write $${ for a literal ${";
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+
     let mut expanded = String::new();
     while let Some((before, after)) = text.split_once("${") {
         expanded += before;
@@ -134,6 +142,7 @@ fn expand(mut text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<Str
             text = after;
             continue;
         }
+
         let Some((name, rest)) = after.split_once('}').filter(|(name, _)| is_name(name)) else {
             return Err(format!("expected a variable such as ${{NAME}}; {HINT}"));
         };
@@ -179,6 +188,7 @@ mod tests {
         let fields = layer.deserialize::<ProcessConfig>()?.entity_fields;
         let tables: Tables = layer.deserialize()?;
         let labels = default_selector(&settings);
+
         let (components, _) = component::build_all(&tables.component, &root, &labels, &fields)?;
         let built = sinks::build_all(tables.sink, &root, &components, &settings)?;
         sinks::validate_files(&built, &layer)
@@ -226,6 +236,7 @@ mod tests {
         keys.extend(KINDS.iter().flat_map(|kind| (kind.keys)()));
         keys.extend(de::keys::<component::ComponentTable>());
         keys.extend(de::keys::<component::LabelTable>());
+
         for key in keys {
             let is_documented =
                 PAGES[0].contains(&format!("\n{key} = ")) || PAGES[0].contains(&format!("`{key}`"));
@@ -243,6 +254,7 @@ mod tests {
         ] {
             assert_eq!(expand(text, lookup).unwrap(), expanded);
         }
+
         assert!(expand("${B}", lookup).unwrap_err().contains("B is not set"));
         for text in ["${hunter2", "${hunter2!}", "${}"] {
             assert!(!expand(text, lookup).unwrap_err().contains("hunter2"));

@@ -109,6 +109,7 @@ fn log_filter<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
         Some((target, level)) => !target.is_empty() && is_level(level),
         None => is_level(text.trim()),
     };
+
     let expected = "off, error, warn, info, debug or trace, or a filter like warn,toa_outbox=debug";
     parse(input, expected, |text| {
         text.split(',').all(is_directive).then(|| text.to_owned())
@@ -164,9 +165,11 @@ mod tests {
         let secret = "0123456789abcdefghij";
         let text = format!("# comment\n\nscreen read {secret}\nanna  write\t{secret}");
         let parsed = parse_tokens(&text).unwrap();
+
         assert!(parsed[0].name == "screen" && !parsed[0].can_write && parsed[1].can_write);
         assert_eq!(parsed[0].secret.expose_secret(), secret);
         assert!(!format!("{parsed:?}").contains(secret));
+
         for text in [
             format!("anna {secret}"),
             format!("anna admin {secret}"),

@@ -138,11 +138,13 @@ impl RateLimitTable {
             let problem = "expected `requests`, `bytes` or both; omit the key for no limit";
             return Err(section.error("rate_limit", problem));
         }
+
         let per = self.per.unwrap_or(DEFAULT_RATE_WINDOW);
         if per.is_zero() || per > MAX_WINDOW {
             let problem = "expected a duration above zero and at most 24h";
             return Err(section.error("rate_limit.per", problem));
         }
+
         let limit = RateLimit::per(per)
             .requests(self.requests.map_or(u64::MAX, u64::from))
             .bytes(self.bytes.unwrap_or(u64::MAX));
@@ -170,10 +172,12 @@ pub(super) fn build_all(
         }
         sinks.push(sink);
     }
+
     // Without components, the error can name an outbox only once the database is connected.
     if !components.is_empty() {
         validate_patterns(&sinks, components, root.layer)?;
     }
+
     if !settings.amqp.is_empty() && sinks.iter().all(|sink| sink.name != DEFAULT_SINK) {
         let mut sink = build_default(root, settings)?;
         sink.order_origin = root.location("amqp");
@@ -219,6 +223,7 @@ fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<
     let path = &section.path;
     let common: SinkTable = layer.deserialize_value(path, table.clone())?;
     let keys: Map<String, RawValue> = layer.deserialize_value(path, table.clone())?;
+
     let kind = KINDS.iter().find(|kind| kind.name == common.kind);
     if kind.is_none() && OPTIONAL_KINDS.contains(&&*common.kind) {
         let problem = format!(
@@ -228,6 +233,7 @@ fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<
         );
         return Err(section.error("kind", problem));
     }
+
     // A misspelled `kind` key is reported as such, not as a missing one.
     if kind.is_some() || common.kind.is_empty() {
         let mut keys: Vec<_> = keys.keys().collect();
@@ -235,6 +241,7 @@ fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<
         keys.into_iter()
             .try_for_each(|key| check_key(key, kind, section))?;
     }
+
     section.require("name", &common.name)?;
     let kind = kind.ok_or_else(|| {
         let names: Vec<_> = KINDS
@@ -255,9 +262,11 @@ fn check_key(key: &str, kind: Option<&Kind>, section: &Section<'_>) -> Result<()
             known.push(key);
         }
     }
+
     if known.contains(&key) {
         return Ok(());
     }
+
     let owners = KINDS.iter().filter(|kind| (kind.keys)().contains(&key));
     let owners = Vec::from_iter(owners.map(|kind| format!("{:?}", kind.name)));
     if owners.is_empty() {
@@ -278,6 +287,7 @@ impl SinkTable {
         if !is_default && let Some(problem) = name_error(&self.name) {
             return Err(section.error("name", problem));
         }
+
         let selector = match &self.events {
             Some(patterns) if patterns.is_empty() => {
                 let problem = "expected at least one pattern; omit the key to match all events";
@@ -287,6 +297,7 @@ impl SinkTable {
             None if is_default => default_selector(settings),
             None => Selector::all(),
         };
+
         let context = Context {
             name: &self.name,
             section,
@@ -296,6 +307,7 @@ impl SinkTable {
         if kind.requires_order && self.order.is_none() {
             return Err(section.error("order", ORDER_REQUIRED));
         }
+
         let order = self.order.unwrap_or(Order::None);
         let (mut options, start, retry) = self.options(kind, order, section)?;
         let rate_limit = self.rate_limit.as_ref().map(|table| table.build(section));
@@ -322,6 +334,7 @@ impl SinkTable {
         for (key, value) in target.summary().as_object().into_iter().flatten() {
             summary[key] = value.clone();
         }
+
         Ok(SinkConfig {
             name: self.name.clone(),
             kind,
@@ -353,6 +366,7 @@ impl SinkTable {
         } else {
             Retry::Backoff
         };
+
         let start = self.start.unwrap_or(default_start);
         options.starts_now = start == Start::Now;
         if options.starts_now && !order.has_cursor() {
@@ -364,6 +378,7 @@ impl SinkTable {
             let problem = format!("expected {default}, the default with order = {order}");
             return Err(section.error("start", problem));
         }
+
         let retry = self.retry.unwrap_or(default_retry);
         if order == Order::Audit && retry != Retry::Forever {
             let problem = "expected \"forever\": an audit sink never dead-letters a message";
@@ -375,6 +390,7 @@ impl SinkTable {
             Retry::Webhook => options.retry = RetryPolicy::webhook(),
             Retry::Forever => options.retry = RetryPolicy::forever(),
         }
+
         if let Some(attempts) = self.max_attempts {
             if retry == Retry::Forever {
                 let problem = "this sink retries forever; remove the key, or change `retry`";

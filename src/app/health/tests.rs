@@ -55,12 +55,15 @@ impl TestServer {
             );
         }
         let health = Health::new(workers.workers, Privacy::new(true), "mongodb");
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
+
         let recorder = recorder().unwrap();
         metrics::with_local_recorder(&recorder, || {
             crate::telemetry::metrics::set_members("amqp", 3)
         });
+
         let stop = CancellationToken::new();
         let task = serve(
             listener,
@@ -69,6 +72,7 @@ impl TestServer {
             Router::new(),
             stop.clone(),
         );
+
         Self {
             address,
             health,
@@ -96,6 +100,7 @@ impl TestServer {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         let request = format!("{head}Host: here\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
+
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
         let status = response.split(' ').nth(1).unwrap().parse().unwrap();
@@ -108,12 +113,14 @@ async fn live_but_not_ready_at_startup() {
     let started = std::time::Instant::now();
     let server = TestServer::start().await;
     assert_eq!(server.get("/livez").await.0, 200);
+
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 503);
     assert!(
         response.contains("sink amqp: failed: not connected\n"),
         "{response}"
     );
+
     let has_age = |seconds: u64| {
         let line = format!("mongodb: failed: unreachable for {seconds}s: not checked yet\n");
         response.contains(&line)
@@ -126,9 +133,11 @@ async fn not_ready_until_sinks_are_active_and_leased() {
     let server = TestServer::start().await;
     server.brokers.iter().for_each(|it| it.set(true, None));
     server.health.set_database(Ok(()));
+
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 503);
     assert!(response.contains("sinks: failed: "), "{response}");
+
     server.health.set_active();
     server.health.set_lanes(Some(0), false);
     let (status, response) = server.get("/readyz").await;
@@ -136,6 +145,7 @@ async fn not_ready_until_sinks_are_active_and_leased() {
         status == 503 && response.contains("lanes: failed: "),
         "{response}"
     );
+
     server.health.set_lanes(Some(128), true);
     assert_eq!(server.get("/readyz").await.0, 200);
 }
@@ -144,6 +154,7 @@ async fn not_ready_until_sinks_are_active_and_leased() {
 async fn ready_without_owning_lanes() {
     let server = TestServer::healthy().await;
     server.health.set_lanes(Some(0), true);
+
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 200);
     assert!(
@@ -160,6 +171,7 @@ async fn ready_without_owning_lanes() {
 #[tokio::test]
 async fn not_ready_during_outage_or_drain() {
     let server = TestServer::healthy().await;
+
     for (broker, name) in server.brokers.iter().zip(["amqp", "second"]) {
         broker.set(false, Some("low on memory"));
         let (status, response) = server.get("/readyz").await;
@@ -167,14 +179,17 @@ async fn not_ready_during_outage_or_drain() {
         assert!(status == 503 && response.contains(&expected), "{response}");
         broker.set(true, None);
     }
+
     server.health.set_database(Err("no primary".into()));
     let (status, response) = server.get("/readyz").await;
     assert!(
         status == 503 && response.contains("no primary"),
         "{response}"
     );
+
     server.health.set_database(Ok(()));
     assert_eq!(server.get("/readyz").await.0, 200);
+
     server.health.set_draining();
     let (status, response) = server.get("/readyz").await;
     assert!(status == 503 && response.contains("draining"), "{response}");
@@ -185,6 +200,7 @@ async fn not_ready_during_outage_or_drain() {
 async fn sink_issue_warns_but_stays_ready() {
     let server = TestServer::healthy().await;
     assert!(!server.get("/readyz").await.1.contains("warning"));
+
     server.brokers[1].set(true, Some("tea.pots: rejected by a queue"));
     let (status, response) = server.get("/readyz").await;
     let expected = "sink second: warning: tea.pots: rejected by a queue\n";
@@ -195,6 +211,7 @@ async fn sink_issue_warns_but_stays_ready() {
 async fn ready_while_any_outbox_is_attached() {
     let server = TestServer::healthy().await;
     let problems = ["tea_cups_outbox: permission denied".to_owned()];
+
     for (attached, status, expected) in [
         (0, 503, "outboxes: failed: tea_cups_outbox"),
         (1, 200, "outboxes: warning: tea_cups_outbox"),
@@ -206,6 +223,7 @@ async fn ready_while_any_outbox_is_attached() {
             "{response}"
         );
     }
+
     server.health.set_outboxes(2, &[]);
     assert!(!server.get("/readyz").await.1.contains("outboxes"));
 }
@@ -215,6 +233,7 @@ async fn liveness_fails_and_names_dead_task() {
     let server = TestServer::healthy().await;
     server.health.set_dead_task("pump");
     server.health.set_dead_task("completer");
+
     let (status, response) = server.get("/livez").await;
     assert!(
         status == 500 && response.contains("pump died"),
@@ -226,11 +245,14 @@ async fn liveness_fails_and_names_dead_task() {
 async fn checks_are_json_when_accepted() {
     let server = TestServer::healthy().await;
     server.health.set_lanes(Some(64), true);
+
     let (_, response) = server
         .request("GET /readyz HTTP/1.1\r\nAccept: application/json\r\n")
         .await;
+
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.contains("content-type: application/json"), "{head}");
+
     let body: serde_json::Value = serde_json::from_str(body).unwrap();
     assert_eq!(body["ok"], true);
     assert_eq!(body["checks"]["lanes"]["message"], "64 of 128");
@@ -240,6 +262,7 @@ async fn checks_are_json_when_accepted() {
 #[tokio::test]
 async fn serves_metrics_and_rejects_unknown_routes() {
     let server = TestServer::healthy().await;
+
     let (status, response) = server.get("/metrics").await;
     assert!(
         status == 200 && response.contains("version=0.0.4"),
@@ -249,6 +272,7 @@ async fn serves_metrics_and_rejects_unknown_routes() {
         response.contains("toa_outbox_members{sink=\"amqp\"} 3\n"),
         "{response}"
     );
+
     let (status, response) = server.get("/metrics/more").await;
     assert!(status == 404 && response.contains("/readyz"), "{response}");
     assert_eq!(server.request("POST /livez HTTP/1.1\r\n").await.0, 405);
@@ -259,7 +283,9 @@ async fn shutdown_is_not_blocked_by_open_connections() {
     let server = TestServer::healthy().await;
     let mut partial = TcpStream::connect(server.address).await.unwrap();
     partial.write_all(b"GET /livez HTT").await.unwrap();
+
     assert_eq!(server.get("/livez").await.0, 200);
+
     server.stop.cancel();
     let result = tokio::time::timeout(Duration::from_secs(10), server.task).await;
     result.unwrap().unwrap();

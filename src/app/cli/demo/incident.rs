@@ -45,6 +45,7 @@ impl<'a> Incident<'a> {
         let retrying = events.iter().filter(|it| is_retried(it)).count();
         let orders = events.chunk_by(|a, b| a.order == b.order);
         let waiting = orders.flat_map(|it| it.iter().skip_while(|it| !is_retried(it)).skip(1));
+
         let incident = Self {
             outboxes: Outboxes::find(&config.connect().await?, config, &[]).await?,
             warehouse,
@@ -53,6 +54,7 @@ impl<'a> Incident<'a> {
             retrying,
             waiting: waiting.count(),
         };
+
         wait_for_zero(async || {
             let mut stored = 0;
             for outbox in &incident.outboxes.handles {
@@ -66,6 +68,7 @@ impl<'a> Incident<'a> {
             Ok(missing.saturating_sub(stored + incident.waiting))
         })
         .await?;
+
         warehouse.send_modify(|warehouse| warehouse.is_fixed = true);
         Ok(incident)
     }
@@ -104,6 +107,7 @@ The warehouse is fixed now, and nothing is lost.\n"
 
 Waiting for you. Press Ctrl-C to stop.\n"
         ))?;
+
         let mut updates = self.warehouse.subscribe();
         let mut reported = 0;
         let mut is_resolved = false;
@@ -113,9 +117,11 @@ Waiting for you. Press Ctrl-C to stop.\n"
                 (warehouse.arrivals[reported..].to_vec(), warehouse.missing())
             };
             reported += arrivals.len();
+
             for arrival in arrivals {
                 print(&format!("  {arrival}"))?;
             }
+
             if missing == 0 && !std::mem::replace(&mut is_resolved, true) {
                 print(&format!(
                     "\n{}\nThe console stays open until Ctrl-C. Try to resend an order's first event.",
@@ -128,12 +134,14 @@ Waiting for you. Press Ctrl-C to stop.\n"
     /// Does what the visitor would do, and waits until every event has arrived.
     pub(super) async fn resolve(&self) -> Result<()> {
         print("Replaying the dead letters, and retrying the failed events now.")?;
+
         let limits = ActionLimits {
             approval: Some("demo".into()),
             ..ActionLimits::default()
         };
         let operator = self.outboxes.operator();
         let stop = CancellationToken::new();
+
         for state in [StateFilter::Dead, StateFilter::Retrying] {
             let filter = Filter {
                 state: Some(state),
@@ -143,6 +151,7 @@ Waiting for you. Press Ctrl-C to stop.\n"
             plan.run(&limits, false, Some("demo"), &stop, |_, _, _| {})
                 .await?;
         }
+
         wait_for_zero(async || Ok(self.warehouse.borrow().missing())).await?;
         Ok(print(&self.verdict())?)
     }

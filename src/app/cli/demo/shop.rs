@@ -59,6 +59,7 @@ fn order_events(order: u32) -> Vec<OrderEvent> {
     let paid = |fault| ("order.paid", json!({ "amount": total }), fault);
     let shipped = |carrier, fault| ("order.shipped", json!({ "carrier": carrier }), fault);
     let cancelled = |reason, fault| ("order.cancelled", json!({ "reason": reason }), fault);
+
     let steps = match (order - FIRST_ORDER) % 7 {
         1 | 6 => vec![
             placed,
@@ -76,6 +77,7 @@ fn order_events(order: u32) -> Vec<OrderEvent> {
         ],
         _ => vec![placed, paid(None), shipped("post", None)],
     };
+
     let event = |(step, (name, details, fault))| OrderEvent {
         order,
         step,
@@ -97,6 +99,7 @@ impl Shop {
         let pool = SqlitePool::connect_with(database.create_if_missing(true)).await?;
         let create = sqlx::query("CREATE TABLE orders (number integer PRIMARY KEY, status text)");
         create.execute(&pool).await?;
+
         let component = Component::new("shop", "orders").ordered(true);
         let outbox = SqlOutbox::writer(&pool, component, Settings::default()).await?;
         Ok(Self { pool, outbox })
@@ -127,6 +130,7 @@ impl Shop {
             .bind(event.name)
             .execute(&mut *tx)
             .await?;
+
         let mut payload = event.details.clone();
         (payload["order"], payload["version"]) = (event.order.into(), event.step.into());
         let event = Event::named(event.name, payload).key(event.key());

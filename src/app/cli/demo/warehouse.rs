@@ -55,16 +55,19 @@ impl Warehouse {
             self.unexpected += 1;
             return (StatusCode::BAD_REQUEST, String::new());
         };
+
         if let Some(fault) = event.fault.filter(|_| !self.is_fixed) {
             self.failed_attempts += 1;
             return failure(fault);
         }
+
         let order = event.order;
         let step = event.step;
         let is_new = self.received.insert((order, step));
         if is_new && (1..step).any(|earlier| !self.received.contains(&(order, earlier))) {
             self.out_of_order += 1;
         }
+
         if self.is_fixed {
             let key = event.key();
             let name = event.name;
@@ -86,6 +89,7 @@ fn failure(fault: Fault) -> (StatusCode, String) {
         ),
         Fault::LedgerLocked => (StatusCode::INTERNAL_SERVER_ERROR, "the ledger is locked"),
     };
+
     let id = format!("req_{:08x}", rand::random::<u32>());
     (
         status,
@@ -101,6 +105,7 @@ pub(super) async fn serve(warehouse: watch::Sender<Warehouse>) -> io::Result<Str
         warehouse.send_modify(|warehouse| response = warehouse.receive(&payload));
         response
     };
+
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}/", listener.local_addr()?);
     let router = Router::new().route("/", post(receive));

@@ -120,6 +120,7 @@ impl FromTable {
         let Some(source) = self.source.clone() else {
             return Ok(None);
         };
+
         let column = |field: Field| match self.columns.iter().rfind(|it| it.0 == field) {
             Some((_, column)) => column.clone(),
             None => field.name(),
@@ -154,12 +155,14 @@ impl FromTable {
                 is_key: replaced.is_some_and(|it| it.is_key && it.column == *column),
             });
         }
+
         if headers.len() > MAX_HEADERS {
             let expected = format!(
                 "expected at most {MAX_HEADERS} headers; put more in a column for --headers-from"
             );
             return Err(invalid_arg("--header", "", expected));
         }
+
         let format = match self.content_type.clone() {
             Some(content_type) => PayloadFormat::Binary { content_type },
             None if self.quote => PayloadFormat::Quoted {
@@ -181,6 +184,7 @@ impl FromTable {
             unsent: self.unsent.clone(),
             order_by: self.order_by.clone(),
         };
+
         let mapped = trigger.columns();
         if let Some((column, _)) = self.types.iter().find(|it| !mapped.contains(&&it.0)) {
             let expected = "expected a column that is copied, spelled as in the other options";
@@ -195,6 +199,7 @@ impl FromTable {
         if self.source.is_none() || self.remove {
             return warnings;
         }
+
         for (name, _) in self.headers.iter().filter(|it| !is_content_type(&it.0)) {
             let name = name.as_str();
             let mut sinks = config.sinks.iter();
@@ -256,6 +261,7 @@ fn parse_header(text: &str) -> Result<(Identifier, Identifier), &'static str> {
         }
         (Err(expected), None) => return Err(expected),
     };
+
     if is_reserved(name.as_str()) {
         return Err("the relay sets this header itself; choose another name with NAME=COLUMN");
     }
@@ -271,6 +277,7 @@ fn parse_column_type(text: &str) -> Result<(Identifier, String), String> {
             "expected COLUMN=TYPE, where TYPE is one of {types}"
         ));
     }
+
     Ok((column.parse()?, kind))
 }
 

@@ -174,6 +174,7 @@ fn live_selector<'a>(
         );
         return Err(refusal(name, &problem));
     }
+
     if selectors.len() > 1 {
         return Err(disagreement(name));
     }

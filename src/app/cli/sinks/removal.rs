@@ -60,6 +60,7 @@ impl Removal {
         kept: &[RouteId],
     ) -> Result<Self> {
         let store = store_with_rows(&outboxes.database, record).await?;
+
         let mut outstanding = 0;
         let mut scheduled = 0;
         let mut dead = 0;
@@ -101,6 +102,7 @@ impl Removal {
             outstanding += &format!(" and {}", plural(scheduled, "scheduled row"));
         }
         let dead = plural(format_count(self.dead, self.dead_more), "dead letter");
+
         // A relay cancels the last deliveries once the removal has taken effect everywhere.
         let (would, will) = if self.done {
             ("", "will be ")

@@ -50,6 +50,7 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
     let config = options.load_config()?;
     let outboxes = Outboxes::find(&config.connect().await?, &config, &[]).await?;
     let snapshot = load_registry(&outboxes.database, &outboxes.handles).await?;
+
     let (mut removals, selectors) = args.plan(&outboxes, &snapshot).await?;
     if !args.dry_run {
         let membership = MembershipSnapshot::load(&outboxes.database).await?;
@@ -101,6 +102,7 @@ impl RemoveArgs {
             if only.as_ref().is_some_and(|only| *only != record.outbox) {
                 continue;
             }
+
             let routes = snapshot.routes_to(&record.outbox, name);
             let kept = if record.is_declared() {
                 remaining
@@ -140,6 +142,7 @@ impl RemoveArgs {
         if members.is_empty() || self.force {
             return Ok(());
         }
+
         Err(Error::action_failed(format!(
             "cannot remove {}: it is served by {}; stop those instances first, or pass --force",
             self.name,
