@@ -16,6 +16,7 @@ mod output;
 mod replay;
 mod rows;
 mod run;
+mod signals;
 mod sinks;
 mod status;
 mod tail;
@@ -30,7 +31,7 @@ use crate::{
     admin::{limits::ActionLimits, replay::Operation},
     app::config::mask_uris,
 };
-use failure::{CliResult, print_stderr};
+use failure::{CliResult, USAGE_EXIT_CODE, print_stderr};
 use options::Options;
 use target::Target;
 
@@ -165,7 +166,7 @@ enum Command {
 pub fn main() -> ExitCode {
     let cli = match help::command()
         .try_get_matches()
-        .and_then(|it| Cli::from_arg_matches(&it))
+        .and_then(|matches| Cli::from_arg_matches(&matches))
     {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error),
@@ -227,19 +228,20 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
     if is_help || !error.use_stderr() {
         // Ignore a closed pipe.
         let _ = error.print();
-        return ExitCode::from(if is_help { 2 } else { 0 });
+        return ExitCode::from(if is_help { USAGE_EXIT_CODE } else { 0 });
     }
 
     let text = error.render().to_string();
     let message = text.split("\nUsage:").next().unwrap_or_default();
-    let lines = message
+    let lines: Vec<_> = message
         .lines()
         .map(str::trim)
-        .filter(|line| !line.is_empty() && !line.starts_with("For more information"));
+        .filter(|line| !line.is_empty() && !line.starts_with("For more information"))
+        .collect();
     // Do not put a separator between a list's heading and its first item.
-    let line = lines.collect::<Vec<_>>().join("; ").replace(":; ", ": ");
-    let line = line.strip_prefix("error: ").unwrap_or(&line);
+    let line = lines.join("; ").replace(":; ", ": ");
+    let problem = line.strip_prefix("error: ").unwrap_or(&line);
 
-    print_stderr(&format!("{}; see --help", mask_uris(line)));
-    ExitCode::from(2)
+    print_stderr(&format!("{}; see --help", mask_uris(problem)));
+    ExitCode::from(USAGE_EXIT_CODE)
 }

@@ -4,6 +4,7 @@
 //! if it is overridden.
 
 mod component;
+mod connection;
 mod default_sink;
 mod expressions;
 mod file;
@@ -48,7 +49,7 @@ pub(crate) struct Config {
     /// The merged raw values and their origins.
     pub(crate) layer: Layer,
     /// The connection pool, if the process [has only one](crate::store::connect::has_one_pool).
-    pub(super) database: OnceCell<DatabaseRef>,
+    database: OnceCell<DatabaseRef>,
 }
 
 /// The arrays of tables in the file.
@@ -80,11 +81,9 @@ impl Config {
         let tables: Tables = layer.deserialize()?;
         let root = Section::root(&layer);
         let process = ProcessConfig::load(&layer)?;
-        let fields = &process.entity_fields;
-
         let labels = default_selector(&settings);
         let (components, sources) =
-            component::build_all(&tables.component, &root, &labels, fields)?;
+            component::build_all(&tables.component, &root, &labels, &process.entity_fields)?;
 
         Ok(Self {
             process,
@@ -141,18 +140,26 @@ impl Config {
     /// Fails if an event of a component that was taken over from Toa would not reach Toa's
     /// receivers, unless its `TOA_EVENTS_*` variable says that nothing consumes it.
     pub(crate) fn check_takeovers(&self) -> Result<()> {
-        let sinks = self
+        let sinks: Vec<_> = self
             .sinks
             .iter()
-            .filter(|sink| sink.target.format().reaches_toa());
-        let sinks = Vec::from_iter(sinks.map(|sink| (&*sink.name, &sink.selector)));
+            .filter(|sink| sink.target.format().reaches_toa())
+            .map(|sink| (&*sink.name, &sink.selector))
+            .collect();
 
-        for component in self.components.iter().filter(|it| it.was_taken_over) {
+        for component in self
+            .components
+            .iter()
+            .filter(|component| component.was_taken_over)
+        {
             let sent = build_routes(component, sinks.iter().copied())?.list;
             let consumed = self.labels.routes(DEFAULT_SINK, component);
-            let labels = consumed.iter().filter(|it| it.kind() == EventKind::Change);
-            let unsent = labels.filter(|it| sent.iter().all(|route| route.id.label != it.label));
-            let unsent = Vec::from_iter(unsent.map(|it| &*it.label));
+            let unsent: Vec<_> = consumed
+                .iter()
+                .filter(|id| id.kind() == EventKind::Change)
+                .filter(|id| sent.iter().all(|route| route.id.label != id.label))
+                .map(|id| &*id.label)
+                .collect();
 
             if !unsent.is_empty() {
                 let problem = format!(
@@ -176,17 +183,18 @@ impl Config {
         let routes = self.routes(component)?;
 
         let records = registry.records(&component.outbox_name());
-        let registered = records
-            .iter()
-            .filter(|it| it.has_cursor() && !it.is_removed());
 
         let configured = self
             .sinks
             .iter()
-            .filter(|it| it.options.order.has_cursor())
+            .filter(|sink| sink.options.order.has_cursor())
             .map(|sink| &*sink.name)
             .filter(|sink| !routes.ids_for_sink(sink).is_empty());
-        let mut sinks = configured.chain(registered.map(|it| &*it.sink));
-        Ok(sinks.next().map(str::to_owned))
+        let registered = records
+            .iter()
+            .filter(|record| record.has_cursor() && !record.is_removed())
+            .map(|record| &*record.sink);
+
+        Ok(configured.chain(registered).next().map(str::to_owned))
     }
 }

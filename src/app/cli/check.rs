@@ -16,19 +16,20 @@ use super::{
 use crate::{
     app::{check::inspect, config::Config, health::is_served_at, outboxes::check_patterns},
     health::{
-        Passed, assess,
+        Passed, Report, assess,
         probe::{Probe, StartupFailure},
     },
     model::issue::IssueKind,
 };
 
+/// Prints each check that passed and each issue. Fails if an issue is an error.
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let config = options.load_relay_config()?;
     let database = config.connect_fail_fast().await?;
     check_patterns(&database, &config).await?;
 
     let mut inspection = inspect(&database, &config, &target.names).await?;
-    let mut failures = Vec::from_iter(check_listener(&config).await);
+    let mut failures: Vec<_> = check_listener(&config).await.into_iter().collect();
     if inspection.is_reachable {
         failures.extend(inspection.startup_failures(&config, &database).await);
     }
@@ -49,11 +50,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     }
 
     if !output.is_json {
-        output.line(match (report.has_errors(), report.tally()) {
-            (true, tally) => format!("The check failed, with {tally}."),
-            (false, tally) if tally.is_empty() => "The check passed.".into(),
-            (false, tally) => format!("The check passed, with {tally}."),
-        })?;
+        output.line(conclusion(&report))?;
     }
 
     if report.has_errors() {
@@ -62,11 +59,26 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     Ok(())
 }
 
+fn conclusion(report: &Report) -> String {
+    let tally = report.tally();
+    if report.has_errors() {
+        format!("The check failed, with {tally}.")
+    } else if tally.is_empty() {
+        "The check passed.".into()
+    } else {
+        format!("The check passed, with {tally}.")
+    }
+}
+
 /// Binds the `listen` address as `run` does. Passes if a relay already listens there, because
 /// `check` usually runs beside the relay whose configuration it reads.
 async fn check_listener(config: &Config) -> Option<StartupFailure> {
     let error = listen(config).await.err()?;
-    (!is_served_at(config.process.listen?).await).then(|| StartupFailure {
+    if is_served_at(config.process.listen?).await {
+        return None;
+    }
+
+    Some(StartupFailure {
         kind: IssueKind::Listener,
         outbox: None,
         cause: error.to_string(),

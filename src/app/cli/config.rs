@@ -3,7 +3,11 @@
 use bytesize::ByteSize;
 use serde_json::{Map, Value, json};
 
-use super::{failure::CliResult, options::Options, output::Output};
+use super::{
+    failure::CliResult,
+    options::Options,
+    output::{Output, format_plain},
+};
 use crate::{
     app::config::{Config, mask_uris, sinks::validate_patterns},
     util::clock::format_duration,
@@ -19,14 +23,13 @@ pub(super) fn run(options: &Options) -> CliResult {
         return Ok(output.json(&summary)?);
     }
 
-    let fields = |value: &Value| value.as_object().cloned().unwrap_or_default();
     for (key, setting) in fields(&summary["settings"]) {
         let value = format_plain(&setting["value"]);
         let origin = format_plain(&setting["origin"]);
         output.line(format_args!("{key:<20} {value:<40} {origin}"))?;
     }
     for (variable, labels) in fields(&summary["consumed"]) {
-        let labels = format_plain(&labels);
+        let labels = format_plain(labels);
         output.line(format_args!(
             "consumed             {labels:<40} environment: {variable}"
         ))?;
@@ -34,32 +37,65 @@ pub(super) fn run(options: &Options) -> CliResult {
 
     for (section, title) in [("sinks", "sink"), ("components", "component")] {
         for table in summary[section].as_array().into_iter().flatten() {
-            let name = format_plain(&table["name"]);
-            let origin = format_plain(&table["origin"]);
-            let name = match &table["namespace"] {
-                Value::String(namespace) => format!("{namespace}.{name}"),
-                _ => name,
-            };
-            output.line("")?;
-            output.line(format_args!("{title} {name}  {origin}"))?;
-            for (key, value) in fields(table) {
-                // Print each custom label on its own line.
-                let values = match value {
-                    Value::Array(labels) if key == "label" => labels,
-                    value => vec![value],
-                };
-                for value in values.iter().map(format_plain) {
-                    if value != "-" && !["namespace", "name", "origin"].contains(&&*key) {
-                        output.line(format_args!("  {key:<14} {value}"))?;
-                    }
-                }
-            }
+            print_table(&mut output, title, table)?;
         }
     }
     Ok(())
 }
 
+/// Prints a `[[sink]]` or `[[component]]` table: a heading, and then each key that has a value.
+fn print_table(output: &mut Output, title: &str, table: &Value) -> CliResult {
+    let mut name = format_plain(&table["name"]);
+    if let Some(namespace) = table["namespace"].as_str() {
+        name = format!("{namespace}.{name}");
+    }
+    let origin = format_plain(&table["origin"]);
+    output.line("")?;
+    output.line(format_args!("{title} {name}  {origin}"))?;
+
+    for (key, value) in fields(table) {
+        let values = match (key.as_str(), value) {
+            ("namespace" | "name" | "origin", _) => continue,
+            // Print each custom label on its own line.
+            ("label", Value::Array(labels)) => labels,
+            _ => std::slice::from_ref(value),
+        };
+        for text in values.iter().map(format_plain).filter(|text| text != "-") {
+            output.line(format_args!("  {key:<14} {text}"))?;
+        }
+    }
+    Ok(())
+}
+
+fn fields(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}
+
+/// Returns what `--json` prints. The text form is derived from it.
 fn summarize(config: &Config) -> Value {
+    let components = config
+        .components
+        .iter()
+        .zip(&config.sources)
+        .map(|(component, source)| {
+            let mut summary = component.to_json();
+            summary["origin"] = json!(source.origin);
+            for (key, value) in fields(&source.raw_keys) {
+                summary[key] = value.clone();
+            }
+            summary
+        });
+
+    json!({
+        "settings": summarize_settings(config),
+        "sinks": config.sinks.iter().map(|sink| &sink.summary).collect::<Vec<_>>(),
+        "components": components.collect::<Vec<_>>(),
+        "consumed": config.labels,
+    })
+}
+
+/// Returns the value and the origin of each top-level setting.
+fn summarize_settings(config: &Config) -> Map<String, Value> {
     let settings = &config.settings;
     let process = &config.process;
     let tokens = process.console_tokens.iter();
@@ -94,53 +130,15 @@ fn summarize(config: &Config) -> Value {
         ("config", json!(config.file)),
     ];
 
-    let values = values.into_iter().chain(config.broker_summary());
-    let values = values.map(|(key, value)| {
-        let origin = match config.layer.origins.get(key) {
-            Some(origin) => format!("{}: {}", origin.location, origin.name),
-            None => "default".to_owned(),
-        };
-        (key.to_owned(), json!({ "value": value, "origin": origin }))
-    });
-
-    let components = config.components.iter().zip(&config.sources);
-    let components = components.map(|(component, source)| {
-        let mut summary = component.to_json();
-        summary["origin"] = json!(source.origin);
-        for (key, value) in source.raw_keys.as_object().into_iter().flatten() {
-            summary[key] = value.clone();
-        }
-        summary
-    });
-
-    json!({
-        "settings": values.collect::<Map<_, _>>(),
-        "sinks": config.sinks.iter().map(|sink| &sink.summary).collect::<Vec<_>>(),
-        "components": components.collect::<Vec<_>>(),
-        "consumed": config.labels,
-    })
-}
-
-/// Formats a value without quotes or brackets. Null and empty values become a dash.
-pub(super) fn format_plain(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => text.clone(),
-        Value::Array(values) if values.is_empty() => "-".to_owned(),
-        Value::Array(values) => values
-            .iter()
-            .map(format_plain)
-            .collect::<Vec<_>>()
-            .join(" "),
-        Value::Object(fields) if fields.is_empty() => "-".to_owned(),
-        Value::Object(fields) => {
-            let field =
-                |(name, value): (&String, &Value)| format!("{name}: {}", format_plain(value));
-            let present = fields
-                .iter()
-                .filter(|(_, value)| format_plain(value) != "-");
-            present.map(field).collect::<Vec<_>>().join(", ")
-        }
-        other => other.to_string(),
-    }
+    values
+        .into_iter()
+        .chain(config.broker_summary())
+        .map(|(key, value)| {
+            let origin = match config.layer.origins.get(key) {
+                Some(origin) => format!("{}: {}", origin.location, origin.name),
+                None => "default".to_owned(),
+            };
+            (key.to_owned(), json!({ "value": value, "origin": origin }))
+        })
+        .collect()
 }

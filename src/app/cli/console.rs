@@ -8,7 +8,8 @@ use super::{
     failure::{CliResult, print_stderr},
     log,
     options::Options,
-    run::{SighupListener, Signals, bind},
+    run::bind,
+    signals::{SighupListener, Signals},
 };
 use crate::{
     app::{console::Console, server},
@@ -26,8 +27,10 @@ pub(super) async fn run(options: &Options) -> CliResult {
     log::init(&config.process);
     let database = config.connect().await?;
 
-    let configured = config.process.listen;
-    let address = configured.unwrap_or_else(|| DEFAULT_ADDRESS.into());
+    let address = config
+        .process
+        .listen
+        .unwrap_or_else(|| DEFAULT_ADDRESS.into());
     let listener = bind(&config, address).await?;
     let local_addr = listener.local_addr()?;
     print_stderr(&format!("console listening on http://{local_addr}/"));

@@ -21,7 +21,8 @@ use super::{
     log,
     options::Options,
     output::Output,
-    run::{self, SighupListener, Signals},
+    run,
+    signals::{SighupListener, Signals},
 };
 use crate::{
     app::config::{Config, Token},
@@ -43,13 +44,15 @@ type Result<T> = std::result::Result<T, Box<dyn error::Error>>;
 
 /// Runs unattended if the number of `events` is given.
 pub(super) async fn run(events: Option<usize>, options: &Options) -> CliResult {
-    let result = run_demo(events, options).await;
-    result.map_err(|error| match error.downcast::<CliError>() {
-        Ok(error) => *error,
-        Err(error) => CliError::Failed(format!("the demo failed: {error}")),
-    })
+    run_demo(events, options)
+        .await
+        .map_err(|error| match error.downcast::<CliError>() {
+            Ok(error) => *error,
+            Err(error) => CliError::Failed(format!("the demo failed: {error}")),
+        })
 }
 
+/// Starts the shop, the warehouse and the relay, and plays the incident through.
 async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
     let mut signals = Signals::new();
     let is_unattended = count.is_some();
@@ -60,12 +63,8 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
     let warehouse = watch::Sender::new(Warehouse::new(&events));
 
     let token = hex::encode(rand::random::<[u8; 16]>());
-    let config = configure(
-        &path,
-        &warehouse::serve(warehouse.clone()).await?,
-        &token,
-        options,
-    )?;
+    let webhook_url = warehouse::serve(warehouse.clone()).await?;
+    let config = configure(&path, &webhook_url, &token, options)?;
     log::init(&config.process);
 
     let shop = Shop::create(&path).await?;
@@ -76,6 +75,7 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
         path.display()
     ))?;
 
+    // The relay takes the end of the story for its shutdown signal.
     let done = CancellationToken::new();
     let mut stop = Signals(done.clone().cancelled_owned().into_stream().boxed());
     let relay = run::start(&config, Some(listener), &mut stop, SighupListener::new());
@@ -104,7 +104,21 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
         }
     })?;
 
-    let warehouse = warehouse.borrow();
+    conclude(
+        &warehouse.borrow(),
+        events.len(),
+        rolled_back,
+        is_unattended,
+    )
+}
+
+/// Prints the totals. Fails if the warehouse has seen something that the relay must never do.
+fn conclude(
+    warehouse: &Warehouse,
+    committed: usize,
+    rolled_back: usize,
+    is_unattended: bool,
+) -> Result<()> {
     let delivered = warehouse.delivered();
     let missing = warehouse.missing();
     if missing > 0 {
@@ -114,9 +128,8 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
         ))?;
     } else {
         print(&format!(
-            "\nTotal: committed {}, rolled back {rolled_back}, delivered {delivered}, \
+            "\nTotal: committed {committed}, rolled back {rolled_back}, delivered {delivered}, \
              failed attempts {}, lost {missing}",
-            events.len(),
             warehouse.failed_attempts,
         ))?;
     }

@@ -5,6 +5,9 @@ use std::{io, process::ExitCode};
 use super::log;
 use crate::{error::Error, store::connect::describe_error, telemetry::log::Escaped};
 
+/// The exit code for invalid arguments or configuration.
+pub(super) const USAGE_EXIT_CODE: u8 = 2;
+
 pub(super) type CliResult = Result<(), CliError>;
 
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +50,9 @@ impl CliError {
     fn exit_code(&self) -> ExitCode {
         match self {
             Self::Reported(code) => *code,
-            Self::Outbox(Error::Setting { .. } | Error::Component { .. }) => ExitCode::from(2),
+            Self::Outbox(Error::Setting { .. } | Error::Component { .. }) => {
+                ExitCode::from(USAGE_EXIT_CODE)
+            }
             _ => ExitCode::FAILURE,
         }
     }
@@ -56,7 +61,7 @@ impl CliError {
 /// Says that a command needs `--yes`, and returns the error that exits as for a wrong argument.
 pub(super) fn unconfirmed(reason: &str) -> CliError {
     print_stderr(&format!("{reason}; pass --yes to confirm"));
-    CliError::Reported(ExitCode::from(2))
+    CliError::Reported(ExitCode::from(USAGE_EXIT_CODE))
 }
 
 /// Prints a line to stderr, ignoring write errors.

@@ -28,12 +28,12 @@ pub(super) fn command() -> Command {
         .about(format!("{about}\n\n{FIRST_COMMAND}"))
         .after_help(format!("{EXIT_CODES}\n\n{FIRST_COMMAND}"));
 
-    let globals = Vec::from_iter(root.get_arguments().cloned());
+    let globals: Vec<_> = root.get_arguments().cloned().collect();
     root.mut_subcommands(|command| {
         let name = command.get_name().to_owned();
         let unused = globals
             .iter()
-            .filter(|it| !uses(&name, it.get_id().as_str()));
+            .filter(|option| !uses(&name, option.get_id().as_str()));
         // A command's own argument takes the place of the global one with the same id.
         command.args(unused.map(|option| option.clone().hide(true)))
     })

@@ -111,6 +111,7 @@ struct Selected {
 }
 
 impl Init {
+    /// Prints the statements, removes a trigger, or initializes each selected outbox.
     pub(super) async fn run(mut self, options: &Options) -> CliResult {
         let mut config = options.load_config()?;
         let kind = self.store_kind(&mut config)?;
@@ -121,33 +122,51 @@ impl Init {
         }
 
         let trigger = self.from.trigger()?;
-        if let Some(trigger) = trigger.as_ref().filter(|_| kind == store::MONGODB) {
+        if let Some(trigger) = &trigger
+            && kind == store::MONGODB
+        {
             return Err(no_triggers(trigger));
         }
         if self.print {
-            let statements = self.ddl(kind, &config, trigger.as_ref())?;
-            let mut output = Output::new(options.json);
-            for warning in self.from.warnings(&config, true) {
-                print_stderr(&format!("warning: {warning}"));
-            }
-            if output.is_json {
-                return Ok(output.json(&json!({ "statements": statements }))?);
-            }
-            return Ok(output.verbatim(statements.join(BREAKPOINT))?);
+            return self.print_ddl(kind, &config, trigger.as_ref(), options);
         }
 
         config.process.may_create = trigger.is_none();
-        let database = config.connect().await?;
-        let copy = match (database.capabilities().copy_triggers, &trigger) {
-            (None, Some(trigger)) => return Err(no_triggers(trigger)),
-            (triggers, trigger) => triggers.zip(trigger.as_ref()),
-        };
-        if let Some((triggers, trigger)) = copy {
+        let database = &config.connect().await?;
+
+        let mut copy = None;
+        if let Some(trigger) = &trigger {
+            let triggers = database
+                .capabilities()
+                .copy_triggers
+                .ok_or_else(|| no_triggers(trigger))?;
             if self.from.remove {
                 return remove_trigger(triggers, trigger, options).await;
             }
             triggers.check_source(trigger).await?;
+            copy = Some((triggers, trigger));
         }
+        self.check_support(database).await?;
+
+        let initializer = Initializer {
+            args: &self,
+            config: &config,
+            database,
+            snapshot: &Registry::new(database).load_optional().await?,
+            copy,
+        };
+        let outboxes = initializer.select().await?;
+        initializer.check(&outboxes).await?;
+
+        let mut output = Output::best_effort(options.json);
+        for outbox in &outboxes {
+            initializer.init(outbox).await?.print(&mut output)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if `database` cannot do what `--max-size` or `--shard` asks for.
+    async fn check_support(&self, database: &DatabaseRef) -> CliResult {
         if self.max_size.is_some() && !database.capabilities().can_limit_size {
             return Err(
                 invalid_arg("--max-size", "", "only SQLite supports it; omit the option").into(),
@@ -156,41 +175,10 @@ impl Init {
 
         if self.shard {
             database.probe().await?;
-        }
-        if self.shard && !database.capabilities().is_sharded {
-            let message = "--shard needs a sharded cluster; connect to mongos, or omit the option";
-            return Err(CliError::Failed(message.into()));
-        }
-
-        let snapshot = Registry::new(&database).load_optional().await?;
-        let outboxes = self.select(&config, &database, &snapshot).await?;
-        if outboxes.is_empty() {
-            return Err(CliError::Failed(format!(
-                "no component is configured and database {} has no outbox; pass a name such as tea_pots_outbox",
-                database.name()
-            )));
-        }
-        self.check_single(outboxes.len())?;
-        for outbox in &outboxes {
-            if let Some(trigger) = &trigger {
-                check_distinct(trigger, &outbox.component.outbox_name(), &config)?;
-            }
-            snapshot.check_format(&outbox.component.outbox_name())?;
-            self.check_renamed(outbox, &database, &snapshot).await?;
-            if self.name.is_none() && !matches!(outbox.component.origin, Origin::Discovered) {
-                snapshot.check_name(&outbox.component.outbox_name(), &outbox.component.id())?;
-            }
-        }
-
-        let mut output = Output::best_effort(options.json);
-        for outbox in &outboxes {
-            let (json, lines) = self
-                .init(outbox, copy, &config, &database, &snapshot)
-                .await?;
-            if output.is_json {
-                output.json(&json)?;
-            } else {
-                lines.iter().try_for_each(|line| output.line(line))?;
+            if !database.capabilities().is_sharded {
+                let message =
+                    "--shard needs a sharded cluster; connect to mongos, or omit the option";
+                return Err(CliError::Failed(message.into()));
             }
         }
         Ok(())
@@ -216,6 +204,28 @@ impl Init {
         }
     }
 
+    fn print_ddl(
+        &self,
+        kind: &str,
+        config: &Config,
+        trigger: Option<&CopyTrigger>,
+        options: &Options,
+    ) -> CliResult {
+        let statements = self.ddl(kind, config, trigger)?;
+        for warning in self.from.warnings(config, true) {
+            print_stderr(&format!("warning: {warning}"));
+        }
+
+        let mut output = Output::new(options.json);
+        if output.is_json {
+            Ok(output.json(&json!({ "statements": statements }))?)
+        } else {
+            Ok(output.verbatim(statements.join(BREAKPOINT))?)
+        }
+    }
+
+    /// Returns the statements that create the named, declared or default outboxes and `trigger`.
+    /// With `--remove`, they only drop the trigger.
     fn ddl(
         &self,
         kind: &str,
@@ -223,7 +233,9 @@ impl Init {
         trigger: Option<&CopyTrigger>,
     ) -> Result<Vec<String>, Error> {
         let schema = config.process.schema.as_deref();
-        if let Some(trigger) = trigger.filter(|_| self.from.remove) {
+        if let Some(trigger) = trigger
+            && self.from.remove
+        {
             return connect::copy_trigger_ddl(kind, schema, trigger, None);
         }
 
@@ -264,41 +276,82 @@ impl Init {
         Ok(statements)
     }
 
+    /// Fails if an option that applies to one outbox is given for several.
     fn check_single(&self, outboxes: usize) -> Result<(), Error> {
-        let expected =
-            |verb| format!("it {verb} one outbox, but {outboxes} are selected; pass one");
-        match (&self.name, &self.from.source) {
-            _ if outboxes <= 1 => Ok(()),
-            (Some(name), _) => Err(invalid_arg("--name", name, expected("names"))),
-            (_, Some(source)) => Err(invalid_arg(
-                "--from",
-                &source.to_string(),
-                expected("fills"),
-            )),
-            (None, None) => Ok(()),
-        }
-    }
-
-    /// Refuses to derive a name for an outbox that may have had another one. Sinks whose patterns
-    /// have that name would miss its events.
-    async fn check_renamed(
-        &self,
-        outbox: &Selected,
-        database: &DatabaseRef,
-        snapshot: &RegistrySnapshot,
-    ) -> CliResult {
-        let id = outbox.component.id();
-        let outbox_name = outbox.component.outbox_name();
-        let is_named = self.name.is_some()
-            || !matches!(outbox.component.origin, Origin::Discovered)
-            || snapshot.stored_name(&outbox_name).is_some();
-        if is_named || !outbox.is_chosen {
+        if outboxes <= 1 {
             return Ok(());
         }
 
-        let store = database.store(&outbox_name, StoreOptions::default());
+        let expected =
+            |verb| format!("it {verb} one outbox, but {outboxes} are selected; pass one");
+        if let Some(name) = &self.name {
+            return Err(invalid_arg("--name", name, expected("names")));
+        }
+        if let Some(source) = &self.from.source {
+            return Err(invalid_arg(
+                "--from",
+                &source.to_string(),
+                expected("fills"),
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Initializes outboxes in a database that is connected.
+struct Initializer<'a> {
+    args: &'a Init,
+    config: &'a Config,
+    database: &'a DatabaseRef,
+    /// The registry before any change.
+    snapshot: &'a RegistrySnapshot,
+    /// The trigger of `--from`, and the means to install it.
+    copy: Option<(&'a dyn CopyTriggers, &'a CopyTrigger)>,
+}
+
+impl Initializer<'_> {
+    /// Checks all `outboxes` before any of them is changed.
+    async fn check(&self, outboxes: &[Selected]) -> CliResult {
+        if outboxes.is_empty() {
+            return Err(CliError::Failed(format!(
+                "no component is configured and database {} has no outbox; pass a name such as tea_pots_outbox",
+                self.database.name()
+            )));
+        }
+        self.args.check_single(outboxes.len())?;
+
+        for outbox in outboxes {
+            let component = &outbox.component;
+            let table = component.outbox_name();
+            if let Some((_, trigger)) = self.copy {
+                check_distinct(trigger, &table, self.config)?;
+            }
+            self.snapshot.check_format(&table)?;
+
+            // Without `--name`, the name is derived or declared, and must not displace another.
+            if self.args.name.is_some() {
+                continue;
+            }
+            if !matches!(component.origin, Origin::Discovered) {
+                self.snapshot.check_name(&table, &component.id())?;
+            } else if outbox.is_chosen && self.snapshot.stored_name(&table).is_none() {
+                self.check_renamed(&table, component.id()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to derive the name `id` for an outbox that may have had another one. Sinks whose
+    /// patterns have that name would miss its events.
+    async fn check_renamed(&self, outbox_name: &str, id: String) -> CliResult {
+        let Self {
+            database, snapshot, ..
+        } = self;
+        let store = database.store(outbox_name, StoreOptions::default());
+        let name_option = cli_option("--name", &id);
+
         let renamed = RenamedOutbox::find_all(database, snapshot).await?;
-        if let Some(renamed) = renamed.iter().find(|it| it.outbox == outbox_name)
+        if let Some(renamed) = renamed.iter().find(|renamed| renamed.outbox == outbox_name)
             && store.has_rows().await?
         {
             return Err(CliError::Failed(format!(
@@ -319,15 +372,18 @@ impl Init {
 
     /// Returns the outboxes that the arguments name, or else the declared ones, or else the default
     /// one, or else the discovered ones.
-    async fn select(
-        &self,
-        config: &Config,
-        database: &DatabaseRef,
-        snapshot: &RegistrySnapshot,
-    ) -> Result<Vec<Selected>, Error> {
+    async fn select(&self) -> Result<Vec<Selected>, Error> {
+        let Self {
+            args,
+            config,
+            database,
+            snapshot,
+            ..
+        } = self;
         let declared = locate_all(database, &config.components, snapshot).await?;
-        let mut names = self.outboxes.clone();
-        let is_filtered = self.target.is_filtered();
+        let is_filtered = args.target.is_filtered();
+
+        let mut names = args.outboxes.clone();
         if names.is_empty() && !is_filtered {
             names.extend(declared.iter().map(Component::outbox_name));
         }
@@ -348,7 +404,7 @@ impl Init {
         }
 
         if names.is_empty() || is_filtered {
-            let outboxes = Outboxes::find(database, config, &self.target.names).await?;
+            let outboxes = Outboxes::find(database, config, &args.target.names).await?;
             for (outbox, _) in &outboxes.skipped {
                 snapshot.check_format(outbox)?;
             }
@@ -360,129 +416,150 @@ impl Init {
         Ok(selected)
     }
 
-    /// Initializes one outbox, and returns the report as JSON and as text.
-    async fn init(
-        &self,
-        outbox: &Selected,
-        copy: Option<(&dyn CopyTriggers, &CopyTrigger)>,
-        config: &Config,
-        database: &DatabaseRef,
-        snapshot: &RegistrySnapshot,
-    ) -> Result<(Value, Vec<String>), Error> {
-        let component = &outbox.component;
-        let registry = Registry::new(database);
-        let outbox_name = &component.outbox_name();
-        let store = database.store(outbox_name, StoreOptions::default());
-        let ordered = self.ordered;
-        let max_size = self.max_size;
-        registry.refuse_hazards(&*store).await?;
+    /// Initializes one outbox, and returns what to print about it.
+    async fn init(&self, outbox: &Selected) -> Result<Report, Error> {
+        let store = self
+            .database
+            .store(&outbox.component.outbox_name(), StoreOptions::default());
 
-        let before = snapshot.manifest(outbox_name);
-        let pending = migration::after(before.map_or(0, |it| it.version));
-        let migrations = if before.is_some() { pending } else { &[] };
+        let mut report = self.create(outbox, &store).await?;
+        self.apply_options(&outbox.component, &store, &mut report)
+            .await?;
+        let trigger_warnings = self.install_trigger(&mut report).await?;
+
+        report.warnings = self.warnings(&store, report.retention).await;
+        report.warnings.extend(trigger_warnings);
+        Ok(report)
+    }
+
+    /// Creates or migrates the outbox, and stores its name and retention.
+    async fn create(&self, outbox: &Selected, store: &StoreRef) -> Result<Report, Error> {
+        let Self { args, snapshot, .. } = self;
+        let table = outbox.component.outbox_name();
+        let registry = Registry::new(self.database);
+        registry.refuse_hazards(&**store).await?;
+
+        let before = snapshot.manifest(&table);
+        let pending = migration::after(before.map_or(0, |manifest| manifest.version));
         let options = InitOptions {
-            migrations,
-            ordered,
-            max_size,
+            migrations: if before.is_some() { pending } else { &[] },
+            ordered: args.ordered,
+            max_size: args.max_size,
         };
-        let mut definer = store.init(options).await?;
+        let definer = store.init(options).await?;
 
-        let former_name = before.and_then(|it| it.name.as_ref());
-        let first_name = former_name.is_none().then(|| component.id());
+        let former_name = before.and_then(|manifest| manifest.name.as_ref());
+        let first_name = former_name.is_none().then(|| outbox.component.id());
         let author = Author::Init {
-            name: self.name.as_deref().or(first_name.as_deref()),
+            name: args.name.as_deref().or(first_name.as_deref()),
             is_chosen: outbox.is_chosen,
         };
-        let written = registry.write_manifest(&*store, snapshot, author, config.settings.retention);
-        let manifest = written.await?;
-
+        let manifest = registry
+            .write_manifest(&**store, snapshot, author, self.config.settings.retention)
+            .await?;
         let retention = manifest.retention();
         if let Some(retention) = retention {
-            store::try_set_retention(&*store, retention).await?;
+            store::try_set_retention(&**store, retention).await?;
         }
-        let name = manifest.name.unwrap_or_else(|| component.id());
-        let kept = format_retention(retention, outbox_name);
-        let mut lines = vec![format!("{outbox_name}: ready")];
-        let mut report = |text: String| lines.push(format!("{outbox_name}: {text}"));
-        for applied in pending {
-            report(format!(
-                "applied migration {}: {}",
-                applied.version, applied.summary
-            ));
+
+        let name = manifest.name.unwrap_or_else(|| outbox.component.id());
+        let kept = format_retention(retention, &table);
+        let mut notes = vec!["ready".to_owned()];
+        for Migration {
+            version, summary, ..
+        } in pending
+        {
+            notes.push(format!("applied migration {version}: {summary}"));
         }
-        report(format!(
+        notes.push(format!(
             "its name is {name}, and finished rows are kept {kept}"
         ));
-        if let Some(former) = former_name.filter(|former| **former != name) {
-            report(format!(
+        if let Some(former) = former_name
+            && *former != name
+        {
+            notes.push(format!(
                 "a relay that is running sends its events as {former} until it restarts"
             ));
         }
 
-        if self.key_index {
-            store.create_key_index().await?;
-            report("finished rows are indexed by key".into());
-        }
-        if self.shard {
-            let snapshot = registry.load().await?;
-            let sink = config.ordered_sink(component, &snapshot)?;
-            report(self.shard_outbox(&store, sink.as_deref()).await?);
-        }
-        if self.clear_embedded && registry.clear_embedded(outbox_name).await? {
-            report("no longer embedded".into());
-        }
-        let mut installed = None;
-        if let Some((triggers, trigger)) = copy {
-            let it = installed.insert(triggers.install(trigger, outbox_name).await?);
-            let existing = match trigger.unsent {
-                Some(_) => "its unsent rows are copied too",
-                None => "existing rows are copied only with --unsent",
-            };
-            report(format!(
-                "trigger {} copies the inserts into {}; {existing}",
-                it.trigger, trigger.source
-            ));
-        }
-        let mut warnings = self.warnings(&store, retention).await;
-        warnings.extend(self.from.warnings(config, false));
-        warnings.extend(installed.iter().flat_map(|it| it.warnings.clone()));
-        let mut json = json!({
-            "outbox": outbox_name,
+        let json = json!({
+            "outbox": table,
             "name": name,
-            "retention": retention.map(|it| it.to_string()),
+            "retention": retention.map(|retention| retention.to_string()),
             "version": manifest.version,
-            "warnings": warnings,
+            "warnings": [],
         });
-        if let Some(((_, trigger), installed)) = copy.zip(installed) {
-            json["from"] = trigger.source.to_string().into();
-            json["trigger"] = installed.trigger.into();
-            definer = installed.definer;
-        }
-        if let Some(definer) = definer {
-            report(format!(
-                "the definer of its triggers is {definer}; keep that account and its privileges, or every insert fails"
-            ));
-            json["definer"] = definer.into();
-        }
-        lines.extend(warnings.iter().map(|text| format!("warning: {text}")));
-        Ok((json, lines))
+        Ok(Report {
+            table,
+            retention,
+            definer,
+            json,
+            notes,
+            warnings: Vec::new(),
+        })
     }
 
-    /// Shards the outbox, and returns the line for the report.
-    async fn shard_outbox(
+    /// Applies `--key-index`, `--shard` and `--clear-embedded`.
+    async fn apply_options(
         &self,
+        component: &Component,
         store: &StoreRef,
-        ordered_sink: Option<&str>,
-    ) -> Result<String, Error> {
-        store.shard(ordered_sink, self.ordered).await?;
-        let counters = if self.ordered {
-            ", with its key counters"
-        } else {
-            ""
-        };
-        Ok(format!("sharded by _id{counters}"))
+        report: &mut Report,
+    ) -> Result<(), Error> {
+        let args = self.args;
+        let registry = Registry::new(self.database);
+
+        if args.key_index {
+            store.create_key_index().await?;
+            report.notes.push("finished rows are indexed by key".into());
+        }
+
+        if args.shard {
+            let ordered_sink = self
+                .config
+                .ordered_sink(component, &registry.load().await?)?;
+            store.shard(ordered_sink.as_deref(), args.ordered).await?;
+            let counters = if args.ordered {
+                ", with its key counters"
+            } else {
+                ""
+            };
+            report.notes.push(format!("sharded by _id{counters}"));
+        }
+
+        if args.clear_embedded && registry.clear_embedded(&report.table).await? {
+            report.notes.push("no longer embedded".into());
+        }
+        Ok(())
     }
 
+    /// Installs the trigger of `--from`, if there is one, and returns the warnings about it.
+    async fn install_trigger(&self, report: &mut Report) -> Result<Vec<String>, Error> {
+        let Some((triggers, trigger)) = self.copy else {
+            return Ok(Vec::new());
+        };
+        let installed = triggers.install(trigger, &report.table).await?;
+
+        let existing = match trigger.unsent {
+            Some(_) => "its unsent rows are copied too",
+            None => "existing rows are copied only with --unsent",
+        };
+        report.notes.push(format!(
+            "trigger {} copies the inserts into {}; {existing}",
+            installed.trigger, trigger.source
+        ));
+        report.json["from"] = trigger.source.to_string().into();
+        report.json["trigger"] = installed.trigger.into();
+        report.definer = installed.definer;
+
+        Ok([
+            self.args.from.warnings(self.config, false),
+            installed.warnings,
+        ]
+        .concat())
+    }
+
+    /// Returns the drift that `init` did not repair, and the risks of the chosen options.
     async fn warnings(&self, store: &StoreRef, retention: Option<Retention>) -> Vec<String> {
         // The outbox is ready even if this user may not list collections.
         let drift = store.drift(retention).await;
@@ -493,7 +570,7 @@ impl Init {
             .map(|drift| format!("{}; {}", drift.message, drift.remedy))
             .collect();
 
-        if self.ordered && self.from.source.is_some() {
+        if self.args.ordered && self.copy.is_some() {
             warnings.push(
                 "with key counters, transactions that write the same keys in a different order can \
                  deadlock; unless the application retries those, use order = \"commit\" instead"
@@ -501,6 +578,43 @@ impl Init {
             );
         }
         warnings
+    }
+}
+
+/// What was done to one outbox.
+struct Report {
+    table: String,
+    retention: Option<Retention>,
+    /// The MySQL account that the outbox's triggers run as.
+    definer: Option<String>,
+    /// The output with `--json`. Printing adds the warnings and the definer.
+    json: Value,
+    /// The lines of the output without `--json`.
+    notes: Vec<String>,
+    warnings: Vec<String>,
+}
+
+impl Report {
+    fn print(mut self, output: &mut Output) -> std::io::Result<()> {
+        if let Some(definer) = self.definer {
+            self.notes.push(format!(
+                "the definer of its triggers is {definer}; keep that account and its privileges, or every insert fails"
+            ));
+            self.json["definer"] = definer.into();
+        }
+
+        if output.is_json {
+            self.json["warnings"] = self.warnings.into();
+            return output.json(&self.json);
+        }
+
+        for note in self.notes {
+            output.line(format_args!("{}: {note}", self.table))?;
+        }
+        for warning in self.warnings {
+            output.line(format_args!("warning: {warning}"))?;
+        }
+        Ok(())
     }
 }
 
@@ -537,18 +651,18 @@ fn no_triggers(trigger: &CopyTrigger) -> CliError {
     invalid_arg("--from", &trigger.source.to_string(), expected).into()
 }
 
-/// Debezium's table is often called `outbox`, like our default.
+/// Fails if the trigger would copy the outbox into itself. Debezium's table is often called
+/// `outbox`, like our default.
 fn check_distinct(trigger: &CopyTrigger, outbox: &str, config: &Config) -> Result<(), Error> {
     let source = &trigger.source;
-    let schema = source.schema.as_ref().map(|it| it.as_str());
+    let schema = source.schema.as_ref().map(|schema| schema.as_str());
     let is_same_schema = schema.is_none() || schema == config.process.schema.as_deref();
     if !is_same_schema || source.table.as_str() != outbox {
         return Ok(());
     }
 
-    let expected = format!(
-        "the new outbox needs a name of its own; run `toa-outbox init events_outbox --from {source}`"
-    );
+    let init = CliCommand::init("events_outbox").option("--from", source);
+    let expected = format!("the new outbox needs a name of its own; run `{init}`");
     Err(invalid_arg("--from", &source.to_string(), expected))
 }
 
@@ -562,9 +676,10 @@ fn parse_dialect(text: &str) -> Result<&'static str, &'static str> {
 }
 
 fn parse_migration(text: &str) -> Result<Migration, String> {
-    let mut migrations = MIGRATIONS.into_iter();
-    let found = migrations.find(|it| text.parse() == Ok(it.version));
-    found.ok_or_else(|| format!("expected a version from 1 to {}", LATEST.version))
+    MIGRATIONS
+        .into_iter()
+        .find(|migration| text.parse() == Ok(migration.version))
+        .ok_or_else(|| format!("expected a version from 1 to {}", LATEST.version))
 }
 
 fn parse_size(text: &str) -> Result<u64, &'static str> {
@@ -578,7 +693,10 @@ fn parse_size(text: &str) -> Result<u64, &'static str> {
 /// Returns `false` for a name such as `shop.orders`, and `true` for a table such as `app.outbox`.
 fn is_table(text: &str, declared: &[Component]) -> bool {
     text.rsplit_once('.').is_none_or(|(_, last)| {
-        last.ends_with(DEFAULT_OUTBOX) || declared.iter().any(|it| it.outbox_name() == last)
+        last.ends_with(DEFAULT_OUTBOX)
+            || declared
+                .iter()
+                .any(|component| component.outbox_name() == last)
     })
 }
 
@@ -590,7 +708,9 @@ fn find_component(
     declared: &[Component],
     snapshot: &RegistrySnapshot,
 ) -> Result<Component, Error> {
-    let component = declared.iter().find(|it| it.outbox_name() == name);
+    let component = declared
+        .iter()
+        .find(|component| component.outbox_name() == name);
     if let Some(component) = component.cloned().or_else(|| snapshot.component(name)) {
         return Ok(component);
     }

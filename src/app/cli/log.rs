@@ -132,6 +132,8 @@ impl Write for EventWriter {
 }
 
 fn may_leak_secrets(target: &str) -> bool {
-    let mut prefixes = KINDS.iter().flat_map(|kind| kind.secret_log_targets);
-    prefixes.any(|prefix| target.starts_with(prefix))
+    KINDS
+        .iter()
+        .flat_map(|kind| kind.secret_log_targets)
+        .any(|prefix| target.starts_with(prefix))
 }

@@ -12,6 +12,7 @@ use anstream::AutoStream;
 use clap::builder::styling::{AnsiColor, Style};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+use serde_json::Value;
 
 use crate::{telemetry::log::Escaped, util::text::abbreviate};
 
@@ -51,7 +52,7 @@ impl Output {
     }
 
     /// Prints a value as indented JSON, followed by `suffix`.
-    pub(super) fn pretty(&mut self, value: &serde_json::Value, suffix: &str) -> io::Result<()> {
+    pub(super) fn pretty(&mut self, value: &Value, suffix: &str) -> io::Result<()> {
         let text = format!("{value:#}{suffix}");
         text.lines().try_for_each(|line| self.line(line))
     }
@@ -138,6 +139,7 @@ impl Output {
         }
     }
 
+    /// Prints headings and `items`, with each column as wide as its widest cell.
     pub(super) fn table<'a, T: 'a>(
         &mut self,
         columns: &[Column<T>],
@@ -146,13 +148,15 @@ impl Output {
         let bound = |cell: &String| abbreviate(cell, MAX_CELL_CHARS).into_owned();
         let rows = items
             .into_iter()
-            .map(|item| cells(item, columns))
-            .map(|row| row.iter().map(bound).collect());
+            .map(|item| cells(item, columns).iter().map(bound).collect());
         let lines: Vec<Vec<String>> = [names(columns)].into_iter().chain(rows).collect();
 
         let width = |column: usize| {
-            let cells = lines.iter().map(|line| line[column].chars().count());
-            cells.max().unwrap_or_default()
+            lines
+                .iter()
+                .map(|line| line[column].chars().count())
+                .max()
+                .unwrap_or_default()
         };
         let widths: Vec<usize> = (0..columns.len()).map(width).collect();
 
@@ -168,8 +172,10 @@ fn names<T>(columns: &[Column<T>]) -> Vec<String> {
 }
 
 fn cells<T>(item: &T, columns: &[Column<T>]) -> Vec<String> {
-    let cells = columns.iter().map(|(_, cell)| Escaped(cell(item)));
-    cells.map(|cell| cell.to_string()).collect()
+    columns
+        .iter()
+        .map(|(_, cell)| Escaped(cell(item)).to_string())
+        .collect()
 }
 
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
@@ -177,11 +183,12 @@ const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// Creates a progress bar, drawn only on a terminal. A `total` of zero means unknown.
 pub(super) fn progress_bar(total: u64, unit: &str) -> ProgressBar {
     let total_suffix = if total > 0 { " of {len}" } else { "" };
-    let style =
+    let template =
         format!("{{spinner}} {{pos}}{total_suffix} {unit}, {{per_sec}}, {{elapsed}} {{msg}}");
-    let style = ProgressStyle::with_template(&style);
-    let bar =
-        ProgressBar::new(total).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+    let style =
+        ProgressStyle::with_template(&template).unwrap_or_else(|_| ProgressStyle::default_bar());
+
+    let bar = ProgressBar::new(total).with_style(style);
 
     bar.enable_steady_tick(TICK_INTERVAL);
     bar
@@ -202,6 +209,35 @@ fn is_terminal() -> bool {
 
 pub(super) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".into(), |value| value.to_string())
+}
+
+/// Formats a count, with a `+` suffix if it is a lower bound.
+pub(super) fn format_count(count: u64, truncated: bool) -> String {
+    let suffix = if truncated { "+" } else { "" };
+    format!("{count}{suffix}")
+}
+
+/// Formats a value without quotes or brackets. Null and empty values become a dash.
+pub(super) fn format_plain(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Array(values) if values.is_empty() => "-".to_owned(),
+        Value::Array(values) => values
+            .iter()
+            .map(format_plain)
+            .collect::<Vec<_>>()
+            .join(" "),
+        Value::Object(fields) if fields.is_empty() => "-".to_owned(),
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(name, value)| (name, format_plain(value)))
+            .filter(|(_, text)| text != "-")
+            .map(|(name, text)| format!("{name}: {text}"))
+            .collect::<Vec<_>>()
+            .join(", "),
+        other => other.to_string(),
+    }
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use super::{
     options::Options,
     output::{Output, progress_bar},
     rows::Selector,
-    run::Signals,
+    signals::Signals,
 };
 use crate::{
     admin::{
@@ -69,6 +69,7 @@ pub(super) struct ReplayArgs {
 }
 
 impl ReplayArgs {
+    /// Plans `operation` on the selected rows, runs it, and says what is left to do.
     pub(super) async fn run(
         self,
         operation: Operation,
@@ -93,7 +94,11 @@ impl ReplayArgs {
             outboxes.table("--outbox", name)?;
         }
         // Ignoring such an outbox would look as if none of its rows matched.
-        if let Some((name, reason)) = outboxes.skipped.iter().find(|(_, it)| it.is_error()) {
+        if let Some((name, reason)) = outboxes
+            .skipped
+            .iter()
+            .find(|(_, reason)| reason.is_error())
+        {
             let problem = format!("cannot use {name}: {reason}, or select others with --outbox");
             return Err(Error::unsupported(outboxes.database.name(), problem).into());
         }
@@ -105,71 +110,17 @@ impl ReplayArgs {
         }
 
         // Warn first, so that the operator does not wait for a canary that cannot be delivered.
-        let warnings = plan.warnings().await?.into_iter();
-        for warning in warnings.chain(plan.order_warning().await) {
+        for warning in plan
+            .warnings()
+            .await?
+            .into_iter()
+            .chain(plan.order_warning().await)
+        {
             print_stderr(&warning);
         }
 
-        let actor = std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)"));
-        let stop = CancellationToken::new();
-        let bar = progress_bar(plan.selected, "deliveries");
-        let mut output = Output::best_effort(options.json);
-
-        let report = |id: &str, route: &RouteId, skipped: Option<&SkipReason>| {
-            bar.inc(1);
-            let skipped = skipped.map(ToString::to_string);
-            let text = match &skipped {
-                Some(reason) => format!("{id} {route}: unchanged: {reason}"),
-                None if self.dry_run => format!("{id} {route}"),
-                None => return,
-            };
-            let line = json!({ "id": id, "route": route, "skipped": skipped });
-            // A failed write must not interrupt the operation. Printing the summary reports it.
-            let _ = bar.suspend(|| output.print(&line, text));
-        };
-
-        let mut signals = Signals::new();
-        let interrupt = async {
-            signals.next().await;
-            stop.cancel();
-            signals.second().await;
-        };
-        let result = tokio::select! {
-            result = plan.run(limits, self.dry_run, Some(actor.as_str()), &stop, report) => result,
-            () = interrupt => Ok(()),
-        };
-        bar.finish_and_clear();
-
-        let summary = &plan.summary;
-        let mut document = json!(summary);
-        document["dryRun"] = json!(self.dry_run);
-        output.print(&document, plan.describe(self.dry_run))?;
-        result?;
-
-        if stop.is_cancelled() {
-            return Err(CliError::Failed(
-                "interrupted; the remaining deliveries are unchanged".into(),
-            ));
-        }
-
-        if plan.unblocks_key() && !self.dry_run && summary.deliveries > 0 {
-            print_stderr(
-                "a key that was blocked continues within 12 poll intervals, by default a minute",
-            );
-        }
-        if summary.deliveries == 0 && !self.dry_run {
-            for sink in &plan.retried_sinks {
-                print_stderr(&format!(
-                    "if sink {sink} is backing off, it retries within a few seconds"
-                ));
-            }
-        }
-
-        if summary.truncated {
-            print_stderr(
-                "more rows match than were selected; raise --limit, or continue with a narrower filter",
-            );
-        }
+        execute(&mut plan, limits, self.dry_run, options).await?;
+        print_hints(&plan, self.dry_run);
 
         let unchanged = plan.unchanged();
         if unchanged.is_empty() {
@@ -177,5 +128,78 @@ impl ReplayArgs {
         }
         unchanged.iter().for_each(|line| print_stderr(line));
         Err(CliError::Reported(ExitCode::FAILURE))
+    }
+}
+
+/// Runs `plan` with a progress bar, and prints its summary even if it fails or is interrupted.
+async fn execute(
+    plan: &mut Plan<'_>,
+    limits: &ActionLimits,
+    dry_run: bool,
+    options: &Options,
+) -> CliResult {
+    let bar = progress_bar(plan.selected, "deliveries");
+    let mut output = Output::best_effort(options.json);
+    let report = |id: &str, route: &RouteId, skipped: Option<&SkipReason>| {
+        bar.inc(1);
+        let skipped = skipped.map(ToString::to_string);
+        let text = match &skipped {
+            Some(reason) => format!("{id} {route}: unchanged: {reason}"),
+            None if dry_run => format!("{id} {route}"),
+            None => return,
+        };
+        let line = json!({ "id": id, "route": route, "skipped": skipped });
+        // A failed write must not interrupt the operation. Printing the summary reports it.
+        let _ = bar.suspend(|| output.print(&line, text));
+    };
+
+    // The first signal asks the plan to stop, and the second one abandons it.
+    let stop = CancellationToken::new();
+    let mut signals = Signals::new();
+    let interrupt = async {
+        signals.next().await;
+        stop.cancel();
+        signals.second().await;
+    };
+
+    let actor = std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)"));
+    let result = tokio::select! {
+        result = plan.run(limits, dry_run, Some(actor.as_str()), &stop, report) => result,
+        () = interrupt => Ok(()),
+    };
+    bar.finish_and_clear();
+
+    let mut document = json!(plan.summary);
+    document["dryRun"] = json!(dry_run);
+    output.print(&document, plan.describe(dry_run))?;
+
+    result?;
+    if stop.is_cancelled() {
+        return Err(CliError::Failed(
+            "interrupted; the remaining deliveries are unchanged".into(),
+        ));
+    }
+    Ok(())
+}
+
+/// Explains the effects of `plan` that its summary does not show.
+fn print_hints(plan: &Plan<'_>, dry_run: bool) {
+    let summary = &plan.summary;
+    if !dry_run && summary.deliveries > 0 && plan.unblocks_key() {
+        print_stderr(
+            "a key that was blocked continues within 12 poll intervals, by default a minute",
+        );
+    }
+    if !dry_run && summary.deliveries == 0 {
+        for sink in &plan.retried_sinks {
+            print_stderr(&format!(
+                "if sink {sink} is backing off, it retries within a few seconds"
+            ));
+        }
+    }
+    if summary.truncated {
+        print_stderr(
+            "more rows match than were selected; raise --limit, or continue with a narrower filter",
+        );
     }
 }

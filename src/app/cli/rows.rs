@@ -76,7 +76,11 @@ const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
 /// Opens the selected outboxes, and names those whose rows will be missing from the output.
 async fn open(target: &Target, options: &Options) -> Result<Outboxes, Error> {
     let (_, outboxes) = target.open(options).await?;
-    for (name, reason) in outboxes.skipped.iter().filter(|(_, it)| it.needs_action()) {
+    for (name, reason) in outboxes
+        .skipped
+        .iter()
+        .filter(|(_, reason)| reason.needs_action())
+    {
         print_stderr(&format!("skipping {name}: {reason}"));
     }
     Ok(outboxes)
@@ -119,7 +123,9 @@ fn format_state(item: &RowMatch) -> String {
         return format!("{state} {at}");
     }
 
-    if let Some(dead) = row.dead.last().filter(|_| row.is_published) {
+    if row.is_published
+        && let Some(dead) = row.dead.last()
+    {
         return format!("dead {}", dead.at);
     }
     if row.is_published && !row.skipped.is_empty() {
@@ -139,11 +145,17 @@ fn format_state(item: &RowMatch) -> String {
 
 /// Formats the outstanding, dead and skipped routes of a row, each with its last error or reason.
 fn format_undelivered(row: &RowSummary) -> String {
-    let routes = row.unfinished().map(|(is_dead, route, error)| {
+    if row.outstanding.is_none() {
+        return "all".into();
+    }
+
+    let unfinished = row.unfinished().map(|(is_dead, route, error)| {
         let dead = if is_dead { "dead: " } else { "" };
-        let reason = error
-            .or(row.is_parked(route).then_some(WAITING_FOR_KEY))
-            .map_or_else(String::new, |reason| format!(" ({reason})"));
+        let reason = match error {
+            Some(error) => format!(" ({error})"),
+            None if row.is_parked(route) => format!(" ({WAITING_FOR_KEY})"),
+            None => String::new(),
+        };
         format!("{dead}{}{reason}", row.display_route(route))
     });
     let skipped = row.skipped.iter().map(|entry| {
@@ -153,12 +165,17 @@ fn format_undelivered(row: &RowSummary) -> String {
 
     // A named event is listed under each pattern of a sink that selects it.
     let mut seen = std::collections::HashSet::new();
-    let routes = routes.chain(skipped).filter(|it| seen.insert(it.clone()));
-    match (&row.outstanding, routes.collect::<Vec<_>>().join(",")) {
-        (None, _) => "all".into(),
-        (Some(_), routes) if routes.is_empty() && !row.was_relayed() => "unknown".into(),
-        (Some(_), routes) if routes.is_empty() => "none".into(),
-        (Some(_), routes) => routes,
+    let routes: Vec<_> = unfinished
+        .chain(skipped)
+        .filter(|route| seen.insert(route.clone()))
+        .collect();
+
+    if !routes.is_empty() {
+        routes.join(",")
+    } else if row.was_relayed() {
+        "none".into()
+    } else {
+        "unknown".into()
     }
 }
 
@@ -184,6 +201,7 @@ pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliRes
     Ok(())
 }
 
+/// Prints the stored row, a table of its deliveries, and the message that each of them sends.
 fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
     output.line(format_args!("outbox {}", row.outbox))?;
     output.pretty(&row.row, "")?;
@@ -201,10 +219,9 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
             Rendered::Unknown | Rendered::Hidden => {
                 ": this configuration does not route the event".into()
             }
-            Rendered::Message(rendered) => {
-                let destination = rendered.destination().map(|it| format!(": to {it}"));
-                destination.unwrap_or_default()
-            }
+            Rendered::Message(rendered) => rendered
+                .destination()
+                .map_or_else(String::new, |name| format!(": to {name}")),
         };
 
         output.line("")?;

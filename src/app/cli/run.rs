@@ -1,27 +1,18 @@
 //! The `run` command: runs the sidecar.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use axum::Router;
-use futures::{
-    FutureExt, StreamExt,
-    future::OptionFuture,
-    join,
-    stream::{self, BoxStream},
-    try_join,
-};
+use futures::{FutureExt, future::OptionFuture, join, try_join};
 use metrics_exporter_prometheus::PrometheusHandle;
-use tokio::{
-    net::TcpListener,
-    signal::unix::{Signal, SignalKind, signal},
-    time::{Instant, timeout_at},
-};
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::{
     failure::{CliError, CliResult},
     log,
     options::Options,
+    signals::{SighupListener, Signals},
 };
 use crate::{
     app::{
@@ -32,13 +23,18 @@ use crate::{
         sidecar::{Connections, Sidecar, outlast_outage},
     },
     error::Error,
-    relay::pipeline::worker::{Worker, Workers},
+    relay::pipeline::worker::Workers,
     store::{connect::url_kind, database::Purpose},
     telemetry::{metrics::prometheus, trace::export},
     util::task::spawn,
 };
 
-const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
+/// What the listener serves besides the health checks.
+struct Http {
+    listener: TcpListener,
+    metrics: PrometheusHandle,
+    console: Router,
+}
 
 pub(super) async fn run(options: &Options) -> CliResult {
     let mut signals = Signals::new();
@@ -52,7 +48,13 @@ pub(super) async fn run(options: &Options) -> CliResult {
     let result = async {
         config.require_sink()?;
         config.check_takeovers()?;
-        export::init(config.sinks.iter().map(|it| (&*it.name, it.kind.name)));
+        export::init(
+            config
+                .sinks
+                .iter()
+                .map(|sink| (&*sink.name, sink.kind.name)),
+        );
+
         start(&config, listen(&config).await?, &mut signals, sighup).await?;
         tokio::select! {
             () = export::flush() => {}
@@ -95,9 +97,16 @@ pub(super) async fn start(
     let health = Health::new(workers.workers.clone(), privacy, kind);
     spawn(sighup.reload(workers.workers.clone()));
 
+    // The server keeps answering probes until the relay has drained.
     let shutdown = CancellationToken::new();
-    let server = http.map(|(listener, metrics, console)| {
-        health::serve(listener, health.clone(), metrics, console, shutdown.clone())
+    let server = http.map(|http| {
+        health::serve(
+            http.listener,
+            health.clone(),
+            http.metrics,
+            http.console,
+            shutdown.clone(),
+        )
     });
     let relay = run_relay(config, workers, &health, signals, server.is_some())
         .inspect(|_| shutdown.cancel());
@@ -107,7 +116,10 @@ pub(super) async fn start(
 
 /// Waits until a server responds, and creates the connection pools.
 async fn connect(config: &Config, health: &Health) -> Result<Connections, Error> {
-    let has_cursor = config.sinks.iter().any(|it| it.options.order.has_cursor());
+    let has_cursor = config
+        .sinks
+        .iter()
+        .any(|sink| sink.options.order.has_cursor());
     let purpose = if has_cursor {
         Purpose::OrderedRelay
     } else {
@@ -122,6 +134,7 @@ async fn connect(config: &Config, health: &Health) -> Result<Connections, Error>
     outlast_outage(|error| health.set_database(Err(error)), connect).await
 }
 
+/// Connects, and then runs the sidecar while pinging the database. A signal ends either step.
 async fn run_relay(
     config: &Arc<Config>,
     workers: Workers,
@@ -135,15 +148,16 @@ async fn run_relay(
     };
 
     let database = connections.rows.clone();
-    let version = env!("CARGO_PKG_VERSION");
-    let name = database.name();
     let sinks: Vec<&str> = config.sinks.iter().map(|sink| &*sink.name).collect();
-    let sinks = sinks.join(" ");
-    tracing::info!(version, database = name, sinks, "starting toa-outbox");
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        database = database.name(),
+        sinks = sinks.join(" "),
+        "starting toa-outbox"
+    );
 
     let relay = async {
-        let config = config.clone();
-        let open = Sidecar::open(&connections, config, workers, health, has_metrics);
+        let open = Sidecar::open(&connections, config.clone(), workers, health, has_metrics);
         let sidecar = tokio::select! {
             result = open => result?,
             () = signals.next() => return Ok(()),
@@ -157,6 +171,7 @@ async fn run_relay(
     }
 }
 
+/// Runs `sidecar` until a signal arrives or one of its tasks dies, and then drains it.
 async fn run_until_signal(sidecar: &Sidecar, health: &Health, signals: &mut Signals) -> CliResult {
     let result = tokio::select! {
         () = sidecar.run() => Ok(()),
@@ -178,15 +193,17 @@ async fn run_until_signal(sidecar: &Sidecar, health: &Health, signals: &mut Sign
 
 /// Binds the `listen` address, if it is set.
 pub(super) async fn listen(config: &Config) -> Result<Option<TcpListener>, CliError> {
-    let listener = config.process.listen.map(|address| bind(config, address));
-    OptionFuture::from(listener).await.transpose()
+    match config.process.listen {
+        Some(address) => bind(config, address).await.map(Some),
+        None => Ok(None),
+    }
 }
 
 /// If there is a listener, installs the metrics recorder and builds the console router.
 async fn prepare_http(
     config: &Arc<Config>,
     listener: Option<TcpListener>,
-) -> Result<Option<(TcpListener, PrometheusHandle, Router)>, CliError> {
+) -> Result<Option<Http>, CliError> {
     let Some((listener, address)) = listener.zip(config.process.listen) else {
         return Ok(None);
     };
@@ -206,13 +223,16 @@ async fn prepare_http(
     // A `mongodb+srv` URL is resolved here.
     let database = outlast_outage(drop, async || config.connect_fail_fast().await).await?;
     let console = Console::new(&database, config.clone(), address).router();
-    Ok(Some((listener, metrics, console)))
+    Ok(Some(Http {
+        listener,
+        metrics,
+        console,
+    }))
 }
 
 /// Binds `address`. Errors that may be transient exit with 1, not as configuration errors.
 pub(super) async fn bind(config: &Config, address: SocketAddr) -> Result<TcpListener, CliError> {
-    let result = TcpListener::bind(address).await;
-    result.map_err(|error| match error.kind() {
+    TcpListener::bind(address).await.map_err(|error| match error.kind() {
         io::ErrorKind::AddrInUse => CliError::Failed(format!(
             "failed to listen on {address}: {error}; free the port, or choose another with --listen (0 for any free port)"
         )),
@@ -225,50 +245,4 @@ pub(super) async fn bind(config: &Config, address: SocketAddr) -> Result<TcpList
             config.layer.error("listen", &address.to_string(), problem).into()
         }
     })
-}
-
-/// Receives SIGHUP, which would otherwise terminate the process.
-pub(super) struct SighupListener(Option<Signal>);
-
-impl SighupListener {
-    pub(super) fn new() -> Self {
-        Self(signal(SignalKind::hangup()).ok())
-    }
-
-    /// Makes the sinks read their credential files again on each signal.
-    pub(super) async fn reload(self, workers: Vec<Arc<Worker>>) {
-        let Some(mut signal) = self.0 else { return };
-        while signal.recv().await.is_some() {
-            let sinks = workers.len();
-            tracing::info!(sinks, "received SIGHUP, reloading credential files");
-            workers.iter().for_each(|worker| worker.driver.reload());
-        }
-    }
-}
-
-/// Requests to shut down.
-pub(super) struct Signals(pub(super) BoxStream<'static, ()>);
-
-impl Signals {
-    /// A signal whose handler cannot be installed keeps its default action.
-    pub(super) fn new() -> Self {
-        let kinds = [SignalKind::terminate(), SignalKind::interrupt()];
-        let signals = kinds.into_iter().flat_map(signal);
-        let streams = signals.map(|mut signal| stream::poll_fn(move |cx| signal.poll_recv(cx)));
-        Self(stream::select_all(streams).boxed())
-    }
-
-    /// Waits for a second signal. Debounces, because under `npx` a single Ctrl-C arrives twice.
-    pub(super) async fn second(&mut self) {
-        let deadline = Instant::now() + SIGNAL_DEBOUNCE;
-        while timeout_at(deadline, self.next()).await.is_ok() {}
-        self.next().await;
-    }
-
-    /// Waits for SIGTERM or SIGINT. Cancel safe.
-    pub(super) async fn next(&mut self) {
-        if self.0.next().await.is_none() {
-            std::future::pending::<()>().await;
-        }
-    }
 }

@@ -105,11 +105,6 @@ impl SinksCommand {
     }
 }
 
-pub(super) fn format_count(count: u64, truncated: bool) -> String {
-    let suffix = if truncated { "+" } else { "" };
-    format!("{count}{suffix}")
-}
-
 async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) -> CliResult {
     let config = options.load_config()?;
     let may_be_new = may_be_new || config.selectors().any(|(sink, _)| sink == name);

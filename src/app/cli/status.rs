@@ -8,11 +8,9 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{
-    config::format_plain,
     failure::{CliError, CliResult},
     options::Options,
-    output::{Column, Output, or_dash},
-    sinks::format_count,
+    output::{Column, Output, format_count, format_plain, or_dash},
     target::Target,
 };
 use crate::{
@@ -20,7 +18,8 @@ use crate::{
         failures::FailureSummary,
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
-    health::{SinkHealth, UnboundSink, probe::Probe, sink::LAG_AGE},
+    app::outboxes::Outboxes,
+    health::{Report, SinkHealth, UnboundSink, probe::Probe, sink::LAG_AGE},
     model::{
         issue::{Issue, Severity, SinkState},
         row::{Date, now_millis},
@@ -65,40 +64,55 @@ pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliRes
     let ((backlogs, mut observed), nodes) = try_join!(status, nodes)?;
 
     let mut broker = Vec::new();
-    for (sink, nodes) in config.sinks.iter().map(|it| it.name.clone()).zip(nodes) {
+    for (sink, nodes) in config.sinks.iter().map(|sink| sink.name.clone()).zip(nodes) {
         broker.extend(nodes.iter().map(|node| BrokerNode::new(&sink, node)));
         observed.probes.push(Probe::Broker { sink, nodes });
     }
 
-    let is_complete = observed.outboxes.iter().all(|it| it.error.is_none());
+    let is_complete = observed
+        .outboxes
+        .iter()
+        .all(|outbox| outbox.error.is_none());
     let status = Status::new(&outboxes.handles, backlogs, observed, None).await?;
-    let health = &status.health;
 
     let mut output = Output::new(options.json);
     if output.is_json {
-        output.json_lines(&status.outboxes)?;
-        output.json_lines(&health.sinks)?;
-        output.json_lines(&broker)?;
-        output.json_lines(&health.unbound)?;
-        for failure in &status.failures {
-            output.json(&json!({ "failure": failure }))?;
-        }
-        for (outbox, reason) in &outboxes.skipped {
-            let name = outboxes.names.get(outbox).name;
-            let reason = reason.to_string();
-            output.json(&json!({ "outbox": outbox, "component": name, "skipReason": reason }))?;
-        }
-        for issue in &health.issues {
-            output.json(&json!({ "issue": issue }))?;
-        }
+        print_json(&mut output, &status, &broker, &outboxes)?;
     } else {
         let checked = broker.iter().map(|node| &*node.broker);
-        let note = config.unchecked_broker_note(&health.sinks, checked);
+        let note = config.unchecked_broker_note(&status.health.sinks, checked);
         print_report(&mut output, &status, &broker, note, all)?;
     }
 
     if !is_complete {
         return Err(CliError::Reported(ExitCode::FAILURE));
+    }
+    Ok(())
+}
+
+/// Prints one document for each outbox, sink, broker node, group of failures and issue.
+fn print_json(
+    output: &mut Output,
+    status: &Status,
+    broker: &[BrokerNode],
+    outboxes: &Outboxes,
+) -> io::Result<()> {
+    let health = &status.health;
+    output.json_lines(&status.outboxes)?;
+    output.json_lines(&health.sinks)?;
+    output.json_lines(broker)?;
+    output.json_lines(&health.unbound)?;
+
+    for failure in &status.failures {
+        output.json(&json!({ "failure": failure }))?;
+    }
+    for (outbox, reason) in &outboxes.skipped {
+        let name = outboxes.names.get(outbox).name;
+        let reason = reason.to_string();
+        output.json(&json!({ "outbox": outbox, "component": name, "skipReason": reason }))?;
+    }
+    for issue in &health.issues {
+        output.json(&json!({ "issue": issue }))?;
     }
     Ok(())
 }
@@ -122,11 +136,15 @@ const SINK_COLUMNS: [Column<SinkHealth>; 9] = [
         format_count(sink.status.outstanding, sink.status.outstanding_more)
     }),
     ("OLDEST", |sink| {
-        let oldest = sink.status.oldest.as_ref();
-        or_dash(oldest.map(|oldest| match format_millis(oldest.age.max(0)) {
-            age if sink.state == SinkState::Healthy => age,
-            age => format!("{age} {}", oldest.row),
-        }))
+        let Some(oldest) = &sink.status.oldest else {
+            return "-".into();
+        };
+        let age = format_millis(oldest.age.max(0));
+        if is_unwell(sink) {
+            format!("{age} {}", oldest.row)
+        } else {
+            age
+        }
     }),
     ("RETRYING", |sink| {
         format_count(sink.status.retrying, sink.status.retrying_more)
@@ -153,10 +171,14 @@ const OUTBOX_COLUMNS: [Column<OutboxBacklog>; 6] = [
     ("OLDEST", |outbox| or_dash(outbox.format_oldest())),
     ("DEAD", |outbox| format_count(outbox.dead, outbox.dead_more)),
     ("FINISHED", |outbox| or_dash(outbox.finished)),
-    ("INSTANCES", |outbox| match outbox.instances {
-        _ if outbox.is_incompatible => "incompatible version".into(),
-        0 => "none".into(),
-        instances => format!("{} of {instances} alive", outbox.alive),
+    ("INSTANCES", |outbox| {
+        if outbox.is_incompatible {
+            "incompatible version".into()
+        } else if outbox.instances == 0 {
+            "none".into()
+        } else {
+            format!("{} of {} alive", outbox.alive, outbox.instances)
+        }
     }),
 ];
 
@@ -167,7 +189,8 @@ const INSTANCE_COLUMNS: [Column<InstanceStatus>; 5] = [
     }),
     ("ALIVE", |instance| match instance.name {
         None => "-".into(),
-        Some(_) => if instance.alive { "yes" } else { "no" }.into(),
+        Some(_) if instance.alive => "yes".into(),
+        Some(_) => "no".into(),
     }),
     ("LANES", InstanceStatus::format_lanes),
     ("UNPUBLISHED", |instance| instance.unpublished.to_string()),
@@ -215,41 +238,34 @@ fn print_report(
     }
 
     let mut limiter = LineLimiter { all, omitted: 0 };
-    let is_unwell = |sink: &SinkHealth| sink.state != SinkState::Healthy;
     let outboxes = limiter.select(&status.outboxes, MAX_ROWS, |outbox| {
-        let mut sinks = health.sinks.iter();
-        let mut issues = health
-            .issues
-            .iter()
-            .filter(|it| it.severity > Severity::Note);
-        outbox.dead > 0
-            || outbox.oldest_seconds > Some(LAG_AGE.as_secs().cast_signed())
-            || issues.any(|it| it.outbox.as_ref() == Some(&outbox.name))
-            || sinks.any(|it| it.status.outbox == outbox.name && is_unwell(it))
+        needs_attention(outbox, health)
     });
-    print_table(output, &OUTBOX_COLUMNS, outboxes)?;
-    print_table(
-        output,
-        &SINK_COLUMNS,
-        limiter.select(&health.sinks, MAX_ROWS, is_unwell),
-    )?;
-    print_table(output, &UNBOUND_COLUMNS, Vec::from_iter(&health.unbound))?;
+    let sinks = limiter.select(&health.sinks, MAX_ROWS, is_unwell);
     let instances = instance_statuses(&status.outboxes);
-    if all || instances.iter().any(|it| !it.alive) {
-        print_table(output, &INSTANCE_COLUMNS, Vec::from_iter(&instances))?;
-    }
-    print_table(output, &FAILURE_COLUMNS, Vec::from_iter(&status.failures))?;
 
+    print_table(output, &OUTBOX_COLUMNS, outboxes)?;
+    print_table(output, &SINK_COLUMNS, sinks)?;
+    print_table(output, &UNBOUND_COLUMNS, &health.unbound)?;
+    if all || instances.iter().any(|instance| !instance.alive) {
+        print_table(output, &INSTANCE_COLUMNS, &instances)?;
+    }
+    print_table(output, &FAILURE_COLUMNS, &status.failures)?;
     output.line("")?;
-    for node in limiter.select(broker, MAX_LINES, |node| node.state != "up") {
-        let address = &node.address;
-        let sink = &node.broker;
-        let state = &node.state;
-        output.line(format_args!("broker {address} (sink {sink}): {state}"))?;
-    }
-    broker_note.map_or(Ok(()), |note| output.line(note))?;
 
-    for issue in limiter.select(&health.issues, MAX_LINES, |it| it.severity > Severity::Note) {
+    for BrokerNode {
+        broker,
+        address,
+        state,
+    } in limiter.select(broker, MAX_LINES, |node| node.state != "up")
+    {
+        output.line(format_args!("broker {address} (sink {broker}): {state}"))?;
+    }
+    if let Some(note) = broker_note {
+        output.line(note)?;
+    }
+
+    for issue in limiter.select(&health.issues, MAX_LINES, is_problem) {
         output.labeled(issue, severity_label(issue), issue)?;
     }
 
@@ -260,6 +276,30 @@ fn print_report(
         ))?;
     }
     Ok(())
+}
+
+fn is_unwell(sink: &SinkHealth) -> bool {
+    sink.state != SinkState::Healthy
+}
+
+fn is_problem(issue: &Issue) -> bool {
+    issue.severity > Severity::Note
+}
+
+/// Returns `true` if `outbox` has dead letters, lags, or has an issue or a sink that is unwell.
+fn needs_attention(outbox: &OutboxBacklog, health: &Report) -> bool {
+    outbox.dead > 0
+        || outbox
+            .oldest_seconds
+            .is_some_and(|age| age > LAG_AGE.as_secs().cast_signed())
+        || health
+            .issues
+            .iter()
+            .any(|issue| is_problem(issue) && issue.outbox.as_ref() == Some(&outbox.name))
+        || health
+            .sinks
+            .iter()
+            .any(|sink| is_unwell(sink) && sink.status.outbox == outbox.name)
 }
 
 /// Limits the lines of each section, and counts those that it omits.
@@ -276,25 +316,33 @@ impl LineLimiter {
         max: usize,
         needs_attention: impl Fn(&T) -> bool,
     ) -> Vec<&'a T> {
+        let mut selected = Vec::new();
         let mut others = 0;
-        let selected: Vec<_> = items
-            .iter()
-            .filter(|item| {
-                self.all || needs_attention(item) || {
-                    others += 1;
-                    others <= max
-                }
-            })
-            .collect();
-        self.omitted += items.len() - selected.len();
+        for item in items {
+            if self.all || needs_attention(item) {
+                selected.push(item);
+            } else if others < max {
+                selected.push(item);
+                others += 1;
+            } else {
+                self.omitted += 1;
+            }
+        }
         selected
     }
 }
 
-fn print_table<T>(output: &mut Output, columns: &[Column<T>], rows: Vec<&T>) -> io::Result<()> {
-    if rows.is_empty() {
+/// Prints a blank line and a table, or nothing if there are no `rows`.
+fn print_table<'a, T: 'a>(
+    output: &mut Output,
+    columns: &[Column<T>],
+    rows: impl IntoIterator<Item = &'a T>,
+) -> io::Result<()> {
+    let mut rows = rows.into_iter().peekable();
+    if rows.peek().is_none() {
         return Ok(());
     }
+
     output.line("")?;
     output.table(columns, rows)
 }

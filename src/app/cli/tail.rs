@@ -8,7 +8,7 @@ use super::{
     failure::{CliError, CliResult, print_stderr},
     options::Options,
     output::{Output, or_dash},
-    run::Signals,
+    signals::Signals,
     target::Target,
 };
 use crate::{
@@ -50,6 +50,7 @@ impl Tail {
         }
     }
 
+    /// Prints each new row of the selected outboxes. Returns only an error.
     async fn follow(
         &self,
         config: &Config,
@@ -58,11 +59,6 @@ impl Tail {
     ) -> CliResult {
         let outboxes = Outboxes::find(database, config, &self.target.names).await?;
         let watch_all = config.components.is_empty() && !self.target.is_filtered();
-        let names: Vec<String> = outboxes
-            .handles
-            .iter()
-            .map(|it| outboxes.names.get(it.name()).to_string())
-            .collect();
 
         let mut stream = match RowTail::open(&outboxes, watch_all, self.state).await {
             Err(Error::Unsupported { database, problem }) => {
@@ -73,11 +69,16 @@ impl Tail {
             result => result?,
         };
 
-        print_stderr(&if watch_all {
-            format!("following every outbox of {}", database.name())
+        if watch_all {
+            print_stderr(&format!("following every outbox of {}", database.name()));
         } else {
-            format!("following {}", names.join(", "))
-        });
+            let names: Vec<_> = outboxes
+                .handles
+                .iter()
+                .map(|outbox| outboxes.names.get(outbox.name()).to_string())
+                .collect();
+            print_stderr(&format!("following {}", names.join(", ")));
+        }
 
         loop {
             if let Some(row) = stream.next().await? {
@@ -119,13 +120,15 @@ impl RowTail {
     /// Watches `outboxes` from now on or, with `watch_all`, every current and future outbox.
     async fn open(outboxes: &Outboxes, watch_all: bool, with_state: bool) -> Result<Self> {
         let database = &outboxes.database;
-        let handles = outboxes.handles.iter();
-        let components: Vec<_> = handles.map(|outbox| outbox.component.clone()).collect();
+        let components: Vec<_> = outboxes
+            .handles
+            .iter()
+            .map(|outbox| outbox.component.clone())
+            .collect();
         let watched = if watch_all {
             OutboxSet::All
         } else {
-            let names = components.iter().map(Component::outbox_name);
-            OutboxSet::Only(names.collect())
+            OutboxSet::Only(components.iter().map(Component::outbox_name).collect())
         };
 
         Ok(Self {
@@ -142,7 +145,6 @@ impl RowTail {
             return Ok(None);
         };
 
-        let database = &self.database;
         let outbox = &*inserted.outbox;
         let declared = self
             .components
@@ -152,7 +154,7 @@ impl RowTail {
             Some(declared) => declared.id(),
             // The outbox was created after the stream opened.
             None if inserted.is_row => {
-                let registry = Registry::new(database).load().await?;
+                let registry = Registry::new(&self.database).load().await?;
                 let found = registry.component(outbox);
                 self.components.extend(found.clone());
                 found.map_or_else(|| outbox.to_owned(), |component| component.id())
@@ -162,8 +164,8 @@ impl RowTail {
 
         let decoded = inserted.row.ok().filter(|_| self.with_state);
         let event = decoded.as_ref().map(|(row, _)| &row.event);
-        let payload = event.map(|it| it.payload_value()).unwrap_or_default();
-        let content_type = event.and_then(|it| it.payload().content_type());
+        let payload = event.map(|event| event.payload_value()).unwrap_or_default();
+        let content_type = event.and_then(|event| event.payload().content_type());
 
         let row = inserted.summary;
         Ok(Some(CommittedRow {

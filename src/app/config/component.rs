@@ -61,32 +61,33 @@ pub(super) fn build_all(
 ) -> Result<(Vec<Component>, Vec<Source>)> {
     let mut ids = HashSet::new();
     let mut outboxes = HashSet::new();
+
     let build = |(index, table): (usize, &ComponentTable)| {
         let section = root.element("component", index);
         let mut component = table.build(&section, default_fields)?;
         let origin = section.location("name");
-        let problem = if !ids.insert(component.id()) {
-            Some("declared twice; remove one declaration".to_owned())
-        } else if !outboxes.insert(component.outbox_name()) {
-            let outbox = component.outbox_name();
-            Some(format!(
-                "another component uses {outbox}; give each its own outbox"
-            ))
-        } else {
-            match component
-                .validate()
-                .and_then(|()| labels.check_labels(&component))
-            {
-                Ok(()) => None,
-                Err(Error::Component { problem, .. }) => Some(problem),
-                Err(error) => return Err(error),
-            }
+        let invalid = |problem: &str| Error::Component {
+            component: component.id(),
+            problem: format!("{problem} ({origin})"),
         };
-        if let Some(problem) = problem {
-            let component = component.id();
-            let problem = format!("{problem} ({origin})");
-            return Err(Error::Component { component, problem });
+
+        if !ids.insert(component.id()) {
+            return Err(invalid("declared twice; remove one declaration"));
         }
+        let outbox = component.outbox_name();
+        if !outboxes.insert(outbox.clone()) {
+            return Err(invalid(&format!(
+                "another component uses {outbox}; give each its own outbox"
+            )));
+        }
+        match component
+            .validate()
+            .and_then(|()| labels.check_labels(&component))
+        {
+            Err(Error::Component { problem, .. }) => return Err(invalid(&problem)),
+            result => result?,
+        }
+
         let raw_keys = json!({ "label": table.label });
         if !table.label.is_empty() {
             let expressions = raw_keys.to_string();
@@ -94,6 +95,7 @@ pub(super) fn build_all(
         }
         Ok((component, Source { origin, raw_keys }))
     };
+
     tables.iter().enumerate().map(build).collect()
 }
 
@@ -141,7 +143,7 @@ impl ComponentTable {
         let component = component.take_over_from_toa(custom);
         let labels = component.label_names();
 
-        if let Some(name) = events.iter().find(|it| !labels.contains(&it.as_str())) {
+        if let Some(name) = events.iter().find(|name| !labels.contains(&name.as_str())) {
             let problem = format!(
                 "the event {name:?} would be lost, because its JavaScript cannot run here; declare \
                  its condition and payload in a [[component.label]] table"

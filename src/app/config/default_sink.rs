@@ -27,8 +27,10 @@ use crate::{
 /// Builds the default sink with default settings, and therefore without a broker. Returns `None` in
 /// a build without its kind.
 fn assumed_sink() -> Result<Option<SinkConfig>> {
-    let build = || build_default(&Section::root(&Layer::default()), &Settings::default());
-    cfg!(feature = "amqp").then(build).transpose()
+    if !cfg!(feature = "amqp") {
+        return Ok(None);
+    }
+    build_default(&Section::root(&Layer::default()), &Settings::default()).map(Some)
 }
 
 impl Config {
@@ -38,7 +40,7 @@ impl Config {
             .sinks
             .is_empty()
             .then_some((DEFAULT_SINK, &self.labels));
-        let sinks = self.sinks.iter().map(|it| (&*it.name, &it.selector));
+        let sinks = self.sinks.iter().map(|sink| (&*sink.name, &sink.selector));
         sinks.chain(assumed)
     }
 
@@ -46,7 +48,9 @@ impl Config {
     pub(crate) fn previews(&self) -> Result<HashMap<String, Preview>> {
         let assumed = assumed_sink()?;
         let sinks = assumed.iter().chain(&self.sinks);
-        Ok(sinks.map(|it| (it.name.clone(), it.preview())).collect())
+        Ok(sinks
+            .map(|sink| (sink.name.clone(), sink.preview()))
+            .collect())
     }
 
     /// Returns the top-level settings of the default sink, for the `config` command.
@@ -71,9 +75,12 @@ impl Config {
         mut checked: impl Iterator<Item = &'a str>,
     ) -> Option<&'static str> {
         let is_used = if registered.is_empty() {
-            self.selectors().any(|(_, it)| *it == self.labels)
+            self.selectors()
+                .any(|(_, selector)| *selector == self.labels)
         } else {
-            registered.iter().any(|it| it.status.sink == DEFAULT_SINK)
+            registered
+                .iter()
+                .any(|sink| sink.status.sink == DEFAULT_SINK)
         };
 
         let note = "broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it";
@@ -91,12 +98,15 @@ impl Config {
             return Ok(vec![Probe::NoBroker]);
         };
 
-        let has_sinks = !self.sinks.is_empty();
-        let kinds = || self.sinks.iter().map(|sink| sink.kind);
-        if kinds().any(|kind| kind.name == assumed.kind.name) {
+        if self
+            .sinks
+            .iter()
+            .any(|sink| sink.kind.name == assumed.kind.name)
+        {
             return Ok(Vec::new());
         }
 
+        let has_sinks = !self.sinks.is_empty();
         let uses_others = |outbox: &OutboxHandle| {
             let mut registered = registry
                 .sinks_for(outbox.name())
@@ -106,7 +116,8 @@ impl Config {
                 && registered.all(|sink| sink.sink != DEFAULT_SINK)
         };
         let is_unused = (has_sinks || !outboxes.is_empty()) && outboxes.iter().all(uses_others);
-        Ok(if !is_unused {
+        if !is_unused {
+            // The assumed sink has no broker, which its own check reports.
             let check = Check {
                 sink: DEFAULT_SINK,
                 nodes: &[],
@@ -114,10 +125,12 @@ impl Config {
                 prefixes: Vec::new(),
                 consumed: &registry.consumers(DEFAULT_SINK).consumed,
             };
-            vec![Probe::Sink(assumed.target.check(&check).await?)]
-        } else if !has_sinks {
+            return Ok(vec![Probe::Sink(assumed.target.check(&check).await?)]);
+        }
+
+        Ok(if !has_sinks {
             vec![Probe::NoBroker, Probe::NoLocalSink]
-        } else if kinds().any(|kind| kind.is_broker()) {
+        } else if self.sinks.iter().any(|sink| sink.kind.is_broker()) {
             Vec::new()
         } else {
             vec![Probe::NoBroker]

@@ -39,6 +39,7 @@ pub(super) fn read(layers: [&Layer; 2]) -> Result<(Option<String>, Layer)> {
     }
 }
 
+/// Parses the `text` of `file`, and records the line of each value. Rejects unknown top-level keys.
 fn parse(file: &str, text: &str) -> Result<Layer> {
     let location = |offset: usize| {
         let newlines = text.bytes().take(offset).filter(|byte| *byte == b'\n');
@@ -52,8 +53,10 @@ fn parse(file: &str, text: &str) -> Result<Layer> {
         Error::setting("config", location(offset), "…", problem)
     })?;
 
-    let mut known = Vec::from_iter(accepted_keys().chain(["component", "sink"]));
-    known.retain(|key| !["config", "backlog_limit"].contains(key));
+    let known: Vec<_> = accepted_keys()
+        .chain(["component", "sink"])
+        .filter(|key| !["config", "backlog_limit"].contains(key))
+        .collect();
 
     let mut layer = Layer::default();
     for (key, value) in table.get_ref() {
@@ -85,6 +88,7 @@ fn convert(
     };
     layer.origins.insert(path.to_owned(), origin);
 
+    // Scalars become text, like the values of flags and variables.
     Ok(match value.get_ref() {
         DeValue::String(text) => expand(text, |name| std::env::var(name).ok())
             .map_err(|problem| layer.error(path, "…", problem))?

@@ -98,8 +98,11 @@ pub(super) fn entity_fields<'de, D: Deserializer<'de>, T: From<EntityFields>>(
 }
 
 fn is_json<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {
-    let convert = |text: &str| ["text", "json"].contains(&text).then(|| text == "json");
-    parse(input, "text or json", convert)
+    parse(input, "text or json", |format| match format {
+        "text" => Some(false),
+        "json" => Some(true),
+        _ => None,
+    })
 }
 
 /// Requires a level in every directive, because `tracing` treats a misspelled level as a target.

@@ -132,8 +132,7 @@ struct RateLimitTable {
 }
 
 impl RateLimitTable {
-    /// Returns the limit, and its description for the `config` command.
-    fn build(&self, section: &Section<'_>) -> Result<(RateLimit, Value)> {
+    fn build(&self, section: &Section<'_>) -> Result<RateLimit> {
         if self.requests.is_none() && self.bytes.is_none() {
             let problem = "expected `requests`, `bytes` or both; omit the key for no limit";
             return Err(section.error("rate_limit", problem));
@@ -145,12 +144,14 @@ impl RateLimitTable {
             return Err(section.error("rate_limit.per", problem));
         }
 
-        let limit = RateLimit::per(per)
+        Ok(RateLimit::per(per)
             .requests(self.requests.map_or(u64::MAX, u64::from))
-            .bytes(self.bytes.unwrap_or(u64::MAX));
-        let per = format_duration(per);
-        let summary = json!({ "requests": self.requests, "bytes": self.bytes, "per": per });
-        Ok((limit, summary))
+            .bytes(self.bytes.unwrap_or(u64::MAX)))
+    }
+
+    fn summary(&self) -> Value {
+        let per = format_duration(self.per.unwrap_or(DEFAULT_RATE_WINDOW));
+        json!({ "requests": self.requests, "bytes": self.bytes, "per": per })
     }
 }
 
@@ -190,7 +191,10 @@ pub(super) fn build_all(
 /// Builds the default sink from a table that has only its name and kind.
 pub(super) fn build_default(root: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
     let keys = [("name", DEFAULT_SINK), ("kind", DEFAULT_KIND)];
-    let table = Map::from_iter(keys.map(|(key, value)| (key.to_owned(), RawValue::from(value))));
+    let table: Map<_, _> = keys
+        .into_iter()
+        .map(|(key, value)| (key.to_owned(), RawValue::from(value)))
+        .collect();
     build(table.into(), root, settings)
 }
 
@@ -213,11 +217,13 @@ pub(crate) fn validate_patterns(
 /// Validates the credential and certificate files, which [`build_all`] does not load.
 pub(crate) fn validate_files(sinks: &[SinkConfig], layer: &Layer) -> Result<()> {
     sinks.iter().try_for_each(|sink| {
-        let result = sink.target.validate();
-        result.map_err(|error| layer.locate(&sink.table, error))
+        sink.target
+            .validate()
+            .map_err(|error| layer.locate(&sink.table, error))
     })
 }
 
+/// Finds the kind of a `[[sink]]` table, rejects the keys that it does not have, and builds it.
 fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
     let layer = section.layer;
     let path = &section.path;
@@ -238,8 +244,9 @@ fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<
     if kind.is_some() || common.kind.is_empty() {
         let mut keys: Vec<_> = keys.keys().collect();
         keys.sort();
-        keys.into_iter()
-            .try_for_each(|key| check_key(key, kind, section))?;
+        for key in keys {
+            check_key(key, kind, section)?;
+        }
     }
 
     section.require("name", &common.name)?;
@@ -267,8 +274,11 @@ fn check_key(key: &str, kind: Option<&Kind>, section: &Section<'_>) -> Result<()
         return Ok(());
     }
 
-    let owners = KINDS.iter().filter(|kind| (kind.keys)().contains(&key));
-    let owners = Vec::from_iter(owners.map(|kind| format!("{:?}", kind.name)));
+    let owners: Vec<_> = KINDS
+        .iter()
+        .filter(|kind| (kind.keys)().contains(&key))
+        .map(|kind| format!("{:?}", kind.name))
+        .collect();
     if owners.is_empty() {
         return Err(section.error(key, unknown_name(key, &known)));
     }
@@ -276,6 +286,7 @@ fn check_key(key: &str, kind: Option<&Kind>, section: &Section<'_>) -> Result<()
 }
 
 impl SinkTable {
+    /// Validates the common keys, and has `kind` load its own from the whole `table`.
     fn build(
         &self,
         kind: &'static Kind,
@@ -308,34 +319,12 @@ impl SinkTable {
             return Err(section.error("order", ORDER_REQUIRED));
         }
 
-        let order = self.order.unwrap_or(Order::None);
-        let (mut options, start, retry) = self.options(kind, order, section)?;
-        let rate_limit = self.rate_limit.as_ref().map(|table| table.build(section));
-        let (rate_limit, rate_summary) = rate_limit.transpose()?.unzip();
-        options.rate_limit = rate_limit;
-        if self.max_in_flight_per_key.is_some() && order != Order::Key {
-            return Err(section.error("max_in_flight_per_key", "requires order = \"key\""));
-        }
-        options.max_in_flight_per_key = self.max_in_flight_per_key.map(|rows| rows as usize);
-        options.after_outage = self.after_outage.unwrap_or_default();
+        let start = self.start(section)?;
+        let retry = self.retry(kind, section)?;
+        let mut options = self.options(start, retry, section)?;
         options.mandatory = target.mandatory();
-        let filter = self.filter.as_deref().map(compile_filter).transpose();
-        options.filter = filter.map_err(|problem| section.error("filter", problem))?;
-        let mut summary = json!({
-            "name": self.name, "kind": self.kind, "events": selector.as_patterns(),
-            "filter": self.filter, "order": order, "start": start, "retry": retry,
-            "max_attempts": options.retry.attempt_limit(), "rate_limit": rate_summary,
-            "after_outage": options.after_outage, "encoding": target.format().encoding,
-            "origin": section.location("name"),
-        });
-        if let Some(rows) = self.max_in_flight_per_key {
-            summary["max_in_flight_per_key"] = rows.into();
-        }
-        for (key, value) in target.summary().as_object().into_iter().flatten() {
-            summary[key] = value.clone();
-        }
 
-        Ok(SinkConfig {
+        let mut sink = SinkConfig {
             name: self.name.clone(),
             kind,
             selector,
@@ -343,61 +332,132 @@ impl SinkTable {
             target: target.into(),
             table: section.path.clone(),
             order_origin: section.location("order"),
-            summary,
-        })
+            summary: Value::Null,
+        };
+        sink.summary = self.summarize(&sink, start, retry, section);
+        Ok(sink)
     }
 
-    /// Applies `start`, `retry` and `max_attempts` to the defaults for `kind` and `order`.
-    fn options(
-        &self,
-        kind: &Kind,
-        order: Order,
-        section: &Section<'_>,
-    ) -> Result<(SinkOptions, Start, Retry)> {
-        let (mut options, default_start) = match order {
-            Order::None => (SinkOptions::new(), Start::Backlog),
-            Order::Key => (SinkOptions::key_order(), Start::Backlog),
-            Order::Commit => (SinkOptions::commit_order(), Start::Beginning),
-            Order::Audit => (SinkOptions::audit(), Start::Beginning),
-        };
-        let defaults = options.clone().or(SinkOptions::for_kind(kind.name));
-        let default_retry = if defaults.retry == RetryPolicy::forever() {
-            Retry::Forever
-        } else {
-            Retry::Backoff
-        };
+    fn order(&self) -> Order {
+        self.order.unwrap_or(Order::None)
+    }
 
-        let start = self.start.unwrap_or(default_start);
-        options.starts_now = start == Start::Now;
-        if options.starts_now && !order.has_cursor() {
+    fn default_options(&self) -> SinkOptions {
+        match self.order() {
+            Order::None => SinkOptions::new(),
+            Order::Key => SinkOptions::key_order(),
+            Order::Commit => SinkOptions::commit_order(),
+            Order::Audit => SinkOptions::audit(),
+        }
+    }
+
+    /// Returns the effective `start`. Only `now` may differ from the default for the order.
+    fn start(&self, section: &Section<'_>) -> Result<Start> {
+        let has_cursor = self.order().has_cursor();
+        let default = if has_cursor {
+            Start::Beginning
+        } else {
+            Start::Backlog
+        };
+        let start = self.start.unwrap_or(default);
+
+        if start == Start::Now && !has_cursor {
             return Err(section.error("start", START_NEEDS_CURSOR));
         }
-        if start != default_start && start != Start::Now {
-            let default = json!(default_start);
-            let order = json!(order);
-            let problem = format!("expected {default}, the default with order = {order}");
+        if start != Start::Now && start != default {
+            let problem = format!(
+                "expected {}, the default with order = {}",
+                json!(default),
+                json!(self.order())
+            );
             return Err(section.error("start", problem));
         }
+        Ok(start)
+    }
 
-        let retry = self.retry.unwrap_or(default_retry);
-        if order == Order::Audit && retry != Retry::Forever {
+    /// Returns the effective `retry`, whose default depends on `kind` and the order.
+    fn retry(&self, kind: &Kind, section: &Section<'_>) -> Result<Retry> {
+        let defaults = self.default_options().or(SinkOptions::for_kind(kind.name));
+        let retry = self
+            .retry
+            .unwrap_or(if defaults.retry == RetryPolicy::forever() {
+                Retry::Forever
+            } else {
+                Retry::Backoff
+            });
+
+        if self.order() == Order::Audit && retry != Retry::Forever {
             let problem = "expected \"forever\": an audit sink never dead-letters a message";
             return Err(section.error("retry", problem));
         }
+        if self.max_attempts.is_some() && retry == Retry::Forever {
+            let problem = "this sink retries forever; remove the key, or change `retry`";
+            return Err(section.error("max_attempts", problem));
+        }
+        Ok(retry)
+    }
+
+    /// Applies the common keys to the default options for the order.
+    fn options(&self, start: Start, retry: Retry, section: &Section<'_>) -> Result<SinkOptions> {
+        let mut options = self.default_options();
+        options.starts_now = start == Start::Now;
+        options.after_outage = self.after_outage.unwrap_or_default();
+
         match retry {
             // Keep the default number of attempts, which depends on the order.
             Retry::Backoff => {}
             Retry::Webhook => options.retry = RetryPolicy::webhook(),
             Retry::Forever => options.retry = RetryPolicy::forever(),
         }
-
         if let Some(attempts) = self.max_attempts {
-            if retry == Retry::Forever {
-                let problem = "this sink retries forever; remove the key, or change `retry`";
-                return Err(section.error("max_attempts", problem));
-            }
             options.retry = options.retry.max_attempts(attempts);
         }
-        Ok((options, start, retry))
+
+        options.rate_limit = self
+            .rate_limit
+            .as_ref()
+            .map(|table| table.build(section))
+            .transpose()?;
+
+        if self.max_in_flight_per_key.is_some() && self.order() != Order::Key {
+            return Err(section.error("max_in_flight_per_key", "requires order = \"key\""));
+        }
+        options.max_in_flight_per_key = self.max_in_flight_per_key.map(|rows| rows as usize);
+
+        let filter = self.filter.as_deref().map(compile_filter).transpose();
+        options.filter = filter.map_err(|problem| section.error("filter", problem))?;
+        Ok(options)
+    }
+
+    /// Describes `sink` for the `config` command: the common keys, and then those of its kind.
+    fn summarize(
+        &self,
+        sink: &SinkConfig,
+        start: Start,
+        retry: Retry,
+        section: &Section<'_>,
+    ) -> Value {
+        let mut summary = json!({
+            "name": self.name,
+            "kind": self.kind,
+            "events": sink.selector.as_patterns(),
+            "filter": self.filter,
+            "order": self.order(),
+            "start": start,
+            "retry": retry,
+            "max_attempts": sink.options.retry.attempt_limit(),
+            "rate_limit": self.rate_limit.as_ref().map(RateLimitTable::summary),
+            "after_outage": sink.options.after_outage,
+            "encoding": sink.target.format().encoding,
+            "origin": section.location("name"),
+        });
+        if let Some(rows) = self.max_in_flight_per_key {
+            summary["max_in_flight_per_key"] = rows.into();
+        }
+
+        for (key, value) in sink.target.summary().as_object().into_iter().flatten() {
+            summary[key] = value.clone();
+        }
+        summary
     }
 }

@@ -41,10 +41,11 @@ impl<'a> Incident<'a> {
         warehouse: &'a watch::Sender<Warehouse>,
     ) -> Result<Self> {
         let is_retried = |event: &OrderEvent| event.fault == Some(Fault::LedgerLocked);
-        let failed = events.iter().filter(|it| it.fault.is_some()).count();
-        let retrying = events.iter().filter(|it| is_retried(it)).count();
-        let orders = events.chunk_by(|a, b| a.order == b.order);
-        let waiting = orders.flat_map(|it| it.iter().skip_while(|it| !is_retried(it)).skip(1));
+        let failed = events.iter().filter(|event| event.fault.is_some()).count();
+        let retrying = events.iter().filter(|event| is_retried(event)).count();
+        let waiting = events
+            .chunk_by(|a, b| a.order == b.order)
+            .flat_map(|order| order.iter().skip_while(|event| !is_retried(event)).skip(1));
 
         let incident = Self {
             outboxes: Outboxes::find(&config.connect().await?, config, &[]).await?,
@@ -58,11 +59,9 @@ impl<'a> Incident<'a> {
         wait_for_zero(async || {
             let mut stored = 0;
             for outbox in &incident.outboxes.handles {
-                let groups = outbox.store.failure_stats(u64::MAX).await?;
-                stored += groups
-                    .iter()
-                    .map(|it| it.deliveries as usize)
-                    .sum::<usize>();
+                for group in outbox.store.failure_stats(u64::MAX).await? {
+                    stored += group.deliveries as usize;
+                }
             }
             let missing = warehouse.borrow().missing();
             Ok(missing.saturating_sub(stored + incident.waiting))
@@ -113,7 +112,9 @@ Waiting for you. Press Ctrl-C to stop.\n"
         let mut is_resolved = false;
         loop {
             let (arrivals, missing) = {
-                let warehouse = updates.wait_for(|it| it.arrivals.len() > reported).await?;
+                let warehouse = updates
+                    .wait_for(|warehouse| warehouse.arrivals.len() > reported)
+                    .await?;
                 (warehouse.arrivals[reported..].to_vec(), warehouse.missing())
             };
             reported += arrivals.len();
@@ -122,7 +123,8 @@ Waiting for you. Press Ctrl-C to stop.\n"
                 print(&format!("  {arrival}"))?;
             }
 
-            if missing == 0 && !std::mem::replace(&mut is_resolved, true) {
+            if missing == 0 && !is_resolved {
+                is_resolved = true;
                 print(&format!(
                     "\n{}\nThe console stays open until Ctrl-C. Try to resend an order's first event.",
                     self.verdict()
@@ -173,14 +175,17 @@ async fn wait_for_zero(remaining: impl AsyncFn() -> Result<usize>) -> Result<()>
     let mut lowest = usize::MAX;
     let mut last_progress = Instant::now();
     loop {
-        match remaining().await? {
-            0 => return Ok(()),
-            count if count < lowest => (lowest, last_progress) = (count, Instant::now()),
-            count if last_progress.elapsed() > STALL_TIMEOUT => {
-                let remedy = "if you use an HTTP proxy, set NO_PROXY=127.0.0.1";
-                return Err(format!("{} did not arrive; {remedy}", plural(count, "event")).into());
-            }
-            _ => {}
+        let count = remaining().await?;
+        if count == 0 {
+            return Ok(());
+        }
+
+        if count < lowest {
+            lowest = count;
+            last_progress = Instant::now();
+        } else if last_progress.elapsed() > STALL_TIMEOUT {
+            let remedy = "if you use an HTTP proxy, set NO_PROXY=127.0.0.1";
+            return Err(format!("{} did not arrive; {remedy}", plural(count, "event")).into());
         }
         sleep(POLL_INTERVAL).await;
     }

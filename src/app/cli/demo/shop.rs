@@ -47,6 +47,8 @@ pub(super) fn events(count: usize) -> Vec<OrderEvent> {
     (FIRST_ORDER..).flat_map(order_events).take(count).collect()
 }
 
+/// Returns the events of one order. Some orders in every seven get a fault.
+///
 /// Only an order's last event is ever rejected. A dead letter does not block its key, so replaying
 /// an earlier one could not restore the order.
 fn order_events(order: u32) -> Vec<OrderEvent> {
@@ -97,8 +99,9 @@ impl Shop {
     pub(super) async fn create(path: &Path) -> Result<Self> {
         let database = SqliteConnectOptions::new().filename(path);
         let pool = SqlitePool::connect_with(database.create_if_missing(true)).await?;
-        let create = sqlx::query("CREATE TABLE orders (number integer PRIMARY KEY, status text)");
-        create.execute(&pool).await?;
+        sqlx::query("CREATE TABLE orders (number integer PRIMARY KEY, status text)")
+            .execute(&pool)
+            .await?;
 
         let component = Component::new("shop", "orders").ordered(true);
         let outbox = SqlOutbox::writer(&pool, component, Settings::default()).await?;
@@ -124,15 +127,15 @@ impl Shop {
     /// Updates an order and emits its event, in a transaction that is left open.
     async fn change(&self, event: &OrderEvent) -> Result<sqlx::Transaction<'static, Sqlite>> {
         let mut tx = self.pool.begin().await?;
-        let update = sqlx::query("INSERT OR REPLACE INTO orders VALUES (?, ?)");
-        update
+        sqlx::query("INSERT OR REPLACE INTO orders VALUES (?, ?)")
             .bind(event.order)
             .bind(event.name)
             .execute(&mut *tx)
             .await?;
 
         let mut payload = event.details.clone();
-        (payload["order"], payload["version"]) = (event.order.into(), event.step.into());
+        payload["order"] = event.order.into();
+        payload["version"] = event.step.into();
         let event = Event::named(event.name, payload).key(event.key());
         self.outbox.emit(&mut tx, event).await?;
         Ok(tx)

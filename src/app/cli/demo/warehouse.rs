@@ -33,7 +33,9 @@ pub(super) struct Warehouse {
 
 impl Warehouse {
     pub(super) fn new(committed: &[OrderEvent]) -> Self {
-        let by_id = committed.iter().map(|it| ((it.order, it.step), it.clone()));
+        let by_id = committed
+            .iter()
+            .map(|event| ((event.order, event.step), event.clone()));
         Self {
             committed: by_id.collect(),
             ..Self::default()
@@ -48,6 +50,7 @@ impl Warehouse {
         self.committed.len() - self.received.len()
     }
 
+    /// Records one request, and returns the response.
     fn receive(&mut self, payload: &Value) -> (StatusCode, String) {
         let number = |field: &str| u32::try_from(payload[field].as_u64()?).ok();
         let id = number("order").zip(number("version"));
@@ -56,13 +59,16 @@ impl Warehouse {
             return (StatusCode::BAD_REQUEST, String::new());
         };
 
-        if let Some(fault) = event.fault.filter(|_| !self.is_fixed) {
+        if !self.is_fixed
+            && let Some(fault) = event.fault
+        {
             self.failed_attempts += 1;
             return failure(fault);
         }
 
-        let order = event.order;
-        let step = event.step;
+        let OrderEvent {
+            order, step, name, ..
+        } = *event;
         let is_new = self.received.insert((order, step));
         if is_new && (1..step).any(|earlier| !self.received.contains(&(order, earlier))) {
             self.out_of_order += 1;
@@ -70,7 +76,6 @@ impl Warehouse {
 
         if self.is_fixed {
             let key = event.key();
-            let name = event.name;
             let again = if is_new { "" } else { " again" };
             self.arrivals
                 .push(format!("received {key} #{step} {name}{again}"));

@@ -116,53 +116,14 @@ impl Field {
 }
 
 impl FromTable {
+    /// Returns the trigger that the options describe, or `None` without `--from`.
     pub(super) fn trigger(&self) -> Result<Option<CopyTrigger>, Error> {
         let Some(source) = self.source.clone() else {
             return Ok(None);
         };
 
-        let column = |field: Field| match self.columns.iter().rfind(|it| it.0 == field) {
-            Some((_, column)) => column.clone(),
-            None => field.name(),
-        };
+        let headers = self.headers()?;
         let no_payload = || invalid_arg("--column", "payload=none", "an event needs a payload");
-        let fields = [
-            Field::Id,
-            Field::AggregateType,
-            Field::AggregateId,
-            Field::Type,
-        ];
-        let mut headers: Vec<_> = fields
-            .into_iter()
-            .filter_map(|field| {
-                Some(Header {
-                    name: field.name()?,
-                    column: column(field)?,
-                    is_in_record: field == Field::Id,
-                    is_key: field == Field::AggregateId,
-                })
-            })
-            .collect();
-        for (name, column) in &self.headers {
-            let is_replaced = |it: &mut Header| {
-                it.name == *name || is_content_type(&it.name) && is_content_type(name)
-            };
-            let replaced = headers.extract_if(.., is_replaced).last();
-            headers.push(Header {
-                name: name.clone(),
-                column: column.clone(),
-                is_in_record: true,
-                is_key: replaced.is_some_and(|it| it.is_key && it.column == *column),
-            });
-        }
-
-        if headers.len() > MAX_HEADERS {
-            let expected = format!(
-                "expected at most {MAX_HEADERS} headers; put more in a column for --headers-from"
-            );
-            return Err(invalid_arg("--header", "", expected));
-        }
-
         let format = match self.content_type.clone() {
             Some(content_type) => PayloadFormat::Binary { content_type },
             None if self.quote => PayloadFormat::Quoted {
@@ -170,11 +131,12 @@ impl FromTable {
             },
             None => PayloadFormat::Detect,
         };
+
         let trigger = CopyTrigger {
             source,
-            name: column(Field::Type),
-            key: column(Field::AggregateId),
-            payload: column(Field::Payload).ok_or_else(no_payload)?,
+            name: self.column(Field::Type),
+            key: self.column(Field::AggregateId),
+            payload: self.column(Field::Payload).ok_or_else(no_payload)?,
             format,
             is_empty_null: self.empty_as_null,
             headers,
@@ -186,11 +148,65 @@ impl FromTable {
         };
 
         let mapped = trigger.columns();
-        if let Some((column, _)) = self.types.iter().find(|it| !mapped.contains(&&it.0)) {
+        if let Some((column, _)) = self
+            .types
+            .iter()
+            .find(|(column, _)| !mapped.contains(&column))
+        {
             let expected = "expected a column that is copied, spelled as in the other options";
             return Err(invalid_arg("--column-type", column.as_str(), expected));
         }
         Ok(Some(trigger))
+    }
+
+    /// Returns the column that `field` is read from, or `None` if it is omitted.
+    fn column(&self, field: Field) -> Option<Identifier> {
+        match self.columns.iter().rfind(|(other, _)| *other == field) {
+            Some((_, column)) => column.clone(),
+            None => field.name(),
+        }
+    }
+
+    /// Returns the headers for Debezium's fields, and then those of `--header`. A later header
+    /// replaces an earlier one of the same name.
+    fn headers(&self) -> Result<Vec<Header>, Error> {
+        let mut headers: Vec<_> = [
+            Field::Id,
+            Field::AggregateType,
+            Field::AggregateId,
+            Field::Type,
+        ]
+        .into_iter()
+        .filter_map(|field| {
+            Some(Header {
+                name: field.name()?,
+                column: self.column(field)?,
+                is_in_record: field == Field::Id,
+                is_key: field == Field::AggregateId,
+            })
+        })
+        .collect();
+
+        for (name, column) in &self.headers {
+            let is_replaced = |header: &mut Header| {
+                header.name == *name || (is_content_type(&header.name) && is_content_type(name))
+            };
+            let replaced = headers.extract_if(.., is_replaced).last();
+            headers.push(Header {
+                name: name.clone(),
+                column: column.clone(),
+                is_in_record: true,
+                is_key: replaced.is_some_and(|header| header.is_key && header.column == *column),
+            });
+        }
+
+        if headers.len() > MAX_HEADERS {
+            let expected = format!(
+                "expected at most {MAX_HEADERS} headers; put more in a column for --headers-from"
+            );
+            return Err(invalid_arg("--header", "", expected));
+        }
+        Ok(headers)
     }
 
     /// Returns what to tell the user about the options, without knowing the table.
@@ -200,10 +216,15 @@ impl FromTable {
             return warnings;
         }
 
-        for (name, _) in self.headers.iter().filter(|it| !is_content_type(&it.0)) {
+        for (name, _) in self
+            .headers
+            .iter()
+            .filter(|(name, _)| !is_content_type(name))
+        {
             let name = name.as_str();
-            let mut sinks = config.sinks.iter();
-            let configured = sinks
+            let configured = config
+                .sinks
+                .iter()
                 .find(|sink| !sink.target.forwards_header(name))
                 .map(|sink| format!("sink {}", sink.name));
             let sinks = dropping_sinks(name)
@@ -216,7 +237,10 @@ impl FromTable {
                 )
             }));
         }
-        warnings.extend(is_printed.then(|| UNCHECKED_TYPES.into()));
+
+        if is_printed {
+            warnings.push(UNCHECKED_TYPES.into());
+        }
         warnings
     }
 }
@@ -245,10 +269,12 @@ fn parse_column(text: &str) -> Result<(Field, Option<Identifier>), &'static str>
                     payload; for other columns, use --header";
     let (field, column) = text.split_once('=').ok_or(expected)?;
     let field = Field::from_str(field, true).map_err(|_| expected)?;
-    Ok((
-        field,
-        (column != "none").then(|| column.parse()).transpose()?,
-    ))
+    let column = if column == "none" {
+        None
+    } else {
+        Some(column.parse()?)
+    };
+    Ok((field, column))
 }
 
 fn parse_header(text: &str) -> Result<(Identifier, Identifier), &'static str> {

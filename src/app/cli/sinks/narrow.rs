@@ -44,6 +44,7 @@ pub(in crate::app::cli) struct NarrowArgs {
     yes: bool,
 }
 
+/// Prints what the sink keeps for no running instance, and drops it if `--yes` is given.
 pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
     let name = &args.name;
     let config = options.load_config()?;
@@ -59,7 +60,7 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
     let is_done = args.yes && !args.dry_run;
     if is_done {
         // A row that lists the former routes records that they were cancelled.
-        for store in removals.iter().filter_map(|it| it.store.as_ref()) {
+        for store in removals.iter().filter_map(|removal| removal.store.as_ref()) {
             route_backlog(store, &[], &Registry::new(database)).await?;
         }
         removal::apply(database, name, &mut removals, &selectors).await?;
@@ -77,10 +78,12 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
         output.print(removal, removal.describe(&change, "kept"))?;
     }
     if removals.is_empty() {
-        let text = match (has_changes, is_done) {
-            (false, _) => "nothing to narrow, its instances select all that is registered",
-            (true, false) => "its earlier `events` would be unregistered, no outbox is affected",
-            (true, true) => "its earlier `events` are unregistered, no outbox is affected",
+        let text = if !has_changes {
+            "nothing to narrow, its instances select all that is registered"
+        } else if is_done {
+            "its earlier `events` are unregistered, no outbox is affected"
+        } else {
+            "its earlier `events` would be unregistered, no outbox is affected"
         };
         output.print(
             &json!({ "sink": name, "done": is_done }),
@@ -165,7 +168,7 @@ fn live_selector<'a>(
         .flat_map(Group::live);
     let is_unknown = |member: &Member| {
         !snapshot.has_report(name, instance_of(&member.id))
-            || selectors.is_empty() && member.routes.is_empty()
+            || (selectors.is_empty() && member.routes.is_empty())
     };
     if let Some(member) = members.find(|member| is_unknown(member)) {
         let problem = format!(

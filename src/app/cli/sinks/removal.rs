@@ -5,10 +5,9 @@ use std::collections::HashSet;
 use futures::TryStreamExt;
 use serde::Serialize;
 
-use super::format_count;
 use crate::{
     admin::sinks::{sink_backlog, store_with_rows},
-    app::outboxes::Outboxes,
+    app::{cli::output::format_count, outboxes::Outboxes},
     error::Result,
     health::sink::{MAX_COUNT, is_truncated},
     model::route::RouteId,
@@ -131,8 +130,9 @@ pub(super) async fn apply(
     // discovered route would vanish with its selector, so its tombstone comes first. A declaration
     // comes last, because the selectors would take its place.
     let registry = Registry::new(database);
-    let (declared, discovered): (Vec<_>, Vec<_>) =
-        removals.iter().partition(|it| it.record.is_declared());
+    let (declared, discovered): (Vec<_>, Vec<_>) = removals
+        .iter()
+        .partition(|removal| removal.record.is_declared());
     for removal in discovered {
         registry.remove(&removal.record, &removal.routes).await?;
     }
@@ -163,13 +163,16 @@ async fn count_dropped(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]) 
             && let Some(mut batch) = batches.next_batch().await?
         {
             for fetched in batch.rows() {
+                // An unreadable row counts, since its routes are unknown.
                 let is_dropped = fetched.as_ref().map_or(true, |(row, remaining)| {
                     let name = row.event.name().map(|name| &**name);
                     removed
                         .iter()
-                        .any(|it| remaining.contains(it) && is_lost(name, it, kept))
+                        .any(|route| remaining.contains(route) && is_lost(name, route, kept))
                 });
-                dropped.extend(fetched_ref(&fetched).filter(|_| is_dropped));
+                if is_dropped {
+                    dropped.extend(fetched_ref(&fetched));
+                }
             }
         }
     }
@@ -189,7 +192,9 @@ async fn count_scheduled(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]
             && let Some(matched) = rows.try_next().await?
         {
             let name = matched.row.name.as_deref();
-            count += u64::from(removed.iter().any(|route| is_lost(name, route, kept)));
+            if removed.iter().any(|route| is_lost(name, route, kept)) {
+                count += 1;
+            }
         }
     }
     Ok(count)
@@ -197,6 +202,6 @@ async fn count_scheduled(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]
 
 /// Returns `true` if the `removed` route carries an event, and no `kept` one sends that message.
 fn is_lost(name: Option<&str>, removed: &RouteId, kept: &[RouteId]) -> bool {
-    let takes_over = |route: &RouteId| route == removed || name.is_some() && carries(route, name);
+    let takes_over = |route: &RouteId| route == removed || (name.is_some() && carries(route, name));
     carries(removed, name) && !kept.iter().any(takes_over)
 }

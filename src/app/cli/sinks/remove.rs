@@ -45,6 +45,7 @@ pub(in crate::app::cli) struct RemoveArgs {
     yes: bool,
 }
 
+/// Removes the sink unless this is a dry run, and prints what it loses in each outbox.
 pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
     // A discovering sink is registered even if the database has no outbox.
     let config = options.load_config()?;
@@ -98,7 +99,10 @@ impl RemoveArgs {
         let remaining = snapshot.without(&RegistrationId::new(None, name), &selectors);
 
         let mut removals = Vec::new();
-        for record in snapshot.sinks_named(name).filter(|it| !it.is_removed()) {
+        for record in snapshot
+            .sinks_named(name)
+            .filter(|record| !record.is_removed())
+        {
             if only.as_ref().is_some_and(|only| *only != record.outbox) {
                 continue;
             }
@@ -114,7 +118,9 @@ impl RemoveArgs {
             removals.push(Removal::plan(outboxes, record, routes, &kept).await?);
         }
 
-        if let Some(outbox) = self.outbox.as_ref().filter(|_| removals.is_empty()) {
+        if let Some(outbox) = &self.outbox
+            && removals.is_empty()
+        {
             let expected = format!("sink {name} is not registered for it; see `toa-outbox status`");
             return Err(invalid_arg("--outbox", outbox, expected));
         }
@@ -154,7 +160,7 @@ impl RemoveArgs {
     fn check_confirmed(&self, removals: &[Removal]) -> CliResult {
         let rows: u64 = removals
             .iter()
-            .map(|it| it.outstanding + it.scheduled)
+            .map(|removal| removal.outstanding + removal.scheduled)
             .sum();
         if rows > 0 && !self.yes {
             let rows = plural(rows, "row");
@@ -176,7 +182,7 @@ impl RemoveArgs {
         removal::apply(&outboxes.database, name, removals, selectors).await?;
 
         if self.discard_dead {
-            for store in removals.iter().filter_map(|it| it.store.as_ref()) {
+            for store in removals.iter().filter_map(|removal| removal.store.as_ref()) {
                 prune_dead(store, name, Date(i64::MAX), SkipCause::Discarded).await?;
             }
         }
