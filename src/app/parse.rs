@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn parses_absolute_and_relative_times() {
-        let timestamp = |text| timestamp(text).map(|it| DateTime::from_millis(it.0));
+        let timestamp = |text| timestamp(text).map(|date| DateTime::from_millis(date.0));
         let time = "2026-01-31T09:00:00Z";
         assert_eq!(
             timestamp(time).unwrap().try_to_rfc3339_string().unwrap(),

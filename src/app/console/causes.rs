@@ -1,10 +1,11 @@
 //! The overview's list of causes: one line for each thing to fix.
 //!
 //! One fault leads to several issues. An HTTP 500 makes deliveries retry, blocks their keys and
-//! lets the sink lag. Each group of failed deliveries is therefore a cause, with those issues as its
-//! details. Any other issue is a cause of its own, together with those that differ only in values.
+//! lets the sink lag. Each group of failed deliveries is therefore a cause, with those issues as
+//! its details. Any other issue is a cause of its own, together with those that differ only in
+//! values.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::cmp::Reverse;
 
 use maud::{Markup, html};
 
@@ -22,7 +23,7 @@ use crate::{
         failures::{FailureSummary, LikelyCause},
         status::Status,
     },
-    health::{Report, sink::SinkStatus},
+    health::Report,
     model::{
         failure::Fault,
         issue::{Issue, IssueKind, Severity, SinkState},
@@ -39,6 +40,7 @@ struct RootCause<'a> {
 
 /// Returns the causes, worst first.
 fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
+    let health = &status.health;
     let mut causes: Vec<_> = status
         .failures
         .iter()
@@ -47,77 +49,121 @@ fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
             issues: Vec::new(),
         })
         .collect();
-    let health = &status.health;
-    let is_symptom = |issue: &Issue| match issue.kind {
+
+    // Symptoms come last, because one can only join a cause that is already known.
+    let mut issues: Vec<_> = health
+        .issues
+        .iter()
+        .filter(|issue| issue.severity > Severity::Note)
+        .collect();
+    issues.sort_by_key(|issue| is_symptom(issue, health));
+    for issue in issues {
+        assign(issue, &mut causes, health);
+    }
+
+    // No other remedy has an effect without a relay.
+    causes.sort_by_key(|cause| {
+        let has_no_relay = cause
+            .issues
+            .iter()
+            .any(|issue| issue.kind == IssueKind::NoRelay);
+        Reverse((has_no_relay, cause.urgency()))
+    });
+    causes
+}
+
+/// Adds `issue` to each cause that it belongs to, or else as a cause of its own.
+fn assign<'a>(issue: &'a Issue, causes: &mut Vec<RootCause<'a>>, health: &Report) {
+    let mut related: Vec<_> = causes
+        .iter_mut()
+        .filter(|cause| match cause.failure {
+            Some(failure) => explains(failure, issue),
+            None => leads_to(cause.issues[0], issue, health) || is_alike(cause.issues[0], issue),
+        })
+        .collect();
+    if related.is_empty() {
+        causes.push(RootCause {
+            failure: None,
+            issues: vec![issue],
+        });
+        return;
+    }
+
+    // An issue that quotes the error of some failures belongs only to those.
+    let is_quoted =
+        |cause: &&mut RootCause<'_>| cause.failure.is_some_and(|failure| quotes(issue, failure));
+    if related.iter().any(is_quoted) {
+        related.retain(is_quoted);
+    }
+
+    for cause in related {
+        cause.issues.push(issue);
+    }
+}
+
+/// Returns `true` if `issue` can be the consequence of another issue.
+fn is_symptom(issue: &Issue, health: &Report) -> bool {
+    match issue.kind {
         IssueKind::Lagging => true,
         IssueKind::Unserved | IssueKind::Unregistered | IssueKind::Unresponsive => {
             health.is_stopped()
         }
         _ => issue.fault == Some(Fault::Row),
-    };
-    let leads_to = |cause: &Issue, symptom: &Issue| match (&symptom.sink, cause.kind) {
-        (_, IssueKind::NoRelay) => health.is_stopped(),
-        (_, IssueKind::UnreadableRows) if symptom.fault == Some(Fault::Row) => true,
-        (Some(sink), _) if symptom.kind == IssueKind::Lagging => {
-            cause.may_delay_rows() && cause.affects(sink, symptom.outbox.as_deref())
-        }
-        _ => false,
-    };
-    let mut issues: Vec<_> = health.issues.iter().collect();
-    issues.retain(|it| it.severity > Severity::Note);
-    // A symptom can only join a cause that is already known.
-    issues.sort_by_key(|it| is_symptom(it));
-    for issue in issues {
-        let mut related = Vec::from_iter(causes.iter_mut().filter(|it| match it.failure {
-            Some(failure) => explains(failure, issue),
-            None if is_symptom(issue) && leads_to(it.issues[0], issue) => true,
-            None => is_alike(it.issues[0], issue),
-        }));
-        let is_quoted = |it: &RootCause<'_>| it.failure.is_some_and(|it| quotes(issue, it));
-        if related.iter().any(|it| is_quoted(it)) {
-            related.retain(|it| is_quoted(it));
-        }
-        let is_new = related.is_empty();
-        related.into_iter().for_each(|it| it.issues.push(issue));
-        if is_new {
-            let failure = None;
-            let issues = vec![issue];
-            causes.push(RootCause { failure, issues });
+    }
+}
+
+/// Returns `true` if `issue` is a symptom of `cause`.
+fn leads_to(cause: &Issue, issue: &Issue, health: &Report) -> bool {
+    if !is_symptom(issue, health) {
+        return false;
+    }
+
+    match cause.kind {
+        IssueKind::NoRelay => health.is_stopped(),
+        IssueKind::UnreadableRows if issue.fault == Some(Fault::Row) => true,
+        _ => {
+            issue.kind == IssueKind::Lagging
+                && cause.may_delay_rows()
+                && issue
+                    .sink
+                    .as_ref()
+                    .is_some_and(|sink| cause.affects(sink, issue.outbox.as_deref()))
         }
     }
-    // No other remedy has an effect without a relay.
-    let has_no_relay =
-        |it: &RootCause<'_>| it.issues.iter().any(|it| it.kind == IssueKind::NoRelay);
-    causes.sort_by_key(|it| Reverse((has_no_relay(it), it.urgency())));
-    causes
 }
 
 /// Returns `true` if `issue` reports the deliveries of `failure`, or follows from them.
 fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
     use IssueKind::*;
-    let stats = &failure.reason;
-    let is_paused = failure.likely_cause == LikelyCause::Paused;
+
     if issue.kind == UnreadableRows || issue.fault == Some(Fault::Row) {
         return failure.likely_cause == LikelyCause::Row;
     }
-    issue.sink.as_ref() == Some(&stats.sink)
-        && match issue.kind {
-            DeadLetters => stats.is_dead,
-            _ if stats.is_dead => false,
-            Paused => is_paused,
-            SinkFailing | PollFailing | RecordingFailing => failure.is_blocked && !is_paused,
-            PartitionFailing => quotes(issue, failure),
-            Retrying | KeyBlocked => !is_paused,
-            Lagging => true,
-            _ => false,
-        }
+    if issue.sink.as_ref() != Some(&failure.reason.sink) {
+        return false;
+    }
+    if failure.reason.is_dead {
+        return issue.kind == DeadLetters;
+    }
+
+    let is_paused = failure.likely_cause == LikelyCause::Paused;
+    match issue.kind {
+        Paused => is_paused,
+        SinkFailing | PollFailing | RecordingFailing => failure.is_blocked && !is_paused,
+        PartitionFailing => quotes(issue, failure),
+        Retrying | KeyBlocked => !is_paused,
+        Lagging => true,
+        _ => false,
+    }
 }
 
+/// Returns `true` if the text of `issue` contains the error of `failure`.
 fn quotes(issue: &Issue, failure: &FailureSummary) -> bool {
     let stats = &failure.reason;
     issue.cause.contains(&stats.error) || cause::of(&issue.cause).contains(&stats.cause)
 }
 
+/// Returns `true` if two issues differ only in values, such as counts and ids.
 fn is_alike(a: &Issue, b: &Issue) -> bool {
     (a.kind, &a.sink, &a.partition) == (b.kind, &b.sink, &b.partition)
         && (a.sink.is_some() || a.subject == b.subject)
@@ -127,52 +173,76 @@ fn is_alike(a: &Issue, b: &Issue) -> bool {
 impl RootCause<'_> {
     /// Ranks by the worst issue. Among equals, failures stay first, and the largest of them first.
     fn urgency(&self) -> (Severity, SinkState) {
-        let worst = self.issues.iter().map(|it| it.urgency()).max();
+        let worst = self.issues.iter().map(|issue| issue.urgency()).max();
         worst.unwrap_or((Severity::Warning, SinkState::Degraded))
     }
 
-    /// A retrying delivery does not record when it first failed, so its sink's backlog stands in.
+    /// Returns when the cause started. A retrying delivery does not record when it first failed, so
+    /// its sink's backlog stands in.
     fn since(&self, health: &Report) -> Option<Date> {
-        let recorded = self.failure.and_then(|it| it.reason.since);
-        let reported = self.issues.iter().filter_map(|it| it.since).min();
-        let is_waiting = |sink: &&SinkStatus| {
-            self.issues.first().is_some_and(|it| {
-                matches!(it.kind, IssueKind::Lagging | IssueKind::Retrying)
-                    && it.affects(&sink.sink, Some(&sink.outbox))
-            })
-        };
-        let sinks = health.sinks.iter().map(|it| &it.status).filter(is_waiting);
-        let oldest = sinks.filter_map(|it| Some(it.oldest.as_ref()?.since));
-        recorded.into_iter().chain(reported).min().or(oldest.min())
+        let recorded = self.failure.and_then(|failure| failure.reason.since);
+        let earliest = self
+            .issues
+            .iter()
+            .filter_map(|issue| issue.since)
+            .chain(recorded)
+            .min();
+        if earliest.is_some() {
+            return earliest;
+        }
+
+        let issue = self
+            .issues
+            .first()
+            .filter(|issue| matches!(issue.kind, IssueKind::Lagging | IssueKind::Retrying))?;
+        health
+            .sinks
+            .iter()
+            .map(|sink| &sink.status)
+            .filter(|sink| issue.affects(&sink.sink, Some(&sink.outbox)))
+            .filter_map(|sink| Some(sink.oldest.as_ref()?.since))
+            .min()
     }
 
+    fn badge(&self) -> Markup {
+        if let Some(failure) = self.failure {
+            return badge(failures::tone(failure), &describe_count(failure));
+        }
+
+        match self.urgency() {
+            (_, SinkState::Down) => badge("bad", "down"),
+            (Severity::Error, _) => badge("bad", "error"),
+            _ => badge("warn", "warning"),
+        }
+    }
+
+    /// Renders one line, which unfolds to the details, and the button for the remedy.
     fn render(&self, health: &Report, session: &Session) -> Markup {
-        let (subject, text, action) = match self.failure {
+        let (subject, error, action) = match self.failure {
             Some(failure) => (
                 failures::describe_route(failure),
-                cause::brief(&failure.reason.error),
+                &failure.reason.error,
                 failures::remedy(failure, health, session),
             ),
             None => {
                 let issue = self.issues[0];
-                let action = remedy(issue, &self.issues, session);
-                (issue.subject.clone(), cause::brief(&issue.cause), action)
+                (
+                    issue.subject.clone(),
+                    &issue.cause,
+                    remedy(issue, &self.issues, session),
+                )
             }
         };
-        let label = match (self.failure, self.urgency()) {
-            (Some(failure), _) => badge(failures::tone(failure), &describe_count(failure)),
-            (None, (_, SinkState::Down)) => badge("bad", "down"),
-            (None, (Severity::Error, _)) => badge("bad", "error"),
-            (None, _) => badge("warn", "warning"),
-        };
+        let text = cause::brief(error);
+
         html! {
             li {
                 details data-key={ (subject) " " (cause::of(&text)) } {
                     summary {
-                        (label)
+                        (self.badge())
                         strong.subject { (subject) }
                         span.reason { (text.replace('`', "")) }
-                        @if let Some(at) = self.failure.and_then(|it| it.reason.next_attempt) {
+                        @if let Some(at) = self.failure.and_then(|failure| failure.reason.next_attempt) {
                             small.next { (failures::next_attempt(at)) }
                         }
                         @if let Some(since) = self.since(health) { small.since { "started " (relative_time(since)) } }
@@ -193,8 +263,12 @@ impl RootCause<'_> {
 pub(super) fn render_causes(status: &Status, session: &Session) -> Markup {
     let causes = find_causes(status);
     let health = &status.health;
-    let mut notes = Vec::from_iter(&health.issues);
-    notes.retain(|it| it.severity == Severity::Note);
+    let notes: Vec<_> = health
+        .issues
+        .iter()
+        .filter(|issue| issue.severity == Severity::Note)
+        .collect();
+
     html! {
         @if !causes.is_empty() {
             h2 { (plural(causes.len(), "cause")) }
@@ -218,16 +292,17 @@ fn render_failure(failure: &FailureSummary) -> Markup {
 
 /// Renders the button for the safest remedy of `issue` and those `alike`, if the console has one.
 fn remedy(issue: &Issue, alike: &[&Issue], session: &Session) -> Markup {
-    let outboxes: BTreeSet<_> = alike.iter().map(|it| &it.outbox).collect();
-    let outbox = issue.outbox.as_deref().filter(|_| outboxes.len() == 1);
+    use IssueKind::*;
+
+    let has_one_outbox = alike.iter().all(|other| other.outbox == issue.outbox);
     let scope = [
-        ("outbox", outbox),
+        ("outbox", issue.outbox.as_deref().filter(|_| has_one_outbox)),
         ("sink", issue.sink.as_deref()),
         ("partition", issue.partition.as_deref()),
-    ];
-    let scope = scope
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, value?)));
+    ]
+    .into_iter()
+    .filter_map(|(name, value)| Some((name, value?)));
+
     let rows = |state| {
         button(
             &url("/rows", scope.clone().chain([("state", state)])),
@@ -247,17 +322,17 @@ fn remedy(issue: &Issue, alike: &[&Issue], session: &Session) -> Markup {
             button(&url("/rows", filter), "View rows")
         }
     };
-    match (issue.kind, &issue.sink) {
-        (IssueKind::Unroutable, _) => skipped("unroutable"),
-        (IssueKind::Abandoned, _) => skipped("abandoned"),
-        (IssueKind::Unconfirmed, _) => skipped("unconfirmed"),
-        (IssueKind::UnreadableRows, _) => rows("unreadable"),
-        (IssueKind::DeadLetters, _) => rows("dead"),
-        (
-            IssueKind::Lagging | IssueKind::NoRelay | IssueKind::NoSink | IssueKind::UnknownRoute,
-            _,
-        ) => rows("outstanding"),
-        (_, Some(sink)) => button(&sinks::sink_url(sink), "View sink"),
-        (_, None) => html! {},
+
+    match issue.kind {
+        Unroutable => skipped("unroutable"),
+        Abandoned => skipped("abandoned"),
+        Unconfirmed => skipped("unconfirmed"),
+        UnreadableRows => rows("unreadable"),
+        DeadLetters => rows("dead"),
+        Lagging | NoRelay | NoSink | UnknownRoute => rows("outstanding"),
+        _ => match &issue.sink {
+            Some(sink) => button(&sinks::sink_url(sink), "View sink"),
+            None => html! {},
+        },
     }
 }

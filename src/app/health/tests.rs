@@ -84,7 +84,10 @@ impl TestServer {
 
     async fn healthy() -> Self {
         let server = Self::start().await;
-        server.brokers.iter().for_each(|it| it.set(true, None));
+        server
+            .brokers
+            .iter()
+            .for_each(|broker| broker.set(true, None));
         server.health.set_database(Ok(()));
         server.health.set_active();
         server.health.set_lanes(Some(128), true);
@@ -131,7 +134,10 @@ async fn live_but_not_ready_at_startup() {
 #[tokio::test]
 async fn not_ready_until_sinks_are_active_and_leased() {
     let server = TestServer::start().await;
-    server.brokers.iter().for_each(|it| it.set(true, None));
+    server
+        .brokers
+        .iter()
+        .for_each(|broker| broker.set(true, None));
     server.health.set_database(Ok(()));
 
     let (status, response) = server.get("/readyz").await;
