@@ -18,7 +18,7 @@ use crate::{
         config::Config,
         outboxes::{Outboxes, locate_all},
     },
-    error::Error,
+    error::{Error, Result},
     model::retention::Retention,
     registry::{Author, Registry, RegistrySnapshot, renamed::RenamedOutbox},
     routing::{
@@ -185,7 +185,7 @@ impl Init {
     }
 
     /// Returns the kind of database, which --dialect can give in place of a store.
-    fn store_kind(&self, config: &mut Config) -> Result<&'static str, Error> {
+    fn store_kind(&self, config: &mut Config) -> Result<&'static str> {
         let configured = config.store_url().map(connect::url_kind);
         match (self.dialect, configured) {
             (Some(dialect), Ok(kind)) if dialect != kind => {
@@ -231,7 +231,7 @@ impl Init {
         kind: &str,
         config: &Config,
         trigger: Option<&CopyTrigger>,
-    ) -> Result<Vec<String>, Error> {
+    ) -> Result<Vec<String>> {
         let schema = config.process.schema.as_deref();
         if let Some(trigger) = trigger
             && self.from.remove
@@ -277,7 +277,7 @@ impl Init {
     }
 
     /// Fails if an option that applies to one outbox is given for several.
-    fn check_single(&self, outboxes: usize) -> Result<(), Error> {
+    fn check_single(&self, outboxes: usize) -> Result<()> {
         if outboxes <= 1 {
             return Ok(());
         }
@@ -328,7 +328,7 @@ impl Initializer<'_> {
             }
             self.snapshot.check_format(&table)?;
 
-            // Without `--name`, the name is derived or declared, and must not displace another.
+            // Only `--name` may change the name that an outbox has, or may have had.
             if self.args.name.is_some() {
                 continue;
             }
@@ -344,13 +344,10 @@ impl Initializer<'_> {
     /// Refuses to derive the name `id` for an outbox that may have had another one. Sinks whose
     /// patterns have that name would miss its events.
     async fn check_renamed(&self, outbox_name: &str, id: String) -> CliResult {
-        let Self {
-            database, snapshot, ..
-        } = self;
-        let store = database.store(outbox_name, StoreOptions::default());
+        let store = self.database.store(outbox_name, StoreOptions::default());
         let name_option = cli_option("--name", &id);
 
-        let renamed = RenamedOutbox::find_all(database, snapshot).await?;
+        let renamed = RenamedOutbox::find_all(self.database, self.snapshot).await?;
         if let Some(renamed) = renamed.iter().find(|renamed| renamed.outbox == outbox_name)
             && store.has_rows().await?
         {
@@ -359,7 +356,9 @@ impl Initializer<'_> {
             )));
         }
 
-        let vacant = snapshot.vacant_names(&database.outbox_names().await?);
+        let vacant = self
+            .snapshot
+            .vacant_names(&self.database.outbox_names().await?);
         if vacant.is_empty() || vacant.contains(&id) || !store.has_rows().await? {
             return Ok(());
         }
@@ -372,41 +371,43 @@ impl Initializer<'_> {
 
     /// Returns the outboxes that the arguments name, or else the declared ones, or else the default
     /// one, or else the discovered ones.
-    async fn select(&self) -> Result<Vec<Selected>, Error> {
-        let Self {
-            args,
-            config,
-            database,
-            snapshot,
-            ..
-        } = self;
-        let declared = locate_all(database, &config.components, snapshot).await?;
-        let is_filtered = args.target.is_filtered();
+    async fn select(&self) -> Result<Vec<Selected>> {
+        let declared = locate_all(self.database, &self.config.components, self.snapshot).await?;
+        let is_filtered = self.args.target.is_filtered();
 
-        let mut names = args.outboxes.clone();
+        let mut names = self.args.outboxes.clone();
         if names.is_empty() && !is_filtered {
             names.extend(declared.iter().map(Component::outbox_name));
         }
         if names.is_empty() && !is_filtered {
-            names.extend(database.naming().await?.default_outbox.map(str::to_owned));
+            names.extend(
+                self.database
+                    .naming()
+                    .await?
+                    .default_outbox
+                    .map(str::to_owned),
+            );
         }
 
         let mut selected = Vec::new();
-        let known = snapshot.names(declared.iter().map(Component::table_and_name));
+        let known = self
+            .snapshot
+            .names(declared.iter().map(Component::table_and_name));
         for name in &names {
             let table = known
                 .table(name)
                 .map_err(|problem| invalid_arg("OUTBOX", name, problem))?;
             selected.push(Selected {
-                component: find_component(table, &declared, snapshot)?,
+                component: find_component(table, &declared, self.snapshot)?,
                 is_chosen: true,
             });
         }
 
         if names.is_empty() || is_filtered {
-            let outboxes = Outboxes::find(database, config, &args.target.names).await?;
+            let outboxes =
+                Outboxes::find(self.database, self.config, &self.args.target.names).await?;
             for (outbox, _) in &outboxes.skipped {
-                snapshot.check_format(outbox)?;
+                self.snapshot.check_format(outbox)?;
             }
             selected.extend(outboxes.handles.into_iter().map(|outbox| Selected {
                 component: outbox.component,
@@ -417,7 +418,7 @@ impl Initializer<'_> {
     }
 
     /// Initializes one outbox, and returns what to print about it.
-    async fn init(&self, outbox: &Selected) -> Result<Report, Error> {
+    async fn init(&self, outbox: &Selected) -> Result<Report> {
         let store = self
             .database
             .store(&outbox.component.outbox_name(), StoreOptions::default());
@@ -433,7 +434,7 @@ impl Initializer<'_> {
     }
 
     /// Creates or migrates the outbox, and stores its name and retention.
-    async fn create(&self, outbox: &Selected, store: &StoreRef) -> Result<Report, Error> {
+    async fn create(&self, outbox: &Selected, store: &StoreRef) -> Result<Report> {
         let Self { args, snapshot, .. } = self;
         let table = outbox.component.outbox_name();
         let registry = Registry::new(self.database);
@@ -442,6 +443,7 @@ impl Initializer<'_> {
         let before = snapshot.manifest(&table);
         let pending = migration::after(before.map_or(0, |manifest| manifest.version));
         let options = InitOptions {
+            // Migrations apply only to an outbox that already has a manifest.
             migrations: if before.is_some() { pending } else { &[] },
             ordered: args.ordered,
             max_size: args.max_size,
@@ -465,11 +467,11 @@ impl Initializer<'_> {
         let name = manifest.name.unwrap_or_else(|| outbox.component.id());
         let kept = format_retention(retention, &table);
         let mut notes = vec!["ready".to_owned()];
-        for Migration {
-            version, summary, ..
-        } in pending
-        {
-            notes.push(format!("applied migration {version}: {summary}"));
+        for applied in pending {
+            notes.push(format!(
+                "applied migration {}: {}",
+                applied.version, applied.summary
+            ));
         }
         notes.push(format!(
             "its name is {name}, and finished rows are kept {kept}"
@@ -505,7 +507,7 @@ impl Initializer<'_> {
         component: &Component,
         store: &StoreRef,
         report: &mut Report,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let args = self.args;
         let registry = Registry::new(self.database);
 
@@ -534,7 +536,7 @@ impl Initializer<'_> {
     }
 
     /// Installs the trigger of `--from`, if there is one, and returns the warnings about it.
-    async fn install_trigger(&self, report: &mut Report) -> Result<Vec<String>, Error> {
+    async fn install_trigger(&self, report: &mut Report) -> Result<Vec<String>> {
         let Some((triggers, trigger)) = self.copy else {
             return Ok(Vec::new());
         };
@@ -653,7 +655,7 @@ fn no_triggers(trigger: &CopyTrigger) -> CliError {
 
 /// Fails if the trigger would copy the outbox into itself. Debezium's table is often called
 /// `outbox`, like our default.
-fn check_distinct(trigger: &CopyTrigger, outbox: &str, config: &Config) -> Result<(), Error> {
+fn check_distinct(trigger: &CopyTrigger, outbox: &str, config: &Config) -> Result<()> {
     let source = &trigger.source;
     let schema = source.schema.as_ref().map(|schema| schema.as_str());
     let is_same_schema = schema.is_none() || schema == config.process.schema.as_deref();
@@ -707,7 +709,7 @@ fn find_component(
     name: &str,
     declared: &[Component],
     snapshot: &RegistrySnapshot,
-) -> Result<Component, Error> {
+) -> Result<Component> {
     let component = declared
         .iter()
         .find(|component| component.outbox_name() == name);

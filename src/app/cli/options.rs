@@ -7,7 +7,7 @@ use serde_json::json;
 use super::output::format_plain;
 use crate::{
     app::config::{Config, sinks::validate_files},
-    error::Error,
+    error::Result,
     settings::{keys::accepted_keys, layer::Layer},
     store::connect,
 };
@@ -138,7 +138,7 @@ pub(super) fn uses(command: &str, option: &str) -> bool {
 
 impl Options {
     /// Loads the configuration and validates its URIs without connecting.
-    pub(super) fn load_config(&self) -> Result<Config, Error> {
+    pub(super) fn load_config(&self) -> Result<Config> {
         let mut config = Config::load(self.layer()?)?;
         if let Some(url) = &config.process.store {
             connect::validate_url(url, &mut config.process.schema)
@@ -150,7 +150,7 @@ impl Options {
 
     /// Like [`load_config`](Self::load_config), but also requires the sinks' credential files,
     /// and sinks for the events that were taken over from Toa.
-    pub(super) fn load_relay_config(&self) -> Result<Config, Error> {
+    pub(super) fn load_relay_config(&self) -> Result<Config> {
         let config = self.load_config()?;
         validate_files(&config.sinks, &config.layer)?;
         config.check_takeovers()?;
@@ -158,7 +158,7 @@ impl Options {
     }
 
     /// Returns the options that were given, as the top layer of the configuration.
-    fn layer(&self) -> Result<Layer, Error> {
+    fn layer(&self) -> Result<Layer> {
         let options = json!(self);
         let mut layer = Layer::default();
         for key in accepted_keys().filter(|key| !options[key].is_null()) {

@@ -18,7 +18,7 @@ use crate::{
         rows::Listing,
     },
     app::{config::mask_uris, outboxes::Outboxes},
-    error::Error,
+    error::Result,
     model::{row::now_millis, transition::PARKED},
     store::inspect::{Filter, RowMatch, RowSummary, query::FinalState},
     util::clock::format_millis,
@@ -74,7 +74,7 @@ const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
 ];
 
 /// Opens the selected outboxes, and names those whose rows will be missing from the output.
-async fn open(target: &Target, options: &Options) -> Result<Outboxes, Error> {
+async fn open(target: &Target, options: &Options) -> Result<Outboxes> {
     let (_, outboxes) = target.open(options).await?;
     for (name, reason) in outboxes
         .skipped

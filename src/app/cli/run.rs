@@ -22,7 +22,7 @@ use crate::{
         privacy::Privacy,
         sidecar::{Connections, Sidecar, outlast_outage},
     },
-    error::Error,
+    error::Result,
     relay::pipeline::worker::Workers,
     store::{connect::url_kind, database::Purpose},
     telemetry::{metrics::prometheus, trace::export},
@@ -115,7 +115,7 @@ pub(super) async fn start(
 }
 
 /// Waits until a server responds, and creates the connection pools.
-async fn connect(config: &Config, health: &Health) -> Result<Connections, Error> {
+async fn connect(config: &Config, health: &Health) -> Result<Connections> {
     let has_cursor = config
         .sinks
         .iter()

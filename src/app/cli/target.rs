@@ -5,7 +5,7 @@ use clap::Args;
 use super::options::Options;
 use crate::{
     app::{config::Config, outboxes::Outboxes},
-    error::Error,
+    error::Result,
     registry::Registry,
 };
 
@@ -20,7 +20,7 @@ pub(super) struct Target {
 impl Target {
     /// Loads the configuration and opens the selected outboxes. Fails if the database has neither
     /// an outbox nor a registered sink, since that usually means the wrong database.
-    pub(super) async fn open(&self, options: &Options) -> Result<(Config, Outboxes), Error> {
+    pub(super) async fn open(&self, options: &Options) -> Result<(Config, Outboxes)> {
         let config = options.load_config()?;
         let database = &config.connect().await?;
         let outboxes = Outboxes::find(database, &config, &self.names).await?;

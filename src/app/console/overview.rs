@@ -116,8 +116,8 @@ fn stat_tiles(status: &Status) -> Markup {
         .filter_map(|outbox| outbox.oldest_seconds)
         .max()
         .filter(|&seconds| seconds > 0);
-    let retrying = sinks().map(|sink| (sink.retrying, sink.retrying_more));
 
+    let retrying = sinks().map(|sink| (sink.retrying, sink.retrying_more));
     let unregistered = status
         .unregistered_dead
         .iter()

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     admin::{Date, replay::SelectedDeadLetter, status::Status},
     error::Result,
-    health::{SinkHealth, sink::MAX_COUNT},
+    health::sink::MAX_COUNT,
     model::retry::APPROVAL_THRESHOLD,
     registry::Registry,
     store::inspect::StateFilter,
@@ -141,10 +141,10 @@ impl Review {
 
     /// Counts the outstanding rows of the sink that is paused or resumed, in all its outboxes.
     fn count_backlog(&mut self, status: &Status) {
-        for SinkHealth { status, .. } in &status.health.sinks {
-            if self.params.get("sink") == Some(&status.sink) {
-                self.count += status.outstanding;
-                self.truncated = self.truncated || status.outstanding_more;
+        for sink in status.health.sinks.iter().map(|sink| &sink.status) {
+            if self.params.get("sink") == Some(&sink.sink) {
+                self.count += sink.outstanding;
+                self.truncated = self.truncated || sink.outstanding_more;
             }
         }
     }

@@ -5,7 +5,7 @@ use clap::{Args, ValueEnum};
 use crate::{
     admin::invalid_arg,
     app::config::Config,
-    error::Error,
+    error::Result,
     model::{
         json,
         payload::check_content_type,
@@ -117,7 +117,7 @@ impl Field {
 
 impl FromTable {
     /// Returns the trigger that the options describe, or `None` without `--from`.
-    pub(super) fn trigger(&self) -> Result<Option<CopyTrigger>, Error> {
+    pub(super) fn trigger(&self) -> Result<Option<CopyTrigger>> {
         let Some(source) = self.source.clone() else {
             return Ok(None);
         };
@@ -169,7 +169,7 @@ impl FromTable {
 
     /// Returns the headers for Debezium's fields, and then those of `--header`. A later header
     /// replaces an earlier one of the same name.
-    fn headers(&self) -> Result<Vec<Header>, Error> {
+    fn headers(&self) -> Result<Vec<Header>> {
         let mut headers: Vec<_> = [
             Field::Id,
             Field::AggregateType,
