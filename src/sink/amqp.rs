@@ -122,6 +122,7 @@ impl Amqp {
     /// a URI, certificate or key is invalid.
     pub fn start(settings: &Settings) -> Result<Self> {
         settings.validate("builder")?;
+
         let metrics = Arc::new(ConnectionMetrics::new());
         let gauges = metrics.clone();
         let adjust_gauges = move |open, blocked| gauges.adjust(open, blocked);
@@ -134,6 +135,7 @@ impl Amqp {
             metrics,
             reload: Notify::new(),
         });
+
         let stop = CancellationToken::new();
         spawn(Connector::new(shared.clone(), settings)?.run(stop.clone()));
         Ok(Self {

@@ -147,6 +147,7 @@ impl Sink for JsonLines {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let lines = encode_lines(batch).map_err(BatchError::failed)?;
         let rotation = self.rotation;
+
         // If `send` is cancelled, the write continues and the retry duplicates these lines.
         let append = self
             .file
@@ -226,7 +227,9 @@ fn lock_file(path: &Path) -> io::Result<FileLock> {
 
 /// Returns the directory that contains `path`.
 fn directory(path: &Path) -> &Path {
-    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
+    let parent = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty());
     parent.unwrap_or(Path::new("."))
 }
 
@@ -255,6 +258,7 @@ impl FileWriter {
     fn prepare(&mut self, len: u64, rotation: Option<Rotation>) -> io::Result<()> {
         self.reopen_if_moved()?;
         self.repair()?;
+
         if let Some((max_size, max_files)) = rotation
             && self.size > 0
             && self.size + len > max_size
@@ -286,6 +290,7 @@ impl FileWriter {
     fn append(&mut self, lines: &[u8], rotation: Option<Rotation>) -> io::Result<()> {
         self.last_append = (lines.len() as u64, rotation);
         self.prepare(lines.len() as u64, rotation)?;
+
         let result = self.file.write_all(lines);
         if let Err(error) = result.and_then(|()| self.file.sync_data()) {
             // Roll back the partial write. If that fails, the next append repairs the file first.
@@ -293,6 +298,7 @@ impl FileWriter {
             let _ = self.repair();
             return Err(error);
         }
+
         self.size += lines.len() as u64;
         Ok(())
     }
@@ -301,6 +307,7 @@ impl FileWriter {
     fn reopen_if_moved(&mut self) -> io::Result<()> {
         let current = self.file.metadata()?;
         self.size = self.size.min(current.len());
+
         let is_same_file = |metadata: &Metadata| {
             (metadata.dev(), metadata.ino()) == (current.dev(), current.ino())
         };
@@ -309,6 +316,7 @@ impl FileWriter {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(_) | Err(_) => {}
         }
+
         // Best effort: a failure only leaves a partial line in the old file.
         let _ = self.repair();
         self.reopen()

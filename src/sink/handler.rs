@@ -27,11 +27,13 @@ impl Consumer {
         let Some((_, handler)) = self.handlers.iter().find(is_match) else {
             return Ok(Outcome::Retry(format!("no handler for {name}").into()));
         };
+
         let future = async { handler(message.clone()).await };
         let future = trace::in_trace(message.headers(), message.label(), message.row_id(), future);
         let Err(error) = future.await else {
             return Ok(Outcome::Delivered);
         };
+
         // An unavailable dependency or a full outbox must not count as an attempt.
         if matches!(error.downcast_ref(), Some(BatchError::Unavailable(_)))
             || matches!(error.downcast_ref(), Some(Error::BacklogFull { .. }))
@@ -81,6 +83,7 @@ mod tests {
         let consumer = Consumer {
             handlers: vec![("tea.pots.created".into(), handler)],
         };
+
         let result = consumer.handle(&fixtures::message("1", "")).await;
         assert!(matches!(result, Err(BatchError::Unavailable(_))));
     }

@@ -173,6 +173,7 @@ impl Http {
     fn request(&self, batch: &[Message], credentials: &Credentials) -> Result<Request, BoxError> {
         let (body, content_type) = self.format.encode(batch)?;
         let mut headers = headers::for_request(&credentials.headers);
+
         let mut url = None;
         let id = match batch {
             [message] if !self.format.is_batched => {
@@ -189,6 +190,7 @@ impl Http {
             }
             _ => batch_id(batch),
         };
+
         let content_type = HeaderValue::from_str(content_type)?;
         headers.entry(CONTENT_TYPE).or_insert(content_type);
         // The client would omit this header for an empty body, which some servers refuse.
@@ -206,6 +208,7 @@ impl Http {
         headers.insert("webhook-timestamp", timestamp.into());
         headers.insert("toa-delivery", delivery);
         headers.insert("toa-attempt", attempt.into());
+
         let mut request = Request::new(Method::POST, url.unwrap_or_else(|| self.url.clone()));
         *request.headers_mut() = headers;
         *request.body_mut() = Some(body.into());
@@ -218,6 +221,7 @@ impl Http {
             self.request(batch, &credentials)
                 .map_err(|error| BatchError::Failed(Reason::unbuildable(error)))
         };
+
         let mut result = credentials.pooled.execute(request()?).await;
         // The server may have closed an idle connection just as the request was sent. The other
         // idle connections are probably stale too, so bypass the pool.
@@ -226,6 +230,7 @@ impl Http {
         {
             result = credentials.unpooled.execute(request()?).await;
         }
+
         let response = match result {
             Ok(response) => Response::read(response).await,
             Err(error) => {
@@ -233,6 +238,7 @@ impl Http {
                 return Err(self.transport_error(&error));
             }
         };
+
         // nginx responds to an expired client certificate with 400.
         if let StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN =
             response.status
@@ -245,6 +251,7 @@ impl Http {
                 return Err(BatchError::Unavailable(reason.into()));
             }
         }
+
         let excerpt = if self.captures_response {
             response.excerpt(&credentials.redactions)
         } else {
@@ -267,6 +274,7 @@ impl Http {
                 format!("cannot connect to {address}: {cause}; {hint}").into(),
             );
         }
+
         // `error` itself contains the URL, and its first cause only names the phase.
         let skipped = usize::from(causes(error).count() > 1);
         let mut details: Vec<_> = causes(error)
@@ -275,6 +283,7 @@ impl Http {
             .collect();
         details.dedup();
         let details = details.join(": ");
+
         if error.is_connect() {
             BatchError::Unavailable(format!("cannot connect to {address}: {details}").into())
         } else {

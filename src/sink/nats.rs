@@ -115,15 +115,17 @@ impl Nats {
         messages: &[&Message],
         nonce: Option<u64>,
     ) -> Result<Vec<Result<Ack, NoReply>>, BatchError> {
-        let Some(subject) = messages.first().map(|it| it.destination()) else {
+        let Some(subject) = messages.first().map(|message| message.destination()) else {
             return Ok(Vec::new());
         };
+
         let mut requests = Vec::with_capacity(messages.len());
         for message in messages {
             let headers = self.envelope.headers(message, nonce);
             let failed = |error| BatchError::Failed(Reason::unbuildable(error));
             requests.push((headers.map_err(failed)?, message.body.clone()));
         }
+
         let size = |(headers, body): &(_, Bytes)| capacity::size(subject, headers, body);
         let sizes: Vec<_> = requests.iter().map(size).collect();
         let largest = sizes.iter().copied().max().unwrap_or_default();
@@ -136,6 +138,7 @@ impl Nats {
                 messages.iter().map(|_| Err(NoReply::Withheld)),
             ));
         }
+
         let check = |(request, size)| {
             let fits = capacity.as_ref().map_or(Ok(()), |it| it.check(size));
             fits.map(|()| request)
@@ -157,11 +160,13 @@ impl Sink for Nats {
             let reason = format!("invalid subject {start:?}: {problem}");
             return Ok(vec![Outcome::unsendable(reason); batch.len()]);
         }
+
         let connection = self
             .connector
             .monitor
             .connection()
             .ok_or_else(|| BatchError::unavailable("not connected"))?;
+
         // A stream may refuse one message and store the next, so an order allows no pipelining.
         let window = if batch[0].is_ordered { 1 } else { batch.len() };
         let mut replies = Vec::with_capacity(batch.len());
@@ -171,10 +176,12 @@ impl Sink for Nats {
                 break;
             }
         }
+
         if connection.is_closed() {
             let monitor = &self.connector.monitor;
             monitor.wait_until_replaced(&connection).await;
         }
+
         let mut outcomes = ack::outcomes(subject, replies, self.capacities.is_denied())?;
         if let Some(reason) = outcomes.last().and_then(Outcome::error) {
             outcomes.resize(batch.len(), Outcome::throttled(reason.clone(), None));

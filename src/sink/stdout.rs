@@ -100,6 +100,7 @@ impl Stream {
         let Ok(mut remainder) = self.remainder.clone().try_lock_owned() else {
             return Err(write_error("the previous write is still blocked"));
         };
+
         let task = tokio::task::spawn_blocking(move || {
             write(&mut io::stdout().lock(), &mut remainder, &lines)
         });
@@ -142,6 +143,7 @@ fn write(writer: &mut impl Write, remainder: &mut Vec<u8>, lines: &[u8]) -> io::
             Err(error) => break Err(error),
         }
     };
+
     let (written, unwritten) = buffer.split_at(offset);
     let is_partial = match written.last() {
         None => !remainder.is_empty(),
@@ -194,10 +196,13 @@ mod tests {
             let text = Vec::new();
             let mut disk = Disk { text, capacity };
             let mut write = |disk: &mut Disk| write(disk, &mut remainder, lines.as_bytes());
+
             assert!(write(&mut disk).is_err());
             assert!(write(&mut disk).is_err(), "the disk is still full");
+
             disk.capacity = 100;
             write(&mut disk).unwrap();
+
             let text = String::from_utf8(disk.text).unwrap();
             assert!(text.ends_with(lines), "{capacity}: {text}");
             let is_complete = |line: &str| ["one", "two"].contains(&line);

@@ -187,12 +187,14 @@ impl Addressing {
         } else {
             message.headers().clone()
         };
+
         headers.remove(KEY_HEADER);
         headers.remove(SEQUENCE_HEADER);
         if let Some(sequence) = &message.row.sequence {
             headers.insert(KEY_HEADER, &*sequence.key);
             headers.insert(SEQUENCE_HEADER, sequence.number);
         }
+
         if message.has_toa_envelope {
             headers.insert(TOA_HEADER, "0");
         } else {
@@ -208,7 +210,9 @@ fn eval_integer<T: TryFrom<u64> + Display>(
     message: &Message,
     max: T,
 ) -> Result<Option<T>, BoxError> {
-    let value = template.map(|it| it.eval(message)).transpose()?;
+    let value = template
+        .map(|template| template.eval(message))
+        .transpose()?;
     Ok(to_integer(value.unwrap_or_default(), max)?)
 }
 
@@ -225,6 +229,7 @@ pub(super) fn to_integer<T: TryFrom<u64> + Display>(
         Bson::String(text) => text.parse().ok(),
         _ => None,
     };
+
     let number = number.and_then(|number| T::try_from(number).ok());
     number
         .map(Some)
@@ -247,6 +252,7 @@ mod tests {
         let mut change = Change::created(doc! { "_id": 7 });
         change.headers = event_headers;
         Arc::make_mut(&mut message.row).event = change.into();
+
         let addressing = Addressing {
             cloud_events,
             ..Addressing::default()
@@ -270,6 +276,7 @@ mod tests {
         let mut message = keyed_message("k", 3);
         Arc::make_mut(&mut message.row).pending += 120;
         let headers = headers(message, true, doc! { "CE-ID": "x", "sequence": "9" });
+
         let expected = doc! {
             "sequence": "9", "ce-specversion": "1.0", "ce-id": "a.created", "ce-source": "tea.pots",
             "ce-type": "tea.pots.created", "ce-subject": "7", "ce-time": "2026-01-02T03:04:05.120Z",

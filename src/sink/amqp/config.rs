@@ -165,6 +165,7 @@ impl AmqpTable {
         if self.envelope == Some(Envelope::Toa) && !addressing.format.encoding.is_json() {
             return Err(section.error("encoding", "envelope = \"toa\" requires JSON"));
         }
+
         if let Some(exchange) = template(section, "exchange", self.exchange.as_deref())? {
             addressing.set_exchange(exchange);
         }
@@ -178,6 +179,7 @@ impl AmqpTable {
         } else if addressing.is_default_exchange() {
             return Err(section.error("exchange", NO_QUEUE_NAME));
         }
+
         let parse = |key: &str, source: &Option<String>| {
             let template = source.as_deref().map(Template::parse).transpose();
             template.map_err(|problem| section.error(key, problem))
@@ -186,6 +188,7 @@ impl AmqpTable {
         if let Some(text) = addressing.priority.as_ref().and_then(Template::as_literal) {
             to_integer(text.into(), u8::MAX).map_err(|error| section.error("priority", error))?;
         }
+
         addressing.expiration = parse("expiration", &self.expiration)?;
         let expiration = addressing.expiration.as_ref();
         if let Some(text) = expiration.and_then(Template::as_literal) {
@@ -207,6 +210,7 @@ impl AmqpTable {
             settings.amqp.clear();
             (settings.amqp_ca, settings.amqp_cert, settings.amqp_key) = (None, None, None);
         }
+
         section.check_exclusive("url", "url_file")?;
         let url = match &self.url_file {
             Some(path) => {
@@ -218,6 +222,7 @@ impl AmqpTable {
             None if context.name == DEFAULT_SINK => None,
             None => return Err(section.error("url", "set this key or `url_file`")),
         };
+
         if let Some((key, url)) = &url {
             if !settings.amqp.is_empty() {
                 let other = section.layer.location("amqp");
@@ -230,10 +235,12 @@ impl AmqpTable {
             settings.amqp = url.split_whitespace().map(str::to_owned).collect();
             settings.amqp_file = self.url_file.clone();
         }
+
         settings.amqp_ca = self.tls.ca.clone().or(settings.amqp_ca);
         settings.amqp_cert = self.tls.cert.clone().or(settings.amqp_cert);
         settings.amqp_key = self.tls.key.clone().or(settings.amqp_key);
         settings.confirm_timeout = self.batching.timeout.unwrap_or(settings.confirm_timeout);
+
         let url_key = url.map_or("url", |(key, _)| key);
         let locate = |error| locate(error, section, url_key);
         settings.validate("settings").map_err(locate)?;

@@ -91,6 +91,7 @@ impl Node {
                 "set it to at least one URI such as amqp://user:password@host:port/vhost";
             return Err(Error::setting("TOA_OUTBOX_AMQP", "not set", "", expected));
         }
+
         let parse_uri = |(index, uri): (usize, &String)| {
             parse(uri).map_err(|problem| {
                 let number = index + 1;
@@ -106,6 +107,7 @@ impl Node {
             .enumerate()
             .map(parse_uri)
             .collect::<Result<_>>()?;
+
         let tls = AmqpTls::new(settings, uris.iter().any(is_secure))?;
         let tls = Arc::new(tls);
         let node = |uri: AMQPUri| Self {
@@ -128,6 +130,7 @@ impl Node {
         let tls = tls
             .transpose()
             .map_err(|error| ConnectFailure::new(error, "restore the file"))?;
+
         let connecting = handshake(self.uri.clone(), tls, Arc::downgrade(&socket));
         match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(connection)) => Ok((connection, socket)),
@@ -145,17 +148,20 @@ fn parse(uri: &str) -> Result<AMQPUri, String> {
     let Some(address) = plain.or_else(|| uri.strip_prefix("amqps://")) else {
         return Err("the scheme must be amqp or amqps".into());
     };
+
     let end = address.find(['/', '?', '#']).unwrap_or(address.len());
     let (authority, rest) = address.split_at(end);
     // An unescaped `/`, `?` or `#` in the password would be parsed as part of `host:port`.
     if rest.contains('@') {
         return Err("special characters in user and password have to be percent-encoded".into());
     }
+
     let ipv6 = ipv6_host(authority);
     let query = Query::parse(uri, RULES)?;
     if plain.is_some() && (query.is("ssl", "true") || query.is("verify", "verify_peer")) {
         return Err(format!("a parameter asks for TLS; {USE_AMQPS}"));
     }
+
     // Discard the parser's error, which may contain the password.
     let mut uri: AMQPUri = query.to_url().parse().map_err(
         |_| "malformed URI; percent-encode special characters in the user, password and vhost",
@@ -168,6 +174,7 @@ fn parse(uri: &str) -> Result<AMQPUri, String> {
     if uri.vhost.is_empty() {
         uri.vhost = "/".into();
     }
+
     uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
     // Zero means unlimited.
     let frame = uri.query.frame_max.filter(|&bytes| bytes > 0);
@@ -189,6 +196,7 @@ fn is_secure(uri: &AMQPUri) -> bool {
 /// Formats a URI without credentials.
 fn address(uri: &AMQPUri) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+
     let authority = &uri.authority;
     let host = if authority.host.contains(':') {
         format!("[{}]", authority.host)
@@ -210,6 +218,7 @@ fn describe_error(error: &lapin::Error, node: &Node) -> ConnectFailure {
             "check the port in the broker URI: the default is 5672 for amqp and 5671 for amqps",
         )
     };
+
     let hint = match error.kind() {
         ErrorKind::ParsingError(_) => return wrong_protocol(),
         ErrorKind::IOError(cause) => match tls::describe_error(cause) {
@@ -286,6 +295,7 @@ async fn handshake(
     let properties = ConnectionProperties::default()
         .with_connection_name(concat!("toa-outbox ", env!("CARGO_PKG_VERSION")).into());
     let runtime = lapin::runtime::default_runtime()?;
+
     Connection::connector(
         uri,
         runtime,
@@ -295,10 +305,12 @@ async fn handshake(
             let addresses = lookup_host((&*host, uri.authority.port)).await?.collect();
             let connect = |address: SocketAddr| AsyncTcpStream::connect(&runtime, address);
             let plain = connect_any(addresses, CONNECT_TIMEOUT, connect).await?;
+
             if let (AsyncTcpStream::Plain(stream), Some(socket)) = (&plain, socket.upgrade()) {
                 let duplicate = stream.get_ref().as_fd().try_clone_to_owned()?;
                 *lock(&socket.0) = Some(TcpStream::from(duplicate));
             }
+
             match &tls {
                 None => Ok(plain),
                 Some(tls) => Ok(plain.into_rustls(&tls.clone().into(), &host).await?),
@@ -380,6 +392,7 @@ mod tests {
                 "{error}"
             );
         };
+
         assert_invalid(&[]);
         assert_invalid(&["http://me:secret@host"]);
         assert_invalid(&["amqp://me:secret@host:port"]);

@@ -41,6 +41,7 @@ impl Connector {
             Some(uris) if settings.amqp != uris => settings.amqp_file = None,
             _ => {}
         }
+
         Ok(Self {
             shared,
             files: read_files(&settings),
@@ -57,6 +58,7 @@ impl Connector {
             let address = session.address.as_str();
             tracing::info!(address, "connected to the broker");
             shared.monitor.on_opened(session.clone());
+
             let reconnect_at = Instant::now() + RECONNECT_INTERVAL;
             match self.watch(&session, &stop).await {
                 CloseReason::Stopped => {
@@ -76,6 +78,7 @@ impl Connector {
                     session.abort();
                 }
             }
+
             stop.run_until_cancelled(sleep_until(reconnect_at)).await;
         }
     }
@@ -89,6 +92,7 @@ impl Connector {
             .with_jitter()
             .build();
         let mut log_throttle = LogThrottle::default();
+
         loop {
             self.reload();
             for node in &self.nodes {
@@ -96,6 +100,7 @@ impl Connector {
                     Ok(session) => return session,
                     Err(error) => error,
                 };
+
                 let address = node.address();
                 let reason = format!("{address}: {error}");
                 // Throttle per error, so that a different error is logged immediately.
@@ -115,6 +120,7 @@ impl Connector {
             return false;
         }
         self.files = files;
+
         if let Some(path) = &self.settings.amqp_file {
             self.settings.amqp = read_uris(path);
         }
@@ -136,10 +142,12 @@ impl Connector {
             tracing::warn!(address, reason, "broker blocked the connection");
             shared.monitor.on_blocked(reason);
         };
+
         let mut events = pin!(session.connection.events_listener());
         if session.connection.status().blocked() {
             on_blocked("already blocked when connecting");
         }
+
         // lapin does not emit an event for every way a connection can end.
         let mut tick = tokio::time::interval(Duration::from_secs(1));
         loop {

@@ -29,6 +29,7 @@ pub(super) fn creation_type(
                     exchanges, and the default exchange is \"\"",
         );
     }
+
     let remedy = "declare it, or set `exchange_type` for the relay to create it";
     addressing.assumed_type().ok_or(remedy)
 }
@@ -75,6 +76,7 @@ pub(super) async fn create(
     channel
         .exchange_declare(name.clone(), kind, options, FieldTable::default())
         .await?;
+
     // RabbitMQ confirms but ignores a declaration while the exchange is being deleted.
     find(channel, name).await
 }

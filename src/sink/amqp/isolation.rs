@@ -96,9 +96,12 @@ impl IsolatedConnection {
     /// Returns the session, connecting to `node` if needed. Requires [`in_use`](Self::in_use).
     pub(super) async fn session(&self, node: &Node) -> Result<Arc<Session>, ConnectFailure> {
         let current = lock(&self.session).clone();
-        if let Some(session) = current.filter(|it| it.is_open() && !it.retired.is_cancelled()) {
+        if let Some(session) =
+            current.filter(|session| session.is_open() && !session.retired.is_cancelled())
+        {
             return Ok(session);
         }
+
         let session = Arc::new(Session::open(node).await?);
         *lock(&self.session) = Some(session.clone());
         Ok(session)

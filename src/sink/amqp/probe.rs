@@ -192,6 +192,7 @@ async fn open_channel(session: &mut Session) -> Result<Channel, String> {
     if let Ok(channel) = session.take_channel().await {
         return Ok(channel);
     }
+
     session.close().await;
     let reopened = Session::open(&session.node).await;
     *session = reopened.map_err(|failure| failure.to_string())?;

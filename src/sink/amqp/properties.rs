@@ -43,6 +43,7 @@ impl PublishArgs {
         let failed = |reason| Outcome::unrenderable(&message.row, reason);
         let priority = addressing.priority(message).map_err(failed)?;
         let expiration = addressing.expiration(message).map_err(failed)?;
+
         let mut args = Self::encode(addressing, message, frame_max).map_err(Outcome::unsendable)?;
         if let Some(priority) = priority {
             args.properties = args.properties.with_priority(priority);
@@ -89,6 +90,7 @@ impl PublishArgs {
                 "headers are {size} bytes, but the connection's frame size allows at most {max_size}"
             ));
         }
+
         let mut properties = BasicProperties::default()
             .with_message_id(short("the row id", message.row_id())?)
             .with_type(short("the label", message.label())?)
@@ -99,6 +101,7 @@ impl PublishArgs {
         if let Some(time) = message.timestamp() {
             properties = properties.with_timestamp(time);
         }
+
         Ok(Self {
             key: short("the routing key", message.routing_key().unwrap_or_default())?,
             properties,
@@ -128,6 +131,7 @@ fn encode_header(name: &str, value: &Bson) -> Result<Option<(AMQPValue, usize)>,
         }
         Ok((AMQPValue::LongString(text.into()), length))
     };
+
     Ok(Some(match value {
         Bson::Null | Bson::Undefined => return Ok(None),
         _ if name == STREAM_FILTER => as_text()?,

@@ -190,6 +190,7 @@ impl Shared {
             .await
             .ok_or(PublishError::ConnectionLost)?;
         let mut channel = self.open_channel(session).await?;
+
         for (index, (message, exchange)) in batch.iter().zip(&exchanges).enumerate() {
             let name = message.destination();
             let is_repeat = index > 0 && name == batch[index - 1].destination();
@@ -237,6 +238,7 @@ impl Shared {
         if let Some(error) = errors.min_by_key(rank) {
             return Err(classify(session, Some(error)).await);
         }
+
         if responses.iter().all(|(_, response)| response.is_some()) {
             session.put_channel(channel);
             self.metrics.publish_latency.record(sent_at.elapsed());
@@ -273,6 +275,7 @@ impl Shared {
         if !session.is_open() {
             return Err(classify(session, error.as_ref()).await);
         }
+
         // Only a new connection helps: the broker has stopped reading this one, or it has run out
         // of channel ids, since lapin cannot reuse the id of a channel that the broker closed.
         session.retired.cancel();
@@ -307,6 +310,7 @@ impl Shared {
                 Err(failure) => return Err(failure),
             }
         }
+
         let kind = creation_type(addressing, name).map_err(|remedy| {
             PublishError::Unavailable(format!("the exchange does not exist; {remedy}"))
         })?;
@@ -316,6 +320,7 @@ impl Shared {
                 lock(&self.exchanges).insert(name.to_owned(), Presence::Missing);
             })?;
         }
+
         let created = self.request(session, create(&channel, exchange.clone(), kind));
         let Err(failure) = created.await else {
             return Ok(channel);
@@ -372,7 +377,9 @@ impl Shared {
             // without the earlier ones, which may carry its return.
             let mut count_done = || {
                 let publishes = publishes.iter_mut();
-                publishes.filter_map(|(_, it)| it.now_or_never()).count()
+                publishes
+                    .filter_map(|(_, publish)| publish.now_or_never())
+                    .count()
             };
             while count_done() != count_done() {}
         }
@@ -402,7 +409,9 @@ fn outcomes(batch: &[Message], responses: &[Response]) -> Vec<Outcome> {
 
     let mut outcomes = vec![None; batch.len()];
     for (index, response) in responses {
-        let is_returned = returns.iter().any(|it| is_return_of(it, &batch[*index]));
+        let is_returned = returns
+            .iter()
+            .any(|returned| is_return_of(returned, &batch[*index]));
         outcomes[*index] = Some(match response {
             _ if is_returned => Outcome::Unroutable,
             Some(Ok(Confirmation::Ack(other))) if is_complete || other.is_none() => {
@@ -441,7 +450,7 @@ fn back_off_if_refused(
 fn is_return_of(returned: &BasicReturnMessage, message: &Message) -> bool {
     let properties = &returned.delivery.properties;
     let is = |field: &Option<ShortString>, text: &str| {
-        field.as_ref().is_some_and(|it| it.as_str() == text)
+        field.as_ref().is_some_and(|field| field.as_str() == text)
     };
     is(properties.message_id(), message.row_id())
         && is(properties.kind(), message.label())
@@ -479,6 +488,7 @@ async fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishErr
         }
         Some((AMQPErrorKind::Hard(_), text)) => PublishError::ConnectionClosed(text),
     };
+
     if let Some(error) = error {
         session.fail(error.clone());
     }

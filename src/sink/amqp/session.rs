@@ -78,6 +78,7 @@ impl Session {
         if let Some(channel) = idle.find(|channel| channel.status().connected()) {
             return Ok(channel);
         }
+
         let channel = self.connection.create_channel().await?;
         let options = ConfirmSelectOptions::default();
         channel.confirm_select(options).await?;
@@ -113,6 +114,7 @@ impl Session {
     pub(super) async fn close(&self) {
         let all_channels = self.permits.acquire_many(self.channel_max.into());
         let _permits = tokio::time::timeout(DRAIN_TIMEOUT, all_channels).await;
+
         let close = self.connection.close(200, "bye".into());
         // On timeout or error, the abort still ends the connection.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;

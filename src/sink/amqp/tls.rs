@@ -28,6 +28,7 @@ impl AmqpTls {
             cert: settings.amqp_cert.clone(),
             key: settings.amqp_key.clone(),
         };
+
         if is_secure {
             tls.load(ORIGIN, PREFIX)?;
         } else {
@@ -47,6 +48,7 @@ impl AmqpTls {
 pub(super) fn describe_error(error: &io::Error) -> Option<ConnectFailure> {
     let error: &rustls::Error = error.get_ref()?.downcast_ref()?;
     let text = error.to_string();
+
     let (cause, remedy): (&str, _) = match error {
         rustls::Error::InvalidMessage(_) => return None,
         rustls::Error::InvalidCertificate(problem) => match problem {
@@ -75,6 +77,7 @@ pub(super) fn describe_error(error: &io::Error) -> Option<ConnectFailure> {
         ),
         _ => (&text, "check the TLS settings and the broker's log"),
     };
+
     Some(ConnectFailure::new(format!("TLS: {cause}"), remedy))
 }
 
@@ -136,6 +139,7 @@ mod tests {
         let sec1 = STANDARD.encode(&der[der.len() - 109..]);
         let sec1 =
             format!("-----BEGIN EC PRIVATE KEY-----\n{sec1}\n-----END EC PRIVATE KEY-----\n");
+
         for key in [key.serialize_pem(), sec1] {
             let settings = Settings {
                 amqp_ca: dir.file("ca", &cert),
@@ -143,6 +147,7 @@ mod tests {
                 amqp_key: dir.file("key", key),
                 ..Settings::default()
             };
+
             let config = AmqpTls::new(&settings, true).unwrap().load().unwrap();
             assert!(config.client_auth_cert_resolver.has_certs());
         }
@@ -156,6 +161,7 @@ mod tests {
         let empty = dir.file("empty", "");
         let truncated = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n";
         let secret = "-----BEGIN PRIVATE KEY-----\nhunter2!\n-----END PRIVATE KEY-----\n";
+
         let ca = |amqp_ca| Settings {
             amqp_ca,
             ..Settings::default()
@@ -165,6 +171,7 @@ mod tests {
             amqp_key,
             ..Settings::default()
         };
+
         let cases = [
             (ca(Some("/no/such/file".into())), "_ca", "No such file"),
             (ca(Some("/".into())), "_ca", "directory"),
@@ -202,6 +209,7 @@ mod tests {
                 "KeyMismatch",
             ),
         ];
+
         for (settings, name, reason) in cases {
             let text = error_text(&settings);
             println!("{text}");
@@ -230,9 +238,11 @@ mod tests {
             ..Settings::default()
         };
         let tls = AmqpTls::new(&settings, true).unwrap();
+
         let (_, other) = self_signed();
         dir.file("key", other.serialize_pem());
         assert!(tls.load().is_err(), "the key no longer matches");
+
         dir.file("key", key.serialize_pem());
         assert!(tls.load().is_ok());
     }

@@ -31,6 +31,7 @@ impl Unrouted {
                 // An existing exchange need not be the fanout that the sink assumes.
                 "it has no queue (or only some that need a `routing_key`)"
             };
+
             if state.issues.insert(exchange.to_owned(), reason).is_none() {
                 metrics::adjust_exchange_without_queue(exchange, 1);
                 state.log_throttle.log(exchange, |count| {

@@ -27,6 +27,7 @@ pub(in crate::sink) fn headers<'a>(
     let attributes = cloud_events
         .map(|prefix| binary_headers(message, prefix))
         .transpose()?;
+
     let mut headers = Vec::with_capacity(8);
     let copied_type = message.copied_type();
     for (name, value) in attributes.as_ref().unwrap_or(message.headers()) {
@@ -38,6 +39,7 @@ pub(in crate::sink) fn headers<'a>(
             headers.push((name.clone().into(), to_text(value)?.into()));
         }
     }
+
     let content_type = copied_type.unwrap_or(message.content_type());
     headers.push((CONTENT_TYPE.into(), content_type.into()));
     headers.extend(metadata::headers(message).map(|(name, value)| (name.into(), value)));
@@ -63,11 +65,13 @@ mod tests {
             headers: doc! { "n": 1, "none": null, "Toa-Row": "x", "toa-seq": 9, "Content-Type": "x" },
             ..Change::created(doc! {})
         });
+
         let headers = headers(&message, None).unwrap();
         let headers: Vec<_> = headers
             .iter()
             .map(|(name, value)| (&**name, &**value))
             .collect();
+
         let expected = [
             ("n", "1"),
             ("content-type", "application/json"),

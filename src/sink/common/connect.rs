@@ -35,6 +35,7 @@ where
     let mut last_error = io::Error::other("the host name resolved to no addresses");
     let mut addresses = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
+
     loop {
         attempts.extend(addresses.next().map(&connect));
         tokio::select! {
@@ -60,6 +61,7 @@ mod tests {
             sleep(Duration::from_millis(address.port().into())).await;
             Ok::<_, io::Error>(())
         };
+
         let timeout = Duration::from_millis(millis);
         let result = connect_any(ports.iter().map(address).collect(), timeout, connect);
         let result = tokio::time::timeout(timeout, result).await;

@@ -35,6 +35,7 @@ pub(in crate::sink) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxErr
             line.add("content_type", message.content_type())?;
         }
         line.add_body(message, "body", "body")?;
+
         lines.extend(line.finish());
         lines.push(b'\n');
     }

@@ -56,6 +56,7 @@ impl<C> ConnectionMonitor<C> {
     ) -> Self {
         // Register the gauges before the first connection.
         adjust_gauges(0, 0);
+
         let since = Instant::now();
         let reason = reason.to_owned();
         Self {
@@ -154,6 +155,7 @@ impl<C> ConnectionMonitor<C> {
             ConnectionState::Disconnected { .. } => (0, 0),
         };
         let (up, blocked) = counts(&next);
+
         let is_ready = matches!(next, ConnectionState::Connected { .. });
         self.readiness.send_replace(is_ready);
         let (was_up, was_blocked) = counts(&self.state.send_replace(next));
@@ -192,6 +194,7 @@ mod tests {
         let state = monitor.state.subscribe();
         monitor.on_connected();
         assert!(matches!(*state.borrow(), ConnectionState::Connected { .. }));
+
         monitor.on_blocked("low on memory");
         monitor.on_disconnected("connection reset".into());
         let first_since = match &*state.borrow() {
@@ -200,6 +203,7 @@ mod tests {
             }
             other => panic!("{other:?}"),
         };
+
         monitor.on_disconnected("refused".into());
         let expected = ConnectionState::Disconnected {
             since: first_since,

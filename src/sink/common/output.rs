@@ -81,6 +81,7 @@ async fn probe_until_ready(output: Weak<impl Output>) {
         let error = output.probe().await.err();
         output.status().set_error(error.clone());
         let Some(error) = error else { return };
+
         log_throttle.log(&error, |count| {
             tracing::warn!(error, count, "sink is unavailable, retrying");
         });

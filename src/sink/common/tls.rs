@@ -69,6 +69,7 @@ impl Tls {
             (None, Some(key)) => return Err(key.invalid("also set the matching certificate")),
             (cert, key) => cert.zip(key),
         };
+
         let no_roots = |error: rustls::Error| {
             let expected =
                 format!("not set, and the system root certificates cannot be used: {error}");
@@ -79,9 +80,11 @@ impl Tls {
             Some(ca) => builder.with_root_certificates(ca.roots()?),
             None => builder.with_platform_verifier().map_err(no_roots)?,
         };
+
         let Some((cert, key)) = identity else {
             return Ok(builder.with_no_client_auth());
         };
+
         // A setting with a prefix has other names in a sink's table and in the environment.
         let owner = match prefix {
             "" => "`cert`",
@@ -112,17 +115,19 @@ impl PemFile<'_> {
     fn roots(&self) -> Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
         for certificate in self.certificates()? {
-            roots.add(certificate).map_err(|it| self.not_certs(it))?;
+            roots
+                .add(certificate)
+                .map_err(|error| self.not_certs(error))?;
         }
         Ok(roots)
     }
 
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
-        let text = fs::read(self.path).map_err(|it| self.not_certs(it))?;
+        let text = fs::read(self.path).map_err(|error| self.not_certs(error))?;
         let result: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
         match result {
             Ok(certs) if certs.is_empty() => Err(self.not_certs("none found in the file")),
-            result => result.map_err(|it| self.not_certs(it)),
+            result => result.map_err(|error| self.not_certs(error)),
         }
     }
 
@@ -138,6 +143,7 @@ impl PemFile<'_> {
         if String::from_utf8_lossy(&text).contains("ENCRYPTED") {
             return Err(self.invalid(format!("the key is encrypted; {DECRYPT_KEY}")));
         }
+
         PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
             pem::Error::NoItemsFound => {
                 self.invalid(format!("{EXPECTED_KEY}: none found in the file"))

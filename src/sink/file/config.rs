@@ -52,6 +52,7 @@ impl Table for FileTable {
                            events with `events` or `filter`";
             return Err(section.error("path", problem));
         }
+
         self.content.apply(section, &mut self.format)?;
         Ok(Box::new(self))
     }

@@ -57,7 +57,9 @@ async fn writes_one_json_line_per_message() {
         .unwrap();
     let plain = encoded_message("one", &state, Encoding::Json);
     let packed = encoded_message("two", &[0xff, 0x00], Encoding::MessagePack);
+
     append(&sink, &[plain, packed]).await;
+
     let text = fs::read_to_string(path(&dir)).unwrap();
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(
@@ -76,10 +78,12 @@ async fn partial_line_is_truncated_on_open() {
     append(&sink, &messages(0..3)).await;
     drop(sink);
     let contents = fs::read(path(&dir)).unwrap();
+
     for length in 0..=contents.len() {
         fs::write(path(&dir), &contents[..length]).unwrap();
         let sink = open(&dir).await;
         append(&sink, &messages(3..4)).await;
+
         let complete = contents[..length]
             .iter()
             .filter(|&&byte| byte == b'\n')
@@ -99,8 +103,10 @@ async fn partial_line_longer_than_chunk_is_truncated() {
         [b"{\"row\":\"0\"}\n".as_slice(), &partial].concat(),
     )
     .unwrap();
+
     let sink = open(&dir).await;
     append(&sink, &messages(1..2)).await;
+
     assert_eq!(rows(&path(&dir)), ["0", "1"]);
 }
 
@@ -109,6 +115,7 @@ async fn locked_file_is_unavailable_until_released() {
     let dir = TempDir::new().unwrap();
     let first = open(&dir).await;
     let second = JsonLines::new(path(&dir));
+
     let error = second.send(&messages(0..1)).await.unwrap_err();
     assert!(matches!(error, BatchError::Unavailable(_)), "{error}");
     let reason = second.health().remove(0).reason;
@@ -116,6 +123,7 @@ async fn locked_file_is_unavailable_until_released() {
         reason.contains("events.jsonl: locked by another"),
         "{reason}"
     );
+
     drop(first);
     while !second.health().is_empty() {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -128,9 +136,11 @@ async fn locked_file_is_unavailable_until_released() {
 async fn rotation_drops_the_oldest_file() {
     let dir = TempDir::new().unwrap();
     let sink = open(&dir).await.rotate(300, 2);
+
     for number in 0..8 {
         append(&sink, &messages(number..number + 1)).await;
     }
+
     let file = |suffix: &str| rows(&with_suffix(&path(&dir), suffix));
     // Two lines fit in 300 bytes.
     assert_eq!(rows(&path(&dir)), ["6", "7"]);
@@ -139,6 +149,7 @@ async fn rotation_drops_the_oldest_file() {
         (vec!["4".into(), "5".into()], vec!["2".into(), "3".into()])
     );
     assert!(!with_suffix(&path(&dir), "3").exists());
+
     drop(sink);
     let sink = open(&dir).await.rotate(300, 2);
     append(&sink, &messages(8..9)).await;
@@ -153,8 +164,10 @@ async fn deleted_file_is_recreated_without_rotating() {
     for number in 0..4 {
         append(&sink, &messages(number..number + 1)).await;
     }
+
     fs::remove_file(path(&dir)).unwrap();
     append(&sink, &messages(4..5)).await;
+
     assert_eq!(rows(&path(&dir)), ["4"]);
     assert_eq!(rows(&with_suffix(&path(&dir), "1")), ["0", "1"]);
     assert!(!with_suffix(&path(&dir), "2").exists());
@@ -165,6 +178,7 @@ async fn torn_write_is_repaired_before_next_append() {
     let dir = TempDir::new().unwrap();
     let sink = open(&dir).await;
     append(&sink, &messages(0..1)).await;
+
     let read_only = File::open(path(&dir)).unwrap();
     let writable = std::mem::replace(
         &mut sink.file.open().await.unwrap().lock().await.file,
@@ -173,6 +187,7 @@ async fn torn_write_is_repaired_before_next_append() {
     assert!(sink.send(&messages(1..2)).await.is_err());
     (&writable).write_all(b"{\"row\":").unwrap();
     assert!(sink.send(&messages(1..2)).await.is_err());
+
     sink.file.open().await.unwrap().lock().await.file = writable;
     append(&sink, &messages(1..2)).await;
     assert_eq!(rows(&path(&dir)), ["0", "1"]);
@@ -184,6 +199,7 @@ async fn full_disk_fails_the_batch() {
     let dir = TempDir::new().unwrap();
     std::os::unix::fs::symlink("/dev/full", path(&dir)).unwrap();
     let sink = open(&dir).await;
+
     let error = sink.send(&messages(0..1)).await.unwrap_err();
     assert!(error.to_string().contains("No space left"), "{error}");
 }
@@ -194,8 +210,10 @@ async fn hung_write_makes_sink_unavailable() {
     let dir = TempDir::new().unwrap();
     let sink = open(&dir).await;
     let guard = sink.file.open().await.unwrap().lock().await;
+
     let error = sink.send(&messages(0..1)).await.unwrap_err();
     assert!(matches!(error, BatchError::Unavailable(_)), "{error}");
+
     drop(guard);
     append(&sink, &messages(0..1)).await;
     assert_eq!(rows(&path(&dir)), ["0"]);

@@ -26,6 +26,7 @@ impl BodyFormat {
                 (message.body().to_vec(), message.content_type())
             });
         }
+
         let mut bytes = vec![b'['];
         for (index, message) in batch.iter().enumerate() {
             if index > 0 {
@@ -38,6 +39,7 @@ impl BodyFormat {
             });
         }
         bytes.push(b']');
+
         let content_type = if self.is_cloud_events {
             "application/cloudevents-batch+json"
         } else {
@@ -123,6 +125,7 @@ mod tests {
         };
         let a = event("a", json!({ "x": 1 }));
         let b = event("b", json!([]));
+
         let batch = (json!([a, b]), "application/cloudevents-batch+json".into());
         assert_eq!(encode(true, true, &messages), batch);
         let single = (a, "application/cloudevents+json".into());

@@ -220,6 +220,7 @@ impl HttpBuilder {
         let config = self.config;
         let url = parse_url(&config.url)?;
         config.batching.validate(ORIGIN)?;
+
         let timeout = config.batching.timeout.unwrap_or(DEFAULT_TIMEOUT);
         let limits = config.batching.apply(Limits {
             batch_size: 1,
@@ -230,6 +231,7 @@ impl HttpBuilder {
             reports_unroutable: false,
             ..Limits::default()
         });
+
         let is_batched = limits.batch_size > 1;
         let templates = Templates::new(&config.url, &self.header_templates, is_batched)?;
         for (name, _) in &self.header_templates {
@@ -239,8 +241,10 @@ impl HttpBuilder {
                 return Err(invalid_setting(&header_setting("headers", name), expected));
             }
         }
+
         self.sources.tls = config.tls;
         let credentials = CredentialStore::new(self.sources, url.clone(), timeout)?;
+
         let templates = Arc::new(templates);
         Ok(Http {
             url,
@@ -273,6 +277,7 @@ pub(super) fn parse_url(text: &str) -> Result<Url> {
         let expected = "expected a URL such as https://host[:port][/path][?query] (or http://)";
         return Err(invalid_setting("url", expected));
     };
+
     if !url.username().is_empty() || url.password().is_some() {
         let expected = "the URL must not contain credentials; set `username` and `password`";
         return Err(invalid_setting("url", expected));
@@ -317,6 +322,7 @@ mod tests {
         let plain = || Http::builder(URL);
         let secure = || Http::builder("https://a/hunter2");
         let twice = plain().header("Authorization", "hunter2");
+
         for (builder, name, reason) in [
             (Http::builder("hunter2"), "url", "http://"),
             (Http::builder("ftp://a/hunter2"), "url", "http://"),

@@ -31,6 +31,7 @@ impl Table for HttpConfig {
         section.check_exclusive("secret", "secret_file")?;
         section.check_exclusive("password", "password_file")?;
         check_pairs(section)?;
+
         let mut http = HttpBuilder::new(self.clone()).login(&self.login);
         if let Some(path) = &self.bearer_token_file {
             http = http.bearer_token_file(path);
@@ -51,6 +52,7 @@ impl Table for HttpConfig {
                 http.header(name, value)
             };
         }
+
         parse_url(&self.url).map_err(|error| section.locate(error))?;
         Ok(Box::new(http))
     }

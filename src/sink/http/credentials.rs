@@ -106,6 +106,7 @@ impl CredentialStore {
         if contents == last_load.contents {
             return;
         }
+
         let address = self.url.origin().ascii_serialization();
         let error = match self.sources.load(&self.url, self.timeout) {
             Ok(credentials) => {
@@ -165,6 +166,7 @@ impl CredentialSources {
                 return Err(secret.invalid(EXPECTED_SECRET));
             }
         }
+
         let tls = self.load_tls(url)?;
         let client = |max_idle| {
             Client::builder()
@@ -180,6 +182,7 @@ impl CredentialSources {
                 .build()
                 .map_err(|error| invalid_setting("url", format!("cannot create a client: {error}")))
         };
+
         Ok(Credentials {
             pooled: client(usize::MAX)?,
             unpooled: client(0)?,
@@ -201,6 +204,7 @@ impl CredentialSources {
             if is_reserved(&name) {
                 return Err(secret.invalid("the sink controls this header; remove it"));
             }
+
             let text = secret.read()?;
             let value = match scheme {
                 Scheme::Verbatim => text.trim().to_owned(),
@@ -212,9 +216,11 @@ impl CredentialSources {
                     format!("Basic {}", STANDARD.encode(format!("{username}:{text}")))
                 }
             };
+
             // The last word is the token in a value such as `Bearer TOKEN`.
             redactions.extend(value.split_whitespace().next_back().map(str::to_owned));
             redactions.push(text);
+
             let mut value = HeaderValue::try_from(value)
                 .map_err(|_| secret.invalid("expected one line without control characters"))?;
             value.set_sensitive(true);
@@ -224,6 +230,7 @@ impl CredentialSources {
                 );
             }
         }
+
         let user_agent = concat!("toa-outbox/", env!("CARGO_PKG_VERSION"));
         let user_agent = HeaderValue::from_static(user_agent);
         headers.entry(USER_AGENT).or_insert(user_agent);
@@ -234,11 +241,12 @@ impl CredentialSources {
         if url.scheme() != "http" {
             return self.tls.load(ORIGIN, "");
         }
+
         self.tls
             .forbid(ORIGIN, "", "certificates require an https:// URL")?;
         // Plain HTTP must work on a system without root certificates.
         let builder = provider_builder()
-            .map_err(|it| invalid_setting("url", it.to_string()))?
+            .map_err(|error| invalid_setting("url", error.to_string()))?
             .with_root_certificates(RootCertStore::empty());
         Ok(builder.with_no_client_auth())
     }

@@ -97,6 +97,7 @@ pub(super) fn add_metadata(headers: &mut HeaderMap, message: &Message) -> Result
             headers.insert(HeaderName::try_from(name)?, value.try_into()?);
         }
     }
+
     let entity = String::from_utf8(Encoding::Json.encode(message.entity_id())?)?;
     headers.insert("toa-entity", (*escape(&entity)).try_into()?);
     for (name, value) in metadata::headers(message) {
@@ -115,7 +116,9 @@ pub(super) fn is_allowed_for_events(name: &str) -> bool {
     let is_custom =
         name.starts_with("x-") && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
     let is_privileged = || {
-        PRIVILEGED_PREFIXES.iter().any(|it| name.starts_with(it))
+        PRIVILEGED_PREFIXES
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
             || name.split('-').any(|word| PRIVILEGED_WORDS.contains(&word))
     };
     TRACE_HEADERS.contains(&name) || is_custom && !is_privileged()

@@ -73,6 +73,7 @@ impl Response {
                 Err(_) => break BodyEnd::CutOff,
             }
         };
+
         let status = response.status();
         Self {
             status,
@@ -88,6 +89,7 @@ impl Response {
         for secret in redactions {
             text = text.replace(secret, "…");
         }
+
         // An allowlist, which also excludes terminal escapes and bidirectional overrides.
         let is_visible = |c: char| c.is_ascii_graphic() || c.is_alphanumeric() || c == '…';
         let words = text
@@ -95,6 +97,7 @@ impl Response {
             .filter(|word| !word.is_empty());
         let chars = words.flat_map(|word| [' '].into_iter().chain(word.chars()));
         let excerpt: String = chars.take(1 + MAX_EXCERPT_CHARS).collect();
+
         if excerpt.is_empty() {
             return excerpt;
         }
@@ -117,6 +120,7 @@ impl Response {
             }
             Err(_) => (self.status_outcome(excerpt), HashMap::new()),
         };
+
         let overall = match overall {
             // One message may have caused the failure.
             Ok(Outcome::Retry(reason) | Outcome::Reject(reason)) if is_batch => {
@@ -124,6 +128,7 @@ impl Response {
             }
             overall => overall,
         };
+
         if listed.is_empty() {
             return match overall? {
                 // The delay names no message, so it applies to the destination.
@@ -137,6 +142,7 @@ impl Response {
                 outcome => Ok(vec![outcome; batch.len()]),
             };
         }
+
         let unlisted = overall.unwrap_or_else(|error| match error {
             BatchError::Failed(reason) => Outcome::Retry(reason),
             error => Outcome::throttled(error.to_string(), None),
@@ -202,6 +208,7 @@ impl Response {
             .strip_prefix(bom)
             .unwrap_or(&self.body)
             .trim_ascii_start();
+
         let error = match self.end {
             BodyEnd::CutOff => return Err(CUT_OFF),
             BodyEnd::Complete if !text.starts_with(b"{") => return Ok(Value::Null),
@@ -210,10 +217,11 @@ impl Response {
                 Err(error) => error,
             },
         };
+
         if self.end == BodyEnd::TooLarge {
             let is_declared = self
                 .header(CONTENT_TYPE.as_str())
-                .is_some_and(|it| it.contains("json"));
+                .is_some_and(|content_type| content_type.contains("json"));
             if is_declared || text.starts_with(b"{") || error.is_eof() {
                 return Err(TOO_LARGE);
             }
@@ -230,10 +238,12 @@ impl Response {
         if self.status.is_success() {
             return Ok(Outcome::Delivered);
         }
+
         let status = self.status.as_u16();
         let retry_after = self.header(RETRY_AFTER.as_str());
         let delay = retry_after.and_then(|text| parse_retry_after(text, SystemTime::now()));
         let reason = |hint: &str| format!("the destination returned HTTP {status}{hint}{excerpt}");
+
         match status {
             410 => Ok(Outcome::Pause {
                 reason: reason("; the endpoint is gone, check the URL and resume the sink").into(),
@@ -305,6 +315,7 @@ impl Disposition {
         let reason = |kind: &str, hint: &str| {
             format!("the destination returned disposition `{kind}`{hint}{excerpt}")
         };
+
         match self.disposition {
             DispositionKind::Accepted | DispositionKind::Duplicate => Outcome::Delivered,
             DispositionKind::Rejected => Outcome::Reject(reason("rejected", "").into()),

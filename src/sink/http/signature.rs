@@ -25,6 +25,7 @@ pub(super) fn sign(keys: &[hmac::Key], id: &str, timestamp: u64, body: &[u8]) ->
         let mut context = hmac::Context::with_key(key);
         context.update(prefix.as_bytes());
         context.update(body);
+
         signatures += if signatures.is_empty() { "v1," } else { " v1," };
         STANDARD.encode_string(context.sign(), &mut signatures);
     }

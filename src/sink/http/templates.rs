@@ -36,6 +36,7 @@ pub(super) fn constant_prefix(url: &str) -> Result<&str> {
     let Some((prefix, _)) = url.split_once('{') else {
         return Ok(url);
     };
+
     let authority = prefix.split_once("://").map_or("", |(_, rest)| rest);
     if authority
         .trim_start_matches(['/', '\\'])
@@ -51,6 +52,7 @@ impl Templates {
     pub(super) fn new(url: &str, headers: &[(String, Template)], is_batched: bool) -> Result<Self> {
         const BATCHED: &str = "a template needs one message per request; remove `batch_size`";
         let mut templates = Self::default();
+
         if url.contains('{') {
             // The parser's message may quote the URL.
             let expected = "expected valid CEL expressions in braces, such as {payload.id}; \
@@ -61,10 +63,12 @@ impl Templates {
             }
             templates.url = Some(template.named("url"));
         }
+
         for (name, template) in headers {
             let Ok(header) = HeaderName::try_from(name) else {
                 return Err(invalid_setting("headers", "expected a valid header name"));
             };
+
             let setting = format!("headers.{name}");
             if is_reserved(&header) {
                 return Err(invalid_setting(&setting, "the sink controls this header"));
@@ -98,6 +102,7 @@ impl Templates {
             url.extend(utf8_percent_encode(value, ESCAPED));
             Ok(())
         })?;
+
         Ok(Some(
             Url::parse(&url).map_err(|error| template.error(error))?,
         ))
@@ -137,6 +142,7 @@ mod tests {
         for key in ["", ".", ".."] {
             assert!(url(key).is_err(), "{key}");
         }
+
         for url in [
             "https://{key}/a",
             "https://a{key}",

@@ -31,7 +31,9 @@ async fn single_message_has_raw_body_and_metadata_headers() {
     let server = WebhookServer::start().await;
     let http = builder(&server).build().unwrap();
     let batch = [encoded_message("a b", &[0, 255], Encoding::Bson)];
+
     assert_eq!(http.send(&batch).await, Ok(vec![Outcome::Delivered]));
+
     let request = &server.requests()[0];
     assert_eq!(request.request_line, "POST /hunter2?t=1 HTTP/1.1");
     assert_eq!(request.body, [0, 255]);
@@ -54,7 +56,9 @@ async fn single_message_has_raw_body_and_metadata_headers() {
 async fn single_message_has_key_and_sequence_headers() {
     let server = WebhookServer::start().await;
     let http = builder(&server).build().unwrap();
+
     http.send(&[keyed_message("ü 7\n", 3)]).await.unwrap();
+
     let request = &server.requests()[0];
     assert_eq!(request.header("toa-key"), "%C3%BC%207%0A");
     assert_eq!(request.header("toa-seq"), "3");
@@ -66,9 +70,11 @@ async fn batches_have_summary_headers_and_reuse_the_connection() {
     let http = builder(&server).batch_size(2).build().unwrap();
     let mut batch = [message("a", "1"), message("b", "2")];
     (batch[1].attempt, batch[1].replays) = (4, 1);
+
     for _ in 0..2 {
         assert_eq!(http.send(&batch).await, Ok(vec![Outcome::Delivered; 2]));
     }
+
     assert_eq!(server.connections(), 1);
     let request = &server.requests()[0];
     let headers = ["webhook-id", "toa-attempt", "toa-delivery"].map(|name| request.header(name));
@@ -93,12 +99,15 @@ async fn events_cannot_set_privileged_or_configured_headers() {
         change.headers.insert(name, "event\r\n");
     }
     Arc::make_mut(&mut message.row).event = change.into();
+
     let server = WebhookServer::start().await;
     let http = builder(&server)
         .header("x-partner", "sink")
         .build()
         .unwrap();
+
     http.send(&[message]).await.unwrap();
+
     let mut headers = server.requests().remove(0).headers;
     assert_eq!(headers["x-partner"], "sink");
     for name in allowed.to_lowercase().split(' ') {
@@ -113,6 +122,7 @@ async fn connect_failure_is_unavailable_and_omits_path() {
     // Accepts connections but never completes a TLS handshake.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     stopped.stop().await;
+
     for (url, cause) in [
         (stopped.url("/hunter2"), "refused"),
         (
@@ -123,6 +133,7 @@ async fn connect_failure_is_unavailable_and_omits_path() {
     ] {
         let http = Http::builder(url).timeout(Duration::from_secs(1));
         let result = send_one(&http.build().unwrap()).await;
+
         let Err(BatchError::Unavailable(reason)) = result else {
             panic!("{result:?}")
         };
@@ -142,9 +153,11 @@ async fn captured_response_omits_echoed_credentials() {
         Reply::body(422, format!("bad\nfield: {} {token}", request.request_line))
     });
     let http = builder(&server).header("authorization", "Bearer swordfish");
+
     let outcomes = send_one(&http.capture_response().build().unwrap())
         .await
         .unwrap();
+
     let reason = outcomes[0].error().unwrap();
     assert!(
         reason.ends_with("; response: bad field: POST …?t=1 HTTP/1.1 …"),
@@ -163,11 +176,13 @@ async fn reload_keeps_previous_secrets_while_a_file_is_invalid() {
         let request = server.requests().pop().unwrap();
         request.header("webhook-signature").split(' ').count()
     };
+
     http.reload();
     fs::write(&file, "whsec_bmV3\r\n\nwhsec_b2xk").unwrap();
     assert_eq!(count_signatures().await, 1);
     http.reload();
     assert_eq!(count_signatures().await, 2);
+
     fs::write(&file, "hunter2").unwrap();
     http.reload();
     assert_eq!(count_signatures().await, 2);
@@ -176,6 +191,7 @@ async fn reload_keeps_previous_secrets_while_a_file_is_invalid() {
         issues.contains("`secret_file`") && !issues.contains("hunter2"),
         "{issues}"
     );
+
     fs::write(&file, "whsec_bmV3").unwrap();
     assert_eq!(http.health(), []);
     assert_eq!(count_signatures().await, 1);

@@ -129,7 +129,11 @@ pub struct KafkaBuilder {
 impl KafkaBuilder {
     pub(super) fn new(config: KafkaConfig) -> Self {
         let key = Template::from_fn(|message| {
-            let copied = message.row.event.source().and_then(|it| it.key.clone());
+            let copied = message
+                .row
+                .event
+                .source()
+                .and_then(|source| source.key.clone());
             Ok(copied.unwrap_or_else(|| message.key().into()))
         });
         let format = Format::default()
@@ -318,6 +322,7 @@ impl KafkaBuilder {
         let mut batching = self.config.batching;
         batching.timeout = None;
         batching.validate(ORIGIN)?;
+
         if self.format.headers.iter().any(|it| is_reserved(&it.0)) {
             let problem = "the sink controls `content-type` and `toa-*`; remove that header";
             return Err(invalid_setting("headers", problem));
@@ -333,6 +338,7 @@ impl KafkaBuilder {
     /// The error never contains a password or the value of a property.
     pub fn build(self) -> Result<Kafka> {
         self.check_settings()?;
+
         let monitor = Arc::new(Monitor::new(&self.config, self.config.brokers.join(",")));
         Ok(Kafka {
             producer: producer::start(self.config.clone(), monitor.clone())?,

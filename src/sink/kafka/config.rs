@@ -37,10 +37,12 @@ impl Table for KafkaConfig {
     fn build(mut self, context: &Context<'_>) -> Result<Box<dyn Target>> {
         let section = context.section;
         section.require("brokers", &self.brokers.concat())?;
+
         // Other clients take the list as one string with commas.
         let brokers = self.brokers.iter().flat_map(|it| it.split_terminator(','));
         self.brokers = brokers.map(|it| it.trim().to_owned()).collect();
         self.check_credentials(section)?;
+
         let mut kafka = KafkaBuilder::new(self);
         if let Some(topic) = template(section, "topic", kafka.config.topic.as_deref())? {
             if topic.as_literal().is_some_and(|name| !is_topic(name)) {
@@ -51,12 +53,14 @@ impl Table for KafkaConfig {
         if let Some(key) = template(section, "message_key", kafka.config.message_key.as_deref())? {
             kafka = kafka.message_key(key);
         }
+
         let config = &mut kafka.config;
         config.content.apply(section, &mut kafka.format)?;
         flatten("", &config.property_table, &mut config.properties, section)?;
         if config.tls == Some(false) && config.uses_tls() {
             return Err(section.error("tls", "other settings configure TLS; remove them or this"));
         }
+
         kafka
             .check_settings()
             .map_err(|error| section.locate(error))?;
@@ -73,12 +77,14 @@ impl KafkaConfig {
                            record, set `message_key`";
             return Err(section.error("key", problem));
         }
+
         section.check_requires("cert", "key")?;
         section.check_exclusive("password", "password_file")?;
         if self.uses_oauth() || self.oauth != OAuth::default() {
             // The builder validates these.
             return Ok(());
         }
+
         section.check_requires("username", "sasl_mechanism")?;
         for key in ["sasl_mechanism", "password", "password_file"] {
             section.check_requires(key, "username")?;
@@ -117,6 +123,7 @@ impl Target for KafkaBuilder {
         let config = &self.config;
         let limits = self.config.limits();
         let properties = BTreeMap::from_iter(config.properties.iter().map(|it| (&it.0, "…")));
+
         let mut summary = json!({
             "to": config.brokers.join(" "),
             "topic": config.topic.as_deref().unwrap_or(DEFAULT_TOPIC),
@@ -128,6 +135,7 @@ impl Target for KafkaBuilder {
             "concurrency": limits.concurrency, "batch_size": limits.batch_size,
             "timeout": format_duration(config.timeout()),
         });
+
         if config.uses_oauth() {
             summary["oauth"] = config.oauth.summary();
         }
@@ -140,6 +148,7 @@ impl Target for KafkaBuilder {
 
     fn validate(&self) -> Result<()> {
         self.config.check_oauth_files()?;
+
         let mut properties = self.config.load()?;
         properties.remove("bootstrap.servers");
         create::<_, BaseProducer>(&properties, DefaultProducerContext).map(drop)
@@ -171,6 +180,7 @@ impl Target for KafkaBuilder {
         if !check.nodes.iter().any(NodeStatus::is_reachable) {
             return Ok(Vec::new());
         }
+
         let config = self.config.clone();
         let sink = check.sink.to_owned();
         let topics = check.destinations.clone();
@@ -179,6 +189,7 @@ impl Target for KafkaBuilder {
         let result = task.await;
         let mut findings =
             result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
+
         let prefixes = check.prefixes.iter();
         findings.extend(prefixes.map(|prefix| probe::unchecked_topics(check.sink, prefix)));
         Ok(findings)

@@ -97,6 +97,7 @@ impl Monitor {
         }
         let is_responsive = sample.has_response() && !state.is_throttled(MAX_SILENCE);
         drop(state);
+
         lock(&self.stalls).update(sample, progress, is_responsive, now);
     }
 
@@ -107,6 +108,7 @@ impl Monitor {
         let is_open = state.is_connected && sample.has_producer_id();
         let responds = sample.has_response() || state.is_throttled(Duration::ZERO);
         state.is_silent = is_open && !responds;
+
         if is_open && responds {
             let was_reported = take(&mut state.was_outage);
             state.failing_since = None;
@@ -132,8 +134,9 @@ impl Monitor {
     /// Returns the current OAuth token, or why there is none. Blocks while there is none.
     pub(super) fn token(&self) -> Result<String, String> {
         let last_error = lock(&self.state).last_error.clone();
-        let has_refused = last_error.is_some_and(|it| it.contains("SASL authentication"));
+        let has_refused = last_error.is_some_and(|error| error.contains("SASL authentication"));
         let (token, error) = self.tokens.get(has_refused);
+
         let error = error.map(|error| format!("cannot get an OAuth token: {error}"));
         let (brokers, state) = (&*self.brokers, &mut *lock(&self.state));
         if let Some(reason) = error.as_ref().filter(|_| !brokers.is_empty()) {
@@ -184,6 +187,7 @@ impl Monitor {
             "GETPID" => is_warning && state.last_error.is_none(),
             _ => false,
         };
+
         if brokers.is_empty() || !(is_failure || is_warning) {
             tracing::debug!(target: "librdkafka", brokers, facility, "{line}");
         } else {
@@ -191,6 +195,7 @@ impl Monitor {
                 tracing::warn!(brokers, reason, count, "Kafka client error");
             });
         }
+
         if is_failure {
             state.last_error = Some(reason);
             // A restarted broker may refuse credentials that the other connections still use.
@@ -235,10 +240,12 @@ impl Monitor {
             let issues = reload_error.map(HealthIssue::credentials).into_iter();
             return Vec::from_iter([HealthIssue::new(outage)].into_iter().chain(issues));
         }
+
         let mut issues = lock(&self.stalls).issues(Instant::now());
         let state = lock(&self.state);
         let credentials = state.reload_error.iter().chain(&state.token_error);
         issues.extend(credentials.cloned().map(HealthIssue::credentials));
+
         let gapless = state
             .gapless_error
             .as_ref()
@@ -270,6 +277,7 @@ impl Monitor {
     pub(super) fn on_reload(&self, error: Option<Error>) {
         let reason = error.map(|error| format!("using the previous credentials: {error}"));
         let mut state = lock(&self.state);
+
         if let Some(reason) = reason.as_ref().filter(|_| reason != state.reload_error) {
             tracing::warn!(brokers = self.brokers, reason, "cannot reload credentials");
         }
@@ -280,12 +288,13 @@ impl Monitor {
 impl State {
     fn is_outage(&self) -> bool {
         let grace = if self.is_silent { SILENT_GRACE } else { GRACE };
-        self.failing_since.is_some_and(|it| it.elapsed() > grace)
+        self.failing_since
+            .is_some_and(|since| since.elapsed() > grace)
     }
 
     /// A broker's refusal of a token is only the result of a failed renewal.
     fn cause(&self) -> Option<&String> {
-        let is_login = |it: &String| it.contains("SASL") || it.contains("OAUTHBEARER");
+        let is_login = |error: &String| error.contains("SASL") || error.contains("OAUTHBEARER");
         let is_result = self.last_error.as_ref().is_none_or(is_login) || !self.was_ever_up;
         let token_error = self.token_error.as_ref().filter(|_| is_result);
         token_error.or(self.last_error.as_ref())
@@ -294,6 +303,6 @@ impl State {
     /// Returns `true` during a throttle, and for `margin` afterwards.
     fn is_throttled(&self, margin: Duration) -> bool {
         let until = self.throttled_until;
-        until.is_some_and(|it| Instant::now() < it + margin)
+        until.is_some_and(|until| Instant::now() < until + margin)
     }
 }

@@ -97,7 +97,10 @@ impl OAuth {
     /// Describes the settings without secrets.
     #[cfg(feature = "cli")]
     pub(super) fn summary(&self) -> Value {
-        let origin = self.url().ok().map(|it| it.origin().ascii_serialization());
+        let origin = self
+            .url()
+            .ok()
+            .map(|url| url.origin().ascii_serialization());
         serde_json::json!({
             "provider": origin, "client_id": self.oauth_client_id, "scope": self.oauth_scope,
             "audience": self.oauth_audience,
@@ -199,12 +202,13 @@ fn read_token(path: PathBuf) -> Result<Token> {
     if !is_token(&value) {
         return Err(file.invalid("expected a file that contains only the access token"));
     }
+
     let renew_at = Instant::now();
     Ok(Token { value, renew_at })
 }
 
 fn is_token(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|it| it.is_ascii_graphic())
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// The current token, which all producers of a sink share.

@@ -41,10 +41,12 @@ pub(super) async fn check_node(settings: &KafkaConfig, address: &str) -> NodeSta
         Ok(producer) => producer,
         Err(error) => return NodeState::Unchecked(error.to_string()),
     };
+
     loop {
         if let Some(error) = monitor.token_error() {
             break NodeState::Unchecked(error);
         }
+
         let cause = match monitor.failure() {
             None => break NodeState::Up,
             Some((elapsed, Some(error))) if elapsed > TIMEOUT_WITH_ERROR => error,
@@ -56,6 +58,7 @@ pub(super) async fn check_node(settings: &KafkaConfig, address: &str) -> NodeSta
                 continue;
             }
         };
+
         let remedy = "check `brokers`, the broker's `advertised.listeners`, the TLS and SASL \
                       settings, and that the user may write to a topic";
         break NodeState::Unreachable { cause, remedy };
@@ -71,18 +74,27 @@ pub(super) fn check_topics(
     let mut settings = settings.clone();
     let never_create = ("allow.auto.create.topics".into(), "false".into());
     settings.properties.push(never_create);
+
     let monitor = Arc::new(Monitor::new(&settings, String::new()));
     let current = producer::start(settings.clone(), monitor)?;
     let producer = current.borrow().clone();
+
     let mut findings = Vec::new();
     for topic in topics {
         let metadata = producer
             .client
             .client()
             .fetch_metadata(Some(topic), TIMEOUT);
-        let found = metadata.as_ref().ok().and_then(|it| it.topics().first());
+        let found = metadata
+            .as_ref()
+            .ok()
+            .and_then(|metadata| metadata.topics().first());
         // The broker that responded may be a bootstrap server, which has no id.
-        let broker = metadata.as_ref().ok().and_then(|it| it.brokers().first());
+        let broker = metadata
+            .as_ref()
+            .ok()
+            .and_then(|metadata| metadata.brokers().first());
+
         let subject = format!("topic {topic}");
         let passed = |message: &str| Finding::Passed {
             subject: subject.clone(),
@@ -92,6 +104,7 @@ pub(super) fn check_topics(
             let cause = format!("{cause} (sink {sink})");
             Finding::error(IssueKind::Destination, &subject, cause, remedy)
         };
+
         let Some((found, broker)) = found.zip(broker) else {
             findings.push(failed("no broker responds", "run the check again"));
             break;
@@ -123,10 +136,11 @@ pub(super) fn unchecked_topics(sink: &str, prefix: &str) -> Finding {
 /// which rdkafka's admin client cannot do.
 fn creates_topics(settings: &KafkaConfig, broker: i32) -> bool {
     let properties = settings.load().ok().filter(|_| !settings.uses_oauth());
-    let admin = properties.and_then(|it| create(&it, DefaultClientContext).ok());
+    let admin = properties.and_then(|properties| create(&properties, DefaultClientContext).ok());
     let Some::<AdminClient<_>>(admin) = admin else {
         return false;
     };
+
     let options = AdminOptions::new().request_timeout(Some(TIMEOUT));
     let configs = block_on(admin.describe_configs(&[ResourceSpecifier::Broker(broker)], &options));
     configs.iter().flatten().flatten().any(|config| {

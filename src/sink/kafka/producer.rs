@@ -94,6 +94,7 @@ impl ClientContext for Context {
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn StdError>> {
         let token = self.monitor.token()?;
         let expires_at = SystemTime::now().duration_since(UNIX_EPOCH)? + TOKEN_LEASE;
+
         Ok(OAuthToken {
             token,
             // It is not sent.
@@ -110,6 +111,7 @@ impl ClientContext for Context {
         let Ok(sample) = serde_json::from_slice(json) else {
             return;
         };
+
         let progress = &mut lock(&self.progress);
         self.monitor.track_progress(&sample, progress);
         if !self.is_replaced.load(Ordering::Relaxed) {
@@ -127,6 +129,7 @@ impl ProducerContext for Context {
     fn delivery(&self, result: &DeliveryResult<'_>, report: Self::DeliveryOpaque) {
         let (Ok(record) | Err((_, record))) = result;
         lock(&self.progress).on_report(record.topic(), record.partition());
+
         // The receiver is gone if the batch was abandoned.
         let _ = report.send(match result {
             Ok(_) if record.offset() >= 0 => {
@@ -148,6 +151,7 @@ impl Producer {
             is_replaced: AtomicBool::new(false),
             progress: Mutex::default(),
         };
+
         Ok(Arc::new(Self {
             client: create(&properties, context)?,
             properties,
@@ -167,6 +171,7 @@ impl Producer {
         if let Some(producer) = self.running_gapless() {
             return Some(producer);
         }
+
         let this = self.clone();
         let start = move || {
             let mut started_at = lock(&this.gapless_started_at);
@@ -207,7 +212,9 @@ impl Producer {
     /// Returns the size in bytes above which a record gets a request of its own.
     pub(super) fn batch_bytes(&self) -> usize {
         let bytes = self.properties.get("batch.size");
-        bytes.and_then(|it| it.parse().ok()).unwrap_or(usize::MAX)
+        bytes
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(usize::MAX)
     }
 
     /// Produces `records` in order, and returns their reports. Stops after a record that cannot be
@@ -237,6 +244,7 @@ impl Producer {
         if *is_closed {
             return (receivers, Some(Code::PurgeQueue));
         }
+
         for record in records {
             let message = record.message;
             let headers = &record.headers;
@@ -248,6 +256,7 @@ impl Producer {
                 let value = Some(value.as_bytes());
                 headers.insert(Header { key, value })
             });
+
             let (sender, receiver) = oneshot::channel();
             // No timestamp is set, because an old one would shorten the record's retention.
             let record = BaseRecord::<[u8], _, _> {
@@ -257,6 +266,7 @@ impl Producer {
                 headers: Some(headers),
                 ..BaseRecord::with_opaque_to(message.destination(), Box::new(sender))
             };
+
             match self.client.send(record) {
                 Ok(()) => receivers.push(receiver),
                 Err((error, _)) => return (receivers, Some(code(&error))),
@@ -324,12 +334,14 @@ pub(super) fn start(
     monitor: Arc<Monitor>,
 ) -> Result<watch::Receiver<Arc<Producer>>> {
     settings.check_oauth_files()?;
+
     let (current, receiver) = watch::channel(Producer::new(settings.load()?, &monitor)?);
     let supervisor = Supervisor {
         settings,
         monitor,
         current,
     };
+
     spawn(move || supervisor.run())?;
     Ok(receiver)
 }
@@ -346,15 +358,18 @@ impl Supervisor {
         while !self.current.is_closed() {
             let producer = self.current.borrow().clone();
             producer.poll();
+
             if self.monitor.is_disconnected() {
                 // Otherwise a shutdown or a rebalance would wait for the timeout.
                 producer.purge(false);
                 let gapless = lock(&producer.gapless).take();
-                gapless.inspect(|it| it.purge(true));
+                gapless.inspect(|gapless| gapless.purge(true));
             }
+
             let is_spent =
                 !producer.is_usable() || lock(&producer.missing_topics).len() > MAX_MISSING_TOPICS;
             drop(producer);
+
             if Instant::now() >= maintain_at && (is_spent || self.monitor.take_reload()) {
                 let error = self.reload(is_spent).err();
                 if error.is_some() && is_spent {
@@ -366,6 +381,7 @@ impl Supervisor {
                 maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
             }
         }
+
         let producer = self.current.borrow().clone();
         drop(self);
         producer.drain();
@@ -386,6 +402,7 @@ impl Supervisor {
     fn replace(&mut self, properties: Properties) -> Result<()> {
         let producer = Producer::new(properties, &self.monitor)?;
         let previous = self.current.send_replace(producer);
+
         let detached = previous.clone();
         if spawn(move || detached.drain()).is_err() {
             // Its batches end only while it is polled.
@@ -432,6 +449,7 @@ mod tests {
         let is_reported = || format!("{:?}", monitor.health_issues()).contains("producer for runs");
         let properties = &mut Arc::get_mut(&mut producer).unwrap().properties;
         properties.insert("unknown".into(), "1".into());
+
         assert!(producer.gapless().await.is_none() && is_reported());
 
         let successor = Producer::new(settings.load().unwrap(), &monitor).unwrap();
@@ -447,7 +465,9 @@ mod tests {
             settings,
             monitor: monitor.clone(),
         };
+
         assert!(*monitor.readiness.borrow());
+
         drop(supervisor);
         assert!(!*monitor.readiness.borrow());
         let (_, reason) = monitor.failure().unwrap();

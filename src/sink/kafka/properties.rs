@@ -66,13 +66,14 @@ const GAPLESS_BATCH_BYTES: usize = 128 << 10;
 impl KafkaConfig {
     /// Validates everything but the files.
     pub(super) fn validate(&self) -> Result<()> {
-        if self.brokers.is_empty() || !self.brokers.iter().all(|it| is_address(it)) {
+        if self.brokers.is_empty() || !self.brokers.iter().all(|broker| is_address(broker)) {
             let expected = "expected a list of host:port, without a scheme or credentials";
             return Err(invalid_setting("brokers", expected));
         }
         if !(Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(&self.timeout()) {
             return Err(invalid_setting("timeout", "expected 1ms to 1 day"));
         }
+
         for (name, value) in &self.properties {
             if !is_plain(name) {
                 let expected = "expected librdkafka property names, such as linger.ms";
@@ -154,6 +155,7 @@ impl KafkaConfig {
                 set(property, &Secret::file(ORIGIN, name, path.clone()).read()?);
             }
         }
+
         let key = properties.get("ssl.key.pem");
         if key.is_some_and(|key| key.contains("ENCRYPTED"))
             && !properties.contains_key("ssl.key.password")
@@ -161,6 +163,7 @@ impl KafkaConfig {
             let problem = "the key is encrypted; set `properties.ssl.key.password`";
             return Err(invalid_setting("key", problem));
         }
+
         if self.uses_tls() && !properties.contains_key("ssl.ca.pem") {
             // A statically linked OpenSSL looks for the roots where it was built. With `probe`,
             // librdkafka tries the usual locations, but ignores OpenSSL's variables.
@@ -194,6 +197,7 @@ pub(super) fn create<C: ClientContext, T: FromClientConfigAndContext<C>>(
 ) -> Result<T> {
     // Otherwise OpenSSL frees its state at exit, while librdkafka's threads may still use it.
     openssl_sys::init();
+
     let mut config = ClientConfig::from_iter(properties.clone());
     config.set_log_level(RDKafkaLogLevel::Debug);
     config.create_with_context(context).map_err(|error| {
@@ -201,6 +205,7 @@ pub(super) fn create<C: ClientContext, T: FromClientConfigAndContext<C>>(
         let KafkaError::ClientCreation(problem) = error else {
             return invalid_setting("properties", "a property or credential is malformed");
         };
+
         let name = match &problem {
             it if it.contains("ssl.ca.") => "ca",
             it if it.contains("ssl.certificate.") => "cert",
@@ -231,6 +236,7 @@ fn refusal(name: &str, value: &str) -> Option<String> {
         let is_same = value.eq_ignore_ascii_case(fixed) || (name, value) == ("acks", "-1");
         return (!is_same).then(|| format!("the sink depends on the value {fixed}; remove it"));
     }
+
     let key = match (name, value) {
         ("partitioner", "random")
         | ("enable.gapless.guarantee", _)

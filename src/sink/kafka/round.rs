@@ -46,6 +46,7 @@ fn sizes<'a>(records: &[Record<'a>]) -> impl Iterator<Item = (&'a str, RoundSize
         let topic = record.message.destination();
         let total = totals.entry(topic).or_insert(0);
         *total += record.size;
+
         let size = RoundSize {
             record_bytes: record.size,
             total_bytes: *total,
@@ -88,6 +89,7 @@ impl TopicLocks {
     ) -> Vec<OwnedSemaphorePermit> {
         let count = if is_exclusive { ALL_PERMITS } else { 1 };
         let mut permits = Vec::new();
+
         let new = || Arc::new(Semaphore::new(ALL_PERMITS as usize));
         // Sorted, so that rounds with several topics cannot deadlock.
         let topics: BTreeSet<&str> = round.iter().map(|it| it.message.destination()).collect();

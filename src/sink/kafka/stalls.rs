@@ -246,13 +246,17 @@ impl Stalls {
         let Some(topic) = self.topics.get(message.destination()) else {
             return Placement::Default;
         };
-        let stall = |id: i32| topic.stalls.get(&id).filter(|it| it.is_active(now));
+
+        let stall = |id: i32| topic.stalls.get(&id).filter(|stall| stall.is_active(now));
         let stalled = |id: i32| {
-            stall(id).map(|it| Placement::Stalled(it.cause(), it.reason(message.destination(), id)))
+            stall(id).map(|stall| {
+                Placement::Stalled(stall.cause(), stall.reason(message.destination(), id))
+            })
         };
+
         let placement = match self.partition_of(message, topic.partition_count) {
             Some(id) => stalled(id),
-            None if topic.stalls.values().any(|it| it.is_active(now)) => {
+            None if topic.stalls.values().any(|stall| stall.is_active(now)) => {
                 let working = (0..topic.partition_count as i32).filter(|&id| stall(id).is_none());
                 let chosen = working.choose(&mut rand::rng());
                 chosen.map(Placement::Partition).or_else(|| stalled(0))
@@ -270,8 +274,8 @@ impl Stalls {
 
     /// Returns the stalls that batches are still waiting for. The relay reports the others.
     pub(super) fn issues(&self, now: Instant) -> Vec<HealthIssue> {
-        let issues = self.topics.iter().flat_map(|(topic, it)| {
-            let stalls = it
+        let issues = self.topics.iter().flat_map(|(topic, state)| {
+            let stalls = state
                 .stalls
                 .iter()
                 .filter(|(_, stall)| stall.has_records && stall.is_active(now));
@@ -297,10 +301,11 @@ fn partition_name(topic: &str, id: i32) -> String {
 fn hash(partitioner: &str, key: Option<&[u8]>) -> Option<u32> {
     const CRC32: Crc<u32> = Crc::<u32>::new(&CRC_32_ISO_HDLC);
     let (function, key) = match partitioner.strip_suffix("_random") {
-        Some("consistent") => ("consistent", key.filter(|it| !it.is_empty())?),
+        Some("consistent") => ("consistent", key.filter(|key| !key.is_empty())?),
         Some(function) => (function, key?),
         None => (partitioner, key.unwrap_or_default()),
     };
+
     Some(match function {
         "consistent" => CRC32.checksum(key),
         "fnv1a" => {

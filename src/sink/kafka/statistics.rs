@@ -73,22 +73,23 @@ impl Statistics {
 
     /// Returns `true` if a broker has just responded, or has nothing to respond to.
     pub(super) fn has_response(&self) -> bool {
-        self.connections()
-            .any(|it| it.outbuf_cnt + it.waitresp_cnt == 0 || it.rxidle < SAMPLE_MICROS)
+        self.connections().any(|broker| {
+            broker.outbuf_cnt + broker.waitresp_cnt == 0 || broker.rxidle < SAMPLE_MICROS
+        })
     }
 
     /// Returns the longest round trip since the previous sample.
     pub(super) fn round_trip(&self) -> Duration {
-        Duration::from_micros(self.longest(|it| &it.rtt))
+        Duration::from_micros(self.longest(|broker| &broker.rtt))
     }
 
     /// Returns for how long a broker has said that it will ignore this client, because of a quota.
     pub(super) fn throttle(&self) -> Duration {
-        Duration::from_millis(self.longest(|it| &it.throttle))
+        Duration::from_millis(self.longest(|broker| &broker.throttle))
     }
 
     fn longest(&self, window: fn(&Broker) -> &Window) -> u64 {
-        let longest = self.brokers.values().map(|it| window(it).max).max();
+        let longest = self.brokers.values().map(|broker| window(broker).max).max();
         longest.unwrap_or(0).try_into().unwrap_or(0)
     }
 }

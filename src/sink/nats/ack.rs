@@ -47,6 +47,7 @@ impl Ack {
                 _ => Outcome::Delivered,
             });
         };
+
         let code = error.err_code;
         let description = &error.description;
         let reason = format!("stream {stream} refused the message: {description} ({code})");
@@ -96,6 +97,7 @@ pub(super) fn outcomes(
         Err(error @ NoReply::Denied) => Err(format!("{error}; allow the user to publish to it")),
         Err(NoReply::Closed(reason)) => Err(reason),
     };
+
     let results: Vec<_> = replies.into_iter().map(classify).collect();
     match &results[..] {
         [Err(reason), rest @ ..] if rest.iter().all(Result::is_err) => {
@@ -124,6 +126,7 @@ mod tests {
         let duplicate = r#"{"stream":"s","seq":1,"duplicate":true}"#;
         let delivered = Ok(vec![Outcome::Delivered; 2]);
         assert_eq!(classify(&[stored, duplicate]), delivered);
+
         for reply in [
             r#"{"stream":"s","seq":0,"duplicate":true}"#,
             r#"{"stream":"","seq":1}"#,

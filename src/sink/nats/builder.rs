@@ -216,14 +216,17 @@ impl NatsBuilder {
         self.check_settings()?;
         let Self { config, format } = self;
         config.load()?;
+
         let envelope = Envelope {
             format,
             is_cloud_events: config.cloud_events,
         };
+
         let connector = Arc::new(Connector::new(config));
         let stop = CancellationToken::new();
         let run = connector.clone().run();
         tokio::spawn(stop.clone().run_until_cancelled_owned(run));
+
         Ok(Nats {
             connector,
             envelope,
@@ -238,11 +241,13 @@ impl NatsBuilder {
         if let Some(problem) = self.config.inbox_prefix.as_deref().and_then(syntax_error) {
             return Err(invalid_setting("inbox_prefix", problem));
         }
+
         for (name, _) in &self.format.headers {
             if name.is_empty() || name.parse::<HeaderName>().is_err() {
                 let expected = "expected ASCII header names, without colons or spaces";
                 return Err(invalid_setting("headers", expected));
             }
+
             let is_denied = is_directive(name) && !ALLOWED_DIRECTIVES.contains(&name.as_str());
             if is_denied || broker::is_reserved(name) {
                 let problem = "the sink controls this header; remove it";
@@ -272,6 +277,7 @@ mod tests {
         let nats = || Nats::builder("nats://a");
         let header = |name| nats().header(name, Template::literal("hunter2"));
         let twice = Nats::builder("nats://me:hunter2@a").token("hunter2");
+
         for (builder, name, reason) in [
             (Nats::builder(""), "url", "nats://"),
             (Nats::builder("hunter2"), "url", "nats://"),

@@ -70,12 +70,14 @@ impl Capacity {
             Some("memory") => ("memory", MEMORY_OVERHEAD),
             _ => ("storage", FILE_OVERHEAD),
         };
+
         let replicas = config["num_replicas"].as_u64().unwrap_or(1).max(1);
         // The limits of a tier apply to each replica, and others to all replicas together.
         let (account, copies) = match &account["tiers"][format!("R{replicas}")] {
             Value::Null => (&account["limits"], replicas),
             tier => (&tier["limits"], 1),
         };
+
         let positive = |limit: &Value| limit.as_u64().filter(|&limit| limit > 0);
         let max_bytes = positive(&config["max_bytes"]).unwrap_or(u64::MAX);
         // NATS 2.10 refuses a message that would fill the stream exactly.
@@ -89,6 +91,7 @@ impl Capacity {
                 tightest = tightest.min((limit / copies, format!("the account's `{name}`")));
             }
         }
+
         // A transform lengthens the stored subject by at most its own length.
         let transform = config["subject_transform"]["dest"].as_str();
         Self {
@@ -142,7 +145,9 @@ struct Stream {
 
 impl Stream {
     fn covers(&self, subject: &str) -> bool {
-        self.subjects.iter().any(|it| overlap(it, subject))
+        self.subjects
+            .iter()
+            .any(|pattern| overlap(pattern, subject))
     }
 }
 
@@ -174,6 +179,7 @@ impl Capacities {
         if !lock(&self.0).begin_lookup(subject, size) {
             return Ok(None);
         }
+
         let result = look_up(connection, subject).await;
         let state = &mut *lock(&self.0);
         match result {
@@ -187,8 +193,10 @@ impl Capacities {
             }
             // A stream keeps working while its cluster elects the leader that serves the API.
             Err(error @ NoReply::UnknownLimits(_)) => {
-                let stream = state.streams.iter().find(|it| it.covers(subject));
-                stream.map(|it| Some(it.capacity.clone())).ok_or(error)
+                let stream = state.streams.iter().find(|stream| stream.covers(subject));
+                stream
+                    .map(|stream| Some(stream.capacity.clone()))
+                    .ok_or(error)
             }
             Err(error) => Err(error),
         }
@@ -202,9 +210,15 @@ impl State {
         if self.denied_at.is_some_and(|at| at.elapsed() < DENIAL_TTL) {
             return false;
         }
-        let Some(stream) = self.streams.iter_mut().find(|it| it.covers(subject)) else {
+
+        let Some(stream) = self
+            .streams
+            .iter_mut()
+            .find(|stream| stream.covers(subject))
+        else {
             return true;
         };
+
         let is_expired = stream.read_at.elapsed() >= TTL;
         if is_expired {
             stream.read_at = Instant::now();
@@ -216,9 +230,11 @@ impl State {
     fn update(&mut self, subject: &str, size: u64, found: Option<Found>) -> Option<Capacity> {
         self.denied_at = None;
         let name = found.as_ref().map(|(_, capacity)| &capacity.stream);
-        let is_replaced = |it: &mut Stream| it.covers(subject) || Some(&it.capacity.stream) == name;
+        let is_replaced =
+            |stream: &mut Stream| stream.covers(subject) || Some(&stream.capacity.stream) == name;
         let replaced = self.streams.extract_if(.., is_replaced);
-        let usual_size = replaced.map(|it| it.usual_size).max().unwrap_or(0);
+        let usual_size = replaced.map(|stream| stream.usual_size).max().unwrap_or(0);
+
         let (subjects, capacity) = found?;
         let usual_size = usual_size.max(size.next_power_of_two());
         self.streams.push(Stream {
@@ -248,12 +264,19 @@ async fn look_up(connection: &Connection, subject: &str) -> Result<Option<Found>
         Err(NoReply::Silence(_) | NoReply::NoResponders) => return Ok(None),
         list => list?,
     };
+
     if list["error"]["err_code"] == UNAVAILABLE || !list["missing"][0].is_null() {
         return Err(NoReply::UnknownLimits("JetStream is unavailable".into()));
     }
+
     let config = &list["streams"][0]["config"];
     let subjects = serde_json::from_value(config["subjects"].clone()).ok();
-    Ok(subjects.map(|it| (it, Capacity::new(config, &account.unwrap_or_default()))))
+    Ok(subjects.map(|subjects| {
+        (
+            subjects,
+            Capacity::new(config, &account.unwrap_or_default()),
+        )
+    }))
 }
 
 #[cfg(test)]
@@ -276,8 +299,10 @@ mod tests {
         assert!(state.begin_lookup("a.b", 300));
         let capacity = Capacity::new(&json!({ "name": "a" }), &Value::Null);
         state.update("a.b", 300, Some((vec!["a.>".into()], capacity)));
+
         assert!(!state.begin_lookup("a.c", 400));
         assert!(state.begin_lookup("a.c", 4000) && state.begin_lookup("b.c", 400));
+
         tokio::time::advance(TTL).await;
         assert!(state.begin_lookup("a.c", 400) && !state.begin_lookup("a.c", 400));
     }

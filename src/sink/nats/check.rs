@@ -49,9 +49,11 @@ pub(super) async fn subjects(servers: Vec<Server>, input: &Check<'_>) -> Vec<Fin
         return Vec::new();
     };
     let connection = open(server).await;
+
     let pattern = |prefix: &String| format!("{}>", prefix.trim_end_matches(|c| c != '.'));
     let patterns: BTreeSet<_> = input.prefixes.iter().map(pattern).collect();
     let known = input.destinations.iter().map(|subject| (subject, true));
+
     let mut checks = Vec::new();
     for (subject, is_known) in known.chain(patterns.iter().map(|subject| (subject, false))) {
         let connection = &connection;
@@ -61,6 +63,7 @@ pub(super) async fn subjects(servers: Vec<Server>, input: &Check<'_>) -> Vec<Fin
                 (_, Err(failure)) => Err((Severity::Error, failure.cause.clone(), failure.remedy)),
                 (_, Ok(connection)) => check_subject(connection, subject).await,
             };
+
             let subject = format!("sink {}, subject {subject}", input.sink);
             match result {
                 Ok(message) => Finding::Passed { subject, message },
@@ -88,16 +91,19 @@ async fn check_subject(connection: &Connection, subject: &str) -> Result<String,
                       cannot read its limits";
         return Err((Severity::Warning, cause, remedy));
     }
+
     if subject == ">" {
         let cause = "not checked, because it depends on the event".into();
         return Err((Severity::Note, cause, "make sure that streams cover it"));
     }
+
     // Of several streams that match a pattern, some may never get an event.
     let severity = if subject.ends_with('>') {
         Severity::Warning
     } else {
         Severity::Error
     };
+
     let mut names = Vec::new();
     for config in streams.iter().map(|stream| &stream["config"]) {
         let name = config["name"].as_str().unwrap_or_default();
@@ -124,6 +130,7 @@ async fn has_consumer(
 ) -> Result<bool, Problem> {
     let list = call(connection, &format!("CONSUMER.LIST.{stream}"), json!({})).await?;
     let consumers = list["consumers"].as_array().map_or(&[][..], |it| it);
+
     let is_interested = |consumer: &Value| {
         let config = &consumer["config"];
         let overlaps = |filter: &Value| overlap(filter.as_str().unwrap_or(">"), subject);
@@ -132,6 +139,7 @@ async fn has_consumer(
             None => overlaps(&config["filter_subject"]),
         }
     };
+
     let has_more_pages = list["total"].as_u64() > Some(consumers.len() as u64);
     Ok(has_more_pages || consumers.iter().any(is_interested))
 }
@@ -143,6 +151,7 @@ async fn call(connection: &Connection, endpoint: &str, request: Value) -> Result
         Ok(reply) => reply["error"]["description"].to_string(),
         Err(error) => error.to_string(),
     };
+
     let remedy = "check that JetStream is enabled, and that the user may publish to that subject; \
                   without $JS.API.STREAM.LIST, the relay cannot reject a message that is larger \
                   than its stream";

@@ -41,6 +41,7 @@ impl Table for NatsConfig {
         if self.url.is_empty() && self.url_file.is_none() {
             return Err(section.error("url", "set this key or `url_file`"));
         }
+
         let mut nats = NatsBuilder::new(self);
         if let Some(subject) = template(section, "subject", nats.config.subject.as_deref())? {
             if let Some(problem) = subject.as_literal().and_then(subject_error) {
@@ -49,6 +50,7 @@ impl Table for NatsConfig {
             nats = nats.subject(subject);
         }
         nats.config.content.apply(section, &mut nats.format)?;
+
         let locate = |error| section.locate(error);
         nats.check_settings().map_err(locate)?;
         if nats.config.url_file.is_none() {

@@ -99,6 +99,7 @@ impl From<ConnectError> for ConnectFailure {
         let cause = error.to_string();
         // The client reports a rejected certificate as an I/O error.
         let is_tls = cause.contains("certificate") || cause.contains("fatal alert");
+
         if cause.contains("corrupt message") {
             let remedy = "the server answered without TLS; remove `handshake_first`, unless the \
                           server sets it to `true`";
@@ -127,6 +128,7 @@ impl Connection {
         let (opened, result) = oneshot::channel();
         let serve = shared.clone().serve(server, timeout, opened);
         let closed = shared.closed.clone();
+
         let thread = thread::Builder::new().name("nats".into()).spawn(move || {
             let _close_guard = closed.clone().drop_guard();
             if let Ok(runtime) = runtime::Builder::new_current_thread().enable_all().build() {
@@ -135,6 +137,7 @@ impl Connection {
             }
         });
         thread.map_err(diagnose)?;
+
         let stopped = |_| diagnose(shared.close_reason("cannot run the client"));
         let (client, inbox) = result.await.map_err(stopped)??;
         let connection = Self {
@@ -145,6 +148,7 @@ impl Connection {
             shared,
             _close_guard: close_guard,
         };
+
         // After a round trip, the server has accepted the subscription and sent the account's
         // `max_payload`. A denial will do.
         let _ = connection.call("INFO", Value::Null).await;
@@ -301,6 +305,7 @@ impl Shared {
             spawn(async move { shared.close(CONNECTION_LOST.into()) });
             Duration::MAX
         };
+
         let client = options
             .name("toa-outbox")
             .ignore_discovered_servers()
@@ -317,6 +322,7 @@ impl Shared {
             })
             .connect(address)
             .await?;
+
         let inbox = client.new_inbox();
         let replies = client.subscribe(format!("{inbox}.>")).await;
         Ok((client, inbox, replies.map_err(diagnose)?))

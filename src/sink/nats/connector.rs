@@ -32,6 +32,7 @@ impl Connector {
         let mut log_throttle = LogThrottle::default();
         let mut next_server = 0;
         let _guard = DisconnectOnDrop(&self);
+
         loop {
             let reason = match self.connect(&mut next_server).await {
                 Ok(connection) => {
@@ -41,10 +42,12 @@ impl Connector {
                 }
                 Err(reason) => reason,
             };
+
             log_throttle.log(&reason, |count| {
                 tracing::warn!(reason, count, "not connected to NATS, retrying");
             });
             self.monitor.on_disconnected(reason);
+
             sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
             backoff = MAX_BACKOFF.min(backoff * 2);
         }
@@ -79,11 +82,13 @@ impl Connector {
     /// Tries each server once, starting after the one that was used last.
     async fn connect(&self, next_server: &mut usize) -> Result<Arc<Connection>, String> {
         let config = self.config.clone();
-        let mut servers = spawn_blocking(move || config.load().map_err(|it| it.to_string()))
+        let mut servers = spawn_blocking(move || config.load().map_err(|error| error.to_string()))
             .await
             .map_err(|error| error.to_string())??;
+
         let first = *next_server % servers.len();
         servers.rotate_left(first);
+
         let mut failures = Vec::new();
         for server in servers {
             *next_server += 1;
@@ -125,8 +130,10 @@ mod tests {
         };
         let connector = Arc::new(Connector::new(config));
         connector.monitor.readiness.send_replace(true);
+
         assert!(connector.clone().run().now_or_never().is_none());
         assert!(!*connector.monitor.readiness.borrow());
+
         tokio::time::advance(CONNECT_GRACE * 2).await;
         let issue = connector.monitor.health_issue().unwrap();
         assert!(issue.reason.contains("task has stopped"), "{issue:?}");

@@ -40,6 +40,7 @@ impl Envelope {
         if self.is_cloud_events {
             fields.push(("ce-datacontenttype".into(), message.content_type().into()));
         }
+
         let mut headers = HeaderMap::new();
         headers.insert(NATS_MESSAGE_ID, message_id(message, &fields, nonce));
         for (name, mut value) in fields {
@@ -70,8 +71,9 @@ fn message_id(message: &Message, headers: &[broker::Header<'_>], nonce: Option<u
         hash.update(&(field.len() as u64).to_be_bytes());
         hash.update(field);
     };
+
     let stamp = message.row.to_ref().stamp;
-    add(&stamp.map_or(0, |it| it.0).to_be_bytes());
+    add(&stamp.map_or(0, |stamp| stamp.0).to_be_bytes());
     add(&message.replays().to_be_bytes());
     add(&nonce.unwrap_or_default().to_be_bytes());
     add(message.destination().as_bytes());
@@ -97,7 +99,10 @@ pub(super) fn syntax_error(subject: &str) -> Option<&'static str> {
         Some("expected at most 1024 bytes")
     } else if subject.contains(|c: char| c.is_whitespace() || c.is_control()) {
         Some("expected no whitespace or control characters")
-    } else if subject.split('.').any(|it| matches!(it, "" | "*" | ">")) {
+    } else if subject
+        .split('.')
+        .any(|token| matches!(token, "" | "*" | ">"))
+    {
         Some("expected no wildcards and no empty tokens")
     } else {
         None
@@ -136,7 +141,9 @@ mod tests {
             let headers = envelope.headers(&message, None).unwrap();
             headers.get(NATS_MESSAGE_ID).unwrap().to_string()
         };
+
         assert_eq!(id(|_| {}), id(|it| it.attempt = 2));
+
         let changes: [fn(&mut Message); 9] = [
             |_| {},
             |it| it.row_id = "2".into(),

@@ -25,6 +25,7 @@ impl NatsConfig {
             Err(_) if !requires_tls => None,
             result => Some(result?),
         };
+
         let inbox_prefix = self.inbox_prefix.as_deref().unwrap_or("_INBOX");
         let server = |url: &ServerAddr| {
             let mut options = self.log_in(url)?.custom_inbox_prefix(inbox_prefix);
@@ -72,8 +73,11 @@ impl NatsConfig {
         let parse = |url: &str| {
             // Without a scheme, anything but `host:port` may be a misplaced secret.
             let is_address = url.contains("://") || (url.contains(':') && !url.contains('@'));
-            url.parse().ok().filter(|it| is_address && is_valid(it))
+            url.parse()
+                .ok()
+                .filter(|server| is_address && is_valid(server))
         };
+
         let text = self.urls().read()?;
         let urls: Option<Vec<_>> = text
             .split(|c: char| c == ',' || c.is_whitespace())
@@ -88,6 +92,7 @@ impl NatsConfig {
         let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let options = ConnectOptions::new();
         let has_token = self.token.is_some() || self.token_file.is_some();
+
         if let Some(user) = url.username() {
             if self.login.username.is_some() || has_token || self.credentials_file.is_some() {
                 let problem = "credentials are set both in the URL and separately; remove one";

@@ -24,7 +24,9 @@ fn classify(response: &Response, count: usize) -> Result<Vec<Outcome>, BatchErro
 fn kinds(response: &Response, count: usize) -> String {
     let name = |debug: String| debug.split(['(', ' ']).next().unwrap().to_owned();
     match classify(response, count) {
-        Ok(outcomes) => Vec::from_iter(outcomes.iter().map(|it| name(format!("{it:?}")))).join(" "),
+        Ok(outcomes) => {
+            Vec::from_iter(outcomes.iter().map(|outcome| name(format!("{outcome:?}")))).join(" ")
+        }
         Err(error) => name(format!("{error:?}")),
     }
 }
@@ -44,6 +46,7 @@ fn every_status_is_classified_without_quoting_the_response() {
             _ => ["Retry", "Failed"],
         };
         let response = with_header(response(status, "hunter2"), "retry-after", "hunter2");
+
         assert_eq!(
             [1, 2].map(|count| kinds(&response, count)),
             expected,
@@ -130,6 +133,7 @@ fn disposition_overrides_status() {
             );
         }
     }
+
     assert_eq!(
         kinds(&response(409, r#"{"disposition":"maybe"}"#), 1),
         "Reject"
@@ -247,6 +251,7 @@ fn partial_json_is_not_delivered() {
         let mut response = with_header(response(200, body), "content-type", content_type);
         response.end = end;
         assert_eq!(kinds(&response, 1), expected, "{body}");
+
         response.status = StatusCode::BAD_REQUEST;
         assert_eq!(kinds(&response, 1), "Reject", "{body}");
     }

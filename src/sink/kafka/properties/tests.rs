@@ -32,6 +32,7 @@ fn weakening_properties_are_refused_under_every_name() {
             assert!(error.contains(&format!("{prefix}{name}`")), "{error}");
         }
     }
+
     for name in ["max.in.flight", "max.in.flight.requests.per.connection"] {
         let error = builder().property(name, "6").build().unwrap_err();
         assert!(error.to_string().contains("max.in.flight"), "{error}");
@@ -46,6 +47,7 @@ fn properties_replace_defaults_under_every_name() {
         .property("topic.partitioner", "fnv1a")
         .property("queue.buffering.max.ms", "7")
         .property("topic.metadata.propagation.max.ms", "9");
+
     let properties = builder.config.load().unwrap();
     assert_eq!(properties["acks"], "all");
     assert_eq!(properties["partitioner"], "fnv1a");
@@ -59,8 +61,10 @@ fn invalid_settings_fail_without_leaking_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let junk = dir.path().join("junk");
     fs::write(&junk, "hunter2\n").unwrap();
+
     let property = |name: &str| builder().property(name, "hunter2");
     let plain = SaslMechanism::Plain;
+
     for (builder, name) in [
         (Kafka::builder([""; 0]), "brokers"),
         (Kafka::builder(["me:hunter2@a:9092"]), "brokers"),
