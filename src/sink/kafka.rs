@@ -5,7 +5,7 @@
 //! fill it. The relay bounds what is in flight.
 
 mod batch;
-pub(super) mod builder;
+mod builder;
 #[cfg(feature = "cli")]
 mod config;
 mod monitor;
@@ -14,7 +14,10 @@ pub(super) mod oauth;
 mod probe;
 mod producer;
 mod properties;
+mod record;
+mod report;
 mod round;
+pub(super) mod settings;
 mod stalls;
 mod statistics;
 
@@ -22,7 +25,7 @@ use std::{borrow::Cow, fmt, sync::Arc};
 
 use tokio::sync::{Mutex, watch};
 
-use self::{builder::KafkaConfig, monitor::Monitor, producer::Producer};
+use self::{monitor::Monitor, producer::Producer, settings::KafkaConfig};
 use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
 use crate::{
     error::Error,
@@ -31,7 +34,8 @@ use crate::{
     util::lock::lock,
 };
 
-pub use builder::{KafkaBuilder, KafkaCompression, SaslMechanism};
+pub use builder::KafkaBuilder;
+pub use settings::{KafkaCompression, SaslMechanism};
 
 /// The origin of a setting in errors.
 const ORIGIN: &str = "kafka sink";

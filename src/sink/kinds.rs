@@ -23,9 +23,9 @@ pub(crate) const KINDS: &[Kind] = &[
     Kind::of::<file::config::FileTable>(),
     Kind::of::<stdout::config::StdoutTable>(),
     #[cfg(feature = "kafka")]
-    Kind::of::<super::kafka::builder::KafkaConfig>(),
+    Kind::of::<super::kafka::settings::KafkaConfig>(),
     #[cfg(feature = "nats")]
-    Kind::of::<super::nats::builder::NatsConfig>(),
+    Kind::of::<super::nats::settings::NatsConfig>(),
 ];
 
 /// The kinds that are Cargo features of the same name.

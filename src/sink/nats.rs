@@ -1,7 +1,7 @@
 //! The NATS JetStream sink.
 
 mod ack;
-pub(super) mod builder;
+mod builder;
 mod capacity;
 #[cfg(feature = "cli")]
 mod check;
@@ -11,6 +11,7 @@ mod connection;
 mod connector;
 mod envelope;
 mod servers;
+pub(super) mod settings;
 
 use std::{fmt, sync::Arc};
 
@@ -20,11 +21,11 @@ use tokio_util::sync::DropGuard;
 
 use self::{
     ack::Ack,
-    builder::NatsConfig,
     capacity::Capacities,
     connection::{Connection, NoReply},
     connector::Connector,
     envelope::Envelope,
+    settings::NatsConfig,
 };
 use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
@@ -96,19 +97,24 @@ impl Nats {
         connection: &Connection,
         batch: &[Message],
     ) -> Result<Vec<Result<Ack, NoReply>>, BatchError> {
-        let messages = Vec::from_iter(batch);
+        let messages: Vec<_> = batch.iter().collect();
         let mut replies = self.publish(connection, &messages, None).await?;
-        let is_blocked = |index: &usize| replies[*index].as_ref().is_ok_and(Ack::is_id_blocked);
-        let indexes = Vec::from_iter((0..batch.len()).filter(is_blocked));
-        let messages: Vec<_> = indexes.iter().map(|&index| &batch[index]).collect();
-        let resent = self.publish(connection, &messages, Some(rand::random()));
-        for (index, reply) in indexes.into_iter().zip(resent.await?) {
+
+        let blocked: Vec<usize> = (0..batch.len())
+            .filter(|&index| replies[index].as_ref().is_ok_and(Ack::is_id_blocked))
+            .collect();
+        let messages: Vec<_> = blocked.iter().map(|&index| &batch[index]).collect();
+        let resent = self
+            .publish(connection, &messages, Some(rand::random()))
+            .await?;
+        for (index, reply) in blocked.into_iter().zip(resent) {
             replies[index] = reply;
         }
         Ok(replies)
     }
 
-    /// Publishes the messages of one subject, and waits for all replies.
+    /// Publishes the messages of one subject, and waits for all replies. One that its stream could
+    /// never keep is not sent. A `nonce` gives the messages new ids.
     async fn publish(
         &self,
         connection: &Connection,
@@ -121,9 +127,11 @@ impl Nats {
 
         let mut requests = Vec::with_capacity(messages.len());
         for message in messages {
-            let headers = self.envelope.headers(message, nonce);
-            let failed = |error| BatchError::Failed(Reason::unbuildable(error));
-            requests.push((headers.map_err(failed)?, message.body.clone()));
+            let headers = self
+                .envelope
+                .headers(message, nonce)
+                .map_err(|error| BatchError::Failed(Reason::unbuildable(error)))?;
+            requests.push((headers, message.body.clone()));
         }
 
         let size = |(headers, body): &(_, Bytes)| capacity::size(subject, headers, body);
@@ -133,15 +141,15 @@ impl Nats {
             Ok(capacity) => capacity,
             Err(error) => return Ok(messages.iter().map(|_| Err(error.clone())).collect()),
         };
-        if !messages.iter().all(|it| it.deadline.is_valid()) {
-            return Ok(Vec::from_iter(
-                messages.iter().map(|_| Err(NoReply::Withheld)),
-            ));
+        if !messages.iter().all(|message| message.deadline.is_valid()) {
+            return Ok(messages.iter().map(|_| Err(NoReply::Withheld)).collect());
         }
 
         let check = |(request, size)| {
-            let fits = capacity.as_ref().map_or(Ok(()), |it| it.check(size));
-            fits.map(|()| request)
+            if let Some(capacity) = &capacity {
+                capacity.check(size)?;
+            }
+            Ok(request)
         };
         let requests = requests.into_iter().zip(sizes).map(check).collect();
         Ok(connection.request(subject, requests, Ack::parse).await)
@@ -178,11 +186,14 @@ impl Sink for Nats {
         }
 
         if connection.is_closed() {
-            let monitor = &self.connector.monitor;
-            monitor.wait_until_replaced(&connection).await;
+            self.connector
+                .monitor
+                .wait_until_replaced(&connection)
+                .await;
         }
 
         let mut outcomes = ack::outcomes(subject, replies, self.capacities.is_denied())?;
+        // The messages behind a failure were not sent, and wait for the same reason.
         if let Some(reason) = outcomes.last().and_then(Outcome::error) {
             outcomes.resize(batch.len(), Outcome::throttled(reason.clone(), None));
         }

@@ -2,121 +2,19 @@
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
-use config::{Map, Value as RawValue};
-use serde::{Deserialize, Serialize};
-
-use super::{Kafka, ORIGIN, invalid_setting, monitor::Monitor, oauth::OAuth, producer};
+use super::{
+    Kafka, ORIGIN, invalid_setting,
+    monitor::Monitor,
+    producer,
+    settings::{KafkaCompression, KafkaConfig, SaslMechanism},
+};
 use crate::{
     error::Result,
     routing::{encoding::Encoding, format::Format, template::Template},
-    settings::de,
-    sink::{
-        Limits,
-        common::{
-            broker::is_reserved, content::Content, limits::Batching, secret::Login, tls::Tls,
-        },
-    },
+    sink::common::{broker::is_reserved, secret::Login},
 };
 
 pub(super) const DEFAULT_TOPIC: &str = "{namespace}.{name}";
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-
-const DEFAULT_LIMITS: Limits = Limits {
-    batch_size: 500,
-    // Below librdkafka's `batch.size`, so a batch rarely needs two requests per Kafka partition.
-    batch_bytes: 512 * 1024,
-    concurrency: 8,
-    // The producer times out instead, because only it can expire single messages.
-    timeout: Some(Duration::MAX),
-    mixes_partitions: true,
-    keeps_order: true,
-    reports_unroutable: false,
-    routes_by_content: false,
-};
-
-/// A compression codec for Kafka record batches.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum KafkaCompression {
-    /// No compression.
-    #[default]
-    None,
-    /// Gzip.
-    Gzip,
-    /// Snappy.
-    Snappy,
-    /// LZ4.
-    Lz4,
-    /// Zstandard, which needs Kafka 2.1 or later.
-    Zstd,
-}
-
-/// A SASL mechanism for logging in to Kafka.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[non_exhaustive]
-pub enum SaslMechanism {
-    /// Sends the password itself, so use it only with TLS.
-    #[serde(rename = "PLAIN", alias = "plain")]
-    Plain,
-    /// SCRAM with SHA-256.
-    #[serde(rename = "SCRAM-SHA-256", alias = "scram-sha-256")]
-    ScramSha256,
-    /// SCRAM with SHA-512.
-    #[serde(rename = "SCRAM-SHA-512", alias = "scram-sha-512")]
-    ScramSha512,
-    /// An OAuth 2 access token. [`KafkaBuilder::oauth_client`] and
-    /// [`KafkaBuilder::oauth_token_file`] select it.
-    #[serde(rename = "OAUTHBEARER", alias = "oauthbearer")]
-    OAuthBearer,
-}
-
-/// The sink's settings, and the keys of a `[[sink]]` table with `kind = "kafka"`.
-///
-/// Only the file sets `topic`, `message_key`, `content` and `property_table`, as text to parse.
-#[derive(Clone, Default, Deserialize)]
-#[serde(default)]
-pub(in crate::sink) struct KafkaConfig {
-    #[serde(deserialize_with = "de::words")]
-    pub(super) brokers: Vec<String>,
-    pub(super) topic: Option<String>,
-    pub(super) message_key: Option<String>,
-    #[serde(rename = "<content>")]
-    pub(super) content: Content,
-    pub(super) cloud_events: bool,
-    pub(super) tombstones: bool,
-    #[serde(deserialize_with = "de::variant")]
-    pub(super) compression: Option<KafkaCompression>,
-    #[serde(rename = "properties")]
-    pub(super) property_table: Map<String, RawValue>,
-    #[serde(skip)]
-    pub(super) properties: Vec<(String, String)>,
-    pub(super) tls: Option<bool>,
-    #[serde(rename = "<tls>")]
-    pub(super) certificates: Tls,
-    #[serde(deserialize_with = "de::variant")]
-    pub(super) sasl_mechanism: Option<SaslMechanism>,
-    #[serde(rename = "<login>")]
-    pub(super) login: Login,
-    #[serde(rename = "<oauth>")]
-    pub(super) oauth: OAuth,
-    #[serde(rename = "<batching>")]
-    pub(super) batching: Batching,
-}
-
-impl KafkaConfig {
-    pub(super) fn limits(&self) -> Limits {
-        self.batching.apply(DEFAULT_LIMITS)
-    }
-
-    pub(super) fn timeout(&self) -> Duration {
-        self.batching.timeout.unwrap_or(DEFAULT_TIMEOUT)
-    }
-
-    pub(super) fn uses_oauth(&self) -> bool {
-        self.sasl_mechanism == Some(SaslMechanism::OAuthBearer)
-    }
-}
 
 /// A builder for [`Kafka`], created by [`Kafka::builder`].
 #[derive(Clone)]
@@ -323,7 +221,12 @@ impl KafkaBuilder {
         batching.timeout = None;
         batching.validate(ORIGIN)?;
 
-        if self.format.headers.iter().any(|it| is_reserved(&it.0)) {
+        if self
+            .format
+            .headers
+            .iter()
+            .any(|(name, _)| is_reserved(name))
+        {
             let problem = "the sink controls `content-type` and `toa-*`; remove that header";
             return Err(invalid_setting("headers", problem));
         }

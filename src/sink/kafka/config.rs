@@ -10,11 +10,12 @@ use serde_json::{Value, json};
 
 use super::{
     KafkaBuilder,
-    batch::{CLOUD_EVENTS_PREFIX, EXPECTED_TOPIC, is_topic},
-    builder::{DEFAULT_TOPIC, KafkaConfig},
+    builder::DEFAULT_TOPIC,
     oauth::OAuth,
     probe,
     properties::create,
+    record::{CLOUD_EVENTS_PREFIX, EXPECTED_TOPIC, is_topic},
+    settings::KafkaConfig,
 };
 use crate::{
     error::Result,
@@ -39,8 +40,12 @@ impl Table for KafkaConfig {
         section.require("brokers", &self.brokers.concat())?;
 
         // Other clients take the list as one string with commas.
-        let brokers = self.brokers.iter().flat_map(|it| it.split_terminator(','));
-        self.brokers = brokers.map(|it| it.trim().to_owned()).collect();
+        self.brokers = self
+            .brokers
+            .iter()
+            .flat_map(|list| list.split_terminator(','))
+            .map(|broker| broker.trim().to_owned())
+            .collect();
         self.check_credentials(section)?;
 
         let mut kafka = KafkaBuilder::new(self);
@@ -121,8 +126,12 @@ fn flatten(
 impl Target for KafkaBuilder {
     fn summary(&self) -> Value {
         let config = &self.config;
-        let limits = self.config.limits();
-        let properties = BTreeMap::from_iter(config.properties.iter().map(|it| (&it.0, "…")));
+        let limits = config.limits();
+        let properties: BTreeMap<_, _> = config
+            .properties
+            .iter()
+            .map(|(name, _)| (name, "…"))
+            .collect();
 
         let mut summary = json!({
             "to": config.brokers.join(" "),
@@ -160,7 +169,10 @@ impl Target for KafkaBuilder {
 
     fn properties(&self, message: &Message) -> Value {
         let prefix = self.config.cloud_events.then_some(CLOUD_EVENTS_PREFIX);
-        let headers = BTreeMap::from_iter(broker::headers(message, prefix).unwrap_or_default());
+        let headers: BTreeMap<_, _> = broker::headers(message, prefix)
+            .unwrap_or_default()
+            .into_iter()
+            .collect();
         json!({
             "content_type": message.content_type(), "key": message.routing_key(),
             "headers": headers,
@@ -168,8 +180,7 @@ impl Target for KafkaBuilder {
     }
 
     async fn nodes(&self) -> Result<Vec<NodeStatus>> {
-        let brokers = self.config.brokers.iter();
-        let checks = brokers.map(async |address| NodeStatus {
+        let checks = self.config.brokers.iter().map(async |address| NodeStatus {
             state: probe::check_node(&self.config, address).await,
             address: address.clone(),
         });
@@ -186,9 +197,9 @@ impl Target for KafkaBuilder {
         let topics = check.destinations.clone();
         let task =
             tokio::task::spawn_blocking(move || probe::check_topics(&config, &sink, &topics));
-        let result = task.await;
-        let mut findings =
-            result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
+        let mut findings = task
+            .await
+            .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
 
         let prefixes = check.prefixes.iter();
         findings.extend(prefixes.map(|prefix| probe::unchecked_topics(check.sink, prefix)));

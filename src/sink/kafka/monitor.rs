@@ -13,8 +13,8 @@ use rdkafka::config::RDKafkaLogLevel;
 use tokio::sync::watch;
 
 use super::{
-    builder::KafkaConfig,
     oauth::Tokens,
+    settings::KafkaConfig,
     stalls::{Progress, Stalls},
     statistics::Statistics,
 };
@@ -91,7 +91,8 @@ impl Monitor {
 
     /// Applies a sample of any producer to the quota and the partitions.
     pub(super) fn track_progress(&self, sample: &Statistics, progress: &mut Progress) {
-        let (mut state, now) = (lock(&self.state), Instant::now());
+        let mut state = lock(&self.state);
+        let now = Instant::now();
         if !sample.throttle().is_zero() {
             state.throttled_until = state.throttled_until.max(Some(now + sample.throttle()));
         }
@@ -115,14 +116,17 @@ impl Monitor {
             if was_reported && !self.brokers.is_empty() {
                 tracing::info!(brokers = self.brokers, "connected to Kafka");
             }
-            (state.last_error, state.was_ever_up) = (None, true);
+            state.last_error = None;
+            state.was_ever_up = true;
             self.set_ready(true);
         } else {
             let since = *state.failing_since.get_or_insert_with(Instant::now);
             if !state.is_connected || since.elapsed() > MAX_SILENCE {
                 self.set_ready(false);
             }
-            state.was_outage |= state.is_outage();
+            if state.is_outage() {
+                state.was_outage = true;
+            }
         }
     }
 
@@ -138,11 +142,14 @@ impl Monitor {
         let (token, error) = self.tokens.get(has_refused);
 
         let error = error.map(|error| format!("cannot get an OAuth token: {error}"));
-        let (brokers, state) = (&*self.brokers, &mut *lock(&self.state));
-        if let Some(reason) = error.as_ref().filter(|_| !brokers.is_empty()) {
-            let log = |count| tracing::warn!(brokers, count, "{reason}");
+        let mut state = lock(&self.state);
+        if let Some(reason) = &error
+            && !self.brokers.is_empty()
+        {
+            let log = |count| tracing::warn!(brokers = self.brokers, count, "{reason}");
             state.log_throttle.log_similar(reason, log);
         }
+
         state.token_error = error.clone();
         token.ok_or(error.unwrap_or_default())
     }
@@ -166,18 +173,12 @@ impl Monitor {
         self.readiness.send_if_modified(update);
     }
 
+    /// Forwards a line of librdkafka's log, and remembers it if it reports a failure to connect.
     pub(super) fn on_log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
-        let (brokers, state) = (&*self.brokers, &mut *lock(&self.state));
-        // The details change with every attempt.
-        let (error, details) = line.split_once(" (after ").unwrap_or((line, ""));
-        // A listener closes the connection of a client that speaks another protocol.
-        let hint = match details {
-            _ if state.was_ever_up || !error.contains("Disconnected") => "",
-            _ if details.contains("APIVERSION_QUERY") => "; the listener may require TLS",
-            _ if details.contains("state UP") => "; the listener may require a SASL login",
-            _ => "",
-        };
-        let reason = format!("{error}{hint}");
+        let brokers = &*self.brokers;
+        let mut state = lock(&self.state);
+        let reason = describe_log_line(line, state.was_ever_up);
+
         // A user cannot act on the warning about this property, because the sink sets it.
         let is_expected = facility == "CONFWARN" && line.contains("enable.gapless.guarantee");
         let is_warning = level as i32 <= RDKafkaLogLevel::Warning as i32 && !is_expected;
@@ -204,11 +205,12 @@ impl Monitor {
     }
 
     pub(super) fn on_gapless_start(&self, error: Option<&Error>) {
-        let (brokers, state) = (&*self.brokers, &mut *lock(&self.state));
         let problem = "cannot start the producer for runs, so keys send one event at a time";
+        let state = &mut *lock(&self.state);
         state.gapless_error = error.map(|error| (Instant::now(), format!("{problem}: {error}")));
+
         if let Some((_, reason)) = &state.gapless_error {
-            let log = |count| tracing::warn!(brokers, count, "{reason}");
+            let log = |count| tracing::warn!(brokers = self.brokers, count, "{reason}");
             state.log_throttle.log_similar(reason, log);
         }
     }
@@ -222,9 +224,11 @@ impl Monitor {
     /// Describes the outage of the whole cluster, if there is one.
     pub(super) fn outage(&self) -> Option<String> {
         let state = lock(&self.state);
-        let reason = state
-            .is_outage()
-            .then(|| state.cause().map_or(NO_RESPONSE, |it| it))?;
+        if !state.is_outage() {
+            return None;
+        }
+
+        let reason = state.cause().map_or(NO_RESPONSE, String::as_str);
         Some(format!("not connected to Kafka: {reason}"))
     }
 
@@ -236,9 +240,10 @@ impl Monitor {
 
     pub(super) fn health_issues(&self) -> Vec<HealthIssue> {
         if let Some(outage) = self.outage() {
+            let mut issues = vec![HealthIssue::new(outage)];
             let reload_error = lock(&self.state).reload_error.clone();
-            let issues = reload_error.map(HealthIssue::credentials).into_iter();
-            return Vec::from_iter([HealthIssue::new(outage)].into_iter().chain(issues));
+            issues.extend(reload_error.map(HealthIssue::credentials));
+            return issues;
         }
 
         let mut issues = lock(&self.stalls).issues(Instant::now());
@@ -278,10 +283,28 @@ impl Monitor {
         let reason = error.map(|error| format!("using the previous credentials: {error}"));
         let mut state = lock(&self.state);
 
-        if let Some(reason) = reason.as_ref().filter(|_| reason != state.reload_error) {
+        if reason != state.reload_error
+            && let Some(reason) = &reason
+        {
             tracing::warn!(brokers = self.brokers, reason, "cannot reload credentials");
         }
         state.reload_error = reason;
+    }
+}
+
+/// Returns the error in a line of librdkafka's log, with a hint if the protocol may be wrong.
+fn describe_log_line(line: &str, was_ever_up: bool) -> String {
+    // The details change with every attempt.
+    let (error, details) = line.split_once(" (after ").unwrap_or((line, ""));
+
+    // A listener closes the connection of a client that speaks another protocol.
+    let is_turned_away = !was_ever_up && error.contains("Disconnected");
+    if is_turned_away && details.contains("APIVERSION_QUERY") {
+        format!("{error}; the listener may require TLS")
+    } else if is_turned_away && details.contains("state UP") {
+        format!("{error}; the listener may require a SASL login")
+    } else {
+        error.to_owned()
     }
 }
 
@@ -292,7 +315,8 @@ impl State {
             .is_some_and(|since| since.elapsed() > grace)
     }
 
-    /// A broker's refusal of a token is only the result of a failed renewal.
+    /// Returns the error that best explains a failure. If a token could not be renewed, that is the
+    /// cause of a refused login.
     fn cause(&self) -> Option<&String> {
         let is_login = |error: &String| error.contains("SASL") || error.contains("OAUTHBEARER");
         let is_result = self.last_error.as_ref().is_none_or(is_login) || !self.was_ever_up;

@@ -14,7 +14,7 @@ use std::{
 };
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::{Client, RequestBuilder, Url, header, redirect};
+use reqwest::{Client, RequestBuilder, StatusCode, Url, header, redirect};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -62,26 +62,32 @@ struct Token {
 impl OAuth {
     /// Validates everything but the files.
     pub(super) fn validate(&self) -> Result<()> {
-        let only_file = Self {
-            oauth_token_file: self.oauth_token_file.clone(),
-            ..Self::default()
-        };
-        let secrets = (&self.oauth_client_secret, &self.oauth_client_secret_file);
-        let (name, problem) = match (&self.oauth_token_file, &self.oauth_token_url) {
-            (Some(_), _) if *self == only_file => return Ok(()),
-            (Some(_), _) => ("oauth_token_file", "remove the other `oauth_` settings"),
-            (None, None) => (
+        if self.oauth_token_file.is_some() {
+            let only_file = Self {
+                oauth_token_file: self.oauth_token_file.clone(),
+                ..Self::default()
+            };
+            if *self == only_file {
+                return Ok(());
+            }
+            let problem = "remove the other `oauth_` settings";
+            return Err(invalid_setting("oauth_token_file", problem));
+        }
+
+        let (name, problem) = if self.oauth_token_url.is_none() {
+            (
                 "sasl_mechanism",
                 "also set `oauth_token_url` and the client's credentials, or `oauth_token_file`",
-            ),
-            _ if self.oauth_client_id.is_none() => {
-                ("oauth_token_url", "also set `oauth_client_id`")
-            }
-            _ if secrets.0.is_some() == secrets.1.is_some() => (
+            )
+        } else if self.oauth_client_id.is_none() {
+            ("oauth_token_url", "also set `oauth_client_id`")
+        } else if self.oauth_client_secret.is_some() == self.oauth_client_secret_file.is_some() {
+            (
                 "oauth_client_id",
                 "also set either `oauth_client_secret` or `oauth_client_secret_file`",
-            ),
-            _ => return self.url().map(drop),
+            )
+        } else {
+            return self.url().map(drop);
         };
         Err(invalid_setting(name, problem))
     }
@@ -108,11 +114,12 @@ impl OAuth {
     }
 
     fn url(&self) -> Result<Url> {
-        let url = Url::parse(self.oauth_token_url.as_deref().unwrap_or_default())
-            .ok()
-            .filter(|it| matches!(it.scheme(), "https" | "http"));
         let expected = "expected an https:// or http:// URL without credentials";
-        url.filter(|it| !it.authority().contains('@'))
+        Url::parse(self.oauth_token_url.as_deref().unwrap_or_default())
+            .ok()
+            .filter(|url| {
+                matches!(url.scheme(), "https" | "http") && !url.authority().contains('@')
+            })
             .ok_or_else(|| invalid_setting("oauth_token_url", expected))
     }
 
@@ -128,18 +135,25 @@ impl OAuth {
             .timeout(REQUEST_TIMEOUT)
             .build()
             .map_err(|error| invalid_setting("oauth_token_url", error.to_string()))?;
-        let text = &self.oauth_client_secret;
-        let path = &self.oauth_client_secret_file;
-        let secret = Secret::either(ORIGIN, "oauth_client_secret", text.clone(), path.as_deref());
+
         let encode = |text: &str| utf8_percent_encode(text, RESERVED).to_string();
         let mut form = String::from("grant_type=client_credentials");
         for (name, value) in [
             ("scope", &self.oauth_scope),
             ("audience", &self.oauth_audience),
         ] {
-            form.extend(value.as_ref().map(|it| format!("&{name}={}", encode(it))));
+            if let Some(value) = value {
+                form += &format!("&{name}={}", encode(value));
+            }
         }
+
         let id = self.oauth_client_id.as_deref().unwrap_or_default();
+        let secret = Secret::either(
+            ORIGIN,
+            "oauth_client_secret",
+            self.oauth_client_secret.clone(),
+            self.oauth_client_secret_file.as_deref(),
+        );
         Ok(client
             .post(self.url()?)
             .basic_auth(encode(id), Some(encode(&secret.read()?)))
@@ -153,47 +167,60 @@ impl OAuth {
         if let Some(path) = &self.oauth_token_file {
             return read_token(path.clone()).map_err(|error| error.to_string());
         }
-        let request = self.request().map_err(|it| it.to_string())?;
+
+        let request = self.request().map_err(|error| error.to_string())?;
         let started_at = Instant::now();
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_all().build().map_err(|it| it.to_string())?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|error| error.to_string())?;
         let response = runtime.block_on(async {
             let response = request.send().await?;
             Ok((response.status(), response.bytes().await?))
         });
+
         let (status, body) = response.map_err(|error: reqwest::Error| {
             // `error` itself contains the URL.
-            let cause = successors(error.source(), |&it| it.source())
+            let cause = successors(error.source(), |&cause| cause.source())
                 .last()
                 .map_or_else(|| "no response".into(), ToString::to_string);
             format!("cannot reach `oauth_token_url`: {cause}; check it, and `oauth_ca`")
         })?;
-        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let Some(token) = body["access_token"].as_str().filter(|it| is_token(it)) else {
-            // The description is omitted, because it may quote the credentials.
-            let code = body["error"].as_str().filter(|it| is_token(it));
-            let remedy = match status.as_u16() {
-                400 | 401 | 403 => "check the client's credentials and `oauth_scope`",
-                429 | 500.. => "check the provider",
-                _ => "check the URL, which must not redirect",
-            };
-            return Err(format!(
-                "`oauth_token_url` responded with status {} and {}; {remedy}",
-                status.as_u16(),
-                code.unwrap_or("no token")
-            ));
-        };
-        // Some servers send the number as a string.
-        let seconds = &body["expires_in"];
-        let seconds = seconds.as_u64().or_else(|| seconds.as_str()?.parse().ok());
-        let lifetime = seconds.map_or(DEFAULT_LIFETIME, |it| {
-            Duration::from_secs(it.min(u32::MAX.into()))
-        });
-        Ok(Token {
-            value: token.to_owned(),
-            renew_at: started_at + lifetime / 2,
-        })
+        parse_response(status, &body, started_at)
     }
+}
+
+/// Returns the token in the response to a request that was sent at `started_at`, or why there is
+/// none.
+fn parse_response(status: StatusCode, body: &[u8], started_at: Instant) -> Result<Token, String> {
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
+    let Some(token) = body["access_token"].as_str().filter(|text| is_token(text)) else {
+        // The description is omitted, because it may quote the credentials.
+        let code = body["error"].as_str().filter(|text| is_token(text));
+        let remedy = match status.as_u16() {
+            400 | 401 | 403 => "check the client's credentials and `oauth_scope`",
+            429 | 500.. => "check the provider",
+            _ => "check the URL, which must not redirect",
+        };
+        return Err(format!(
+            "`oauth_token_url` responded with status {} and {}; {remedy}",
+            status.as_u16(),
+            code.unwrap_or("no token")
+        ));
+    };
+
+    // Some servers send the number as a string.
+    let expires_in = &body["expires_in"];
+    let lifetime = expires_in
+        .as_u64()
+        .or_else(|| expires_in.as_str()?.parse().ok())
+        .map_or(DEFAULT_LIFETIME, |seconds| {
+            Duration::from_secs(seconds.min(u32::MAX.into()))
+        });
+    Ok(Token {
+        value: token.to_owned(),
+        renew_at: started_at + lifetime / 2,
+    })
 }
 
 fn read_token(path: PathBuf) -> Result<Token> {
@@ -221,8 +248,36 @@ pub(super) struct Tokens {
 struct State {
     token: Option<Token>,
     renewal: Option<JoinHandle<Result<Token, String>>>,
-    /// When the last renewal ended, and why it failed.
-    last: Option<(Instant, Option<String>)>,
+    /// When the last renewal ended.
+    renewed_at: Option<Instant>,
+    /// Why the last renewal failed.
+    error: Option<String>,
+}
+
+impl State {
+    fn is_renewal_due(&self, has_refused: bool, now: Instant) -> bool {
+        let may_retry = self.renewed_at.is_none_or(|at| now >= at + RETRY_INTERVAL);
+        if self.error.is_some() {
+            return may_retry;
+        }
+
+        let is_expiring = self
+            .token
+            .as_ref()
+            .is_none_or(|token| now >= token.renew_at);
+        is_expiring || (has_refused && may_retry)
+    }
+
+    fn on_renewal(&mut self, result: Result<Token, String>) {
+        self.renewed_at = Some(Instant::now());
+        match result {
+            Ok(token) => {
+                self.token = Some(token);
+                self.error = None;
+            }
+            Err(error) => self.error = Some(error),
+        }
+    }
 }
 
 impl Tokens {
@@ -234,29 +289,25 @@ impl Tokens {
     /// Returns the latest token, and why the last renewal failed. Starts a renewal if one is due,
     /// or if a broker `has_refused` the token. Blocks only while there is no token.
     pub(super) fn get(&self, has_refused: bool) -> (Option<String>, Option<String>) {
-        let (state, now) = (&mut *lock(&self.state), Instant::now());
-        let is_due = match (&state.token, &state.last) {
-            (_, Some((at, Some(_)))) => now >= *at + RETRY_INTERVAL,
-            (Some(token), Some((at, None))) => {
-                now >= token.renew_at || has_refused && now >= *at + RETRY_INTERVAL
-            }
-            _ => true,
-        };
-        if is_due && state.renewal.is_none() {
+        let mut state = lock(&self.state);
+        if state.is_renewal_due(has_refused, Instant::now()) && state.renewal.is_none() {
             let settings = self.settings.clone();
-            let thread = thread::Builder::new();
-            match thread.name("oauth".into()).spawn(move || settings.fetch()) {
+            let thread = thread::Builder::new().name("oauth".into());
+            match thread.spawn(move || settings.fetch()) {
                 Ok(renewal) => state.renewal = Some(renewal),
-                Err(error) => state.last = Some((now, Some(error.to_string()))),
+                Err(error) => state.on_renewal(Err(error.to_string())),
             }
         }
+
         let has_no_token = state.token.is_none();
-        if let Some(renewal) = state.renewal.take_if(|it| it.is_finished() || has_no_token) {
-            let result = renewal.join().unwrap_or(Err("the request panicked".into()));
-            let error = result.map(|token| state.token = Some(token)).err();
-            state.last = Some((Instant::now(), error));
+        if let Some(renewal) = state
+            .renewal
+            .take_if(|renewal| renewal.is_finished() || has_no_token)
+        {
+            state.on_renewal(renewal.join().unwrap_or(Err("the request panicked".into())));
         }
-        let token = state.token.as_ref().map(|it| it.value.clone());
-        (token, state.last.clone().and_then(|it| it.1))
+
+        let token = state.token.as_ref().map(|token| token.value.clone());
+        (token, state.error.clone())
     }
 }

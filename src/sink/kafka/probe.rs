@@ -11,11 +11,11 @@ use rdkafka::{
 };
 
 use super::{
-    batch::{CREATE_TOPIC, GRANT_WRITE},
-    builder::KafkaConfig,
     monitor::Monitor,
     producer,
     properties::create,
+    report::{CREATE_TOPIC, GRANT_WRITE},
+    settings::KafkaConfig,
 };
 use crate::{
     error::Result,

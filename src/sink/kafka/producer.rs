@@ -28,7 +28,7 @@ use rdkafka::{
     client::OAuthToken,
     config::RDKafkaLogLevel,
     error::{KafkaError, RDKafkaErrorCode as Code},
-    message::{DeliveryResult, Header, OwnedHeaders},
+    message::DeliveryResult,
     producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext, PurgeConfig},
 };
 use tokio::{
@@ -37,12 +37,13 @@ use tokio::{
 };
 
 use super::{
-    batch::Record,
-    builder::KafkaConfig,
     invalid_setting,
     monitor::Monitor,
     properties::{Properties, create, is_gapless, to_gapless},
+    record::Record,
+    report::Report,
     round::{RoundLimits, TopicLocks},
+    settings::KafkaConfig,
     stalls::{Cause, Progress},
 };
 use crate::{error::Result, util::lock::lock};
@@ -61,8 +62,6 @@ const MAX_MISSING_TOPICS: usize = 1000;
 /// The lifetime that librdkafka is told, so that it soon asks for the latest token again. The
 /// broker decides from the token itself when a connection must authenticate again.
 const TOKEN_LEASE: Duration = Duration::from_secs(1);
-
-pub(super) type Report = Result<(), Code>;
 
 pub(super) struct Producer {
     pub(super) client: BaseProducer<Context>,
@@ -173,22 +172,28 @@ impl Producer {
         }
 
         let this = self.clone();
-        let start = move || {
-            let mut started_at = lock(&this.gapless_started_at);
-            let is_due = started_at.is_none_or(|at| at.elapsed() >= GAPLESS_INTERVAL);
-            if is_due && this.running_gapless().is_none() {
-                let monitor = &this.client.context().monitor;
-                let started = Self::new(to_gapless(&this.properties), monitor).and_then(|it| {
-                    let polled = it.clone();
-                    spawn(move || polled.drain()).map(|()| it)
-                });
-                monitor.on_gapless_start(started.as_ref().err());
-                *lock(&this.gapless) = started.ok();
-                *started_at = Some(Instant::now());
-            }
-            this.running_gapless()
-        };
-        tokio::task::spawn_blocking(start).await.ok()?
+        let task = tokio::task::spawn_blocking(move || this.start_gapless());
+        task.await.ok()?
+    }
+
+    /// Starts a gapless producer, unless one is running or the last attempt was recent. Blocks.
+    fn start_gapless(&self) -> Option<Arc<Self>> {
+        let mut started_at = lock(&self.gapless_started_at);
+        let is_due = started_at.is_none_or(|at| at.elapsed() >= GAPLESS_INTERVAL);
+
+        if is_due && self.running_gapless().is_none() {
+            let monitor = &self.client.context().monitor;
+            let started = Self::new(to_gapless(&self.properties), monitor).and_then(|producer| {
+                let polled = producer.clone();
+                spawn(move || polled.drain())?;
+                Ok(producer)
+            });
+
+            monitor.on_gapless_start(started.as_ref().err());
+            *lock(&self.gapless) = started.ok();
+            *started_at = Some(Instant::now());
+        }
+        self.running_gapless()
     }
 
     fn running_gapless(&self) -> Option<Arc<Self>> {
@@ -225,45 +230,46 @@ impl Producer {
         let mut guard = CloseOnDrop(Some(self));
         let (receivers, error) = self.enqueue(records);
         let deadline = tokio::time::Instant::now() + max_wait;
+
+        // The reports are collected in reverse. The last one usually arrives last, so starting
+        // there saves wakeups.
+        let mut reports: Vec<_> = error.map(Err).into_iter().collect();
         let mut is_complete = true;
-        let mut reports = Vec::from_iter(error.map(Err));
-        // The last report usually arrives last, so starting there saves wakeups.
         for receiver in receivers.into_iter().rev() {
-            let report = timeout_at(deadline, receiver).await;
-            is_complete &= report.is_ok();
-            let report = report.unwrap_or(Ok(Err(Code::MessageTimedOut)));
-            reports.push(report.unwrap_or(Err(Code::PurgeInflight)));
+            reports.push(match timeout_at(deadline, receiver).await {
+                Ok(report) => report.unwrap_or(Err(Code::PurgeInflight)),
+                Err(_) => {
+                    is_complete = false;
+                    Err(Code::MessageTimedOut)
+                }
+            });
         }
-        guard.0.take_if(|_| is_complete);
+
+        if is_complete {
+            guard.0 = None;
+        }
         reports.reverse();
         reports
     }
 
+    /// Hands `records` to librdkafka, up to the first that it does not take. Returns a receiver for
+    /// the report of each record that it took, and the error for that first one.
     fn enqueue(&self, records: &[Record<'_>]) -> (Vec<oneshot::Receiver<Report>>, Option<Code>) {
-        let (is_closed, mut receivers) = (lock(&self.is_closed), Vec::new());
+        let is_closed = lock(&self.is_closed);
+        let mut receivers = Vec::new();
         if *is_closed {
             return (receivers, Some(Code::PurgeQueue));
         }
 
         for record in records {
             let message = record.message;
-            let headers = &record.headers;
-            let empty = OwnedHeaders::new_with_capacity(headers.len());
-            let nulls = record.null_headers().fold(empty, |headers, key| {
-                headers.insert::<[u8]>(Header { key, value: None })
-            });
-            let headers = headers.iter().fold(nulls, |headers, (key, value)| {
-                let value = Some(value.as_bytes());
-                headers.insert(Header { key, value })
-            });
-
             let (sender, receiver) = oneshot::channel();
             // No timestamp is set, because an old one would shorten the record's retention.
             let record = BaseRecord::<[u8], _, _> {
                 key: message.routing_key_bytes(),
                 partition: record.partition,
                 payload: record.value,
-                headers: Some(headers),
+                headers: Some(record.kafka_headers()),
                 ..BaseRecord::with_opaque_to(message.destination(), Box::new(sender))
             };
 
@@ -288,7 +294,10 @@ impl Producer {
     /// Fails all records without waiting. With `close`, later ones fail too.
     fn purge(&self, close: bool) {
         let mut is_closed = lock(&self.is_closed);
-        *is_closed |= close;
+        if close {
+            *is_closed = true;
+        }
+
         let everything = PurgeConfig::default().queue().inflight();
         self.client.purge(everything.non_blocking());
     }
@@ -297,9 +306,13 @@ impl Producer {
     /// They send their other records again, because librdkafka cannot purge a single partition.
     fn poll(&self) {
         self.client.poll(POLL_INTERVAL);
+
         let new_stall = lock(&self.client.context().progress).new_stall.take();
+        if self.is_ordered.load(Ordering::Relaxed) {
+            return;
+        }
+
         match (new_stall, is_gapless(&self.properties)) {
-            _ if self.is_ordered.load(Ordering::Relaxed) => {}
             (Some(_), false) => self.purge(false),
             // A gap is fatal, and the next producer cannot fence a request that a leader still has.
             (Some(Cause::NoLeader), true) => self.purge(true),
@@ -318,6 +331,7 @@ impl Producer {
     }
 }
 
+/// Closes the producer when dropped, unless it has been set to `None`.
 struct CloseOnDrop<'a>(Option<&'a Producer>);
 
 impl Drop for CloseOnDrop<'_> {
@@ -353,6 +367,7 @@ struct Supervisor {
 }
 
 impl Supervisor {
+    /// Polls and maintains the current producer until the sink is dropped. Blocks.
     fn run(mut self) {
         let mut maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
         while !self.current.is_closed() {
@@ -371,13 +386,7 @@ impl Supervisor {
             drop(producer);
 
             if Instant::now() >= maintain_at && (is_spent || self.monitor.take_reload()) {
-                let error = self.reload(is_spent).err();
-                if error.is_some() && is_spent {
-                    // If this fails too, the next round tries again.
-                    let properties = self.current.borrow().properties.clone();
-                    let _ = self.replace(properties);
-                }
-                self.monitor.on_reload(error);
+                self.maintain(is_spent);
                 maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
             }
         }
@@ -385,6 +394,17 @@ impl Supervisor {
         let producer = self.current.borrow().clone();
         drop(self);
         producer.drain();
+    }
+
+    /// Reloads the files. If that fails, a spent producer is replaced with its own properties.
+    fn maintain(&mut self, is_spent: bool) {
+        let error = self.reload(is_spent).err();
+        if error.is_some() && is_spent {
+            // If this fails too, the next maintenance tries again.
+            let properties = self.current.borrow().properties.clone();
+            let _ = self.replace(properties);
+        }
+        self.monitor.on_reload(error);
     }
 
     /// Reads the files, and replaces the producer if it is spent or they have changed.

@@ -9,7 +9,7 @@ use rdkafka::{
     types::RDKafkaConfRes,
 };
 
-use super::{ORIGIN, builder::KafkaConfig, invalid_setting, is_plain, oauth::OAuth};
+use super::{ORIGIN, invalid_setting, is_plain, oauth::OAuth, settings::KafkaConfig};
 use crate::{
     error::Result,
     sink::common::secret::{Login, Secret},
@@ -83,12 +83,16 @@ impl KafkaConfig {
                 return Err(invalid_setting(&format!("properties.{name}"), problem));
             }
         }
-        if !self.uses_oauth() && self.oauth != OAuth::default() {
-            let problem = "the `oauth_` settings need the mechanism OAUTHBEARER";
-            return Err(invalid_setting("sasl_mechanism", problem));
-        } else if !self.uses_oauth() {
+
+        if !self.uses_oauth() {
+            if self.oauth != OAuth::default() {
+                let problem = "the `oauth_` settings need the mechanism OAUTHBEARER";
+                return Err(invalid_setting("sasl_mechanism", problem));
+            }
             return Ok(());
-        } else if self.login != Login::default() {
+        }
+
+        if self.login != Login::default() {
             let problem = "OAUTHBEARER takes `oauth_` settings instead of a user name and password";
             return Err(invalid_setting("sasl_mechanism", problem));
         }
@@ -104,13 +108,17 @@ impl KafkaConfig {
     }
 
     pub(super) fn partitioner(&self) -> &str {
-        let mut properties = self.properties.iter();
-        let own = properties.rfind(|it| canonical(&it.0) == "partitioner");
-        own.map_or(DEFAULT_PARTITIONER, |it| &it.1)
+        self.properties
+            .iter()
+            .rfind(|(name, _)| canonical(name) == "partitioner")
+            .map_or(DEFAULT_PARTITIONER, |(_, value)| value)
     }
 
     pub(super) fn uses_tls(&self) -> bool {
-        let has_property = self.properties.iter().any(|it| it.0.starts_with("ssl."));
+        let has_property = self
+            .properties
+            .iter()
+            .any(|(name, _)| name.starts_with("ssl."));
         self.tls == Some(true) || self.certificates.paths().next().is_some() || has_property
     }
 
@@ -119,40 +127,54 @@ impl KafkaConfig {
     pub(super) fn load(&self) -> Result<Properties> {
         let mut properties = Properties::new();
         let mut set = |name: &str, value: &str| properties.insert(name.into(), value.into());
-        let timeout_ms = self.timeout().as_millis();
+
         // A request times out early enough to be retried, and on the broker first.
+        let timeout_ms = self.timeout().as_millis();
         let request_ms = (timeout_ms / 3).clamp(1000, 300_000);
         set("socket.timeout.ms", &request_ms.to_string());
         set("request.timeout.ms", &(request_ms * 9 / 10).to_string());
-        let own = self.properties.iter().map(|it| (canonical(&it.0), &*it.1));
+
+        // A later value replaces an earlier one.
+        let own = self
+            .properties
+            .iter()
+            .map(|(name, value)| (canonical(name), value.as_str()));
         for (name, value) in DEFAULTS.into_iter().chain(own).chain(FIXED) {
             set(name, value);
         }
         set("bootstrap.servers", &self.brokers.join(","));
         set("message.timeout.ms", &timeout_ms.to_string());
-        let compression = self.compression.unwrap_or_default();
-        set("compression.type", &variant_name(compression));
-        let protocol = match (self.sasl_mechanism.is_some(), self.uses_tls()) {
-            (false, false) => "plaintext",
-            (false, true) => "ssl",
-            (true, false) => "sasl_plaintext",
-            (true, true) => "sasl_ssl",
-        };
-        set("security.protocol", protocol);
+        set(
+            "compression.type",
+            &variant_name(self.compression.unwrap_or_default()),
+        );
+
+        let protocol = if self.uses_tls() { "ssl" } else { "plaintext" };
         if let Some(mechanism) = self.sasl_mechanism {
+            set("security.protocol", &format!("sasl_{protocol}"));
             set("sasl.mechanism", &variant_name(mechanism));
+        } else {
+            set("security.protocol", protocol);
         }
         if let Some(username) = &self.login.username {
             set("sasl.username", username);
             set("sasl.password", &self.login.password(ORIGIN).read()?);
         }
+
+        self.load_certificates(&mut properties)?;
+        Ok(properties)
+    }
+
+    /// Adds the contents of the certificate files, or else the location of the system roots.
+    fn load_certificates(&self, properties: &mut Properties) -> Result<()> {
         for (name, property, path) in [
             ("ca", "ssl.ca.pem", &self.certificates.ca),
             ("cert", "ssl.certificate.pem", &self.certificates.cert),
             ("key", "ssl.key.pem", &self.certificates.key),
         ] {
             if let Some(path) = path {
-                set(property, &Secret::file(ORIGIN, name, path.clone()).read()?);
+                let pem = Secret::file(ORIGIN, name, path.clone()).read()?;
+                properties.insert(property.into(), pem);
             }
         }
 
@@ -173,7 +195,7 @@ impl KafkaConfig {
                 .filter(|path| Path::new(path).exists());
             properties.insert("ssl.ca.location".into(), roots.unwrap_or("probe".into()));
         }
-        Ok(properties)
+        Ok(())
     }
 }
 
@@ -206,12 +228,16 @@ pub(super) fn create<C: ClientContext, T: FromClientConfigAndContext<C>>(
             return invalid_setting("properties", "a property or credential is malformed");
         };
 
-        let name = match &problem {
-            it if it.contains("ssl.ca.") => "ca",
-            it if it.contains("ssl.certificate.") => "cert",
-            it if it.contains("ssl.key.") || it.contains("Private key") => "key",
-            it if it.contains("sasl.username") => "username",
-            _ => "properties",
+        let name = if problem.contains("ssl.ca.") {
+            "ca"
+        } else if problem.contains("ssl.certificate.") {
+            "cert"
+        } else if problem.contains("ssl.key.") || problem.contains("Private key") {
+            "key"
+        } else if problem.contains("sasl.username") {
+            "username"
+        } else {
+            "properties"
         };
         invalid_setting(name, problem)
     })
@@ -232,31 +258,34 @@ fn canonical(name: &str) -> &str {
 /// Returns why a user may not set the property.
 fn refusal(name: &str, value: &str) -> Option<String> {
     const UNSAFE: &str = "this could lose, reorder or hold up messages; remove it";
-    if let Some(&(_, fixed)) = FIXED.iter().find(|it| it.0 == name) {
+
+    if let Some(&(_, fixed)) = FIXED.iter().find(|(fixed_name, _)| *fixed_name == name) {
         let is_same = value.eq_ignore_ascii_case(fixed) || (name, value) == ("acks", "-1");
         return (!is_same).then(|| format!("the sink depends on the value {fixed}; remove it"));
     }
 
-    let key = match (name, value) {
-        ("partitioner", "random")
-        | ("enable.gapless.guarantee", _)
-        | ("transactional.id" | "queuing.strategy" | "enabled_events", _) => {
+    // A mock cluster acknowledges messages and stores nothing.
+    let is_mock = name.starts_with("test.");
+    if is_mock || (name, value) == ("partitioner", "random") {
+        return Some(UNSAFE.into());
+    }
+
+    let key = match name {
+        "enable.gapless.guarantee" | "transactional.id" | "queuing.strategy" | "enabled_events" => {
             return Some(UNSAFE.into());
         }
-        // A mock cluster acknowledges messages and stores nothing.
-        _ if name.starts_with("test.") => return Some(UNSAFE.into()),
-        ("sasl.oauthbearer.extensions", _) => return Some("extensions are not supported".into()),
-        _ if name.contains("sasl.oauthbearer.") => "oauth_*",
-        ("bootstrap.servers" | "metadata.broker.list", _) => "brokers",
-        ("message.timeout.ms" | "delivery.timeout.ms", _) => "timeout",
-        ("compression.type" | "compression.codec", _) => "compression",
-        ("security.protocol", _) => "tls` or `sasl_mechanism",
-        ("sasl.mechanism" | "sasl.mechanisms", _) => "sasl_mechanism",
-        ("sasl.username", _) => "username",
-        ("sasl.password", _) => "password",
-        ("ssl.ca.location", _) => "ca",
-        ("ssl.certificate.location", _) => "cert",
-        ("ssl.key.location", _) => "key",
+        "sasl.oauthbearer.extensions" => return Some("extensions are not supported".into()),
+        name if name.contains("sasl.oauthbearer.") => "oauth_*",
+        "bootstrap.servers" | "metadata.broker.list" => "brokers",
+        "message.timeout.ms" | "delivery.timeout.ms" => "timeout",
+        "compression.type" | "compression.codec" => "compression",
+        "security.protocol" => "tls` or `sasl_mechanism",
+        "sasl.mechanism" | "sasl.mechanisms" => "sasl_mechanism",
+        "sasl.username" => "username",
+        "sasl.password" => "password",
+        "ssl.ca.location" => "ca",
+        "ssl.certificate.location" => "cert",
+        "ssl.key.location" => "key",
         _ => return librdkafka_refusal(name, value).map(Into::into),
     };
     Some(format!("set the sink's `{key}` instead"))

@@ -8,8 +8,8 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
-    batch::{Record, is_refusal},
-    producer::Report,
+    record::Record,
+    report::{Report, is_refusal},
 };
 use crate::util::lock::lock;
 
@@ -57,12 +57,17 @@ fn sizes<'a>(records: &[Record<'a>]) -> impl Iterator<Item = (&'a str, RoundSize
 }
 
 impl RoundLimits {
+    /// Returns how many of `records` may be sent in one round.
     pub(super) fn round_len(&self, records: &[Record<'_>]) -> usize {
-        let is_new = |(topic, size)| self.0.get(topic).is_none_or(|it| it.max(size) != *it);
+        let is_new = |(topic, size)| {
+            let accepted = self.0.get(topic);
+            accepted.is_none_or(|accepted| accepted.max(size) != *accepted)
+        };
         let last = sizes(records).position(is_new);
         last.map_or(records.len(), |last| last + 1)
     }
 
+    /// Raises the limits after a round without errors, and resets those of a topic that refused.
     pub(super) fn update(&mut self, round: &[Record<'_>], reports: &[Report]) {
         let is_success = reports.iter().all(Result::is_ok);
         for ((topic, size), report) in sizes(round).zip(reports) {
@@ -88,15 +93,17 @@ impl TopicLocks {
         is_exclusive: bool,
     ) -> Vec<OwnedSemaphorePermit> {
         let count = if is_exclusive { ALL_PERMITS } else { 1 };
-        let mut permits = Vec::new();
-
-        let new = || Arc::new(Semaphore::new(ALL_PERMITS as usize));
         // Sorted, so that rounds with several topics cannot deadlock.
-        let topics: BTreeSet<&str> = round.iter().map(|it| it.message.destination()).collect();
+        let topics: BTreeSet<&str> = round
+            .iter()
+            .map(|record| record.message.destination())
+            .collect();
+
+        let mut permits = Vec::new();
         for topic in topics {
             let semaphore = lock(&self.0)
                 .entry(topic.into())
-                .or_insert_with(new)
+                .or_insert_with(|| Arc::new(Semaphore::new(ALL_PERMITS as usize)))
                 .clone();
             // Cannot fail, because the semaphore is never closed.
             permits.extend(semaphore.acquire_many_owned(count).await);

@@ -82,6 +82,16 @@ struct Queue {
     waiting: Option<(u64, Instant)>,
 }
 
+/// One partition in one sample.
+struct Observation {
+    id: i32,
+    /// Negative if there is none.
+    leader: i32,
+    has_records: bool,
+    /// For how long it has lacked progress or a leader.
+    wait: Duration,
+}
+
 /// Why a partition has stalled.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cause {
@@ -102,14 +112,19 @@ impl Queue {
             self.reported = sample.msgs;
         }
         self.enqueued = sample.msgs;
+
         let is_waiting = is_responsive && (self.has_records() || sample.leader < 0);
-        let acked = sample.acked_msgid;
-        let since = self
-            .waiting
-            .filter(|it| it.0 == acked)
-            .map_or(now, |it| it.1);
-        self.waiting = is_waiting.then_some((acked, since));
-        self.waiting.map_or(Duration::ZERO, |_| now - since)
+        if !is_waiting {
+            self.waiting = None;
+            return Duration::ZERO;
+        }
+
+        let since = match self.waiting {
+            Some((acked, since)) if acked == sample.acked_msgid => since,
+            _ => now,
+        };
+        self.waiting = Some((sample.acked_msgid, since));
+        now - since
     }
 }
 
@@ -131,8 +146,12 @@ impl Progress {
     /// Returns how long records may wait, given the round trip of the latest sample.
     fn max_wait(&mut self, round_trip: Duration, now: Instant) -> Duration {
         let slowest = &mut self.slowest_round_trip;
-        slowest.take_if(|it| it.0 <= round_trip || now - it.1 > EVIDENCE_TTL);
-        MAX_WAIT + slowest.get_or_insert((round_trip, now)).0 * 2
+        slowest.take_if(|(duration, seen_at)| {
+            *duration <= round_trip || now - *seen_at > EVIDENCE_TTL
+        });
+
+        let (duration, _) = *slowest.get_or_insert((round_trip, now));
+        MAX_WAIT + duration * 2
     }
 }
 
@@ -180,38 +199,35 @@ impl Stalls {
         now: Instant,
     ) {
         let max_wait = progress.max_wait(sample.round_trip(), now);
+
         for (name, topic) in &sample.topics {
             let queues = progress.topics.entry(name.clone()).or_default();
-            let partitions = Vec::from_iter(topic.partitions().map(|(id, partition)| {
+            let observe = |(id, partition): (i32, &Partition)| {
                 let queue = queues.entry(id).or_default();
-                let wait = queue.update(partition, is_responsive, now);
-                (id, partition.leader, queue.has_records(), wait)
-            }));
-            // Otherwise there is nothing to protect, and the topic fails as a whole.
-            let has_working_partition =
-                (partitions.iter()).any(|&(_, leader, _, wait)| leader >= 0 && wait.is_zero());
-            for &(id, leader, has_records, wait) in &partitions {
+                Observation {
+                    id,
+                    leader: partition.leader,
+                    wait: queue.update(partition, is_responsive, now),
+                    has_records: queue.has_records(),
+                }
+            };
+            let partitions: Vec<_> = topic.partitions().map(observe).collect();
+
+            // Without one, there is nothing to protect, and the topic fails as a whole.
+            let has_working_partition = partitions
+                .iter()
+                .any(|partition| partition.leader >= 0 && partition.wait.is_zero());
+            for partition in &partitions {
                 // librdkafka also forgets the leaders briefly after losing all connections.
-                let is_stalled =
-                    leader < 0 && wait >= MAX_WAIT || has_working_partition && wait >= max_wait;
-                if is_stalled {
-                    let stall = Stall {
-                        leader,
-                        seen_at: now,
-                        has_ended: false,
-                        has_records,
-                    };
-                    let stalls = &mut self.topics.entry(name.clone()).or_default().stalls;
-                    let cause = stall.cause();
-                    let last = stalls.insert(id, stall);
-                    // Purging again and again would keep a slow partition from making progress.
-                    let is_recent = |it: Stall| now - it.seen_at < EVIDENCE_TTL;
-                    if has_records && (leader < 0 || !last.is_some_and(is_recent)) {
-                        progress.new_stall = progress.new_stall.max(Some(cause));
-                    }
-                } else if let Some(stall) = self.stall_mut(name, id) {
-                    stall.has_ended |= stall.leader != leader;
-                    stall.has_records = has_records;
+                let lacks_leader = partition.leader < 0 && partition.wait >= MAX_WAIT;
+                let lags_behind = has_working_partition && partition.wait >= max_wait;
+
+                if lacks_leader || lags_behind {
+                    let new_stall = self.record_stall(name, partition, now);
+                    progress.new_stall = progress.new_stall.max(new_stall);
+                } else if let Some(stall) = self.stall_mut(name, partition.id) {
+                    stall.has_ended = stall.has_ended || stall.leader != partition.leader;
+                    stall.has_records = partition.has_records;
                 }
             }
 
@@ -221,6 +237,29 @@ impl Stalls {
                 known.partition_count = count;
             }
         }
+    }
+
+    /// Records that `partition` is stalled. Returns the cause if its records should be purged.
+    fn record_stall(
+        &mut self,
+        topic: &str,
+        partition: &Observation,
+        now: Instant,
+    ) -> Option<Cause> {
+        let stall = Stall {
+            leader: partition.leader,
+            seen_at: now,
+            has_ended: false,
+            has_records: partition.has_records,
+        };
+        let cause = stall.cause();
+        let stalls = &mut self.topics.entry(topic.to_owned()).or_default().stalls;
+        let previous = stalls.insert(partition.id, stall);
+
+        // Purging again and again would keep a slow partition from making progress.
+        let is_repeat = previous.is_some_and(|stall| now - stall.seen_at < EVIDENCE_TTL);
+        let should_purge = partition.has_records && (cause == Cause::NoLeader || !is_repeat);
+        should_purge.then_some(cause)
     }
 
     /// Ends any stall of a partition that has acknowledged a record.
@@ -242,6 +281,7 @@ impl Stalls {
         has_stalled.then(|| partition_name(message.destination(), id))
     }
 
+    /// Returns where `message` goes. One without a key avoids the stalled partitions if it can.
     pub(super) fn place(&self, message: &Message, now: Instant) -> Placement {
         let Some(topic) = self.topics.get(message.destination()) else {
             return Placement::Default;
@@ -300,6 +340,9 @@ fn partition_name(topic: &str, id: i32) -> String {
 /// chooses one at random.
 fn hash(partitioner: &str, key: Option<&[u8]>) -> Option<u32> {
     const CRC32: Crc<u32> = Crc::<u32>::new(&CRC_32_ISO_HDLC);
+    const FNV_OFFSET_BASIS: u32 = 0x811c_9dc5;
+    const FNV_PRIME: u32 = 0x0100_0193;
+
     let (function, key) = match partitioner.strip_suffix("_random") {
         Some("consistent") => ("consistent", key.filter(|key| !key.is_empty())?),
         Some(function) => (function, key?),
@@ -309,9 +352,9 @@ fn hash(partitioner: &str, key: Option<&[u8]>) -> Option<u32> {
     Some(match function {
         "consistent" => CRC32.checksum(key),
         "fnv1a" => {
-            let step = |hash: u32, &byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
+            let step = |hash: u32, &byte| (hash ^ u32::from(byte)).wrapping_mul(FNV_PRIME);
             key.iter()
-                .fold(0x811c_9dc5, step)
+                .fold(FNV_OFFSET_BASIS, step)
                 .cast_signed()
                 .unsigned_abs()
         }

@@ -59,8 +59,9 @@ struct Idempotence {
 
 impl Statistics {
     fn connections(&self) -> impl Iterator<Item = &Broker> {
-        let brokers = self.brokers.values();
-        brokers.filter(|it| it.state == "UP" && it.source != "internal")
+        self.brokers
+            .values()
+            .filter(|broker| broker.state == "UP" && broker.source != "internal")
     }
 
     pub(super) fn is_connected(&self) -> bool {
@@ -97,7 +98,9 @@ impl Statistics {
 impl Topic {
     /// Returns the partitions that the cluster has, without librdkafka's placeholders.
     pub(super) fn partitions(&self) -> impl Iterator<Item = (i32, &Partition)> {
-        let partitions = self.partitions.iter().map(|(&id, it)| (id, it));
-        partitions.filter(|(id, it)| *id >= 0 && !it.unknown)
+        self.partitions
+            .iter()
+            .map(|(&id, partition)| (id, partition))
+            .filter(|(id, partition)| *id >= 0 && !partition.unknown)
     }
 }

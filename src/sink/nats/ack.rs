@@ -99,16 +99,17 @@ pub(super) fn outcomes(
     };
 
     let results: Vec<_> = replies.into_iter().map(classify).collect();
-    match &results[..] {
-        [Err(reason), rest @ ..] if rest.iter().all(Result::is_err) => {
-            Err(BatchError::unavailable(reason))
-        }
-        _ => {
-            let throttle = |reason| Outcome::throttled(reason, None);
-            let results = results.into_iter();
-            Ok(results.map(|it| it.unwrap_or_else(throttle)).collect())
-        }
+    if let Some(Err(reason)) = results.first()
+        && results.iter().all(Result::is_err)
+    {
+        return Err(BatchError::unavailable(reason));
     }
+
+    let throttle = |reason| Outcome::throttled(reason, None);
+    Ok(results
+        .into_iter()
+        .map(|result| result.unwrap_or_else(throttle))
+        .collect())
 }
 
 #[cfg(test)]

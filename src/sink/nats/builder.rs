@@ -3,7 +3,6 @@
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use async_nats::HeaderName;
-use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -12,6 +11,7 @@ use super::{
     connector::Connector,
     envelope::{Envelope, is_directive, syntax_error},
     invalid_setting,
+    settings::NatsConfig,
 };
 use crate::{
     error::Result,
@@ -20,63 +20,13 @@ use crate::{
         format::{EVENT_NAME, Format},
         template::Template,
     },
-    settings::de,
-    sink::{
-        Limits,
-        common::{broker, content::Content, limits::Batching, secret::Login, tls::Tls},
-    },
+    sink::common::{broker, secret::Login},
 };
 
 pub(super) const DEFAULT_SUBJECT: &str = EVENT_NAME;
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The `Nats-*` headers that a sink may set. Others could drop or erase messages.
 const ALLOWED_DIRECTIVES: [&str; 2] = ["Nats-Expected-Stream", "Nats-TTL"];
-
-/// The sink's settings, and the keys of a `[[sink]]` table with `kind = "nats"`.
-///
-/// Only the file sets `subject` and `content`, which are then parsed. At most one of `login`, the
-/// token and `credentials_file` is set.
-#[derive(Clone, Default, Deserialize)]
-#[serde(default)]
-pub(in crate::sink) struct NatsConfig {
-    #[serde(deserialize_with = "de::words")]
-    pub(super) url: Vec<String>,
-    pub(super) url_file: Option<PathBuf>,
-    pub(super) subject: Option<String>,
-    #[serde(rename = "<content>")]
-    pub(super) content: Content,
-    pub(super) cloud_events: bool,
-    #[serde(rename = "<tls>")]
-    pub(super) tls: Tls,
-    pub(super) handshake_first: bool,
-    #[serde(rename = "<login>")]
-    pub(super) login: Login,
-    pub(super) token: Option<String>,
-    pub(super) token_file: Option<PathBuf>,
-    /// A `.creds` file with a user JWT and an NKey seed.
-    pub(super) credentials_file: Option<PathBuf>,
-    pub(super) inbox_prefix: Option<String>,
-    #[serde(rename = "<batching>")]
-    pub(super) batching: Batching,
-}
-
-impl NatsConfig {
-    pub(super) fn limits(&self) -> Limits {
-        self.batching.apply(Limits {
-            batch_size: 100,
-            concurrency: 8,
-            // The sink's own timeout applies, which excludes the wait for a busy connection.
-            timeout: Some(Duration::MAX),
-            reports_unroutable: false,
-            ..Limits::default()
-        })
-    }
-
-    pub(super) fn timeout(&self) -> Duration {
-        self.batching.timeout.unwrap_or(DEFAULT_TIMEOUT)
-    }
-}
 
 /// A builder for [`Nats`], created by [`Nats::builder`]. Of the ways to log in, the last applies.
 #[derive(Clone)]
@@ -153,7 +103,9 @@ impl NatsBuilder {
     fn reset_login(&mut self) -> &mut NatsConfig {
         let config = &mut self.config;
         config.login = Login::default();
-        (config.token, config.token_file, config.credentials_file) = (None, None, None);
+        config.token = None;
+        config.token_file = None;
+        config.credentials_file = None;
         config
     }
 

@@ -79,9 +79,12 @@ impl Capacity {
         };
 
         let positive = |limit: &Value| limit.as_u64().filter(|&limit| limit > 0);
-        let max_bytes = positive(&config["max_bytes"]).unwrap_or(u64::MAX);
-        // NATS 2.10 refuses a message that would fill the stream exactly.
-        let max_bytes = max_bytes - u64::from(config["discard"] == "new");
+        let mut max_bytes = positive(&config["max_bytes"]).unwrap_or(u64::MAX);
+        if config["discard"] == "new" {
+            // NATS 2.10 refuses a message that would fill the stream exactly.
+            max_bytes -= 1;
+        }
+
         let mut tightest = (max_bytes, "the stream's `max_bytes`".to_owned());
         for name in [
             format!("max_{storage}"),
@@ -94,10 +97,11 @@ impl Capacity {
 
         // A transform lengthens the stored subject by at most its own length.
         let transform = config["subject_transform"]["dest"].as_str();
+        let (limit, setting) = tightest;
         Self {
             stream: config["name"].as_str().unwrap_or_default().to_owned(),
-            setting: tightest.1,
-            limit: tightest.0,
+            setting,
+            limit,
             overhead: overhead + transform.map_or(0, str::len) as u64,
         }
     }
@@ -226,7 +230,8 @@ impl State {
         is_expired || size > stream.usual_size
     }
 
-    /// A subject without a stream is not cached, because the next message may find one.
+    /// Replaces the cached stream for `subject` with the one that was `found`. A subject without a
+    /// stream is not cached, because the next message may find one.
     fn update(&mut self, subject: &str, size: u64, found: Option<Found>) -> Option<Capacity> {
         self.denied_at = None;
         let name = found.as_ref().map(|(_, capacity)| &capacity.stream);

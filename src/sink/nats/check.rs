@@ -77,9 +77,10 @@ pub(super) async fn subjects(servers: Vec<Server>, input: &Check<'_>) -> Vec<Fin
     join_all(checks).await
 }
 
+/// Returns which streams store `subject`, or why its messages would be refused or discarded.
 async fn check_subject(connection: &Connection, subject: &str) -> Result<String, Problem> {
     let list = call(connection, "STREAM.LIST", json!({ "subject": subject })).await?;
-    let streams = list["streams"].as_array().map_or(&[][..], |it| it);
+    let streams = elements(&list["streams"]);
     if streams.is_empty() {
         let cause = "no stream covers it".into();
         if call(connection, "STREAM.LIST", json!({})).await?["total"] == 0 {
@@ -129,7 +130,7 @@ async fn has_consumer(
     subject: &str,
 ) -> Result<bool, Problem> {
     let list = call(connection, &format!("CONSUMER.LIST.{stream}"), json!({})).await?;
-    let consumers = list["consumers"].as_array().map_or(&[][..], |it| it);
+    let consumers = elements(&list["consumers"]);
 
     let is_interested = |consumer: &Value| {
         let config = &consumer["config"];
@@ -140,8 +141,13 @@ async fn has_consumer(
         }
     };
 
-    let has_more_pages = list["total"].as_u64() > Some(consumers.len() as u64);
+    let has_more_pages = list["total"].as_u64().unwrap_or(0) > consumers.len() as u64;
     Ok(has_more_pages || consumers.iter().any(is_interested))
+}
+
+/// Returns no elements unless `value` is an array.
+fn elements(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Calls the JetStream API. A failure is only a warning, since publishing does not need it.

@@ -6,10 +6,7 @@ use async_trait::async_trait;
 use serde_json::{Value, json};
 
 use super::{
-    NatsBuilder,
-    builder::{DEFAULT_SUBJECT, NatsConfig},
-    check,
-    envelope::subject_error,
+    NatsBuilder, builder::DEFAULT_SUBJECT, check, envelope::subject_error, settings::NatsConfig,
 };
 use crate::{
     error::Result,
@@ -34,8 +31,9 @@ impl Table for NatsConfig {
         section.check_exclusive("password", "password_file")?;
         let logins = ["username", "token", "token_file", "credentials_file"];
         for (index, key) in logins.iter().enumerate() {
-            let mut others = logins[index + 1..].iter();
-            others.try_for_each(|other| section.check_exclusive(key, other))?;
+            for other in &logins[index + 1..] {
+                section.check_exclusive(key, other)?;
+            }
         }
         check_pairs(section)?;
         if self.url.is_empty() && self.url_file.is_none() {

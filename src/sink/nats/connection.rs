@@ -62,6 +62,13 @@ struct Shared {
 /// A reply, with the index of its request.
 type Reply = (usize, async_nats::Message);
 
+/// A request that has been published, or whose result is known.
+enum Slot<T> {
+    /// With the body of the request.
+    Waiting(Bytes),
+    Done(Result<T, NoReply>),
+}
+
 #[derive(Clone, thiserror::Error, Debug)]
 pub(super) enum NoReply {
     #[error("with its headers, the message exceeds the server's `max_payload` of {0} bytes")]
@@ -186,67 +193,99 @@ impl Connection {
         requests: Vec<Result<(HeaderMap, Bytes), NoReply>>,
         parse: fn(&[u8]) -> Option<T>,
     ) -> Vec<Result<T, NoReply>> {
-        let client = &self.client;
         let call = self.next_call.fetch_add(1, Relaxed);
         let (sender, mut replies) = mpsc::unbounded_channel();
         lock(&self.shared.calls).insert(call, (subject.to_owned(), sender));
         let close_guard = self.shared.closed.clone().drop_guard();
-        let mut results = Vec::new();
-        let mut bodies = Vec::new();
+
+        let mut slots = Vec::new();
         for (index, request) in requests.into_iter().enumerate() {
-            let (headers, body) = match request {
-                Ok(request) => request,
-                Err(error) => {
-                    bodies.push(Bytes::new());
-                    results.push(Some(Err(error)));
-                    continue;
+            slots.push(match request {
+                Ok((headers, body)) => {
+                    let reply_to = format!("{}.{call}.{index}", self.inbox);
+                    self.publish(subject, reply_to, headers, body).await
                 }
-            };
-            bodies.push(body.clone());
-            let subject = subject.to_owned();
-            let reply = format!("{}.{call}.{index}", self.inbox);
-            let sent = client.publish_with_reply_and_headers(subject, reply, headers, body);
-            // Any other error means that the connection is closed.
-            let is_too_large =
-                (sent.await).is_err_and(|it| it.kind() == PublishErrorKind::MaxPayloadExceeded);
-            results.push(is_too_large.then(|| Err(NoReply::TooLarge(client.max_payload()))));
+                Err(error) => Slot::Done(Err(error)),
+            });
         }
-        // Start once the requests have left the client's queue, so that none is abandoned there.
-        let mut timeout = pin!(async {
-            let _ = client.flush().await;
-            sleep(self.timeout).await;
-        });
-        let mut unanswered = results.iter().filter(|it| it.is_none()).count();
-        let mut failure = NoReply::Silence(self.timeout);
-        while unanswered > 0 {
-            let reply = tokio::select! {
-                biased;
-                reply = replies.recv() => reply.ok_or(NoReply::Denied),
-                reason = self.closed() => Err(NoReply::Closed(reason)),
-                () = &mut timeout => break,
-            };
-            let (index, reply) = match reply {
-                Ok(reply) => reply,
-                Err(error) => {
-                    failure = error;
-                    break;
-                }
-            };
-            let Some(result @ None) = results.get_mut(index) else {
-                continue;
-            };
-            if reply.status == Some(StatusCode::NO_RESPONDERS) {
-                *result = Some(Err(NoReply::NoResponders));
-            // Otherwise an event that looks like a reply would answer itself through an echo.
-            } else if reply.payload != bodies[index] {
-                *result = parse(&reply.payload).map(Ok);
-            }
-            unanswered -= usize::from(result.is_some());
-        }
+        let failure = self.receive(&mut replies, &mut slots, parse).await;
+
         close_guard.disarm();
         lock(&self.shared.calls).remove(&call);
-        let or_failure = |result: Option<_>| result.unwrap_or_else(|| Err(failure.clone()));
-        results.into_iter().map(or_failure).collect()
+        slots
+            .into_iter()
+            .map(|slot| match slot {
+                Slot::Done(result) => result,
+                Slot::Waiting(_) => Err(failure.clone()),
+            })
+            .collect()
+    }
+
+    async fn publish<T>(
+        &self,
+        subject: &str,
+        reply_to: String,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> Slot<T> {
+        let sent = self.client.publish_with_reply_and_headers(
+            subject.to_owned(),
+            reply_to,
+            headers,
+            body.clone(),
+        );
+        match sent.await {
+            Err(error) if error.kind() == PublishErrorKind::MaxPayloadExceeded => {
+                Slot::Done(Err(NoReply::TooLarge(self.client.max_payload())))
+            }
+            // Any other error means that the connection is closed, which the wait will notice.
+            _ => Slot::Waiting(body),
+        }
+    }
+
+    /// Fills the waiting `slots` from `replies`. Returns why those that still wait have no reply.
+    async fn receive<T>(
+        &self,
+        replies: &mut mpsc::UnboundedReceiver<Reply>,
+        slots: &mut [Slot<T>],
+        parse: fn(&[u8]) -> Option<T>,
+    ) -> NoReply {
+        // Start once the requests have left the client's queue, so that none is abandoned there.
+        let mut timeout = pin!(async {
+            let _ = self.client.flush().await;
+            sleep(self.timeout).await;
+        });
+
+        let mut waiting = slots
+            .iter()
+            .filter(|slot| matches!(slot, Slot::Waiting(_)))
+            .count();
+        while waiting > 0 {
+            let reply = tokio::select! {
+                biased;
+                reply = replies.recv() => reply,
+                reason = self.closed() => return NoReply::Closed(reason),
+                () = &mut timeout => break,
+            };
+            // A denial drops the sender.
+            let Some((index, reply)) = reply else {
+                return NoReply::Denied;
+            };
+            let Some(Slot::Waiting(body)) = slots.get(index) else {
+                continue;
+            };
+
+            // An event that looks like a reply must not answer itself.
+            let is_echo = reply.payload == *body;
+            if reply.status == Some(StatusCode::NO_RESPONDERS) {
+                slots[index] = Slot::Done(Err(NoReply::NoResponders));
+                waiting -= 1;
+            } else if !is_echo && let Some(parsed) = parse(&reply.payload) {
+                slots[index] = Slot::Done(Ok(parsed));
+                waiting -= 1;
+            }
+        }
+        NoReply::Silence(self.timeout)
     }
 
     /// Closes the connection if any request is in flight.
@@ -276,18 +315,24 @@ impl Shared {
         timeout: Duration,
         opened: oneshot::Sender<Result<(Client, String), ConnectFailure>>,
     ) {
-        let (result, replies) = match self.clone().connect(server, timeout).await {
-            Ok((client, inbox, replies)) => (Ok((client, inbox)), Some(replies)),
-            Err(failure) => (Err(failure), None),
+        let (client, inbox, mut replies) = match self.clone().connect(server, timeout).await {
+            Ok(connected) => connected,
+            Err(failure) => {
+                // The receiver is gone if the caller has given up.
+                let _ = opened.send(Err(failure));
+                return;
+            }
         };
-        let (Ok(()), Some(mut replies)) = (opened.send(result), replies) else {
+        if opened.send(Ok((client, inbox))).is_err() {
             return;
-        };
+        }
+
         while let Some(reply) = replies.next().await {
             self.forward(reply);
         }
     }
 
+    /// Returns a client that never reconnects, its inbox, and the subscription to that inbox.
     async fn connect(
         self: Arc<Self>,
         Server { address, options }: Server,
@@ -352,6 +397,9 @@ impl Shared {
     }
 
     fn close_reason(&self, default: &str) -> String {
-        self.close_reason.get().map_or(default, |it| it).to_owned()
+        self.close_reason
+            .get()
+            .map_or(default, String::as_str)
+            .to_owned()
     }
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::{sync::Notify, task::spawn_blocking, time::sleep};
 
-use super::{builder::NatsConfig, connection::Connection};
+use super::{connection::Connection, settings::NatsConfig};
 use crate::{sink::common::monitor::ConnectionMonitor, telemetry::log::LogThrottle};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);

@@ -3,7 +3,7 @@
 use async_nats::{ConnectOptions, ServerAddr};
 use percent_encoding::percent_decode_str;
 
-use super::{ORIGIN, builder::NatsConfig};
+use super::{ORIGIN, settings::NatsConfig};
 use crate::{error::Result, sink::common::secret::Secret};
 
 const EXPECTED_URL: &str = "expected URLs such as nats://host[:port] or tls://host[:port], with \
@@ -84,10 +84,11 @@ impl NatsConfig {
             .filter(|url| !url.is_empty())
             .map(parse)
             .collect();
-        let urls = urls.filter(|urls| !urls.is_empty());
-        urls.ok_or_else(|| self.urls().invalid(EXPECTED_URL))
+        urls.filter(|urls| !urls.is_empty())
+            .ok_or_else(|| self.urls().invalid(EXPECTED_URL))
     }
 
+    /// Returns options with the credentials in `url`, or else with those of the settings.
     fn log_in(&self, url: &ServerAddr) -> Result<ConnectOptions> {
         let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let options = ConnectOptions::new();
