@@ -137,9 +137,10 @@ impl Addressing {
     /// Returns the type for a missing exchange. A routing key leaves it open: a fanout would ignore
     /// the key, and any other guess could make the declaration of the exchange's owner fail.
     pub(super) fn assumed_type(&self) -> Option<ExchangeType> {
-        let has_key = self.format.routing_key.is_some();
+        if self.exchange_type.is_none() && self.format.routing_key.is_none() {
+            return Some(ExchangeType::Fanout);
+        }
         self.exchange_type
-            .or((!has_key).then_some(ExchangeType::Fanout))
     }
 
     /// Returns `true` if an exchange may have a queue for some routing keys and none for others.
@@ -154,7 +155,7 @@ impl Addressing {
     /// Returns `true` if a partition may route some messages of an event and return others.
     pub(super) fn routes_by_content(&self) -> bool {
         self.exchange_type == Some(ExchangeType::Headers)
-            || self.routes_by_key() && self.is_key_from_content
+            || (self.routes_by_key() && self.is_key_from_content)
     }
 
     /// Returns the exchange of `message`, followed by a slash and its routing key if that selects
@@ -230,8 +231,8 @@ pub(super) fn to_integer<T: TryFrom<u64> + Display>(
         _ => None,
     };
 
-    let number = number.and_then(|number| T::try_from(number).ok());
     number
+        .and_then(|number| T::try_from(number).ok())
         .map(Some)
         .ok_or_else(|| format!("expected an integer from 0 to {max}"))
 }

@@ -12,6 +12,7 @@ use super::{
     addressing::{Addressing, NO_QUEUE_NAME, to_integer},
     connection::Node,
     probe,
+    properties::PERSISTENT,
 };
 use crate::{
     error::{Error, Result},
@@ -90,9 +91,14 @@ impl Table for AmqpTable {
 impl Target for Broker {
     fn summary(&self) -> Value {
         let table = &self.table;
-        let uris = self.settings.amqp.iter();
+        let uris: Vec<_> = self
+            .settings
+            .amqp
+            .iter()
+            .map(|uri| mask_uris(uri))
+            .collect();
         json!({
-            "to": Vec::from_iter(uris.map(|uri| mask_uris(uri))).join(" "),
+            "to": uris.join(" "),
             "exchange": table.exchange.as_deref().unwrap_or(EVENT_NAME),
             "exchange_type": self.addressing.assumed_type(), "routing_key": table.routing_key,
             "headers": table.headers, "priority": table.priority, "expiration": table.expiration,
@@ -126,7 +132,7 @@ impl Target for Broker {
             "app_id": message.component(),
             "content_type": message.content_type(),
             "timestamp": message.timestamp(),
-            "delivery_mode": 2,
+            "delivery_mode": PERSISTENT,
             "exchange_type": self.addressing.assumed_type(),
             "routing_key": message.routing_key().unwrap_or_default(),
             "priority": self.addressing.priority(message).unwrap_or_default(),
@@ -190,17 +196,23 @@ impl AmqpTable {
         }
 
         addressing.expiration = parse("expiration", &self.expiration)?;
-        let expiration = addressing.expiration.as_ref();
-        if let Some(text) = expiration.and_then(Template::as_literal) {
-            let duration = humantime::parse_duration(text).ok();
-            let millis = duration.and_then(|duration| u32::try_from(duration.as_millis()).ok());
+        if let Some(text) = addressing
+            .expiration
+            .as_ref()
+            .and_then(Template::as_literal)
+        {
             let expected = "expected a duration of at most 49 days, such as \"10m\"";
-            let millis = millis.ok_or_else(|| section.error("expiration", expected))?;
+            let millis = humantime::parse_duration(text)
+                .ok()
+                .and_then(|duration| u32::try_from(duration.as_millis()).ok())
+                .ok_or_else(|| section.error("expiration", expected))?;
             addressing.expiration = Some(Template::literal(millis.to_string()));
         }
         Ok(addressing)
     }
 
+    /// Returns the process's settings, with the URIs, certificates and timeout of this table.
+    ///
     /// Only the default sink inherits the top-level `amqp*` settings, so that one broker's
     /// credentials are never sent to another.
     fn settings(&self, context: &Context<'_>) -> Result<Settings> {
@@ -208,29 +220,31 @@ impl AmqpTable {
         let mut settings = context.settings.clone();
         if context.name != DEFAULT_SINK {
             settings.amqp.clear();
-            (settings.amqp_ca, settings.amqp_cert, settings.amqp_key) = (None, None, None);
+            settings.amqp_ca = None;
+            settings.amqp_cert = None;
+            settings.amqp_key = None;
         }
 
         section.check_exclusive("url", "url_file")?;
-        let url = match &self.url_file {
+        let (url_key, url) = match &self.url_file {
             Some(path) => {
                 let url =
                     read_secret(path).map_err(|problem| section.error("url_file", problem))?;
-                Some(("url_file", url))
+                ("url_file", Some(url))
             }
-            None if !self.url.is_empty() => Some(("url", self.url.join(" "))),
-            None if context.name == DEFAULT_SINK => None,
+            None if !self.url.is_empty() => ("url", Some(self.url.join(" "))),
+            None if context.name == DEFAULT_SINK => ("url", None),
             None => return Err(section.error("url", "set this key or `url_file`")),
         };
 
-        if let Some((key, url)) = &url {
+        if let Some(url) = url {
             if !settings.amqp.is_empty() {
                 let other = section.layer.location("amqp");
                 let problem = format!(
                     "the top-level `amqp` setting ({other}) is also set; remove one of them, or \
                      rename this sink"
                 );
-                return Err(section.error(key, problem));
+                return Err(section.error(url_key, problem));
             }
             settings.amqp = url.split_whitespace().map(str::to_owned).collect();
             settings.amqp_file = self.url_file.clone();
@@ -241,7 +255,6 @@ impl AmqpTable {
         settings.amqp_key = self.tls.key.clone().or(settings.amqp_key);
         settings.confirm_timeout = self.batching.timeout.unwrap_or(settings.confirm_timeout);
 
-        let url_key = url.map_or("url", |(key, _)| key);
         let locate = |error| locate(error, section, url_key);
         settings.validate("settings").map_err(locate)?;
         if !settings.amqp.is_empty() {

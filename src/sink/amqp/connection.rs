@@ -108,8 +108,7 @@ impl Node {
             .map(parse_uri)
             .collect::<Result<_>>()?;
 
-        let tls = AmqpTls::new(settings, uris.iter().any(is_secure))?;
-        let tls = Arc::new(tls);
+        let tls = Arc::new(AmqpTls::new(settings, uris.iter().any(is_secure))?);
         let node = |uri: AMQPUri| Self {
             uri,
             tls: tls.clone(),
@@ -125,9 +124,9 @@ impl Node {
     pub(super) async fn connect(&self) -> Result<(Connection, Arc<Socket>), ConnectFailure> {
         // If this future is cancelled, dropping the socket aborts the half-open connection.
         let socket = Arc::<Socket>::default();
-        let tls = is_secure(&self.uri).then(|| self.tls.load());
         // The files were valid at startup but may have changed since.
-        let tls = tls
+        let tls = is_secure(&self.uri)
+            .then(|| self.tls.load())
             .transpose()
             .map_err(|error| ConnectFailure::new(error, "restore the file"))?;
 
@@ -143,6 +142,7 @@ impl Node {
     }
 }
 
+/// Parses a broker URI, and fills in the sink's defaults. The error never quotes the URI.
 fn parse(uri: &str) -> Result<AMQPUri, String> {
     let plain = uri.strip_prefix("amqp://");
     let Some(address) = plain.or_else(|| uri.strip_prefix("amqps://")) else {
@@ -177,8 +177,8 @@ fn parse(uri: &str) -> Result<AMQPUri, String> {
 
     uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
     // Zero means unlimited.
-    let frame = uri.query.frame_max.filter(|&bytes| bytes > 0);
-    uri.query.frame_max = frame.or(Some(DEFAULT_FRAME_MAX));
+    let frame_max = uri.query.frame_max.filter(|&bytes| bytes > 0);
+    uri.query.frame_max = Some(frame_max.unwrap_or(DEFAULT_FRAME_MAX));
     Ok(uri)
 }
 
@@ -210,6 +210,7 @@ fn address(uri: &AMQPUri) -> String {
     format!("{}://{host}:{}{path}", uri.scheme, authority.port)
 }
 
+/// Explains why the handshake with `node` failed.
 fn describe_error(error: &lapin::Error, node: &Node) -> ConnectFailure {
     const UNKNOWN: &str = "check the broker URI and the broker's log";
     let wrong_protocol = || {
@@ -224,19 +225,7 @@ fn describe_error(error: &lapin::Error, node: &Node) -> ConnectFailure {
         ErrorKind::IOError(cause) => match tls::describe_error(cause) {
             Some(failure) => return failure,
             None if cause.kind() == io::ErrorKind::InvalidData => return wrong_protocol(),
-            // The broker disconnects without an error if frame size negotiation fails.
-            None if node.uri.query.frame_max < Some(MIN_FRAME_MAX)
-                && is_disconnect(cause.kind()) =>
-            {
-                "the broker may have refused frame_max in the broker URI: remove it or set it to at least 8192"
-            }
-            // TLS 1.3 rejects a client certificate after the client starts writing, so a reset can
-            // hide the alert.
-            None if is_secure(&node.uri) && is_disconnect(cause.kind()) => {
-                "the broker may have rejected the client certificate; check the certificate and \
-                 key settings"
-            }
-            None => "check host and port in the broker URI, and that the broker is running",
+            None => io_error_hint(cause.kind(), &node.uri),
         },
         ErrorKind::ProtocolError(reply) => match reply.kind() {
             AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) => {
@@ -250,6 +239,25 @@ fn describe_error(error: &lapin::Error, node: &Node) -> ConnectFailure {
         _ => UNKNOWN,
     };
     ConnectFailure::new(error, hint)
+}
+
+fn io_error_hint(kind: io::ErrorKind, uri: &AMQPUri) -> &'static str {
+    let has_small_frames = uri
+        .query
+        .frame_max
+        .is_none_or(|bytes| bytes < MIN_FRAME_MAX);
+    if is_disconnect(kind) && has_small_frames {
+        // The broker disconnects without an error if frame size negotiation fails.
+        "the broker may have refused frame_max in the broker URI: remove it or set it to at least \
+         8192"
+    } else if is_disconnect(kind) && is_secure(uri) {
+        // TLS 1.3 rejects a client certificate after the client starts writing, so a reset can hide
+        // the alert.
+        "the broker may have rejected the client certificate; check the certificate and key \
+         settings"
+    } else {
+        "check host and port in the broker URI, and that the broker is running"
+    }
 }
 
 fn is_disconnect(kind: io::ErrorKind) -> bool {
@@ -287,6 +295,7 @@ impl Socket {
     }
 }
 
+/// Connects and logs in. Stores a duplicate of the TCP handle in `socket` as soon as there is one.
 async fn handshake(
     uri: AMQPUri,
     tls: Option<Arc<ClientConfig>>,

@@ -124,14 +124,22 @@ impl Connector {
         if let Some(path) = &self.settings.amqp_file {
             self.settings.amqp = read_uris(path);
         }
-        let nodes = Node::from_settings(&self.settings).map(|nodes| self.nodes = nodes);
-        let problem = "cannot reload the broker's URI or certificate files";
-        if let Err(error) = &nodes {
-            tracing::warn!(%error, "{problem}");
+
+        match Node::from_settings(&self.settings) {
+            Ok(nodes) => {
+                self.nodes = nodes;
+                self.shared.monitor.set_reload_error(None);
+                true
+            }
+            Err(error) => {
+                let problem = "cannot reload the broker's URI or certificate files";
+                tracing::warn!(%error, "{problem}");
+                self.shared
+                    .monitor
+                    .set_reload_error(Some(format!("{problem}: {error}")));
+                false
+            }
         }
-        let error = nodes.as_ref().err().map(|it| format!("{problem}: {it}"));
-        self.shared.monitor.set_reload_error(error);
-        nodes.is_ok()
     }
 
     /// Follows the state of the connection until the session has to end.

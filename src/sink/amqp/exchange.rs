@@ -25,8 +25,8 @@ pub(super) fn creation_type(
 ) -> Result<ExchangeType, &'static str> {
     if name.starts_with("amq.") {
         return Err(
-            "correct `exchange`: the prefix `amq.` is reserved for the broker's own \
-                    exchanges, and the default exchange is \"\"",
+            "correct `exchange`: the prefix `amq.` is reserved for the broker's own exchanges, and \
+             the default exchange is \"\"",
         );
     }
 

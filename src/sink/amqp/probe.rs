@@ -45,27 +45,27 @@ enum Presence {
 
 /// Connects once to each node and returns its address and state. Fails on invalid settings.
 pub(super) async fn check_nodes(settings: &Settings) -> Result<Vec<NodeStatus>> {
-    let check = async |node: &Node| {
-        let session = match Session::open(node).await {
-            Ok(session) => session,
-            Err(ConnectFailure { cause, remedy }) => {
-                return NodeState::Unreachable { cause, remedy };
-            }
-        };
-        let is_blocked = session.connection.status().blocked();
-        session.close().await;
-        if is_blocked {
-            NodeState::Blocked
-        } else {
-            NodeState::Up
-        }
-    };
     let nodes = Node::from_settings(settings)?;
-    let states = join_all(nodes.iter().map(check)).await;
-    let nodes = nodes.iter().map(Node::address).zip(states);
-    Ok(nodes
-        .map(|(address, state)| NodeStatus { address, state })
-        .collect())
+    let check = async |node: &Node| NodeStatus {
+        address: node.address(),
+        state: check_node(node).await,
+    };
+    Ok(join_all(nodes.iter().map(check)).await)
+}
+
+async fn check_node(node: &Node) -> NodeState {
+    let session = match Session::open(node).await {
+        Ok(session) => session,
+        Err(ConnectFailure { cause, remedy }) => return NodeState::Unreachable { cause, remedy },
+    };
+
+    let is_blocked = session.connection.status().blocked();
+    session.close().await;
+    if is_blocked {
+        NodeState::Blocked
+    } else {
+        NodeState::Up
+    }
 }
 
 /// Looks for the exchanges, or the queues of the default exchange, on the first reachable node, up
@@ -79,78 +79,141 @@ pub(super) async fn check_destinations(
         return Ok(Vec::new());
     };
     let mut session = Session::open(&Node::from_settings(settings)?[node]).await;
-    let mut findings = Vec::new();
-    let mut found = 0;
-    let mut missing = 0;
-    let sink = check.sink;
+
     let is_queue = addressing.is_default_exchange();
-    let (noun, prefix) = if is_queue {
-        ("queue", QUEUE_PREFIX)
-    } else {
-        ("exchange", "")
+    let prefix = if is_queue { QUEUE_PREFIX } else { "" };
+    let mut survey = Survey {
+        addressing,
+        check,
+        noun: if is_queue { "queue" } else { "exchange" },
+        findings: Vec::new(),
+        existing: 0,
+        creatable: 0,
     };
+
     for destination in &check.destinations {
         let name = destination.strip_prefix(prefix).unwrap_or(destination);
         let presence = match &mut session {
             Ok(session) => look_up(session, name, is_queue).await,
             Err(failure) => Err(failure.to_string()),
         };
-        let subject = format!("{noun} {name}");
-        let has_had_consumer = check.consumed.iter().any(|it| is_part_of(it, name));
-        let (severity, cause, remedy): (_, _, &str) = match presence {
-            Ok(Presence::Exists) => {
-                found += 1;
-                continue;
-            }
-            Ok(Presence::Missing) if is_queue => (
-                Severity::Warning,
-                "it does not exist, so its messages are unroutable".into(),
-                "declare it",
-            ),
-            Ok(Presence::Missing) if has_had_consumer => (
-                Severity::Error,
-                "it has had a consumer, but no longer exists".into(),
-                &restoration_hint(sink, name),
-            ),
-            Ok(Presence::Missing) => {
-                let Err(remedy) = creation_type(addressing, name) else {
-                    missing += 1;
-                    continue;
-                };
-                (Severity::Error, "it does not exist".into(), remedy)
-            }
-            // Publishing to a queue needs no permission on it.
-            Ok(Presence::Refused(_)) if is_queue => continue,
-            Ok(Presence::Refused(reason)) => (
-                Severity::Error,
-                reason,
-                "check its name, and this user's permissions on it",
-            ),
+        match presence {
+            Ok(presence) if is_queue => survey.add_queue(name, presence),
+            Ok(presence) => survey.add_exchange(name, presence),
             Err(reason) => {
-                let cause = format!("failed to inspect it: {reason} (sink {sink})");
-                let kind = IssueKind::Unobservable;
-                let remedy = "run the check again";
-                findings.push(Finding::error(kind, subject, cause, remedy));
+                survey.add_failure(name, &reason);
                 break;
             }
-        };
-        let cause = format!("{cause} (sink {sink})");
-        let issue = Issue::new(IssueKind::Destination, severity, subject, cause, remedy);
-        findings.push(Finding::Issue(issue));
+        }
     }
+
     if let Ok(session) = session {
         session.close().await;
     }
-    let existing = counted(found, "exists", "exist");
-    findings.extend((found + missing > 0).then(|| Finding::Passed {
-        subject: format!("{noun}s"),
-        message: if is_queue {
-            format!("{existing} (sink {sink})")
-        } else {
-            format!("{existing}, {missing} will be declared on first publish (sink {sink})")
-        },
-    }));
-    Ok(findings)
+    Ok(survey.finish())
+}
+
+/// Turns the results of the lookups into findings.
+struct Survey<'a> {
+    addressing: &'a Addressing,
+    check: &'a Check<'a>,
+    /// What the destinations are.
+    noun: &'static str,
+    findings: Vec<Finding>,
+    existing: usize,
+    /// The number of missing exchanges that the sink will create.
+    creatable: usize,
+}
+
+impl Survey<'_> {
+    fn add_queue(&mut self, name: &str, presence: Presence) {
+        match presence {
+            Presence::Exists => self.existing += 1,
+            Presence::Missing => {
+                let cause = "it does not exist, so its messages are unroutable";
+                self.add_issue(
+                    IssueKind::Destination,
+                    Severity::Warning,
+                    name,
+                    cause,
+                    "declare it",
+                );
+            }
+            // Publishing to a queue needs no permission on it.
+            Presence::Refused(_) => {}
+        }
+    }
+
+    fn add_exchange(&mut self, name: &str, presence: Presence) {
+        let has_had_consumer = self
+            .check
+            .consumed
+            .iter()
+            .any(|partition| is_part_of(partition, name));
+        match presence {
+            Presence::Exists => self.existing += 1,
+            Presence::Missing if has_had_consumer => {
+                let cause = "it has had a consumer, but no longer exists";
+                self.add_error(name, cause, &restoration_hint(self.check.sink, name));
+            }
+            Presence::Missing => match creation_type(self.addressing, name) {
+                Ok(_) => self.creatable += 1,
+                Err(remedy) => self.add_error(name, "it does not exist", remedy),
+            },
+            Presence::Refused(reason) => {
+                self.add_error(
+                    name,
+                    &reason,
+                    "check its name, and this user's permissions on it",
+                );
+            }
+        }
+    }
+
+    fn add_failure(&mut self, name: &str, reason: &str) {
+        let cause = format!("failed to inspect it: {reason}");
+        self.add_issue(
+            IssueKind::Unobservable,
+            Severity::Error,
+            name,
+            &cause,
+            "run the check again",
+        );
+    }
+
+    fn add_error(&mut self, name: &str, cause: &str, remedy: &str) {
+        self.add_issue(IssueKind::Destination, Severity::Error, name, cause, remedy);
+    }
+
+    fn add_issue(
+        &mut self,
+        kind: IssueKind,
+        severity: Severity,
+        name: &str,
+        cause: &str,
+        remedy: &str,
+    ) {
+        let subject = format!("{} {name}", self.noun);
+        let cause = format!("{cause} (sink {})", self.check.sink);
+        self.findings.push(Finding::Issue(Issue::new(
+            kind, severity, subject, cause, remedy,
+        )));
+    }
+
+    /// Returns the issues, followed by a summary of the destinations that have none.
+    fn finish(mut self) -> Vec<Finding> {
+        if self.existing + self.creatable > 0 {
+            let mut summary = counted(self.existing, "exists", "exist");
+            if !self.addressing.is_default_exchange() {
+                summary += &format!(", {} will be declared on first publish", self.creatable);
+            }
+            self.findings.push(Finding::Passed {
+                subject: format!("{}s", self.noun),
+                message: format!("{summary} (sink {})", self.check.sink),
+            });
+        }
+        self.findings
+    }
 }
 
 /// Looks for an exchange or a queue without creating it. Fails on a connection error or timeout.
@@ -159,32 +222,42 @@ async fn look_up(session: &mut Session, name: &str, is_queue: bool) -> Result<Pr
         let reason = "the name exceeds the AMQP limit of 255 bytes";
         return Ok(Presence::Refused(reason.into()));
     };
-    let answer = async {
-        let channel = open_channel(session).await?;
-        let result = if is_queue {
-            let options = QueueDeclareOptions::default().passive();
-            let queue = channel.queue_declare(name, options, FieldTable::default());
-            queue.await.map(drop)
-        } else {
-            find(&channel, name).await
-        };
-        let Err(error) = result else {
-            session.put_channel(channel);
-            return Ok(Presence::Exists);
-        };
-        let ErrorKind::ProtocolError(reply) = error.kind() else {
-            return Err(error.to_string());
-        };
-        match reply.kind() {
-            AMQPErrorKind::Soft(NOTFOUND) => Ok(Presence::Missing),
-            // The queue is exclusive to another connection.
-            AMQPErrorKind::Soft(RESOURCELOCKED) => Ok(Presence::Exists),
-            AMQPErrorKind::Soft(_) => Ok(Presence::Refused(reply.get_message().to_string())),
-            AMQPErrorKind::Hard(_) => Err(error.to_string()),
-        }
+
+    tokio::time::timeout(DECLARE_TIMEOUT, declare_passively(session, name, is_queue))
+        .await
+        .map_err(|_| format!("timed out after {}", format_duration(DECLARE_TIMEOUT)))?
+}
+
+async fn declare_passively(
+    session: &mut Session,
+    name: ShortString,
+    is_queue: bool,
+) -> Result<Presence, String> {
+    let channel = open_channel(session).await?;
+    let result = if is_queue {
+        let options = QueueDeclareOptions::default().passive();
+        channel
+            .queue_declare(name, options, FieldTable::default())
+            .await
+            .map(drop)
+    } else {
+        find(&channel, name).await
     };
-    let answer = tokio::time::timeout(DECLARE_TIMEOUT, answer).await;
-    answer.map_err(|_| format!("timed out after {}", format_duration(DECLARE_TIMEOUT)))?
+    let Err(error) = result else {
+        session.put_channel(channel);
+        return Ok(Presence::Exists);
+    };
+
+    let ErrorKind::ProtocolError(reply) = error.kind() else {
+        return Err(error.to_string());
+    };
+    match reply.kind() {
+        AMQPErrorKind::Soft(NOTFOUND) => Ok(Presence::Missing),
+        // The queue is exclusive to another connection.
+        AMQPErrorKind::Soft(RESOURCELOCKED) => Ok(Presence::Exists),
+        AMQPErrorKind::Soft(_) => Ok(Presence::Refused(reply.get_message().to_string())),
+        AMQPErrorKind::Hard(_) => Err(error.to_string()),
+    }
 }
 
 /// Reconnects if no channel id is left, since each refusal uses one up.
@@ -194,8 +267,11 @@ async fn open_channel(session: &mut Session) -> Result<Channel, String> {
     }
 
     session.close().await;
-    let reopened = Session::open(&session.node).await;
-    *session = reopened.map_err(|failure| failure.to_string())?;
-    let channel = session.take_channel().await;
-    channel.map_err(|error| error.to_string())
+    *session = Session::open(&session.node)
+        .await
+        .map_err(|failure| failure.to_string())?;
+    session
+        .take_channel()
+        .await
+        .map_err(|error| error.to_string())
 }

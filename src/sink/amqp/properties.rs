@@ -1,6 +1,6 @@
 //! Converts messages to their AMQP representation.
 
-use bson::Bson;
+use bson::{Bson, Document};
 use lapin::{
     BasicProperties,
     types::{AMQPValue, FieldTable, ShortString},
@@ -32,6 +32,12 @@ const MAX_STREAM_FILTER_BYTES: usize = 4096;
 
 /// Frame bytes reserved for properties other than headers: five short strings and a few numbers.
 const FRAME_OVERHEAD: usize = 2048;
+
+/// Frame bytes for the type tag and the length prefixes of a header.
+const HEADER_OVERHEAD: usize = 6;
+
+/// The delivery mode of a message that survives a restart of the broker.
+pub(super) const PERSISTENT: u8 = 2;
 
 impl PublishArgs {
     /// The error is the outcome of a message that cannot be sent.
@@ -69,34 +75,17 @@ impl PublishArgs {
         message: &Message,
         frame_max: usize,
     ) -> Result<Self, String> {
-        let mut headers = FieldTable::default();
-        let mut size = 0;
-        let entries = addressing
+        let headers = addressing
             .headers(message)
             .map_err(|error| error.to_string())?;
-        let entries = entries.iter().filter(|(name, _)| {
-            !ROUTING_HEADERS.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
-        });
-        for (name, value) in entries {
-            if let Some((value, length)) = encode_header(name, value)? {
-                // Six bytes cover the type tag and the length prefixes.
-                size += name.len() + length + 6;
-                headers.insert(short("a header name", name)?, value);
-            }
-        }
-        let max_size = frame_max - FRAME_OVERHEAD;
-        if size > max_size {
-            return Err(format!(
-                "headers are {size} bytes, but the connection's frame size allows at most {max_size}"
-            ));
-        }
+        let headers = encode_headers(&headers, frame_max - FRAME_OVERHEAD)?;
 
         let mut properties = BasicProperties::default()
             .with_message_id(short("the row id", message.row_id())?)
             .with_type(short("the label", message.label())?)
             .with_app_id(short("the component", message.component())?)
             .with_content_type(short("the content type", message.content_type())?)
-            .with_delivery_mode(2)
+            .with_delivery_mode(PERSISTENT)
             .with_headers(headers);
         if let Some(time) = message.timestamp() {
             properties = properties.with_timestamp(time);
@@ -107,6 +96,28 @@ impl PublishArgs {
             properties,
         })
     }
+}
+
+/// Omits the headers that RabbitMQ would act on. Fails if the others exceed `max_size` bytes.
+fn encode_headers(headers: &Document, max_size: usize) -> Result<FieldTable, String> {
+    let mut table = FieldTable::default();
+    let mut size = 0;
+    for (name, value) in headers {
+        if ROUTING_HEADERS.contains(&name.as_str()) || name.starts_with(AMQP_1_0_PREFIX) {
+            continue;
+        }
+        if let Some((value, length)) = encode_header(name, value)? {
+            size += name.len() + length + HEADER_OVERHEAD;
+            table.insert(short("a header name", name)?, value);
+        }
+    }
+
+    if size > max_size {
+        return Err(format!(
+            "headers are {size} bytes, but the connection's frame size allows at most {max_size}"
+        ));
+    }
+    Ok(table)
 }
 
 fn short(field: &str, text: &str) -> Result<ShortString, String> {

@@ -23,7 +23,7 @@ use lapin::{
 use tokio::time::timeout;
 
 use super::{
-    Shared,
+    ExchangeType, Shared,
     addressing::Addressing,
     exchange::{
         Presence, create, creation_hint, creation_type, find, is_exchange_error, restoration_hint,
@@ -51,8 +51,10 @@ const OPTIONS: BasicPublishOptions = BasicPublishOptions {
     immediate: false,
 };
 
-/// Why a batch has no outcomes.
+/// Why the broker has not responded to the messages of a batch.
 enum PublishError {
+    /// No message of the batch can be encoded, and all have this outcome.
+    Unsendable(Outcome),
     /// The exchange cannot be used, whatever the messages are.
     Unavailable(String),
     /// The exchange no longer exists, so its bindings are lost too.
@@ -67,10 +69,21 @@ enum PublishError {
     ConnectionLost,
 }
 
+impl PublishError {
+    fn ends_connection(&self) -> bool {
+        matches!(self, Self::ConnectionClosed(_) | Self::ConnectionLost)
+    }
+}
+
+/// The pending confirm of the message with the given index.
+type Publish<F> = (usize, Pin<Box<MaybeDone<F>>>);
+
 /// The broker's response to the message with the given index, or `None` if there is none yet.
 type Response = (usize, Option<lapin::Result<Confirmation>>);
 
 impl Shared {
+    /// Publishes `batch` on the shared connection, or on that of its exchange if it is a retry or
+    /// the exchange is isolated.
     pub(super) async fn send(
         &self,
         addressing: &Addressing,
@@ -80,81 +93,108 @@ impl Shared {
             .monitor
             .connection()
             .ok_or_else(|| BatchError::unavailable("not connected to the broker"))?;
-        let exchange = batch[0].destination();
-        let runs = || batch.chunk_by(|a, b| a.destination() == b.destination());
-        let is_mixed = runs().nth(1).is_some();
-        let is_isolated = |run: &[Message]| {
-            let exchange = run[0].destination();
-            self.isolation.connection(exchange, false).is_some()
-        };
-        if is_mixed && runs().any(is_isolated) {
+        if is_mixed(batch) && self.has_isolated_exchange(batch) {
             return Err(BatchError::Failed(ISOLATED.into()));
         }
+
         let is_retry = batch.iter().any(|message| message.attempt > 1);
-        let isolated = self.isolation.connection(exchange, is_retry);
+        let isolated = self.isolation.connection(batch[0].destination(), is_retry);
         let result = match &isolated {
             None => self.publish(&session, addressing, batch).await,
             Some(connection) => {
                 let _in_use = connection.in_use.lock().await;
                 let own = connection.session(&session.node).await.map_err(|error| {
-                    BatchError::Unavailable(
-                        format!("cannot open a separate connection: {error}").into(),
-                    )
+                    BatchError::unavailable(format!("cannot open a separate connection: {error}"))
                 })?;
                 self.publish(&own, addressing, batch).await
             }
         };
-        let reason = match result {
+
+        let error = match result {
             Ok(outcomes) => {
-                let unset = batch
-                    .iter()
-                    .zip(&outcomes)
-                    .filter(|(it, _)| it.mandatory.is_none());
-                unset.for_each(|(message, outcome)| self.unrouted.observe(message, outcome));
+                self.observe_unrouted(batch, &outcomes);
                 return back_off_if_refused(batch, outcomes);
             }
-            // Separate batches will show which exchange is at fault.
-            Err(PublishError::Missing(reason) | PublishError::ChannelClosed(reason))
-                if is_mixed =>
-            {
-                return Err(BatchError::Failed(reason.into()));
+            Err(error) => error,
+        };
+
+        let is_session_lost = isolated.is_none() && error.ends_connection();
+        let result = self.handle_error(error, batch, isolated.is_some());
+        if is_session_lost {
+            session.abort();
+            self.monitor.wait_until_replaced(&session).await;
+        }
+        result
+    }
+
+    fn has_isolated_exchange(&self, batch: &[Message]) -> bool {
+        batch
+            .chunk_by(|a, b| a.destination() == b.destination())
+            .any(|chunk| {
+                self.isolation
+                    .connection(chunk[0].destination(), false)
+                    .is_some()
+            })
+    }
+
+    fn observe_unrouted(&self, batch: &[Message], outcomes: &[Outcome]) {
+        for (message, outcome) in batch.iter().zip(outcomes) {
+            if message.mandatory.is_none() {
+                self.unrouted.observe(message, outcome);
             }
-            Err(PublishError::Missing(mut reason)) => {
+        }
+    }
+
+    /// Returns what `error` means for `batch`. Forgets its exchange if that is gone, and isolates
+    /// it if the batch may close a connection. `is_isolated` tells whether it had one to itself.
+    fn handle_error(
+        &self,
+        error: PublishError,
+        batch: &[Message],
+        is_isolated: bool,
+    ) -> Result<Vec<Outcome>, BatchError> {
+        let exchange = batch[0].destination();
+        match error {
+            PublishError::Unsendable(outcome) => Ok(vec![outcome; batch.len()]),
+            PublishError::Invalid(reason) => Err(BatchError::Failed(reason.into())),
+            PublishError::Unavailable(reason) => Err(BatchError::Unavailable(reason.into())),
+
+            // Separate batches will show which exchange is at fault.
+            PublishError::Missing(reason) | PublishError::ChannelClosed(reason)
+                if is_mixed(batch) =>
+            {
+                Err(BatchError::Failed(reason.into()))
+            }
+            PublishError::Missing(mut reason) => {
                 lock(&self.exchanges).remove(exchange);
                 if batch[0].has_had_consumer {
                     reason += &format!("; {}", restoration_hint("SINK", exchange));
                 }
-                return Err(BatchError::Unavailable(reason.into()));
+                Err(BatchError::Unavailable(reason.into()))
             }
-            Err(PublishError::Unavailable(reason)) => {
-                return Err(BatchError::Unavailable(reason.into()));
-            }
-            Err(PublishError::Invalid(reason)) => return Err(BatchError::Failed(reason.into())),
-            Err(PublishError::ChannelClosed(reason)) if batch.len() == 1 => {
-                return Ok(vec![Outcome::Reject(reason.into())]);
+
+            PublishError::ChannelClosed(reason) if batch.len() == 1 => {
+                Ok(vec![Outcome::Reject(reason.into())])
             }
             // Bisecting can close the connection too: lapin confirms a channel's closure ahead of
             // frames that it still has queued, and the broker answers those with a `CHANNEL_ERROR`.
-            Err(PublishError::ChannelClosed(reason)) => {
+            PublishError::ChannelClosed(reason) => {
                 self.isolation.isolate(exchange);
-                return Err(BatchError::Failed(reason.into()));
+                Err(BatchError::Failed(reason.into()))
             }
-            Err(PublishError::ConnectionClosed(reason)) => {
+
+            PublishError::ConnectionClosed(reason) => {
                 self.isolation.isolate(exchange);
-                if isolated.is_some() {
-                    return Err(BatchError::Failed(reason.into()));
+                if is_isolated {
+                    Err(BatchError::Failed(reason.into()))
+                } else {
+                    Err(BatchError::Unavailable(reason.into()))
                 }
-                reason
             }
-            Err(PublishError::ConnectionLost) => {
-                "connection lost before the publisher confirm".into()
-            }
-        };
-        if isolated.is_none() {
-            session.abort();
-            self.monitor.wait_until_replaced(&session).await;
+            PublishError::ConnectionLost => Err(BatchError::unavailable(
+                "connection lost before the publisher confirm",
+            )),
         }
-        Err(BatchError::Unavailable(reason.into()))
     }
 
     /// Publishes the batch in order on a dedicated channel, and waits for all confirms.
@@ -164,27 +204,9 @@ impl Shared {
         addressing: &Addressing,
         batch: &[Message],
     ) -> Result<Vec<Outcome>, PublishError> {
-        let first = batch[0].destination();
-        let exchanges = batch.iter().map(|it| PublishArgs::exchange(addressing, it));
-        let exchanges: Vec<ShortString> = match exchanges.collect() {
-            Ok(exchanges) => exchanges,
-            Err(reason) if batch.iter().all(|it| it.destination() == first) => {
-                return Ok(vec![Outcome::unsendable(reason); batch.len()]);
-            }
-            Err(reason) => return Err(PublishError::Invalid(reason)),
-        };
-        let frame_max = session.frame_max();
-        let args = batch
-            .iter()
-            .map(|it| PublishArgs::new(addressing, it, frame_max));
-        let args: Vec<PublishArgs> = match args.collect() {
-            Ok(args) => args,
-            Err(outcome) if batch.len() == 1 => return Ok(vec![outcome]),
-            Err(outcome) => {
-                let reason = outcome.error().map(ToString::to_string);
-                return Err(PublishError::Invalid(reason.unwrap_or_default()));
-            }
-        };
+        let exchanges = encode_exchanges(addressing, batch)?;
+        let args = encode_args(addressing, batch, session.frame_max())?;
+
         let _permit = session
             .reserve()
             .await
@@ -197,6 +219,7 @@ impl Shared {
             if is_repeat || lock(&self.exchanges).get(name) == Some(&Presence::Exists) {
                 continue;
             }
+
             // The default exchange always exists, and the broker refuses to be asked about it.
             if !addressing.is_default_exchange() {
                 channel = self
@@ -213,29 +236,9 @@ impl Shared {
         }
 
         let sent_at = Instant::now();
-        let mut publishes = Vec::with_capacity(batch.len());
-        for (index, ((message, exchange), PublishArgs { key, properties })) in
-            batch.iter().zip(exchanges).zip(args).enumerate()
-        {
-            if !message.deadline.is_valid() {
-                continue;
-            }
-            let body = message.body();
-            let publish = channel.basic_publish(exchange, key, OPTIONS, body, properties);
-            let mut publish = Box::pin(maybe_done(publish.try_flatten()));
-            // The first poll queues the frames.
-            publish.as_mut().now_or_never();
-            publishes.push((index, publish));
-        }
+        let publishes = start_publishes(&channel, batch, exchanges, args);
         let responses = self.wait_for_confirms(session, publishes).await;
-
-        let errors = responses
-            .iter()
-            .filter_map(|(_, response)| response.as_ref()?.as_ref().err());
-        // A channel error explains the errors that follow it.
-        let rank =
-            |error: &&lapin::Error| (!error.is_amqp_soft_error(), !error.is_amqp_hard_error());
-        if let Some(error) = errors.min_by_key(rank) {
+        if let Some(error) = root_error(&responses) {
             return Err(classify(session, Some(error)).await);
         }
 
@@ -243,11 +246,9 @@ impl Shared {
             session.put_channel(channel);
             self.metrics.publish_latency.record(sent_at.elapsed());
         } else if session.is_open() {
-            let address = session.address.as_str();
-            let exchange = first;
             tracing::warn!(
-                address,
-                exchange,
+                address = session.address,
+                exchange = batch[0].destination(),
                 "{CONFIRM_TIMED_OUT}, closing the channel"
             );
         } else {
@@ -285,7 +286,8 @@ impl Shared {
         )))
     }
 
-    /// Creates the exchange if it is missing, unless it `must_exist`. Returns an open channel.
+    /// Creates the exchange if it is missing, unless it `must_exist`. Returns an open channel,
+    /// which is a new one if the lookup has made the broker close `channel`.
     async fn declare(
         &self,
         session: &Session,
@@ -296,8 +298,9 @@ impl Shared {
     ) -> Result<Channel, PublishError> {
         let name = exchange.as_str();
         let presence = lock(&self.exchanges).remove(name);
-        let is_postponed = presence == Some(Presence::Missing) && !must_exist;
-        if !is_postponed {
+        let is_known_missing = presence == Some(Presence::Missing) && !must_exist;
+
+        if !is_known_missing {
             match self
                 .request(session, find(&channel, exchange.clone()))
                 .await
@@ -314,18 +317,30 @@ impl Shared {
         let kind = creation_type(addressing, name).map_err(|remedy| {
             PublishError::Unavailable(format!("the exchange does not exist; {remedy}"))
         })?;
-        if !is_postponed {
+        if !is_known_missing {
             let opened = self.open_channel(session).await;
             channel = opened.inspect_err(|_| {
                 lock(&self.exchanges).insert(name.to_owned(), Presence::Missing);
             })?;
         }
 
-        let created = self.request(session, create(&channel, exchange.clone(), kind));
-        let Err(failure) = created.await else {
-            return Ok(channel);
-        };
-        Err(match failure {
+        match self
+            .request(session, create(&channel, exchange.clone(), kind))
+            .await
+        {
+            Ok(()) => Ok(channel),
+            Err(failure) => Err(self.explain_failed_creation(failure, name, kind)),
+        }
+    }
+
+    /// Adds the remedy to a `failure` to create the exchange `name`.
+    fn explain_failed_creation(
+        &self,
+        failure: PublishError,
+        name: &str,
+        kind: ExchangeType,
+    ) -> PublishError {
+        match failure {
             // The broker ignored the declaration. A later attempt may still create the exchange.
             PublishError::Missing(_) => {
                 PublishError::Unavailable("the exchange is being deleted".into())
@@ -342,7 +357,7 @@ impl Shared {
                 PublishError::Unavailable(format!("{}; {text}", creation_hint(kind, &text)))
             }
             failure => failure,
-        })
+        }
     }
 
     /// Waits for the broker's answer to a declaration.
@@ -361,10 +376,11 @@ impl Shared {
         }
     }
 
+    /// Waits for all confirms, or until the confirm timeout elapses or the session is aborted.
     async fn wait_for_confirms<F: Future<Output = lapin::Result<Confirmation>>>(
         &self,
         session: &Session,
-        mut publishes: Vec<(usize, Pin<Box<MaybeDone<F>>>)>,
+        mut publishes: Vec<Publish<F>>,
     ) -> Vec<Response> {
         let confirmed = async {
             // The last confirm usually arrives last, so starting there saves wakeups.
@@ -383,11 +399,79 @@ impl Shared {
             };
             while count_done() != count_done() {}
         }
-        let responses = publishes
+
+        publishes
             .into_iter()
-            .map(|(index, mut it)| (index, it.as_mut().take_output()));
-        responses.collect()
+            .map(|(index, mut publish)| (index, publish.as_mut().take_output()))
+            .collect()
     }
+}
+
+/// Returns `true` if `batch` has messages for several exchanges.
+fn is_mixed(batch: &[Message]) -> bool {
+    batch
+        .iter()
+        .any(|message| message.destination() != batch[0].destination())
+}
+
+fn encode_exchanges(
+    addressing: &Addressing,
+    batch: &[Message],
+) -> Result<Vec<ShortString>, PublishError> {
+    let encode = |message| match PublishArgs::exchange(addressing, message) {
+        Ok(exchange) => Ok(exchange),
+        Err(reason) if is_mixed(batch) => Err(PublishError::Invalid(reason)),
+        Err(reason) => Err(PublishError::Unsendable(Outcome::unsendable(reason))),
+    };
+    batch.iter().map(encode).collect()
+}
+
+fn encode_args(
+    addressing: &Addressing,
+    batch: &[Message],
+    frame_max: usize,
+) -> Result<Vec<PublishArgs>, PublishError> {
+    let encode = |message| match PublishArgs::new(addressing, message, frame_max) {
+        Ok(args) => Ok(args),
+        Err(outcome) if batch.len() == 1 => Err(PublishError::Unsendable(outcome)),
+        Err(outcome) => {
+            let reason = outcome.error().map(ToString::to_string);
+            Err(PublishError::Invalid(reason.unwrap_or_default()))
+        }
+    };
+    batch.iter().map(encode).collect()
+}
+
+/// Queues the frames of each message whose lease is still valid, in order.
+fn start_publishes(
+    channel: &Channel,
+    batch: &[Message],
+    exchanges: Vec<ShortString>,
+    args: Vec<PublishArgs>,
+) -> Vec<Publish<impl Future<Output = lapin::Result<Confirmation>>>> {
+    let mut publishes = Vec::with_capacity(batch.len());
+    for (index, (exchange, args)) in exchanges.into_iter().zip(args).enumerate() {
+        let message = &batch[index];
+        if !message.deadline.is_valid() {
+            continue;
+        }
+
+        let publish =
+            channel.basic_publish(exchange, args.key, OPTIONS, message.body(), args.properties);
+        let mut publish = Box::pin(maybe_done(publish.try_flatten()));
+        // The first poll queues the frames.
+        publish.as_mut().now_or_never();
+        publishes.push((index, publish));
+    }
+    publishes
+}
+
+/// Returns the error that explains the others: a channel error, or else a connection error.
+fn root_error(responses: &[Response]) -> Option<&lapin::Error> {
+    responses
+        .iter()
+        .filter_map(|(_, response)| response.as_ref()?.as_ref().err())
+        .min_by_key(|error| (!error.is_amqp_soft_error(), !error.is_amqp_hard_error()))
 }
 
 /// Returns one outcome per message. Those missing from `responses` were not published.
@@ -412,8 +496,12 @@ fn outcomes(batch: &[Message], responses: &[Response]) -> Vec<Outcome> {
         let is_returned = returns
             .iter()
             .any(|returned| is_return_of(returned, &batch[*index]));
+        if is_returned {
+            outcomes[*index] = Some(Outcome::Unroutable);
+            continue;
+        }
+
         outcomes[*index] = Some(match response {
-            _ if is_returned => Outcome::Unroutable,
             Some(Ok(Confirmation::Ack(other))) if is_complete || other.is_none() => {
                 Outcome::Delivered
             }
@@ -423,8 +511,10 @@ fn outcomes(batch: &[Message], responses: &[Response]) -> Vec<Outcome> {
     }
 
     let unpublished = || Outcome::throttled("the lease on its lane expired", None);
-    let outcomes = outcomes.into_iter();
-    outcomes.map(|it| it.unwrap_or_else(unpublished)).collect()
+    outcomes
+        .into_iter()
+        .map(|outcome| outcome.unwrap_or_else(unpublished))
+        .collect()
 }
 
 /// Backs off the partition of `batch` if the broker has refused or not confirmed all its messages.
@@ -469,11 +559,14 @@ async fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishErr
         // lapin refuses requests before it reports why the broker is closing the connection.
         let _ = timeout(CLOSE_REASON_TIMEOUT, session.aborted.cancelled()).await;
     }
-    let reply = error.into_iter().chain(session.error());
-    let reply = reply.map(lapin::Error::kind).find_map(|kind| match kind {
-        ErrorKind::ProtocolError(reply) => Some(reply),
-        _ => None,
-    });
+
+    let reply = error
+        .into_iter()
+        .chain(session.error())
+        .find_map(|error| match error.kind() {
+            ErrorKind::ProtocolError(reply) => Some(reply),
+            _ => None,
+        });
     let failure = match reply.map(|reply| (reply.kind(), reply.get_message().to_string())) {
         Some((AMQPErrorKind::Soft(NOTFOUND), text)) if is_exchange_error(&text) => {
             return PublishError::Missing(text);

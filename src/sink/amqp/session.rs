@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
-use lapin::{Channel, Connection, options::ConfirmSelectOptions};
+use lapin::{
+    Channel, Connection, options::ConfirmSelectOptions, protocol::constants::REPLY_SUCCESS,
+};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 
@@ -80,8 +82,9 @@ impl Session {
         }
 
         let channel = self.connection.create_channel().await?;
-        let options = ConfirmSelectOptions::default();
-        channel.confirm_select(options).await?;
+        channel
+            .confirm_select(ConfirmSelectOptions::default())
+            .await?;
         Ok(channel)
     }
 
@@ -115,7 +118,7 @@ impl Session {
         let all_channels = self.permits.acquire_many(self.channel_max.into());
         let _permits = tokio::time::timeout(DRAIN_TIMEOUT, all_channels).await;
 
-        let close = self.connection.close(200, "bye".into());
+        let close = self.connection.close(REPLY_SUCCESS, "bye".into());
         // On timeout or error, the abort still ends the connection.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
         self.abort();

@@ -133,7 +133,8 @@ mod tests {
 
     #[test]
     fn accepts_pkcs8_and_sec1_keys() {
-        let (dir, (cert, key)) = (TestDir::new(), self_signed());
+        let dir = TestDir::new();
+        let (cert, key) = self_signed();
         let der = key.serialize_der();
         // A P-256 PKCS#8 key ends with its SEC1 form, which is 109 bytes without the curve.
         let sec1 = STANDARD.encode(&der[der.len() - 109..]);
@@ -155,7 +156,9 @@ mod tests {
 
     #[test]
     fn invalid_file_error_names_setting_without_contents() {
-        let (dir, (cert, key), (_, other)) = (TestDir::new(), self_signed(), self_signed());
+        let dir = TestDir::new();
+        let (cert, key) = self_signed();
+        let (_, other) = self_signed();
         let cert_file = dir.file("cert", &cert);
         let key_file = dir.file("key", key.serialize_pem());
         let empty = dir.file("empty", "");
@@ -230,7 +233,8 @@ mod tests {
 
     #[test]
     fn renewed_files_are_reloaded() {
-        let (dir, (cert, key)) = (TestDir::new(), self_signed());
+        let dir = TestDir::new();
+        let (cert, key) = self_signed();
         let settings = Settings {
             amqp_ca: dir.file("ca", &cert),
             amqp_cert: dir.file("cert", &cert),

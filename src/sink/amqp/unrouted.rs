@@ -23,7 +23,9 @@ struct State {
 impl Unrouted {
     /// Records the outcome of a `message` for a sink that does not set `mandatory`.
     pub(super) fn observe(&self, message: &Message, outcome: &Outcome) {
-        let (state, exchange) = (&mut *lock(&self.0), message.partition());
+        let exchange = message.partition();
+        let mut state = lock(&self.0);
+
         if *outcome == Outcome::Unroutable && !message.has_had_consumer {
             let reason = if message.routing_key().is_some() {
                 "it has no queue"
