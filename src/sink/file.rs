@@ -64,8 +64,13 @@ impl fmt::Debug for JsonLines {
     }
 }
 
-/// The maximum file size in bytes, and the number of rotated files to keep.
-type Rotation = (u64, usize);
+#[derive(Clone, Copy)]
+struct Rotation {
+    /// In bytes.
+    max_size: u64,
+    /// The number of rotated files to keep.
+    max_files: usize,
+}
 
 /// A file that may not be open yet.
 struct LazyFile {
@@ -120,7 +125,10 @@ impl JsonLines {
     /// split, so a single large batch can exceed `max_size`.
     #[must_use]
     pub fn rotate(mut self, max_size: u64, max_files: usize) -> Self {
-        self.rotation = Some((max_size, max_files.max(1)));
+        self.rotation = Some(Rotation {
+            max_size,
+            max_files: max_files.max(1),
+        });
         self
     }
 
@@ -259,7 +267,10 @@ impl FileWriter {
         self.reopen_if_moved()?;
         self.repair()?;
 
-        if let Some((max_size, max_files)) = rotation
+        if let Some(Rotation {
+            max_size,
+            max_files,
+        }) = rotation
             && self.size > 0
             && self.size + len > max_size
         {
@@ -354,27 +365,36 @@ impl FileWriter {
 
 /// Opens the file, syncs its directory and truncates a partial last line. Also returns the size.
 fn open_and_repair(path: &Path) -> io::Result<(File, u64)> {
-    let mut options = OpenOptions::new();
-    let mut file = options.create(true).read(true).append(true).open(path)?;
+    let mut file = OpenOptions::new()
+        .create(true)
+        .read(true)
+        .append(true)
+        .open(path)?;
     File::open(directory(path))?.sync_all()?;
+
     let size = file.metadata()?.len();
-    let mut end = size;
-    while end > 0 {
-        let start = end.saturating_sub(CHUNK_SIZE);
-        let mut chunk = Vec::new();
-        file.seek(SeekFrom::Start(start))?;
-        (&file).take(end - start).read_to_end(&mut chunk)?;
-        if let Some(newline) = chunk.iter().rposition(|&byte| byte == b'\n') {
-            end = start + newline as u64 + 1;
-            break;
-        }
-        end = start;
-    }
+    let end = end_of_last_line(&mut file, size)?;
     if end < size {
         file.set_len(end)?;
         file.sync_data()?;
     }
     Ok((file, end))
+}
+
+/// Returns the offset behind the last newline in the first `end` bytes, or 0 if there is none.
+fn end_of_last_line(file: &mut File, mut end: u64) -> io::Result<u64> {
+    while end > 0 {
+        let start = end.saturating_sub(CHUNK_SIZE);
+        let mut chunk = Vec::new();
+        file.seek(SeekFrom::Start(start))?;
+        file.take(end - start).read_to_end(&mut chunk)?;
+
+        if let Some(newline) = chunk.iter().rposition(|&byte| byte == b'\n') {
+            return Ok(start + newline as u64 + 1);
+        }
+        end = start;
+    }
+    Ok(0)
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use std::{
 
 use reqwest::{
     Method, Request, StatusCode, Url,
-    header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue},
+    header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue},
 };
 
 use self::{
@@ -170,6 +170,7 @@ impl Http {
         self.url.origin().ascii_serialization()
     }
 
+    /// Builds and signs the request for `batch`.
     fn request(&self, batch: &[Message], credentials: &Credentials) -> Result<Request, BoxError> {
         let (body, content_type) = self.format.encode(batch)?;
         let mut headers = headers::for_request(&credentials.headers);
@@ -195,18 +196,19 @@ impl Http {
         headers.entry(CONTENT_TYPE).or_insert(content_type);
         // The client would omit this header for an empty body, which some servers refuse.
         headers.insert(CONTENT_LENGTH, body.len().into());
+
         let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-        let attempt = batch.iter().map(Message::attempt).max().unwrap_or(1);
-        let replay = batch.iter().find(|message| message.is_replay());
-        let delivery = HeaderValue::from_static(replay.map_or("live", delivery_kind));
         if !credentials.keys.is_empty() {
             let signature = sign(&credentials.keys, &id, timestamp, &body);
-            let name = HeaderName::from_static("webhook-signature");
-            headers.insert(name, signature.try_into()?);
+            headers.insert("webhook-signature", signature.try_into()?);
         }
         headers.insert("webhook-id", id.try_into()?);
         headers.insert("webhook-timestamp", timestamp.into());
-        headers.insert("toa-delivery", delivery);
+
+        let replay = batch.iter().find(|message| message.is_replay());
+        let delivery = replay.map_or("live", delivery_kind);
+        let attempt = batch.iter().map(Message::attempt).max().unwrap_or(1);
+        headers.insert("toa-delivery", HeaderValue::from_static(delivery));
         headers.insert("toa-attempt", attempt.into());
 
         let mut request = Request::new(Method::POST, url.unwrap_or_else(|| self.url.clone()));
@@ -215,6 +217,8 @@ impl Http {
         Ok(request)
     }
 
+    /// Sends `batch` as one request, and classifies the response. Reloads the credential files
+    /// after a failure that they may have caused.
     async fn post(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let credentials = self.credentials.current();
         let request = || {
@@ -276,11 +280,10 @@ impl Http {
         }
 
         // `error` itself contains the URL, and its first cause only names the phase.
-        let skipped = usize::from(causes(error).count() > 1);
-        let mut details: Vec<_> = causes(error)
-            .skip(skipped)
-            .map(|it| it.to_string())
-            .collect();
+        let mut details: Vec<_> = causes(error).map(ToString::to_string).collect();
+        if details.len() > 1 {
+            details.remove(0);
+        }
         details.dedup();
         let details = details.join(": ");
 
@@ -329,11 +332,8 @@ impl Sink for Http {
     }
 
     fn health(&self) -> Vec<HealthIssue> {
-        Vec::from_iter(
-            self.credentials
-                .recheck_error()
-                .map(HealthIssue::credentials),
-        )
+        let error = self.credentials.recheck_error();
+        error.map(HealthIssue::credentials).into_iter().collect()
     }
 
     fn reload(&self) {

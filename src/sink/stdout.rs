@@ -149,9 +149,10 @@ fn write(writer: &mut impl Write, remainder: &mut Vec<u8>, lines: &[u8]) -> io::
         None => !remainder.is_empty(),
         Some(&byte) => byte != b'\n',
     };
-    let mut pieces = unwritten.split_inclusive(|&byte| byte == b'\n');
-    let partial = pieces.next().filter(|_| is_partial);
-    *remainder = partial.unwrap_or_default().to_vec();
+    remainder.clear();
+    if is_partial && let Some(rest) = unwritten.split_inclusive(|&byte| byte == b'\n').next() {
+        remainder.extend(rest);
+    }
     result
 }
 

@@ -14,13 +14,13 @@ use crate::{
 const METADATA_PREFIX: &str = "toa-";
 
 /// A name and a value.
-pub(in crate::sink) type Header<'a> = (Cow<'a, str>, Cow<'a, str>);
+pub(crate) type Header<'a> = (Cow<'a, str>, Cow<'a, str>);
 
 /// Returns the headers of `message` as text: its own, then its content type and metadata, which
 /// those cannot override. Null values are omitted.
 ///
 /// With a `cloud_events` prefix, the CloudEvents attributes are added under it.
-pub(in crate::sink) fn headers<'a>(
+pub(crate) fn headers<'a>(
     message: &'a Message,
     cloud_events: Option<&str>,
 ) -> Result<Vec<Header<'a>>, BoxError> {
@@ -35,7 +35,8 @@ pub(in crate::sink) fn headers<'a>(
         let is_alias = copied_type.is_some()
             && name != CONTENT_TYPE
             && name.eq_ignore_ascii_case(CONTENT_TYPE);
-        if (is_alias || !is_reserved(name)) && !matches!(value, Bson::Null | Bson::Undefined) {
+        let is_null = matches!(value, Bson::Null | Bson::Undefined);
+        if !is_null && (is_alias || !is_reserved(name)) {
             headers.push((name.clone().into(), to_text(value)?.into()));
         }
     }
@@ -47,7 +48,7 @@ pub(in crate::sink) fn headers<'a>(
 }
 
 /// Returns `true` if only the relay may set the header. Some clients ignore the case of names.
-pub(in crate::sink) fn is_reserved(name: &str) -> bool {
+pub(crate) fn is_reserved(name: &str) -> bool {
     let prefix = name.get(..METADATA_PREFIX.len()).unwrap_or_default();
     prefix.eq_ignore_ascii_case(METADATA_PREFIX) || name.eq_ignore_ascii_case(CONTENT_TYPE)
 }

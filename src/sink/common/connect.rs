@@ -8,13 +8,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// Why a connection could not be opened, and what to do.
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}; {remedy}")]
-pub(in crate::sink) struct ConnectFailure {
-    pub(in crate::sink) cause: String,
-    pub(in crate::sink) remedy: &'static str,
+pub(crate) struct ConnectFailure {
+    pub(crate) cause: String,
+    pub(crate) remedy: &'static str,
 }
 
 impl ConnectFailure {
-    pub(in crate::sink) fn new(cause: impl ToString, remedy: &'static str) -> Self {
+    pub(crate) fn new(cause: impl ToString, remedy: &'static str) -> Self {
         let cause = cause.to_string();
         Self { cause, remedy }
     }
@@ -22,7 +22,7 @@ impl ConnectFailure {
 
 /// Returns the first successful connection. Each attempt starts when the previous one fails or uses
 /// up its share of `timeout`. Earlier attempts keep running.
-pub(in crate::sink) async fn connect_any<T, F>(
+pub(crate) async fn connect_any<T, F>(
     addresses: Vec<SocketAddr>,
     timeout: Duration,
     connect: impl Fn(SocketAddr) -> F,

@@ -12,15 +12,15 @@ use crate::{
 
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
-pub(in crate::sink) struct Content {
-    pub(in crate::sink) headers: Headers,
+pub(crate) struct Content {
+    pub(crate) headers: Headers,
     #[serde(deserialize_with = "de::variant")]
-    pub(in crate::sink) encoding: Option<Encoding>,
+    pub(crate) encoding: Option<Encoding>,
 }
 
 impl Content {
     /// Sets the headers and the encoding of `format`.
-    pub(in crate::sink) fn apply(&self, section: &Section, format: &mut Format) -> Result<()> {
+    pub(crate) fn apply(&self, section: &Section, format: &mut Format) -> Result<()> {
         format.headers = self.headers.compile(section)?;
         format.encoding = self.encoding.unwrap_or_default();
         Ok(())
@@ -30,16 +30,16 @@ impl Content {
 /// Header templates by name. Values may be credentials, so they serialize as `…`.
 #[derive(Clone, Default, Deserialize)]
 #[serde(transparent)]
-pub(in crate::sink) struct Headers(pub(in crate::sink) BTreeMap<String, String>);
+pub(crate) struct Headers(pub(in crate::sink) BTreeMap<String, String>);
 
 impl Headers {
-    pub(in crate::sink) fn compile(&self, section: &Section) -> Result<Vec<(String, Template)>> {
+    pub(crate) fn compile(&self, section: &Section) -> Result<Vec<(String, Template)>> {
         let compile = |name: &String| Ok((name.clone(), self.template(section, name)?));
         self.0.keys().map(compile).collect()
     }
 
     /// Compiles the header `name`, which must exist.
-    pub(in crate::sink) fn template(&self, section: &Section, name: &str) -> Result<Template> {
+    pub(crate) fn template(&self, section: &Section, name: &str) -> Result<Template> {
         // The parser's message may quote the value.
         let expected = "expected text with valid CEL expressions in braces, such as {payload.id}; \
                         write {'{'} and {'}'} for literal braces";

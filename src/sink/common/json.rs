@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Returns the limits of a sink that writes JSON Lines. Large batches amortize each flush.
-pub(in crate::sink) fn limits() -> Limits {
+pub(crate) fn limits() -> Limits {
     Limits {
         batch_size: 500,
         keeps_order: true,
@@ -20,7 +20,7 @@ pub(in crate::sink) fn limits() -> Limits {
 }
 
 /// Encodes one newline-terminated JSON object per message.
-pub(in crate::sink) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
+pub(crate) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
     let mut lines = Vec::new();
     for message in batch {
         let mut line = ObjectWriter::default();
@@ -43,24 +43,20 @@ pub(in crate::sink) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxErr
 }
 
 #[derive(Default)]
-pub(in crate::sink) struct ObjectWriter(Vec<u8>);
+pub(crate) struct ObjectWriter(Vec<u8>);
 
 impl ObjectWriter {
-    pub(in crate::sink) fn add(
-        &mut self,
-        name: &str,
-        value: impl Serialize,
-    ) -> Result<(), BoxError> {
+    pub(crate) fn add(&mut self, name: &str, value: impl Serialize) -> Result<(), BoxError> {
         self.name(name);
         Ok(serde_json::to_writer(&mut self.0, &value)?)
     }
 
-    pub(in crate::sink) fn add_entity(&mut self, message: &Message) -> Result<(), BoxError> {
+    pub(crate) fn add_entity(&mut self, message: &Message) -> Result<(), BoxError> {
         self.add_json("entity", &Encoding::Json.encode(message.entity_id())?);
         Ok(())
     }
 
-    pub(in crate::sink) fn add_sequence(&mut self, message: &Message) -> Result<(), BoxError> {
+    pub(crate) fn add_sequence(&mut self, message: &Message) -> Result<(), BoxError> {
         if let Some((key, sequence)) = message.numbering() {
             self.add("key", key)?;
             self.add("seq", sequence)?;
@@ -68,7 +64,7 @@ impl ObjectWriter {
         Ok(())
     }
 
-    pub(in crate::sink) fn add_headers(&mut self, message: &Message) -> Result<(), BoxError> {
+    pub(crate) fn add_headers(&mut self, message: &Message) -> Result<(), BoxError> {
         if !message.headers().is_empty() {
             let headers = Encoding::Json.encode_document(message.headers())?;
             self.add_json("headers", &headers);
@@ -77,7 +73,7 @@ impl ObjectWriter {
     }
 
     /// Adds a JSON body under `json_key`, or any other body in base64 under `base64_key`.
-    pub(in crate::sink) fn add_body(
+    pub(crate) fn add_body(
         &mut self,
         message: &Message,
         json_key: &str,
@@ -103,7 +99,7 @@ impl ObjectWriter {
         self.0.extend(b"\":");
     }
 
-    pub(in crate::sink) fn finish(mut self) -> Vec<u8> {
+    pub(crate) fn finish(mut self) -> Vec<u8> {
         self.0.push(b'}');
         self.0
     }

@@ -13,18 +13,18 @@ use crate::{
 /// `None` means the default, which depends on the kind of sink.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(in crate::sink) struct Batching {
+pub(crate) struct Batching {
     #[serde(deserialize_with = "count")]
-    pub(in crate::sink) concurrency: Option<usize>,
+    pub(crate) concurrency: Option<usize>,
     #[serde(deserialize_with = "count")]
-    pub(in crate::sink) batch_size: Option<usize>,
+    pub(crate) batch_size: Option<usize>,
     #[serde(deserialize_with = "de::duration")]
-    pub(in crate::sink) timeout: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
 }
 
 impl Batching {
     /// Overrides the concurrency and the batch size. Most kinds enforce the timeout themselves.
-    pub(in crate::sink) fn apply(self, defaults: Limits) -> Limits {
+    pub(crate) fn apply(self, defaults: Limits) -> Limits {
         Limits {
             concurrency: self.concurrency.unwrap_or(defaults.concurrency),
             batch_size: self.batch_size.unwrap_or(defaults.batch_size),
@@ -32,7 +32,7 @@ impl Batching {
         }
     }
 
-    pub(in crate::sink) fn validate(self, origin: &'static str) -> Result<()> {
+    pub(crate) fn validate(self, origin: &'static str) -> Result<()> {
         let name = match (self.concurrency, self.batch_size, self.timeout) {
             (Some(0), ..) => "concurrency",
             (_, Some(0), _) => "batch_size",

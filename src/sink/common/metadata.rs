@@ -5,13 +5,11 @@ use std::borrow::Cow;
 use crate::routing::{cloud_event::escape, message::Message};
 
 /// The headers with the key and the sequence number of a numbered row.
-pub(in crate::sink) const KEY_HEADER: &str = "toa-key";
-pub(in crate::sink) const SEQUENCE_HEADER: &str = "toa-seq";
+pub(crate) const KEY_HEADER: &str = "toa-key";
+pub(crate) const SEQUENCE_HEADER: &str = "toa-seq";
 
 /// Returns the headers as visible ASCII, for protocols without message properties.
-pub(in crate::sink) fn headers(
-    message: &Message,
-) -> impl Iterator<Item = (&'static str, Cow<'_, str>)> {
+pub(crate) fn headers(message: &Message) -> impl Iterator<Item = (&'static str, Cow<'_, str>)> {
     let numbering = message.numbering();
     let headers = [
         Some(("toa-row", escape(message.row_id()))),

@@ -10,7 +10,7 @@ use tokio::{sync::watch, time::Instant};
 use crate::{model::sink::HealthIssue, util::lock::lock};
 
 /// How long the connection may be down before it is reported as a health issue.
-pub(in crate::sink) const CONNECT_GRACE: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ConnectionState {
@@ -35,11 +35,11 @@ impl ConnectionState {
 }
 
 /// One task opens the connections and calls the `on_*` methods.
-pub(in crate::sink) struct ConnectionMonitor<C> {
+pub(crate) struct ConnectionMonitor<C> {
     /// The product's name, for health issues.
     broker: &'static str,
     /// `true` while connected and not blocked.
-    pub(in crate::sink) readiness: watch::Sender<bool>,
+    pub(crate) readiness: watch::Sender<bool>,
     state: watch::Sender<ConnectionState>,
     current: watch::Sender<Option<Arc<C>>>,
     reload_error: Mutex<Option<String>>,
@@ -49,7 +49,7 @@ pub(in crate::sink) struct ConnectionMonitor<C> {
 impl<C> ConnectionMonitor<C> {
     /// Starts disconnected for `reason`. `adjust_gauges` gets each change in the numbers of open
     /// and blocked connections.
-    pub(in crate::sink) fn new(
+    pub(crate) fn new(
         broker: &'static str,
         reason: &str,
         adjust_gauges: impl Fn(i8, i8) + Send + Sync + 'static,
@@ -70,16 +70,16 @@ impl<C> ConnectionMonitor<C> {
     }
 
     /// Returns the current connection, even if the broker is blocking it.
-    pub(in crate::sink) fn connection(&self) -> Option<Arc<C>> {
+    pub(crate) fn connection(&self) -> Option<Arc<C>> {
         self.current.borrow().clone()
     }
 
-    pub(in crate::sink) fn is_connected(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         self.state.borrow().is_connected()
     }
 
     /// Waits until [`is_connected`](Self::is_connected). Cancel safe.
-    pub(in crate::sink) async fn connected(&self) {
+    pub(crate) async fn connected(&self) {
         let mut state = self.state.subscribe();
         // Cannot fail, because `self` owns the sender.
         let _ = state.wait_for(ConnectionState::is_connected).await;
@@ -87,14 +87,18 @@ impl<C> ConnectionMonitor<C> {
 
     /// Waits until the sink is no longer ready, or has another connection than `lost`. The relay
     /// leaves the rows of a failed batch unchanged only if it knows that the whole sink is down.
-    pub(in crate::sink) async fn wait_until_replaced(&self, lost: &Arc<C>) {
-        let is_replaced = |it: &Option<Arc<C>>| it.as_ref().is_none_or(|it| !Arc::ptr_eq(it, lost));
+    pub(crate) async fn wait_until_replaced(&self, lost: &Arc<C>) {
+        let is_replaced = |current: &Option<Arc<C>>| {
+            current
+                .as_ref()
+                .is_none_or(|current| !Arc::ptr_eq(current, lost))
+        };
         // Cannot fail, because `self` owns the sender.
         let _ = self.current.subscribe().wait_for(is_replaced).await;
     }
 
     /// Describes why publishing is impossible, ignoring disconnects shorter than the grace period.
-    pub(in crate::sink) fn health_issue(&self) -> Option<HealthIssue> {
+    pub(crate) fn health_issue(&self) -> Option<HealthIssue> {
         let broker = self.broker;
         Some(HealthIssue::new(match &*self.state.borrow() {
             ConnectionState::Blocked { reason } => {
@@ -110,34 +114,34 @@ impl<C> ConnectionMonitor<C> {
     }
 
     /// Records why the latest credentials are not in use, or that they are.
-    pub(in crate::sink) fn set_reload_error(&self, error: Option<String>) {
+    pub(crate) fn set_reload_error(&self, error: Option<String>) {
         *lock(&self.reload_error) = error;
     }
 
-    pub(in crate::sink) fn reload_issue(&self) -> Option<HealthIssue> {
+    pub(crate) fn reload_issue(&self) -> Option<HealthIssue> {
         lock(&self.reload_error)
             .clone()
             .map(HealthIssue::credentials)
     }
 
-    pub(in crate::sink) fn on_opened(&self, connection: Arc<C>) {
+    pub(crate) fn on_opened(&self, connection: Arc<C>) {
         self.current.send_replace(Some(connection));
         self.on_connected();
     }
 
     /// Records that the current connection is usable.
-    pub(in crate::sink) fn on_connected(&self) {
+    pub(crate) fn on_connected(&self) {
         let since = Instant::now();
         self.set_state(ConnectionState::Connected { since });
     }
 
-    pub(in crate::sink) fn on_blocked(&self, reason: &str) {
+    pub(crate) fn on_blocked(&self, reason: &str) {
         let reason = reason.to_owned();
         self.set_state(ConnectionState::Blocked { reason });
     }
 
     /// Consecutive calls keep the time of the first disconnect.
-    pub(in crate::sink) fn on_disconnected(&self, reason: String) {
+    pub(crate) fn on_disconnected(&self, reason: String) {
         let since = match &*self.state.borrow() {
             ConnectionState::Disconnected { since, .. } => *since,
             ConnectionState::Connected { .. } | ConnectionState::Blocked { .. } => Instant::now(),
@@ -174,7 +178,7 @@ impl<C> ConnectionMonitor<C> {
     }
 
     /// Sleeps until the connection has been usable for `duration` without a break. Cancel safe.
-    pub(in crate::sink) async fn timeout(&self, duration: Duration) {
+    pub(crate) async fn timeout(&self, duration: Duration) {
         let start = Instant::now();
         let mut remaining = duration;
         while !remaining.is_zero() {

@@ -19,7 +19,7 @@ use crate::{
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(in crate::sink) trait Output: Send + Sync + Sized + 'static {
+pub(crate) trait Output: Send + Sync + Sized + 'static {
     fn status(&self) -> &OutputStatus;
 
     /// Fails if a write would, without writing a message.
@@ -34,7 +34,7 @@ pub(in crate::sink) trait Output: Send + Sync + Sized + 'static {
     }
 }
 
-pub(in crate::sink) struct OutputStatus {
+pub(crate) struct OutputStatus {
     readiness: watch::Sender<bool>,
     error: Mutex<Option<String>>,
 }
@@ -49,11 +49,11 @@ impl Default for OutputStatus {
 }
 
 impl OutputStatus {
-    pub(in crate::sink) fn readiness(&self) -> watch::Receiver<bool> {
+    pub(crate) fn readiness(&self) -> watch::Receiver<bool> {
         self.readiness.subscribe()
     }
 
-    pub(in crate::sink) fn issues(&self) -> Vec<HealthIssue> {
+    pub(crate) fn issues(&self) -> Vec<HealthIssue> {
         lock(&self.error)
             .iter()
             .cloned()

@@ -12,17 +12,17 @@ use crate::{
 
 /// A value that is given as text or read from a file.
 #[derive(Clone)]
-pub(in crate::sink) struct Secret {
+pub(crate) struct Secret {
     /// The origin and the name of the setting, for errors.
     origin: &'static str,
-    pub(in crate::sink) setting: String,
+    pub(crate) setting: String,
     text: String,
     /// Takes precedence over `text`.
-    pub(in crate::sink) path: Option<PathBuf>,
+    pub(crate) path: Option<PathBuf>,
 }
 
 impl Secret {
-    pub(in crate::sink) fn text(origin: &'static str, setting: &str, text: String) -> Self {
+    pub(crate) fn text(origin: &'static str, setting: &str, text: String) -> Self {
         Self {
             origin,
             setting: setting.to_owned(),
@@ -31,7 +31,7 @@ impl Secret {
         }
     }
 
-    pub(in crate::sink) fn file(origin: &'static str, setting: &str, path: PathBuf) -> Self {
+    pub(crate) fn file(origin: &'static str, setting: &str, path: PathBuf) -> Self {
         Self {
             path: Some(path),
             ..Self::text(origin, setting, String::new())
@@ -39,7 +39,7 @@ impl Secret {
     }
 
     /// Returns the setting `<key>_file` if it has a `path`, or else the setting `key`.
-    pub(in crate::sink) fn either(
+    pub(crate) fn either(
         origin: &'static str,
         key: &str,
         text: Option<String>,
@@ -52,7 +52,7 @@ impl Secret {
     }
 
     /// Returns the value, without the trailing newline of a file. Blocks.
-    pub(in crate::sink) fn read(&self) -> Result<String> {
+    pub(crate) fn read(&self) -> Result<String> {
         let Some(path) = &self.path else {
             return Ok(self.text.clone());
         };
@@ -61,7 +61,7 @@ impl Secret {
     }
 
     /// Creates an error that omits the value.
-    pub(in crate::sink) fn invalid(&self, expected: impl Into<String>) -> Error {
+    pub(crate) fn invalid(&self, expected: impl Into<String>) -> Error {
         let value = self.path.as_ref().map_or_else(|| "…".into(), mask_path);
         Error::setting(&self.setting, self.origin, value, expected)
     }
@@ -70,14 +70,14 @@ impl Secret {
 /// A user name and its password.
 #[derive(Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub(in crate::sink) struct Login {
-    pub(in crate::sink) username: Option<String>,
+pub(crate) struct Login {
+    pub(crate) username: Option<String>,
     password: Option<String>,
     password_file: Option<PathBuf>,
 }
 
 impl Login {
-    pub(in crate::sink) fn text(username: String, password: String) -> Self {
+    pub(crate) fn text(username: String, password: String) -> Self {
         Self {
             username: Some(username),
             password: Some(password),
@@ -85,7 +85,7 @@ impl Login {
         }
     }
 
-    pub(in crate::sink) fn file(username: String, path: PathBuf) -> Self {
+    pub(crate) fn file(username: String, path: PathBuf) -> Self {
         Self {
             username: Some(username),
             password: None,
@@ -94,7 +94,7 @@ impl Login {
     }
 
     /// Returns the password, which is empty if none is set.
-    pub(in crate::sink) fn password(&self, origin: &'static str) -> Secret {
+    pub(crate) fn password(&self, origin: &'static str) -> Secret {
         let text = self.password.clone();
         let path = self.password_file.as_deref();
         Secret::either(origin, "password", text, path)

@@ -31,38 +31,34 @@ const EXPECTED_KEY: &str =
 /// Errors name a setting by its `origin`, and by a `prefix` followed by the name of the field.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
-pub(in crate::sink) struct Tls {
+pub(crate) struct Tls {
     /// The trusted CA certificates. `None` uses the system roots.
-    pub(in crate::sink) ca: Option<PathBuf>,
+    pub(crate) ca: Option<PathBuf>,
     /// The client certificate.
-    pub(in crate::sink) cert: Option<PathBuf>,
+    pub(crate) cert: Option<PathBuf>,
     /// The private key of `cert`.
-    pub(in crate::sink) key: Option<PathBuf>,
+    pub(crate) key: Option<PathBuf>,
 }
 
 impl Tls {
-    pub(in crate::sink) fn set_client_cert(&mut self, cert: PathBuf, key: PathBuf) {
-        (self.cert, self.key) = (Some(cert), Some(key));
+    pub(crate) fn set_client_cert(&mut self, cert: PathBuf, key: PathBuf) {
+        self.cert = Some(cert);
+        self.key = Some(key);
     }
 
     /// Returns the paths that are set.
-    pub(in crate::sink) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
         [&self.ca, &self.cert, &self.key].into_iter().flatten()
     }
 
     /// Fails with `problem` if a path is set. For connections without TLS.
-    pub(in crate::sink) fn forbid(
-        &self,
-        origin: &'static str,
-        prefix: &str,
-        problem: &str,
-    ) -> Result<()> {
+    pub(crate) fn forbid(&self, origin: &'static str, prefix: &str, problem: &str) -> Result<()> {
         let first = self.files(origin, prefix).into_iter().flatten().next();
         first.map_or(Ok(()), |file| Err(file.invalid(problem)))
     }
 
     /// Builds a configuration from the current contents of the files. Blocks.
-    pub(in crate::sink) fn load(&self, origin: &'static str, prefix: &str) -> Result<ClientConfig> {
+    pub(crate) fn load(&self, origin: &'static str, prefix: &str) -> Result<ClientConfig> {
         let [ca, cert, key] = self.files(origin, prefix);
         let identity = match (cert, key) {
             (Some(cert), None) => return Err(cert.invalid("also set the matching private key")),
@@ -163,8 +159,8 @@ impl PemFile<'_> {
 }
 
 /// Returns a builder that trusts nothing yet.
-pub(in crate::sink) fn provider_builder()
--> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
+pub(crate) fn provider_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error>
+{
     // Choose explicitly, because rustls panics if the application compiles in a second provider.
     let provider = CryptoProvider::get_default()
         .cloned()

@@ -70,8 +70,12 @@ impl Target for FileTable {
 
     fn start(&self) -> Result<Arc<dyn DynSink>> {
         let mut file = JsonLines::new(&self.path);
-        let max_files = self.max_files.unwrap_or(DEFAULT_MAX_FILES) as usize;
-        file.rotation = self.max_size.map(|max_size| (max_size, max_files));
+        if let Some(max_size) = self.max_size {
+            file = file.rotate(
+                max_size,
+                self.max_files.unwrap_or(DEFAULT_MAX_FILES) as usize,
+            );
+        }
         file.format = self.format.clone();
         Ok(Arc::new(file))
     }

@@ -19,7 +19,9 @@ pub(super) struct BodyFormat {
 impl BodyFormat {
     /// Returns the body and its content type.
     pub(super) fn encode(self, batch: &[Message]) -> Result<(Vec<u8>, &str), BoxError> {
-        if let (false, [message]) = (self.is_batched, batch) {
+        if !self.is_batched
+            && let [message] = batch
+        {
             return Ok(if self.is_cloud_events {
                 (encode_cloud_event(message)?, "application/cloudevents+json")
             } else {

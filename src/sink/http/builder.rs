@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::{
     Http, ORIGIN,
     body::BodyFormat,
-    credentials::{CredentialSources, CredentialStore, Scheme},
+    credentials::{CredentialSources, CredentialStore, HeaderSource, Scheme},
     destinations::Destinations,
     invalid_setting,
     templates::{Templates, constant_prefix},
@@ -177,7 +177,11 @@ impl HttpBuilder {
     }
 
     fn add_header(mut self, name: String, scheme: Scheme, secret: Secret) -> Self {
-        self.sources.headers.push((name, scheme, secret));
+        self.sources.headers.push(HeaderSource {
+            name,
+            scheme,
+            secret,
+        });
         self
     }
 
@@ -235,8 +239,12 @@ impl HttpBuilder {
         let is_batched = limits.batch_size > 1;
         let templates = Templates::new(&config.url, &self.header_templates, is_batched)?;
         for (name, _) in &self.header_templates {
-            let mut constants = self.sources.headers.iter();
-            if constants.any(|(other, ..)| other.eq_ignore_ascii_case(name)) {
+            let is_constant = self
+                .sources
+                .headers
+                .iter()
+                .any(|header| header.name.eq_ignore_ascii_case(name));
+            if is_constant {
                 let expected = "another setting also sets this header; remove one of them";
                 return Err(invalid_setting(&header_setting("headers", name), expected));
             }
@@ -248,7 +256,9 @@ impl HttpBuilder {
         let templates = Arc::new(templates);
         Ok(Http {
             url,
-            destinations: (templates.has_url()).then(|| Destinations::new(templates.clone())),
+            destinations: templates
+                .has_url()
+                .then(|| Destinations::new(templates.clone())),
             templates,
             encoding: config.content.encoding.unwrap_or_default(),
             format: BodyFormat {

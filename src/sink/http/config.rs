@@ -77,7 +77,8 @@ impl Target for HttpBuilder {
     }
 
     fn forwards_header(&self, name: &str) -> bool {
-        let is_in_body = self.config.cloud_events || self.config.batching.batch_size > Some(1);
+        let is_batched = self.config.batching.batch_size.is_some_and(|size| size > 1);
+        let is_in_body = self.config.cloud_events || is_batched;
         is_in_body || is_allowed_for_events(&normalize(name))
     }
 

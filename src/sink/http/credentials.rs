@@ -46,10 +46,18 @@ pub(super) enum Scheme {
     Basic { username: String },
 }
 
+/// A header of every request.
+#[derive(Clone)]
+pub(super) struct HeaderSource {
+    pub(super) name: String,
+    pub(super) scheme: Scheme,
+    pub(super) secret: Secret,
+}
+
 /// Where the credentials come from.
 #[derive(Clone, Default)]
 pub(super) struct CredentialSources {
-    pub(super) headers: Vec<(String, Scheme, Secret)>,
+    pub(super) headers: Vec<HeaderSource>,
     pub(super) secrets: Vec<Secret>,
     pub(super) tls: Tls,
 }
@@ -141,7 +149,7 @@ impl CredentialStore {
 
 impl CredentialSources {
     fn paths(&self) -> impl Iterator<Item = &PathBuf> {
-        let secrets = self.headers.iter().map(|(_, _, secret)| secret);
+        let secrets = self.headers.iter().map(|header| &header.secret);
         let paths = secrets.chain(&self.secrets).flat_map(|secret| &secret.path);
         paths.chain(self.tls.paths())
     }
@@ -150,22 +158,14 @@ impl CredentialSources {
         self.paths().map(|path| fs::read(path).ok()).collect()
     }
 
+    /// Reads all files, and creates clients with new connection pools. Blocks.
     fn load(&self, url: &Url, timeout: Duration) -> Result<Credentials> {
         let mut redactions = vec![url.path().to_owned()];
         redactions.extend(url.query().map(str::to_owned));
         let headers = self.load_headers(&mut redactions)?;
         redactions.retain(|text| text.len() >= MIN_REDACTED_LEN);
         redactions.sort_by_key(|text| Reverse(text.len()));
-        let mut keys = Vec::new();
-        for secret in &self.secrets {
-            let text = secret.read()?;
-            for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
-                keys.push(parse_secret(line).ok_or_else(|| secret.invalid(EXPECTED_SECRET))?);
-            }
-            if text.trim().is_empty() {
-                return Err(secret.invalid(EXPECTED_SECRET));
-            }
-        }
+        let keys = self.load_keys()?;
 
         let tls = self.load_tls(url)?;
         let client = |max_idle| {
@@ -192,9 +192,29 @@ impl CredentialSources {
         })
     }
 
+    fn load_keys(&self) -> Result<Vec<hmac::Key>> {
+        let mut keys = Vec::new();
+        for secret in &self.secrets {
+            let text = secret.read()?;
+            if text.trim().is_empty() {
+                return Err(secret.invalid(EXPECTED_SECRET));
+            }
+            for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
+                keys.push(parse_secret(line).ok_or_else(|| secret.invalid(EXPECTED_SECRET))?);
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Returns the headers of every request, and adds their secrets to `redactions`.
     fn load_headers(&self, redactions: &mut Vec<String>) -> Result<HeaderMap> {
         let mut headers = HeaderMap::new();
-        for (name, scheme, secret) in &self.headers {
+        for HeaderSource {
+            name,
+            scheme,
+            secret,
+        } in &self.headers
+        {
             let name = HeaderName::try_from(name).map_err(|_| {
                 invalid_setting(
                     &secret.setting,

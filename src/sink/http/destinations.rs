@@ -87,9 +87,12 @@ impl Destinations {
             return Ok(vec![Outcome::throttled(reason, Some(REQUEUE_DELAY))]);
         }
 
-        let mut unanswered = Unanswered(self, Some(message));
+        let mut unanswered = Unanswered {
+            destinations: self,
+            message: Some(message),
+        };
         let result = request.await;
-        unanswered.1 = None;
+        unanswered.message = None;
 
         let (reason, delay) = match result.as_deref() {
             Ok([Outcome::Delivered]) => {
@@ -133,9 +136,11 @@ impl Destinations {
     }
 
     fn has_timed_out(&self, message: &Message) -> bool {
-        let has_any = !lock(&self.isolated).names.is_empty();
-        let name = has_any.then(|| self.name(message)).flatten();
-        name.is_some_and(|name| lock(&self.isolated).names.get(&name) == Some(&true))
+        if lock(&self.isolated).names.is_empty() {
+            return false;
+        }
+        self.name(message)
+            .is_some_and(|name| lock(&self.isolated).names.get(&name) == Some(&true))
     }
 
     /// Returns `false` if the URL stays in the shared partition, because the host seems to fail.
@@ -160,12 +165,16 @@ impl Destinations {
 }
 
 /// Isolates the URL of a message when dropped, as a request is on timeout.
-struct Unanswered<'a>(&'a Destinations, Option<&'a Message>);
+struct Unanswered<'a> {
+    destinations: &'a Destinations,
+    /// `None` once the request has ended.
+    message: Option<&'a Message>,
+}
 
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
-        if let Some(message) = self.1 {
-            self.0.isolate(message, true);
+        if let Some(message) = self.message {
+            self.destinations.isolate(message, true);
         }
     }
 }

@@ -121,5 +121,5 @@ pub(super) fn is_allowed_for_events(name: &str) -> bool {
             .any(|prefix| name.starts_with(prefix))
             || name.split('-').any(|word| PRIVILEGED_WORDS.contains(&word))
     };
-    TRACE_HEADERS.contains(&name) || is_custom && !is_privileged()
+    TRACE_HEADERS.contains(&name) || (is_custom && !is_privileged())
 }

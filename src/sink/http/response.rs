@@ -15,8 +15,7 @@ use reqwest::{
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::causes;
-use super::signature::webhook_id;
+use super::{causes, signature::webhook_id};
 use crate::{
     model::pause::is_valid_circuit,
     routing::{cloud_event::message_id, message::Message},
@@ -104,13 +103,13 @@ impl Response {
         format!("{EXCERPT_PREFIX}{excerpt}")
     }
 
-    /// Returns one outcome per message. `excerpt` is appended to reasons about the whole request.
+    /// Returns one outcome per message: its own disposition, or else the overall result of the
+    /// request. `excerpt` is appended to reasons about the whole request.
     pub(super) fn classify(
         &self,
         batch: &[Message],
         excerpt: &str,
     ) -> Result<Vec<Outcome>, BatchError> {
-        let is_batch = batch.len() > 1;
         let (overall, mut listed) = match self.dispositions(batch) {
             Ok(Dispositions::All(all)) => (Ok(all.into_outcome(excerpt)), HashMap::new()),
             Ok(Dispositions::Each(each)) => (self.status_outcome(excerpt), each),
@@ -123,7 +122,7 @@ impl Response {
 
         let overall = match overall {
             // One message may have caused the failure.
-            Ok(Outcome::Retry(reason) | Outcome::Reject(reason)) if is_batch => {
+            Ok(Outcome::Retry(reason) | Outcome::Reject(reason)) if batch.len() > 1 => {
                 Err(BatchError::Failed(reason))
             }
             overall => overall,
@@ -175,29 +174,16 @@ impl Response {
     /// Fails if the body has, or may have, a disposition that cannot be read.
     fn dispositions(&self, batch: &[Message]) -> Result<Dispositions, &'static str> {
         let mut json = self.json()?;
-        let mut each = HashMap::new();
-        if let Some(entries) = json.get_mut("dispositions").map(Value::take) {
-            let entries = Vec::<NamedDisposition>::deserialize(entries);
-            let ids: Vec<String> = batch.iter().map(message_id).collect();
-            if json.get("disposition").is_some() {
-                return Err(INVALID_DISPOSITION);
-            }
-            for mut entry in entries.map_err(|_| INVALID_DISPOSITION)? {
-                // A raw payload has no other id than that of its request.
-                if entry.id == webhook_id(&batch[0]) {
-                    entry.id.clone_from(&ids[0]);
-                }
-                // Rows of different outboxes can share an id. Bisection then separates them.
-                let is_unique = ids.iter().filter(|id| **id == entry.id).count() == 1;
-                if !is_unique || each.insert(entry.id, entry.disposition).is_some() {
-                    return Err(INVALID_DISPOSITION);
-                }
-            }
-        } else if json.get("disposition").is_some() {
-            let all = Disposition::deserialize(json).map_err(|_| INVALID_DISPOSITION)?;
-            return Ok(Dispositions::All(all));
-        }
-        Ok(Dispositions::Each(each))
+        let entries = json.get_mut("dispositions").map(Value::take);
+        let has_overall = json.get("disposition").is_some();
+
+        let dispositions = match entries {
+            Some(_) if has_overall => None,
+            Some(entries) => dispositions_by_id(entries, batch).map(Dispositions::Each),
+            None if has_overall => Disposition::deserialize(json).ok().map(Dispositions::All),
+            None => Some(Dispositions::Each(HashMap::new())),
+        };
+        dispositions.ok_or(INVALID_DISPOSITION)
     }
 
     /// Parses the body whatever its content type, which is often wrong. Other text is `Null`.
@@ -234,6 +220,7 @@ impl Response {
         Ok(Value::Null)
     }
 
+    /// Returns what the status alone means for every message.
     fn status_outcome(&self, excerpt: &str) -> Result<Outcome, BatchError> {
         if self.status.is_success() {
             return Ok(Outcome::Delivered);
@@ -270,6 +257,25 @@ impl Response {
     fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
+}
+
+/// Returns `None` if an entry is malformed or repeated, or does not name exactly one message.
+fn dispositions_by_id(entries: Value, batch: &[Message]) -> Option<HashMap<String, Disposition>> {
+    let ids: Vec<String> = batch.iter().map(message_id).collect();
+    let mut by_id = HashMap::new();
+    for mut entry in Vec::<NamedDisposition>::deserialize(entries).ok()? {
+        // A raw payload has no other id than that of its request.
+        if entry.id == webhook_id(&batch[0]) {
+            entry.id.clone_from(&ids[0]);
+        }
+
+        // Rows of different outboxes can share an id. Bisection then separates them.
+        let is_unique = ids.iter().filter(|id| **id == entry.id).count() == 1;
+        if !is_unique || by_id.insert(entry.id, entry.disposition).is_some() {
+            return None;
+        }
+    }
+    Some(by_id)
 }
 
 /// Returns `true` if a body without a declared length ended without a TLS `close_notify`, which

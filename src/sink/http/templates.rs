@@ -49,6 +49,8 @@ pub(super) fn constant_prefix(url: &str) -> Result<&str> {
 }
 
 impl Templates {
+    /// Parses `url` if it is a template. Fails if there is a template although the sink
+    /// `is_batched`, or one for a header that event data must not set.
     pub(super) fn new(url: &str, headers: &[(String, Template)], is_batched: bool) -> Result<Self> {
         const BATCHED: &str = "a template needs one message per request; remove `batch_size`";
         let mut templates = Self::default();

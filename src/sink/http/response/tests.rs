@@ -25,7 +25,11 @@ fn kinds(response: &Response, count: usize) -> String {
     let name = |debug: String| debug.split(['(', ' ']).next().unwrap().to_owned();
     match classify(response, count) {
         Ok(outcomes) => {
-            Vec::from_iter(outcomes.iter().map(|outcome| name(format!("{outcome:?}")))).join(" ")
+            let names: Vec<_> = outcomes
+                .iter()
+                .map(|outcome| name(format!("{outcome:?}")))
+                .collect();
+            names.join(" ")
         }
         Err(error) => name(format!("{error:?}")),
     }
