@@ -37,7 +37,7 @@ pub(crate) fn keyed_message(key: &str, number: i64) -> Message {
     message
 }
 
-pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encoding) -> Message {
+pub(super) fn encoded_message(row: &str, body: &[u8], encoding: Encoding) -> Message {
     let route = MessageType {
         component: "tea.pots".into(),
         namespace_len: 3,

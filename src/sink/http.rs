@@ -274,9 +274,9 @@ impl Http {
         // With TLS 1.3, a rejected client certificate is reported only after the handshake.
         if let Some(cause) = causes(error).find(|cause| cause.is::<rustls::Error>()) {
             let hint = "check the server's certificate and the `ca`, `cert` and `key` settings";
-            return BatchError::Unavailable(
-                format!("cannot connect to {address}: {cause}; {hint}").into(),
-            );
+            return BatchError::unavailable(format!(
+                "cannot connect to {address}: {cause}; {hint}"
+            ));
         }
 
         // `error` itself contains the URL, and its first cause only names the phase.
@@ -288,9 +288,9 @@ impl Http {
         let details = details.join(": ");
 
         if error.is_connect() {
-            BatchError::Unavailable(format!("cannot connect to {address}: {details}").into())
+            BatchError::unavailable(format!("cannot connect to {address}: {details}"))
         } else {
-            BatchError::Failed(format!("no response from {address}: {details}").into())
+            BatchError::failed(format!("no response from {address}: {details}"))
         }
     }
 }

@@ -131,13 +131,7 @@ impl Survey<'_> {
             Presence::Exists => self.existing += 1,
             Presence::Missing => {
                 let cause = "it does not exist, so its messages are unroutable";
-                self.add_issue(
-                    IssueKind::Destination,
-                    Severity::Warning,
-                    name,
-                    cause,
-                    "declare it",
-                );
+                self.add_issue(Severity::Warning, name, cause, "declare it");
             }
             // Publishing to a queue needs no permission on it.
             Presence::Refused(_) => {}
@@ -154,14 +148,20 @@ impl Survey<'_> {
             Presence::Exists => self.existing += 1,
             Presence::Missing if has_had_consumer => {
                 let cause = "it has had a consumer, but no longer exists";
-                self.add_error(name, cause, &restoration_hint(self.check.sink, name));
+                self.add_issue(
+                    Severity::Error,
+                    name,
+                    cause,
+                    &restoration_hint(self.check.sink, name),
+                );
             }
             Presence::Missing => match creation_type(self.addressing, name) {
                 Ok(_) => self.creatable += 1,
-                Err(remedy) => self.add_error(name, "it does not exist", remedy),
+                Err(remedy) => self.add_issue(Severity::Error, name, "it does not exist", remedy),
             },
             Presence::Refused(reason) => {
-                self.add_error(
+                self.add_issue(
+                    Severity::Error,
                     name,
                     &reason,
                     "check its name, and this user's permissions on it",
@@ -171,33 +171,22 @@ impl Survey<'_> {
     }
 
     fn add_failure(&mut self, name: &str, reason: &str) {
-        let cause = format!("failed to inspect it: {reason}");
-        self.add_issue(
+        let subject = format!("{} {name}", self.noun);
+        let cause = format!("failed to inspect it: {reason} (sink {})", self.check.sink);
+        let finding = Finding::error(
             IssueKind::Unobservable,
-            Severity::Error,
-            name,
-            &cause,
+            subject,
+            cause,
             "run the check again",
         );
+        self.findings.push(finding);
     }
 
-    fn add_error(&mut self, name: &str, cause: &str, remedy: &str) {
-        self.add_issue(IssueKind::Destination, Severity::Error, name, cause, remedy);
-    }
-
-    fn add_issue(
-        &mut self,
-        kind: IssueKind,
-        severity: Severity,
-        name: &str,
-        cause: &str,
-        remedy: &str,
-    ) {
+    fn add_issue(&mut self, severity: Severity, name: &str, cause: &str, remedy: &str) {
         let subject = format!("{} {name}", self.noun);
         let cause = format!("{cause} (sink {})", self.check.sink);
-        self.findings.push(Finding::Issue(Issue::new(
-            kind, severity, subject, cause, remedy,
-        )));
+        let issue = Issue::new(IssueKind::Destination, severity, subject, cause, remedy);
+        self.findings.push(Finding::Issue(issue));
     }
 
     /// Returns the issues, followed by a summary of the destinations that have none.

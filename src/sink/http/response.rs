@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::{causes, signature::webhook_id};
 use crate::{
-    model::pause::is_valid_circuit,
+    model::{failure::Reason, pause::is_valid_circuit},
     routing::{cloud_event::message_id, message::Message},
     sink::{BatchError, Outcome},
 };
@@ -161,12 +161,10 @@ impl Response {
     ) -> Result<Vec<Outcome>, BatchError> {
         let outcomes = self.classify(batch, excerpt)?;
         if self.status == StatusCode::GONE && matches!(outcomes[..], [Outcome::Pause { .. }]) {
-            return Ok(vec![Outcome::Reject(
-                format!(
-                    "the destination returned HTTP 410; the URL of this message is gone{excerpt}"
-                )
-                .into(),
-            )]);
+            let reason = format!(
+                "the destination returned HTTP 410; the URL of this message is gone{excerpt}"
+            );
+            return Ok(vec![Outcome::Reject(reason.into())]);
         }
         Ok(outcomes)
     }
@@ -229,28 +227,32 @@ impl Response {
         let status = self.status.as_u16();
         let retry_after = self.header(RETRY_AFTER.as_str());
         let delay = retry_after.and_then(|text| parse_retry_after(text, SystemTime::now()));
-        let reason = |hint: &str| format!("the destination returned HTTP {status}{hint}{excerpt}");
+        let reason = |hint: &str| {
+            Reason::from(format!(
+                "the destination returned HTTP {status}{hint}{excerpt}"
+            ))
+        };
 
         match status {
             410 => Ok(Outcome::Pause {
-                reason: reason("; the endpoint is gone, check the URL and resume the sink").into(),
+                reason: reason("; the endpoint is gone, check the URL and resume the sink"),
                 circuit: None,
                 retry_after: delay,
             }),
             429 | 503 if delay.is_some() => {
                 Ok(Outcome::throttled(reason(long_delay_hint(delay)), delay))
             }
-            429 | 502..=504 => Err(BatchError::Overloaded(reason("").into())),
+            429 | 502..=504 => Err(BatchError::Overloaded(reason(""))),
             // One message can trigger a firewall rule, name an unknown entity or slow the upload.
-            403 | 404 | 408 => Ok(Outcome::Retry(reason(status_hint(status)).into())),
+            403 | 404 | 408 => Ok(Outcome::Retry(reason(status_hint(status)))),
             // These usually come from a deploy or a misconfiguration, not from the message.
             ..=399 | 401..=408 | 414 | 421 | 423 | 425 | 426 | 499 => {
                 Ok(Outcome::throttled(reason(status_hint(status)), None))
             }
-            400..=499 => Ok(Outcome::Reject(
-                reason("; the message was rejected, see the destination's logs").into(),
-            )),
-            500.. => Ok(Outcome::Retry(reason("").into())),
+            400..=499 => Ok(Outcome::Reject(reason(
+                "; the message was rejected, see the destination's logs",
+            ))),
+            500.. => Ok(Outcome::Retry(reason(""))),
         }
     }
 
@@ -319,18 +321,20 @@ impl Disposition {
             .filter(|&seconds| seconds > 0)
             .map(Duration::from_secs);
         let reason = |kind: &str, hint: &str| {
-            format!("the destination returned disposition `{kind}`{hint}{excerpt}")
+            Reason::from(format!(
+                "the destination returned disposition `{kind}`{hint}{excerpt}"
+            ))
         };
 
         match self.disposition {
             DispositionKind::Accepted | DispositionKind::Duplicate => Outcome::Delivered,
-            DispositionKind::Rejected => Outcome::Reject(reason("rejected", "").into()),
-            DispositionKind::Retry if delay.is_none() => Outcome::Retry(reason("retry", "").into()),
+            DispositionKind::Rejected => Outcome::Reject(reason("rejected", "")),
+            DispositionKind::Retry if delay.is_none() => Outcome::Retry(reason("retry", "")),
             DispositionKind::Retry => {
                 Outcome::throttled(reason("retry", long_delay_hint(delay)), delay)
             }
             DispositionKind::Paused => Outcome::Pause {
-                reason: reason("paused", "").into(),
+                reason: reason("paused", ""),
                 circuit: self.circuit.filter(|id| is_valid_circuit(id)),
                 retry_after: delay,
             },

@@ -263,7 +263,7 @@ impl Monitor {
         ];
         issues.extend(reasons.into_iter().flatten().map(|reason| HealthIssue {
             scope: IssueScope::Throughput,
-            reason: reason.to_owned().into(),
+            reason: reason.into(),
         }));
         issues
     }

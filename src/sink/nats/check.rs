@@ -22,8 +22,23 @@ use crate::{
 
 const API_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The severity, the cause and the remedy.
-type Problem = (Severity, String, &'static str);
+/// Why a subject may not be usable.
+struct Problem {
+    severity: Severity,
+    cause: String,
+    remedy: &'static str,
+}
+
+impl Problem {
+    fn new(severity: Severity, cause: impl Into<String>, remedy: &'static str) -> Self {
+        let cause = cause.into();
+        Self {
+            severity,
+            cause,
+            remedy,
+        }
+    }
+}
 
 async fn open(server: Server) -> Result<Connection, ConnectFailure> {
     let opened = timeout(CONNECT_TIMEOUT * 2, Connection::open(server, API_TIMEOUT));
@@ -59,15 +74,25 @@ pub(super) async fn subjects(servers: Vec<Server>, input: &Check<'_>) -> Vec<Fin
         let connection = &connection;
         checks.push(async move {
             let result = match (subject_error(subject).filter(|_| is_known), connection) {
-                (Some(problem), _) => Err((Severity::Error, problem.into(), "change `subject`")),
-                (_, Err(failure)) => Err((Severity::Error, failure.cause.clone(), failure.remedy)),
+                (Some(problem), _) => {
+                    Err(Problem::new(Severity::Error, problem, "change `subject`"))
+                }
+                (_, Err(failure)) => Err(Problem::new(
+                    Severity::Error,
+                    &failure.cause,
+                    failure.remedy,
+                )),
                 (_, Ok(connection)) => check_subject(connection, subject).await,
             };
 
             let subject = format!("sink {}, subject {subject}", input.sink);
             match result {
                 Ok(message) => Finding::Passed { subject, message },
-                Err((severity, cause, remedy)) => {
+                Err(Problem {
+                    severity,
+                    cause,
+                    remedy,
+                }) => {
                     let kind = IssueKind::Destination;
                     Finding::Issue(Issue::new(kind, severity, subject, cause, remedy))
                 }
@@ -82,20 +107,28 @@ async fn check_subject(connection: &Connection, subject: &str) -> Result<String,
     let list = call(connection, "STREAM.LIST", json!({ "subject": subject })).await?;
     let streams = elements(&list["streams"]);
     if streams.is_empty() {
-        let cause = "no stream covers it".into();
+        let cause = "no stream covers it";
         if call(connection, "STREAM.LIST", json!({})).await?["total"] == 0 {
-            return Err((Severity::Error, cause, "create one with `nats stream add`"));
+            return Err(Problem::new(
+                Severity::Error,
+                cause,
+                "create one with `nats stream add`",
+            ));
         }
         // A client cannot read the server's subject mappings.
         let remedy = "create one with `nats stream add`, or change `subject`; if the server maps \
                       it into a stream, set that stream's `max_msg_size`, because the relay \
                       cannot read its limits";
-        return Err((Severity::Warning, cause, remedy));
+        return Err(Problem::new(Severity::Warning, cause, remedy));
     }
 
     if subject == ">" {
-        let cause = "not checked, because it depends on the event".into();
-        return Err((Severity::Note, cause, "make sure that streams cover it"));
+        let cause = "not checked, because it depends on the event";
+        return Err(Problem::new(
+            Severity::Note,
+            cause,
+            "make sure that streams cover it",
+        ));
     }
 
     // Of several streams that match a pattern, some may never get an event.
@@ -110,14 +143,22 @@ async fn check_subject(connection: &Connection, subject: &str) -> Result<String,
         let name = config["name"].as_str().unwrap_or_default();
         if config["no_ack"] == true || config["sealed"] == true {
             let cause = format!("stream {name} sets `no_ack` or is sealed, so it confirms nothing");
-            return Err((severity, cause, "turn off `no_ack`, or use another stream"));
+            return Err(Problem::new(
+                severity,
+                cause,
+                "turn off `no_ack`, or use another stream",
+            ));
         }
         if config["retention"] == "interest" && !has_consumer(connection, name, subject).await? {
             let cause = format!(
                 "stream {name} has interest retention and no consumer for it, so it acknowledges \
                  messages and discards them"
             );
-            return Err((Severity::Warning, cause, "create a durable consumer first"));
+            return Err(Problem::new(
+                Severity::Warning,
+                cause,
+                "create a durable consumer first",
+            ));
         }
         names.push(name);
     }
@@ -162,5 +203,5 @@ async fn call(connection: &Connection, endpoint: &str, request: Value) -> Result
                   without $JS.API.STREAM.LIST, the relay cannot reject a message that is larger \
                   than its stream";
     let cause = format!("not checked, because $JS.API.{endpoint} failed: {cause}");
-    Err((Severity::Warning, cause, remedy))
+    Err(Problem::new(Severity::Warning, cause, remedy))
 }
