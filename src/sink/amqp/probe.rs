@@ -144,6 +144,7 @@ impl Survey<'_> {
             .consumed
             .iter()
             .any(|partition| is_part_of(partition, name));
+
         match presence {
             Presence::Exists => self.existing += 1,
             Presence::Missing if has_had_consumer => {

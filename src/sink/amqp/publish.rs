@@ -529,10 +529,9 @@ fn back_off_if_refused(
     };
 
     match outcomes[0].error() {
-        Some(reason) if batch.iter().zip(&outcomes).all(is_refused) => Err(BatchError::Throttled {
-            reason: reason.to_owned(),
-            retry_after: None,
-        }),
+        Some(reason) if batch.iter().zip(&outcomes).all(is_refused) => {
+            Err(BatchError::throttled(reason.clone(), None))
+        }
         _ => Ok(outcomes),
     }
 }

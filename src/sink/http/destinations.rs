@@ -76,6 +76,9 @@ impl Destinations {
     }
 
     /// Awaits the `request` for `message`, and confines a failure to its URL.
+    ///
+    /// A failure isolates the URL, and a delivery ends its isolation. A pause or a delay is
+    /// returned as a delay of the message's partition, unless it has just isolated the URL.
     pub(super) async fn confine(
         &self,
         message: &Message,
@@ -129,10 +132,7 @@ impl Destinations {
         } else {
             delay.min(PAUSE)
         };
-        Err(BatchError::Throttled {
-            reason,
-            retry_after: Some(delay),
-        })
+        Err(BatchError::throttled(reason, Some(delay)))
     }
 
     fn has_timed_out(&self, message: &Message) -> bool {
