@@ -227,6 +227,7 @@ impl Relay {
         self.spawn(Task::Completion(
             maintainer.run(self.drained.clone()).boxed(),
         ));
+
         let selectors = lock(&attacher.requests)
             .iter()
             .filter(|request| request.id.outbox.is_none())
@@ -240,6 +241,7 @@ impl Relay {
             operations: self.operations.clone(),
         };
         self.spawn(Task::Completion(reporter.run(self.drained.clone()).boxed()));
+
         // No sink reports this, because `status` finds renamed outboxes by itself.
         let name = "verifying that no rows wait in a renamed outbox".to_owned();
         let operation = self
@@ -263,10 +265,12 @@ impl Relay {
             attached.push(Arc::new(self.start_outbox(outbox, &ownership, total)));
             subscribers.push(ownership);
         }
+
         // Join last, so that the dispatchers exist by the time lanes are assigned.
         if !subscribers.is_empty() {
             self.leases.join(subscribers);
         }
+
         self.first_attach.call_once(|| {
             if total == 0 && self.role == RelayRole::Discovering {
                 let workers = self.dispatchers.workers.iter();
@@ -278,6 +282,7 @@ impl Relay {
                 self.start_gauges();
             }
         });
+
         attached
     }
 
@@ -381,10 +386,12 @@ impl Relay {
         let PlannedOutbox { store, routes, .. } = outbox;
         let repairs = self.maintenance(store, "verifying the index of deliveries");
         self.spawn_cancellable(repair::run(store.clone(), self.registry.clone(), repairs));
+
         if self.database.capabilities().is_sharded && !sinks.is_empty() {
             let operations = self.operations.clone();
             self.spawn_cancellable(sharding::monitor(store.clone(), sinks.to_vec(), operations));
         }
+
         let cleaner = retention::Cleaner {
             store: store.clone(),
             registry: self.registry.clone(),
@@ -393,6 +400,7 @@ impl Relay {
             operation: self.maintenance(store, "expiring finished rows"),
         };
         self.spawn_cancellable(cleaner.run(self.settings.interval));
+
         let handlers = HandlerMonitor {
             store: store.clone(),
             routes: routes.clone(),
@@ -425,6 +433,7 @@ impl Relay {
         let sink_pumps = sink_pumps
             .flat_map(|source| source.sinks.iter().map(|sink| new_pump(source, Some(sink))));
         let pumps: Vec<_> = shared_pump.into_iter().chain(sink_pumps).collect();
+
         for pump in &pumps {
             self.spawn_cancellable(pump::run(pump.clone()));
         }
@@ -433,6 +442,7 @@ impl Relay {
                 self.start_sink(source, sink);
             }
         }
+
         AttachedOutbox { dispatcher, pumps }
     }
 
@@ -443,6 +453,7 @@ impl Relay {
         let stop = self.stop.clone();
         let (done, is_done) = oneshot::channel();
         self.spawn_cancellable(Handover::new(dispatcher, sink, operations).run(done));
+
         let delivery = if let Some(keyed) = KeyOrderDelivery::new(dispatcher, sink, operations) {
             keyed.run(stop).boxed()
         } else if let Some(stream) = CommitOrderDelivery::new(dispatcher, sink, operations) {
@@ -450,6 +461,7 @@ impl Relay {
         } else {
             return;
         };
+
         self.spawn(Task::Delivery(Box::pin(async move {
             // Fails if the relay has stopped.
             if is_done.await.is_ok() {
@@ -471,12 +483,14 @@ impl Relay {
         if self.settings.defer || has_commit_hook && !is_keyed {
             return;
         }
+
         let source = match capabilities.new_rows {
             NewRows::Stream(source) => source,
             NewRows::Poll { min, max } => {
                 return self.dispatchers.set_polling(Some(PollRange { min, max }));
             }
         };
+
         let listener = ChangeListener {
             source,
             dispatchers: self.dispatchers.clone(),
@@ -528,6 +542,7 @@ impl Relay {
             outbox.dispatcher.in_flight.flush().await;
             Ok(())
         };
+
         let result = tokio::select! {
             biased;
             // A shutdown that times out never releases its in-flight rows.
@@ -542,6 +557,7 @@ impl Relay {
         if !self.crashed.is_cancelled() {
             return Ok(());
         }
+
         let problem = "this process delivers nothing, because the Tokio runtime that opened the \
                        outbox was dropped, or a task of the relay panicked; open the outbox again, \
                        in a runtime that outlives it";

@@ -101,12 +101,14 @@ impl Attacher {
         mut routes: Routes,
     ) -> Result<PlannedOutbox> {
         check::routes(component, &routes, &self.cache.snapshot())?;
+
         for worker in &self.workers {
             let digest = worker.renderer.digest();
             for route in routes.for_sink_mut(&worker.name) {
                 (route.order, route.sink_digest) = (worker.options.order, digest.clone());
             }
         }
+
         Ok(PlannedOutbox {
             component: component.clone(),
             store,
@@ -145,6 +147,7 @@ impl Attacher {
         let mut requests = self.requests_for(&planned);
         check::orders(&requests, &snapshot)?;
         let starting = starting_now(&requests, &snapshot);
+
         // Register only what is prepared. A registration makes writers store rows, which need the
         // schema, and an ordered sink would miss those that commit before its cursor exists.
         let mut outboxes = Vec::new();
@@ -163,6 +166,7 @@ impl Attacher {
                 Err(error) => return Err(error),
             }
         }
+
         if outboxes.is_empty() && !deferred.is_empty() {
             return Err(deferred.swap_remove(0).1);
         }
@@ -194,11 +198,13 @@ impl Attacher {
         let registry = &self.cache.registry;
         let name = store.outbox();
         let has_routes = !routes.list.is_empty();
+
         // Only a writer has no routes. It needs no shard key then, and has checked its access.
         if has_routes {
             let ordered = ordered_sinks(routes, &self.workers).first().copied();
             check::require(check::outbox(self.database(), store, self.role, ordered).await)?;
         }
+
         self.migrate(outbox, snapshot).await?;
         let mut workers = self.workers.clone();
         match self.role {
@@ -215,6 +221,7 @@ impl Attacher {
                 workers.retain(|it| !routes.for_sink(&it.name).intersection(served).is_empty());
             }
         }
+
         for sink in ordered_sinks(routes, &workers) {
             let starts_now = starting.iter().any(|it| it == sink);
             let start = match &self.watermarks {
@@ -232,10 +239,12 @@ impl Attacher {
         let registry = &self.cache.registry;
         let settings = &self.settings;
         let store = &*outbox.store;
+
         // Also without sinks, because writing starts as soon as another instance registers one.
         if self.role == RelayRole::Embedded && outbox.component.ordered {
             store.ensure_keys(settings).await?;
         }
+
         let id = outbox.component.id();
         let is_discovered = self.role == RelayRole::Discovering;
         let author = if is_discovered {
@@ -243,6 +252,7 @@ impl Attacher {
         } else {
             Author::Declaration(&id)
         };
+
         if outbox.routes.list.is_empty() && !snapshot.needs_rows(store.outbox()) {
             let manifest = registry.write_manifest(store, snapshot, author, settings.retention);
             manifest.await?;
@@ -252,6 +262,7 @@ impl Attacher {
             );
             return Ok(());
         }
+
         // Toa would drop our indexes again, and ordered sinks need none.
         let may_migrate = settings.auto_migrate
             && (self.role == RelayRole::Embedded || store.toa_outbox().await?.is_none());

@@ -61,12 +61,14 @@ async fn deliver_to(
     let mut attempts = Attempts::first(routes.for_sink(&worker.name));
     while !attempts.routes.is_empty() {
         let completion = send_once(worker, routes, row, &attempts).await;
+
         // Another write may have caused the pause while these messages were delivered.
         if let Some(pause) = take_pause(&worker.driver)
             && !completion.unattempted().is_empty()
         {
             return Err(pause.reason);
         }
+
         let mut retries = attempts.restrict(completion.unattempted());
         let mut delay = RETRY_DELAY;
         for (route, update) in completion.outcome.failures {
@@ -79,12 +81,14 @@ async fn deliver_to(
                 DeliveryUpdate::Postponed { delay, error, .. } => (0, delay, error),
                 DeliveryUpdate::Failed { delay, error, .. } => (1, delay, error),
             };
+
             let mut attempt = attempts.get(route);
             attempt.attempts += increment;
             *last_error = Some(error.to_string());
             delay = delay.max(retry_after);
             retries.add(route, attempt);
         }
+
         attempts = retries;
         if !attempts.routes.is_empty() {
             tokio::time::sleep(delay).await;
@@ -115,6 +119,7 @@ async fn send_once(
         () = worker.driver.pause_requested() => drop(take_pause(&worker.driver)),
     }
     worker.limit.ready(true).await;
+
     let (completions, mut receiver) = mpsc::unbounded_channel();
     let sink = SinkHandle {
         worker: worker.clone(),
@@ -135,8 +140,10 @@ async fn send_once(
         },
         is_routed: false,
     };
+
     // Without room, or if the worker has stopped, every route stays unattempted.
     JobBuilder::try_send(&Arc::new(sink), row, true);
+
     // The worker may send one completion per message.
     while let Some(parts) = receiver.recv().await {
         parts.into_iter().for_each(|part| completion.merge(part));

@@ -57,6 +57,7 @@ impl Supervisor {
     pub(super) async fn run(mut self) -> ShutdownReport {
         let mut deadline = None;
         let is_drained = self.supervise(&mut deadline).await;
+
         // Count before aborting the tasks, which releases their in-flight rows.
         let report = self.count_unfinished();
         if !is_drained {
@@ -66,6 +67,7 @@ impl Supervisor {
             self.delivery_tasks.shutdown().await;
             self.completion_tasks.shutdown().await;
         }
+
         self.leave_group(deadline).await;
         tracing::info!(
             in_flight = report.in_flight,
@@ -91,6 +93,7 @@ impl Supervisor {
             if self.delivery_tasks.is_empty() && self.task_rx.is_empty() {
                 self.drained.cancel();
             }
+
             tokio::select! {
                 // Accept new tasks first, or an empty task set could be mistaken for completion.
                 biased;
@@ -116,6 +119,7 @@ impl Supervisor {
     /// Releases the lanes. Call this only after all sends and writes have ended.
     async fn leave_group(&mut self, deadline: Option<Instant>) {
         self.leave.cancel();
+
         let min_deadline = Instant::now() + LEAVE_TIMEOUT;
         let deadline = deadline.map_or(min_deadline, |deadline| deadline.max(min_deadline));
         let joined = timeout_at(deadline, async {
@@ -123,6 +127,7 @@ impl Supervisor {
                 self.check_exit(result);
             }
         });
+
         if joined.await.is_err() {
             tracing::warn!(
                 "leaving the group timed out, lanes will be reassigned when the lease expires"
@@ -155,6 +160,7 @@ mod tests {
         let mut delivery_tasks = JoinSet::new();
         delivery_tasks.spawn(stop.clone().cancelled_owned());
         delivery_tasks.spawn(async { panic!("injected panic") });
+
         let supervisor = Supervisor {
             delivery_tasks,
             completion_tasks: JoinSet::new(),
@@ -167,6 +173,7 @@ mod tests {
             dispatchers: Dispatchers::default(),
             shutdown_timeout: Duration::from_secs(60),
         };
+
         let report = tokio::time::timeout(Duration::from_secs(30), supervisor.run());
         assert_eq!(
             report.await.expect("supervisor should exit"),

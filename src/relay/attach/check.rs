@@ -67,11 +67,13 @@ pub(super) async fn outbox(
     if let Err(error) = store.check_access(role).await {
         failures.push((IssueKind::Privileges, error));
     }
+
     if database.capabilities().is_sharded
         && let Err(error) = store.check_sharding(ordered_sink).await
     {
         failures.push((IssueKind::Sharding, error));
     }
+
     // Rows would pile up for a sink that cannot read its stream.
     if let Some(sink) = ordered_sink
         && database.capabilities().commit_log.is_some()
@@ -83,6 +85,7 @@ pub(super) async fn outbox(
             failures.push((IssueKind::Database, no_stream(database, sink, &error)));
         }
     }
+
     failures
 }
 
@@ -135,6 +138,7 @@ impl DryRun<'_> {
         } else {
             self.role
         };
+
         let mut shared = self.database.check_relay(self.settings, role).await;
         if let Err(error) = orders(&self.requests(), self.snapshot) {
             shared.push((IssueKind::OrderConflict, error));
@@ -145,6 +149,7 @@ impl DryRun<'_> {
         {
             shared.push((IssueKind::Database, error));
         }
+
         let mut all: Vec<_> = shared
             .into_iter()
             .map(|(kind, error)| (None, kind, error))
@@ -162,6 +167,7 @@ impl DryRun<'_> {
         let mut requests = Vec::new();
         let outboxes = self.outboxes.iter();
         let outboxes = Vec::from_iter(outboxes.map(|it| (it.store.outbox(), it.routes)));
+
         for &(sink, options) in &self.sinks {
             if self.role == RelayRole::Discovering {
                 let request = registration::request(sink, options, None, Vec::new(), settings);
@@ -177,6 +183,7 @@ impl DryRun<'_> {
     async fn outbox_failures(&self, checked: &CheckedOutbox<'_>) -> Vec<(IssueKind, Error)> {
         let store = checked.store;
         let ordered_sink = checked.ordered_sink.as_deref();
+
         let mut failures = Vec::new();
         if let Err(error) = routes(checked.component, checked.routes, self.snapshot) {
             failures.push((IssueKind::Unattached, error));

@@ -90,6 +90,7 @@ impl Discovery {
         let database = attacher.database().clone();
         let snapshot = attacher.cache.snapshot();
         check::formats(&database, &snapshot).await?;
+
         let request = |Worker { name, options, .. }: &Worker| {
             let routes = vec![selector(name).to_route(name)];
             registration::request(name, options, None, routes, &attacher.settings)
@@ -100,6 +101,7 @@ impl Discovery {
             .map(|worker| request(worker))
             .collect();
         check::orders(&requests, &snapshot)?;
+
         // Watermarks stand in for the cursors that do not exist yet, so they too must precede the
         // registration.
         let workers = attacher.workers.iter();
@@ -152,6 +154,7 @@ impl Discovery {
                 })
         };
         let is_local = |sink: &String| attacher.workers.iter().any(|it| *it.name == **sink);
+
         let mut found = Found::default();
         for outbox in discover(database, is_known).await? {
             let name = outbox.component.outbox_name();
@@ -198,6 +201,7 @@ impl Discovery {
     ) -> (Vec<PlannedOutbox>, Vec<AttachFailure>) {
         let mut outboxes = Vec::new();
         let mut failures = found.failures;
+
         // The cached snapshot may lack the component name that a new outbox's writer declared.
         if !found.components.is_empty()
             && let Err(error) = attacher.cache.refresh().await
@@ -205,6 +209,7 @@ impl Discovery {
             failures.push(error.into());
             return (outboxes, failures);
         }
+
         let snapshot = &attacher.cache.snapshot();
         let starting = &found.starting;
         let prepare = |component| {
@@ -220,6 +225,7 @@ impl Discovery {
         };
         let prepared: Vec<_> = found.components.iter().map(prepare).collect();
         let results: Vec<_> = stream::iter(prepared).buffered(CONCURRENCY).collect().await;
+
         for (component, result) in found.components.iter().zip(results) {
             let name = component.outbox_name();
             match result {
@@ -233,6 +239,7 @@ impl Discovery {
                 Err(error) => failures.push(AttachFailure::new(component, error)),
             }
         }
+
         // Only a manifest that is cached can be restored.
         if !outboxes.is_empty()
             && let Err(error) = attacher.cache.refresh().await

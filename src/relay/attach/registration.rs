@@ -38,6 +38,7 @@ pub(super) fn request(
     // Leave time for a handler that has registered to join its group.
     let min_grace = refresh_interval(settings.interval) * 4;
     let grace = options.grace.map(|grace| grace.max(min_grace));
+
     RegistrationRequest {
         id: RegistrationId::new(outbox, sink),
         kind: options.kind,
@@ -115,6 +116,7 @@ impl Activation {
                     "sink becomes active in about {wait}, once running writers know of it"
                 );
             }
+
             sleep_until(*deadline).await;
             tracing::info!(sink, %since, "sink is active");
         }
@@ -199,6 +201,7 @@ async fn activate(cache: &RegistryCache, requests: &[RegistrationRequest]) -> Re
             pending.push(cache.registry.activate(id, delay));
         }
     }
+
     if !pending.is_empty() {
         let activated = stream::iter(pending).buffer_unordered(CONCURRENCY);
         activated.try_collect::<()>().await?;
