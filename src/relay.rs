@@ -59,6 +59,7 @@ use crate::{
 use attach::{Attacher, PlannedOutbox};
 use pipeline::{
     completer::{self, Completer, Rejections},
+    completion::Completion,
     dispatcher::{Dispatcher, Dispatchers, routes_to},
     in_flight::InFlight,
     pump_timer::{PollRange, PumpTimer},
@@ -91,8 +92,11 @@ const MAX_LINGER: Duration = Duration::from_millis(500);
 /// How long [`Relay::run_once`] waits for lanes. Longer than the default lease.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Rows remembered for deduplication, as a multiple of `max_in_flight`, or of 1,000 without it.
+/// Rows remembered for deduplication, as a multiple of `max_in_flight`.
 const DEDUP_FACTOR: usize = 10;
+
+/// Stands in for `max_in_flight` when sizing the deduplication memory, if that is not set.
+const ASSUMED_IN_FLIGHT: u32 = 1000;
 
 /// Handle to the relay's tasks. Dropping it starts a graceful shutdown in the background.
 pub(crate) struct Relay {
@@ -134,82 +138,49 @@ impl Relay {
         with_backlog: bool,
     ) -> Self {
         metrics::describe();
-        let database = attacher.database();
-        let settings = &attacher.settings;
-        let registry = attacher.cache.clone();
-        let Workers {
-            workers,
-            tasks: mut delivery_tasks,
-            stop,
-            stats,
-        } = workers;
+
         // Delivery can start before the registry maintainer's first refresh completes.
-        maintainer::update_drivers(&workers, &registry.snapshot());
-        let dispatchers = Dispatchers::new(workers);
-        let drained = CancellationToken::new();
-        let crashed = CancellationToken::new();
-        let (flush_tx, flush_rx) = watch::channel(false);
+        maintainer::update_drivers(&workers.workers, &attacher.cache.snapshot());
+
         let (tasks, task_rx) = mpsc::unbounded_channel();
-        let watchdog = watchdog::run(
-            dispatchers.clone(),
-            membership.operations.clone(),
-            settings.clone(),
-            membership.unhealthy,
-            stop.clone(),
-        );
-        delivery_tasks.spawn(watchdog.boxed());
-        let rebalance = Rebalance {
-            dispatchers: dispatchers.clone(),
-            registry: registry.clone(),
-            draining: Mutex::default(),
-            flush_tx,
-            leave: membership.leave.clone(),
-        };
-        let stats_writer = StatsWriter::new(database, stats.clone(), &membership.operations);
-        let mut lease_tasks = JoinSet::new();
-        lease_tasks.spawn(membership.task);
-        lease_tasks.spawn(rebalance.run(membership.groups).boxed());
-        lease_tasks.spawn(stats_writer.run(membership.leave.clone()).boxed());
-        let supervisor = Supervisor {
-            delivery_tasks,
+        let mut supervisor = Supervisor {
+            delivery_tasks: workers.tasks,
             completion_tasks: JoinSet::new(),
             task_rx,
-            membership: lease_tasks,
-            stop: stop.clone(),
-            drained: drained.clone(),
-            crashed: crashed.clone(),
-            leave: membership.leave,
-            dispatchers: dispatchers.clone(),
-            shutdown_timeout: settings.shutdown_timeout,
+            membership: JoinSet::new(),
+            stop: workers.stop.clone(),
+            drained: CancellationToken::new(),
+            crashed: CancellationToken::new(),
+            leave: membership.leave.clone(),
+            dispatchers: Dispatchers::new(workers.workers),
+            shutdown_timeout: attacher.settings.shutdown_timeout,
         };
-        // Nothing supervises the supervisor, so it counts as crashed unless it returns.
-        let crash_guard = crashed.clone().drop_guard();
-        let supervise = supervisor.run().inspect(move |_| {
-            crash_guard.disarm();
-            drop(guard);
-        });
-        let finished = tokio::spawn(supervise).map(Result::unwrap_or_default);
+
+        let operations = membership.operations.clone();
+        let (leases, flush_rx) =
+            start_membership(&mut supervisor, attacher, membership, &workers.stats);
+
         let relay = Self {
-            settings: settings.clone(),
-            database: database.clone(),
-            leases: membership.leases,
-            dispatchers,
-            registry,
-            operations: membership.operations,
+            settings: attacher.settings.clone(),
+            database: attacher.database().clone(),
+            leases,
+            dispatchers: supervisor.dispatchers.clone(),
+            registry: attacher.cache.clone(),
+            operations,
             new_outbox: Arc::default(),
             role: attacher.role,
             with_backlog,
             first_attach: Once::new(),
-            stats,
+            stats: workers.stats,
             tasks,
             flush_rx,
-            _stop_guard: stop.clone().drop_guard(),
-            stop,
-            drained,
-            crashed,
+            _stop_guard: workers.stop.clone().drop_guard(),
+            stop: workers.stop,
+            drained: supervisor.drained.clone(),
+            crashed: supervisor.crashed.clone(),
             crash_log: Once::new(),
             has_leased: AtomicBool::new(false),
-            finished: finished.boxed().shared(),
+            finished: supervisor.spawn(guard).shared(),
         };
         relay.start_registry(attacher);
         relay
@@ -247,10 +218,12 @@ impl Relay {
         let operation = self
             .operations
             .add_for(name, Vec::new(), IssueScope::Maintenance(None));
-        let dispatchers = self.dispatchers.clone();
-        let cache = self.registry.clone();
-        let interval = self.settings.interval;
-        self.spawn_cancellable(renamed::monitor(dispatchers, cache, operation, interval));
+        self.spawn_cancellable(renamed::monitor(
+            self.dispatchers.clone(),
+            self.registry.clone(),
+            operation,
+            self.settings.interval,
+        ));
     }
 
     /// Starts delivering the rows of these outboxes, in the lanes assigned to this instance.
@@ -274,10 +247,11 @@ impl Relay {
         self.first_attach.call_once(|| {
             if total == 0 && self.role == RelayRole::Discovering {
                 let workers = self.dispatchers.workers.iter();
-                self.leases.join_early(workers.map(|it| it.name.clone()));
+                self.leases
+                    .join_early(workers.map(|worker| worker.name.clone()));
             }
             self.start_listener();
-            let has_routes = outboxes.iter().any(|it| !it.routes.list.is_empty());
+            let has_routes = outboxes.iter().any(|outbox| !outbox.routes.list.is_empty());
             if has_routes || self.role != RelayRole::Embedded {
                 self.start_gauges();
             }
@@ -286,80 +260,34 @@ impl Relay {
         attached
     }
 
-    /// Starts the tasks of an outbox, which is one of `total`.
+    /// Starts the tasks of an outbox, which is one of `total`: its upkeep, its completer, and the
+    /// sources that feed its sinks.
     fn start_outbox(
         &self,
         outbox: &PlannedOutbox,
         ownership: &Ownership,
         total: usize,
     ) -> AttachedOutbox {
-        let PlannedOutbox { store, routes, .. } = outbox;
-        let timer = Arc::<PumpTimer>::default();
-        // Outboxes share the deduplication budget. Each gets at least `max_in_flight` rows and
-        // at least five completer batches.
-        let in_flight = self.settings.max_in_flight.unwrap_or(1000) as usize;
-        let capacity = in_flight * (DEDUP_FACTOR / total).max(1);
-        let capacity = capacity.max(5 * completer::BATCH_SIZE);
-        let in_flight = InFlight::new(capacity);
+        let timer = Arc::default();
+        let in_flight = InFlight::new(dedup_capacity(&self.settings, total));
         let (completions, receiver) = mpsc::unbounded_channel();
-        let new_handle = |worker: &Arc<Worker>| SinkHandle {
-            worker: worker.clone(),
-            all_routes: routes.clone(),
-            routes: routes.for_sink(&worker.name),
-            metrics: routes.metrics(&worker.name, self.database.capabilities().has_entities),
-            completions: completions.clone(),
-            sequencer: None,
-            rereads: Default::default(),
-        };
-        let sinks: Vec<Arc<SinkHandle>> = self
-            .dispatchers
-            .workers
-            .iter()
-            .map(new_handle)
-            .filter(|sink| !sink.routes.is_empty())
-            .map(|mut sink| {
-                sink.sequencer = sink
-                    .worker
-                    .add_sequencer(store.name(), self.settings.interval);
-                Arc::new(sink)
-            })
-            .collect();
-        let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
-        if let NewRows::Poll { max, .. } = self.database.capabilities().new_rows {
-            // A poll may read a delivered row again until it is marked.
-            linger = linger.min(max / 2);
-        }
+        let sinks = self.sink_handles(outbox, &completions);
+
         self.start_upkeep(outbox, &sinks);
-        let recording = || {
-            let scope = IssueScope::Results(store.outbox().to_owned());
-            self.operations.add_for(
-                format!("recording results in {}", store.name()),
-                names_of(&sinks),
-                scope,
-            )
-        };
-        let completer = Completer {
-            store: store.clone(),
-            routes: routes.clone(),
-            registry: self.registry.clone(),
-            in_flight: in_flight.clone(),
-            linger,
-            flush_rx: self.flush_rx.clone(),
-            timer: timer.clone(),
-            sinks: sinks.clone(),
-            operation: recording(),
-            rejections: Rejections {
-                invalid: recording(),
-                oversized: self.maintenance(store, "recording a result"),
-            },
-        };
+
+        let completer = self.new_completer(outbox, &sinks, &in_flight, &timer);
         self.spawn(Task::Completion(
             completer.run(receiver, self.drained.clone()).boxed(),
         ));
+
+        // Sinks with a cursor read their own stream, so they get a dispatcher only for retries.
+        let (ordered, sinks) = sinks
+            .into_iter()
+            .partition(|sink| sink.worker.options.order.has_cursor());
         let new_dispatcher = |sinks: Vec<Arc<SinkHandle>>| {
             Arc::new(Dispatcher {
-                store: store.clone(),
-                routes: routes.clone(),
+                store: outbox.store.clone(),
+                routes: outbox.routes.clone(),
                 lanes: ownership.restrict(routes_to(&sinks)),
                 registry: self.registry.clone(),
                 in_flight: in_flight.clone(),
@@ -370,15 +298,79 @@ impl Relay {
                 log_throttle: Mutex::default(),
             })
         };
-        let (ordered, sinks) = sinks
-            .into_iter()
-            .partition(|sink| sink.worker.options.order.has_cursor());
         let read_size = ReadSize::new(&self.settings, total);
         let attached =
             self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered), read_size);
+
         self.dispatchers.add(&attached.dispatcher);
         attached.dispatcher.follow(&self.registry.snapshot());
         attached
+    }
+
+    /// Returns a handle for each sink that has a route from `outbox`.
+    fn sink_handles(
+        &self,
+        PlannedOutbox { store, routes, .. }: &PlannedOutbox,
+        completions: &mpsc::UnboundedSender<Vec<Completion>>,
+    ) -> Vec<Arc<SinkHandle>> {
+        let mut sinks = Vec::new();
+        for worker in self.dispatchers.workers.iter() {
+            let metrics = routes.metrics(&worker.name, self.database.capabilities().has_entities);
+            let sink_routes = routes.for_sink(&worker.name);
+            if sink_routes.is_empty() {
+                continue;
+            }
+
+            sinks.push(Arc::new(SinkHandle {
+                worker: worker.clone(),
+                all_routes: routes.clone(),
+                routes: sink_routes,
+                metrics,
+                completions: completions.clone(),
+                sequencer: worker.add_sequencer(store.name(), self.settings.interval),
+                rereads: Default::default(),
+            }));
+        }
+        sinks
+    }
+
+    /// Returns the task that writes the outcomes of `sinks` to `outbox`.
+    fn new_completer(
+        &self,
+        PlannedOutbox { store, routes, .. }: &PlannedOutbox,
+        sinks: &[Arc<SinkHandle>],
+        in_flight: &Arc<InFlight>,
+        timer: &Arc<PumpTimer>,
+    ) -> Completer {
+        let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
+        if let NewRows::Poll { max, .. } = self.database.capabilities().new_rows {
+            // A poll may read a delivered row again until it is marked.
+            linger = linger.min(max / 2);
+        }
+
+        let recording = || {
+            self.operations.add_for(
+                format!("recording results in {}", store.name()),
+                names_of(sinks),
+                IssueScope::Results(store.outbox().to_owned()),
+            )
+        };
+
+        Completer {
+            store: store.clone(),
+            routes: routes.clone(),
+            registry: self.registry.clone(),
+            in_flight: in_flight.clone(),
+            linger,
+            flush_rx: self.flush_rx.clone(),
+            timer: timer.clone(),
+            sinks: sinks.to_vec(),
+            operation: recording(),
+            rejections: Rejections {
+                invalid: recording(),
+                oversized: self.maintenance(store, "recording a result"),
+            },
+        }
     }
 
     /// Starts the tasks that maintain an outbox.
@@ -428,11 +420,14 @@ impl Relay {
             let pump = Pump::new(dispatcher, sink, &self.operations, read_size);
             Arc::new(tokio::sync::Mutex::new(pump))
         };
-        let shared_pump = (!dispatcher.sinks.is_empty()).then(|| new_pump(&dispatcher, None));
-        let sink_pumps = [&dispatcher, &ordered].into_iter();
-        let sink_pumps = sink_pumps
-            .flat_map(|source| source.sinks.iter().map(|sink| new_pump(source, Some(sink))));
-        let pumps: Vec<_> = shared_pump.into_iter().chain(sink_pumps).collect();
+
+        let mut pumps = Vec::new();
+        if !dispatcher.sinks.is_empty() {
+            pumps.push(new_pump(&dispatcher, None));
+        }
+        for source in [&dispatcher, &ordered] {
+            pumps.extend(source.sinks.iter().map(|sink| new_pump(source, Some(sink))));
+        }
 
         for pump in &pumps {
             self.spawn_cancellable(pump::run(pump.clone()));
@@ -478,9 +473,9 @@ impl Relay {
         // the rows of other instances.
         let has_commit_hook = self.role == RelayRole::Embedded && capabilities.has_commit_hook;
         let dispatchers = self.dispatchers.list();
-        let mut sinks = dispatchers.iter().flat_map(|it| &it.sinks);
+        let mut sinks = dispatchers.iter().flat_map(|dispatcher| &dispatcher.sinks);
         let is_keyed = sinks.any(|sink| sink.sequencer.is_some());
-        if self.settings.defer || has_commit_hook && !is_keyed {
+        if self.settings.defer || (has_commit_hook && !is_keyed) {
             return;
         }
 
@@ -519,10 +514,9 @@ impl Relay {
 
     pub(crate) fn spawn_cancellable(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
-        let cancellable = async move {
-            let _ = stop.run_until_cancelled(task).await;
-        };
-        self.spawn(Task::Delivery(cancellable.boxed()));
+        self.spawn(Task::Delivery(Box::pin(async move {
+            stop.run_until_cancelled(task).await;
+        })));
     }
 
     fn spawn(&self, task: Task) {
@@ -583,8 +577,10 @@ impl Relay {
 
     /// Returns `true` if the lease of every sink is valid.
     pub(crate) fn has_leases(&self) -> bool {
-        let mut workers = self.dispatchers.workers.iter();
-        workers.all(|worker| self.dispatchers.has_lease(&worker.name))
+        self.dispatchers
+            .workers
+            .iter()
+            .all(|worker| self.dispatchers.has_lease(&worker.name))
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -598,6 +594,51 @@ impl Relay {
         self.stop.cancel();
         self.finished.clone().await
     }
+}
+
+/// Spawns the tasks that maintain this instance's `membership`, and the statistics writer, which
+/// ends with them. Returns the leases, and a flag that is set while a rebalance is draining.
+fn start_membership(
+    supervisor: &mut Supervisor,
+    attacher: &Attacher,
+    membership: Membership,
+    stats: &StatsCollector,
+) -> (Leases, watch::Receiver<bool>) {
+    supervisor.delivery_tasks.spawn(
+        watchdog::run(
+            supervisor.dispatchers.clone(),
+            membership.operations.clone(),
+            attacher.settings.clone(),
+            membership.unhealthy,
+            supervisor.stop.clone(),
+        )
+        .boxed(),
+    );
+
+    let (flush_tx, flush_rx) = watch::channel(false);
+    let rebalance = Rebalance {
+        dispatchers: supervisor.dispatchers.clone(),
+        registry: attacher.cache.clone(),
+        draining: Mutex::default(),
+        flush_tx,
+        leave: membership.leave.clone(),
+    };
+    let stats_writer = StatsWriter::new(attacher.database(), stats.clone(), &membership.operations);
+
+    let tasks = &mut supervisor.membership;
+    tasks.spawn(membership.task);
+    tasks.spawn(rebalance.run(membership.groups).boxed());
+    tasks.spawn(stats_writer.run(membership.leave).boxed());
+
+    (membership.leases, flush_rx)
+}
+
+/// Returns how many rows each of `outboxes` remembers for deduplication. They share one budget, but
+/// each gets at least `max_in_flight` rows and at least five completer batches.
+fn dedup_capacity(settings: &Settings, outboxes: usize) -> usize {
+    let in_flight = settings.max_in_flight.unwrap_or(ASSUMED_IN_FLIGHT) as usize;
+    let share = in_flight * (DEDUP_FACTOR / outboxes).max(1);
+    share.max(5 * completer::BATCH_SIZE)
 }
 
 /// Observes the sinks and operations of this process. `lifecycle` has what only the caller knows:

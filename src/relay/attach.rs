@@ -105,7 +105,8 @@ impl Attacher {
         for worker in &self.workers {
             let digest = worker.renderer.digest();
             for route in routes.for_sink_mut(&worker.name) {
-                (route.order, route.sink_digest) = (worker.options.order, digest.clone());
+                route.order = worker.options.order;
+                route.sink_digest = digest.clone();
             }
         }
 
@@ -178,12 +179,21 @@ impl Attacher {
     }
 
     fn requests_for(&self, planned: &[PlannedOutbox]) -> Vec<RegistrationRequest> {
-        let outboxes = planned.iter().map(|it| (it.store.outbox(), &*it.routes));
-        let outboxes = Vec::from_iter(outboxes);
-        let requests = self.workers.iter().flat_map(|sink| {
-            registration::declared_requests(&sink.name, &sink.options, &outboxes, &self.settings)
-        });
-        requests.collect()
+        let outboxes: Vec<_> = planned
+            .iter()
+            .map(|outbox| (outbox.store.outbox(), &*outbox.routes))
+            .collect();
+        self.workers
+            .iter()
+            .flat_map(|sink| {
+                registration::declared_requests(
+                    &sink.name,
+                    &sink.options,
+                    &outboxes,
+                    &self.settings,
+                )
+            })
+            .collect()
     }
 
     /// Checks an outbox, and then creates what it lacks of its schema, manifest and cursors.
@@ -193,8 +203,7 @@ impl Attacher {
         snapshot: &RegistrySnapshot,
         starting: &[String],
     ) -> Result<()> {
-        let store = &outbox.store;
-        let routes = &outbox.routes;
+        let PlannedOutbox { store, routes, .. } = outbox;
         let registry = &self.cache.registry;
         let name = store.outbox();
         let has_routes = !routes.list.is_empty();
@@ -206,6 +215,9 @@ impl Attacher {
         }
 
         self.migrate(outbox, snapshot).await?;
+
+        // Record in the manifest how this relay uses the outbox. A discovering relay leaves the
+        // routes of a declaration, and so their cursors, to the relay that declares them.
         let mut workers = self.workers.clone();
         match self.role {
             RelayRole::Embedded if has_routes => registry.embed(store, snapshot).await?,
@@ -215,15 +227,20 @@ impl Attacher {
             }
             RelayRole::Declaring => {}
             RelayRole::Discovering => {
-                let sinks: Vec<&str> = self.workers.iter().map(|it| &*it.name).collect();
+                let sinks: Vec<&str> = self.workers.iter().map(|worker| &*worker.name).collect();
                 registry.mark_discovered(name, &sinks).await?;
                 let served = snapshot.served(name, routes);
-                workers.retain(|it| !routes.for_sink(&it.name).intersection(served).is_empty());
+                workers.retain(|worker| {
+                    !routes
+                        .for_sink(&worker.name)
+                        .intersection(served)
+                        .is_empty()
+                });
             }
         }
 
         for sink in ordered_sinks(routes, &workers) {
-            let starts_now = starting.iter().any(|it| it == sink);
+            let starts_now = starting.iter().any(|name| name == sink);
             let start = match &self.watermarks {
                 Some(watermarks) => watermarks.start(name, sink, starts_now).await?,
                 None if starts_now => Start::Now,
@@ -254,8 +271,9 @@ impl Attacher {
         };
 
         if outbox.routes.list.is_empty() && !snapshot.needs_rows(store.outbox()) {
-            let manifest = registry.write_manifest(store, snapshot, author, settings.retention);
-            manifest.await?;
+            registry
+                .write_manifest(store, snapshot, author, settings.retention)
+                .await?;
             tracing::info!(
                 outbox = id,
                 "no sink is registered, so no rows are written until one is"
@@ -290,9 +308,10 @@ impl Attacher {
 
 /// Returns the names of the ordered `sinks` that have one of `routes`.
 fn ordered_sinks<'a>(routes: &Routes, sinks: &'a [Arc<Worker>]) -> Vec<&'a str> {
-    let ordered = sinks.iter().filter(|sink| sink.options.order.has_cursor());
-    let names = ordered.map(|sink| &*sink.name);
-    names
+    sinks
+        .iter()
+        .filter(|sink| sink.options.order.has_cursor())
+        .map(|sink| &*sink.name)
         .filter(|name| !routes.for_sink(name).is_empty())
         .collect()
 }

@@ -52,6 +52,8 @@ fn timeout_error(worker: &Worker) -> String {
     }
 }
 
+/// Sends the row's messages to one sink until none is left to retry. Keeps the latest error in
+/// `last_error`, which outlives this future if it times out.
 async fn deliver_to(
     worker: &Arc<Worker>,
     routes: &Arc<Routes>,
@@ -105,13 +107,13 @@ fn take_pause(driver: &Driver) -> Option<Pause> {
     Some(pause)
 }
 
+/// Waits until the sink can take the row, and returns the outcomes of one attempt.
 async fn send_once(
     worker: &Arc<Worker>,
     routes: &Arc<Routes>,
     row: &Arc<Row>,
     attempts: &Attempts,
 ) -> Completion {
-    let mut completion = Completion::new(&row.to_ref(), attempts.clone());
     let mut availability = worker.driver.availability();
     tokio::select! {
         _ = availability.wait_for(|is_available| *is_available) => {}
@@ -130,7 +132,7 @@ async fn send_once(
         sequencer: None,
         rereads: Default::default(),
     };
-    let row = Sendable {
+    let sendable = Sendable {
         row: row.clone(),
         attempts: attempts.clone(),
         lease: Lease {
@@ -142,9 +144,10 @@ async fn send_once(
     };
 
     // Without room, or if the worker has stopped, every route stays unattempted.
-    JobBuilder::try_send(&Arc::new(sink), row, true);
+    JobBuilder::try_send(&Arc::new(sink), sendable, true);
 
     // The worker may send one completion per message.
+    let mut completion = Completion::new(&row.to_ref(), attempts.clone());
     while let Some(parts) = receiver.recv().await {
         parts.into_iter().for_each(|part| completion.merge(part));
     }

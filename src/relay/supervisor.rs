@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, time::Duration};
 
-use futures::future::BoxFuture;
+use futures::{FutureExt, future::BoxFuture};
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -11,7 +11,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::pipeline::dispatcher::Dispatchers;
-use crate::util::clock::sleep_until_opt;
+use crate::{store::RelayGuard, util::clock::sleep_until_opt};
 
 /// Time allowed for leaving the group, even if the shutdown timeout has already elapsed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,7 +54,20 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    pub(super) async fn run(mut self) -> ShutdownReport {
+    /// Runs the supervisor as a task that holds `guard` until the relay has finished.
+    pub(super) fn spawn(self, guard: RelayGuard) -> BoxFuture<'static, ShutdownReport> {
+        // Nothing supervises the supervisor, so it counts as crashed unless it returns.
+        let crash_guard = self.crashed.clone().drop_guard();
+        let supervise = self.run().inspect(move |_| {
+            crash_guard.disarm();
+            drop(guard);
+        });
+        tokio::spawn(supervise)
+            .map(Result::unwrap_or_default)
+            .boxed()
+    }
+
+    async fn run(mut self) -> ShutdownReport {
         let mut deadline = None;
         let is_drained = self.supervise(&mut deadline).await;
 
@@ -62,8 +75,9 @@ impl Supervisor {
         let report = self.count_unfinished();
         if !is_drained {
             // Abort the sends, so that none goes out after shutdown has returned.
-            let workers = self.dispatchers.workers.iter();
-            workers.for_each(|worker| worker.driver.abort());
+            for worker in self.dispatchers.workers.iter() {
+                worker.driver.abort();
+            }
             self.delivery_tasks.shutdown().await;
             self.completion_tasks.shutdown().await;
         }
@@ -94,6 +108,8 @@ impl Supervisor {
                 self.drained.cancel();
             }
 
+            // An empty set yields `None`, which means the end only once delivery has drained.
+            let may_join = !self.completion_tasks.is_empty() || self.drained.is_cancelled();
             tokio::select! {
                 // Accept new tasks first, or an empty task set could be mistaken for completion.
                 biased;
@@ -102,7 +118,7 @@ impl Supervisor {
                     Task::Completion(task) => drop(self.completion_tasks.spawn(task)),
                 },
                 Some(result) = self.delivery_tasks.join_next() => self.check_exit(result),
-                result = self.completion_tasks.join_next(), if !self.completion_tasks.is_empty() || self.drained.is_cancelled() => match result {
+                result = self.completion_tasks.join_next(), if may_join => match result {
                     Some(result) => self.check_exit(result),
                     None => return true,
                 },
@@ -156,7 +172,8 @@ mod tests {
     #[tokio::test]
     async fn task_panic_stops_relay() {
         let (sender, task_rx) = mpsc::unbounded_channel();
-        let [stop, drained, crashed, leave] = [(); 4].map(|()| CancellationToken::new());
+        let stop = CancellationToken::new();
+        let crashed = CancellationToken::new();
         let mut delivery_tasks = JoinSet::new();
         delivery_tasks.spawn(stop.clone().cancelled_owned());
         delivery_tasks.spawn(async { panic!("injected panic") });
@@ -167,9 +184,9 @@ mod tests {
             task_rx,
             membership: JoinSet::new(),
             stop,
-            drained,
+            drained: CancellationToken::new(),
             crashed: crashed.clone(),
-            leave,
+            leave: CancellationToken::new(),
             dispatchers: Dispatchers::default(),
             shutdown_timeout: Duration::from_secs(60),
         };

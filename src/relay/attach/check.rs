@@ -26,10 +26,15 @@ pub(super) fn require(failures: Vec<(IssueKind, Error)>) -> Result<()> {
 /// A [`DryRun`] need not repeat this, because `check` lists each such outbox as an error.
 pub(super) async fn formats(database: &DatabaseRef, snapshot: &RegistrySnapshot) -> Result<()> {
     let names = database.outbox_names().await?;
-    if names.iter().any(|it| snapshot.newer_format(it).is_none()) {
+    if names
+        .iter()
+        .any(|name| snapshot.newer_format(name).is_none())
+    {
         return Ok(());
     }
-    names.iter().try_for_each(|it| snapshot.check_format(it))
+    names
+        .iter()
+        .try_for_each(|name| snapshot.check_format(name))
 }
 
 /// Fails if a sink is registered with a conflicting order.
@@ -143,8 +148,12 @@ impl DryRun<'_> {
         if let Err(error) = orders(&self.requests(), self.snapshot) {
             shared.push((IssueKind::OrderConflict, error));
         }
-        let ordered = self.sinks.iter().find(|(_, it)| it.order.has_cursor());
-        if let Some((sink, _)) = ordered.filter(|_| role == RelayRole::Discovering)
+        let ordered = self
+            .sinks
+            .iter()
+            .find(|(_, options)| options.order.has_cursor());
+        if role == RelayRole::Discovering
+            && let Some((sink, _)) = ordered
             && let Err(error) = streams(self.database, sink).await
         {
             shared.push((IssueKind::Database, error));
@@ -164,17 +173,26 @@ impl DryRun<'_> {
 
     fn requests(&self) -> Vec<RegistrationRequest> {
         let settings = self.settings;
-        let mut requests = Vec::new();
-        let outboxes = self.outboxes.iter();
-        let outboxes = Vec::from_iter(outboxes.map(|it| (it.store.outbox(), it.routes)));
+        let outboxes: Vec<_> = self
+            .outboxes
+            .iter()
+            .map(|checked| (checked.store.outbox(), checked.routes))
+            .collect();
 
+        let mut requests = Vec::new();
         for &(sink, options) in &self.sinks {
             if self.role == RelayRole::Discovering {
-                let request = registration::request(sink, options, None, Vec::new(), settings);
-                requests.push(request);
+                requests.push(registration::request(
+                    sink,
+                    options,
+                    None,
+                    Vec::new(),
+                    settings,
+                ));
             } else {
-                let declared = registration::declared_requests(sink, options, &outboxes, settings);
-                requests.extend(declared);
+                requests.extend(registration::declared_requests(
+                    sink, options, &outboxes, settings,
+                ));
             }
         }
         requests

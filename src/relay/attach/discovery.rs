@@ -17,11 +17,10 @@ use crate::{
     error::{Error, Result},
     model::sink::IssueScope,
     registry::{
-        Author,
+        Author, RegistrationRequest, RegistrySnapshot,
         cursors::Watermarks,
         discovery::{SkipReason, discover},
     },
-    relay::pipeline::worker::Worker,
     routing::{component::Component, routes::Routes, selector::Selector},
     store::{StoreRef, open_store},
     util::lock::lock,
@@ -67,6 +66,42 @@ pub(crate) struct Found {
     starting: Vec<String>,
 }
 
+impl Found {
+    /// Returns the outboxes whose backlog a sink that starts now passes over, after writing their
+    /// manifests. Without one, the rows that this finishes would look like a history that predates
+    /// the relay.
+    async fn prepare_passed_over(
+        &self,
+        attacher: &Attacher,
+        requests: &[RegistrationRequest],
+        snapshot: &RegistrySnapshot,
+    ) -> Result<Vec<StoreRef>> {
+        let mut stores = Vec::new();
+        for component in &self.components {
+            let outbox = component.outbox_name();
+            let is_passed_over = requests.iter().any(|request| {
+                self.starting.contains(&request.id.sink) && snapshot.would_route(request, &outbox)
+            });
+
+            if is_passed_over && snapshot.newer_format(&outbox).is_none() {
+                let store = open_store(attacher.database(), component);
+                attacher
+                    .cache
+                    .registry
+                    .write_manifest(
+                        &*store,
+                        snapshot,
+                        Author::Discovery,
+                        attacher.settings.retention,
+                    )
+                    .await?;
+                stores.push(store);
+            }
+        }
+        Ok(stores)
+    }
+}
+
 /// What earlier rounds have found.
 #[derive(Default)]
 pub(crate) struct Discovery {
@@ -91,22 +126,22 @@ impl Discovery {
         let snapshot = attacher.cache.snapshot();
         check::formats(&database, &snapshot).await?;
 
-        let request = |Worker { name, options, .. }: &Worker| {
-            let routes = vec![selector(name).to_route(name)];
-            registration::request(name, options, None, routes, &attacher.settings)
-        };
         let requests: Vec<_> = attacher
             .workers
             .iter()
-            .map(|worker| request(worker))
+            .map(|sink| {
+                let routes = vec![selector(&sink.name).to_route(&sink.name)];
+                registration::request(&sink.name, &sink.options, None, routes, &attacher.settings)
+            })
             .collect();
         check::orders(&requests, &snapshot)?;
 
         // Watermarks stand in for the cursors that do not exist yet, so they too must precede the
         // registration.
-        let workers = attacher.workers.iter();
-        let ordered: Vec<_> = workers
-            .filter(|it| it.options.order.has_cursor())
+        let ordered: Vec<_> = attacher
+            .workers
+            .iter()
+            .filter(|sink| sink.options.order.has_cursor())
             .map(|sink| sink.name.clone())
             .collect();
         if let Some(sink) = ordered.first() {
@@ -117,23 +152,9 @@ impl Discovery {
         // An unreadable outbox keeps its backlog, even for a sink that starts now.
         let mut found = self.find(attacher).await?;
         found.starting = starting_now(&requests, &snapshot);
-        let mut stores: Vec<StoreRef> = Vec::new();
-        for component in &found.components {
-            let outbox = component.outbox_name();
-            let is_passed_over = requests.iter().any(|request| {
-                found.starting.contains(&request.id.sink) && snapshot.would_route(request, &outbox)
-            });
-            if is_passed_over && snapshot.newer_format(&outbox).is_none() {
-                // Without a manifest, the rows that this finishes would pass for someone's history.
-                let store = open_store(&database, component);
-                let registry = &attacher.cache.registry;
-                let retention = attacher.settings.retention;
-                registry
-                    .write_manifest(&*store, &snapshot, Author::Discovery, retention)
-                    .await?;
-                stores.push(store);
-            }
-        }
+        let stores = found
+            .prepare_passed_over(attacher, &requests, &snapshot)
+            .await?;
 
         let activation = attacher
             .register(requests, &stores, &found.starting)
@@ -145,20 +166,22 @@ impl Discovery {
     pub(crate) async fn find(&self, attacher: &Attacher) -> Result<Found> {
         let database = attacher.database();
         let snapshot = attacher.cache.snapshot();
-        let is_known = |name: &str| {
-            lock(&self.prepared).contains(name)
-                || lock(&self.unmatched).get(name).is_some_and(|known| {
-                    snapshot
-                        .stored_name(name)
-                        .is_none_or(|stored| stored == known)
-                })
+        // An unmatched outbox is looked at again once it has another name.
+        let is_unmatched = |name: &str| {
+            lock(&self.unmatched).get(name).is_some_and(|known| {
+                snapshot
+                    .stored_name(name)
+                    .is_none_or(|stored| stored == known)
+            })
         };
-        let is_local = |sink: &String| attacher.workers.iter().any(|it| *it.name == **sink);
+        let is_known = |name: &str| lock(&self.prepared).contains(name) || is_unmatched(name);
+        let is_local = |sink: &String| attacher.workers.iter().any(|worker| *worker.name == **sink);
 
         let mut found = Found::default();
         for outbox in discover(database, is_known).await? {
-            let name = outbox.component.outbox_name();
             let component = outbox.component;
+            let name = component.outbox_name();
+
             match outbox.sidecar_skip_reason {
                 None => found.components.push(component),
                 Some(SkipReason::Renamed(renamed)) => {
@@ -167,8 +190,9 @@ impl Discovery {
                         let cause = format!("skipping outbox {name}: {renamed}");
                         found.failures.push(AttachFailure { scope: None, cause });
                     } else if lock(&self.archived).insert(name.clone()) {
-                        let former = renamed.former;
-                        let reason = SkipReason::Archived { former };
+                        let reason = SkipReason::Archived {
+                            former: renamed.former,
+                        };
                         tracing::info!("skipping outbox {name}: {reason}");
                     }
                 }

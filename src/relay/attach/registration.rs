@@ -57,11 +57,19 @@ pub(super) fn declared_requests(
     outboxes: &[(&str, &Routes)],
     settings: &Settings,
 ) -> Vec<RegistrationRequest> {
-    let requests = outboxes.iter().map(|&(outbox, routes)| {
-        let ids = routes.ids_for_sink(sink);
-        request(sink, options, Some(outbox), ids, settings)
-    });
-    requests.filter(|it| !it.routes.is_empty()).collect()
+    outboxes
+        .iter()
+        .map(|&(outbox, routes)| {
+            request(
+                sink,
+                options,
+                Some(outbox),
+                routes.ids_for_sink(sink),
+                settings,
+            )
+        })
+        .filter(|request| !request.routes.is_empty())
+        .collect()
 }
 
 /// Returns the sinks that start at the end of their outboxes.
@@ -91,13 +99,14 @@ impl Activation {
             let active_at = latest.entry(id.sink.clone()).or_insert(None);
             *active_at = snapshot.active_at(id).max(*active_at);
         }
-        let sinks = latest.into_iter().filter_map(|(sink, active_at)| {
+
+        let mut sinks = Vec::new();
+        for (sink, active_at) in latest {
+            let Some(active_at) = active_at else { continue };
             // `read_at` is never ahead of the server's clock, so this does not end early.
-            let remaining = active_at?.0 - snapshot.read_at;
-            let remaining = Duration::from_millis(remaining.try_into().unwrap_or(0));
-            Some((Instant::now() + remaining, sink, active_at?))
-        });
-        let mut sinks: Vec<_> = sinks.collect();
+            let remaining = active_at.duration_since(Date(snapshot.read_at));
+            sinks.push((Instant::now() + remaining, sink, active_at));
+        }
         sinks.sort();
         Self(sinks)
     }
@@ -143,11 +152,14 @@ pub(super) async fn register(
     let before = cache.refresh().await?;
     let (late, early): (Vec<_>, Vec<_>) = requests
         .iter()
-        .partition(|it| starting.contains(&it.id.sink));
+        .partition(|request| starting.contains(&request.id.sink));
 
     register_all(cache, &early, &before).await?;
     for store in outboxes {
-        if late.iter().any(|it| before.would_route(it, store.outbox())) {
+        if late
+            .iter()
+            .any(|request| before.would_route(request, store.outbox()))
+        {
             route_backlog(store, starting, &cache.registry).await?;
         }
     }
@@ -157,7 +169,7 @@ pub(super) async fn register(
     // A removed sink that returns unordered may have left a cursor behind.
     for sink in before
         .sinks()
-        .filter(|it| it.is_removed() && it.has_cursor())
+        .filter(|sink| sink.is_removed() && sink.has_cursor())
     {
         let returns_unordered = |request: &RegistrationRequest| {
             request.id.sink == sink.sink
@@ -203,8 +215,10 @@ async fn activate(cache: &RegistryCache, requests: &[RegistrationRequest]) -> Re
     }
 
     if !pending.is_empty() {
-        let activated = stream::iter(pending).buffer_unordered(CONCURRENCY);
-        activated.try_collect::<()>().await?;
+        stream::iter(pending)
+            .buffer_unordered(CONCURRENCY)
+            .try_collect::<()>()
+            .await?;
         snapshot = cache.refresh().await?;
     }
     Ok(Activation::new(requests, &snapshot))
