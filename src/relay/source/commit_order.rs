@@ -116,10 +116,12 @@ impl CommitOrderDelivery {
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
         let mut log_throttle = LogThrottle::default();
+
         // Every instance snapshots, because retention could delete rows before an owner is chosen.
         if let Some(Err(reason)) = stop.run_until_cancelled(self.snapshot()).await {
             self.report_stop(&reason, &mut log_throttle);
         }
+
         while !stop.is_cancelled() {
             match lanes.lanes().cursor_lease() {
                 Some(lease) => {
@@ -137,6 +139,7 @@ impl CommitOrderDelivery {
                     self.operation.set_error(None);
                 }
             }
+
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = lanes.changed() => {}
@@ -205,6 +208,7 @@ impl CommitOrderDelivery {
             StopReason::HistoryLost(reason) => reason.clone(),
             StopReason::Failed(error) => return self.operation.set_error(Some(error)),
         };
+
         let outbox = self.dispatcher.store.name();
         let sink = self.driver().name();
         log_throttle.log_similar(&message, |count| {
@@ -237,9 +241,11 @@ impl Owner<'_> {
                 self.check_lease()?;
                 cursor = self.take_over().await?;
             }
+
             self.wait_for_operator(&cursor).await?;
             let routes = self.stream.routes().ids(self.stream.sink.routes);
             self.stream.cursors.rewind(&mut cursor, &routes).await?;
+
             match DeliveryLoop::new(self, &mut cursor, log_throttle)
                 .run()
                 .await
@@ -261,6 +267,7 @@ impl Owner<'_> {
                 );
                 return Ok(cursor);
             }
+
             // The cursor was deleted. Starting over repeats rows, but never loses any.
             self.stream.cursors.create(Start::Existing).await?;
         }

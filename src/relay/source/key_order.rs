@@ -123,6 +123,7 @@ impl KeyOrderDelivery {
         let mut limit = MAX_LOOKUP_ROWS;
         let mut parking = FuturesUnordered::new();
         let mut availability = worker.driver.availability();
+
         loop {
             let (needs_permit, needs_lookup) = {
                 let (lanes, keys) = (self.lanes.lanes(), &mut *lock(&sequencer.keys));
@@ -136,10 +137,12 @@ impl KeyOrderDelivery {
                 if !parked.is_empty() {
                     parking.push(self.park(&lanes, parked));
                 }
+
                 sequencer.advanced.notify_waiters();
                 let needs_lookup = keys.needs_lookup() && lookup.is_terminated();
                 (keys.peek_run().is_some(), needs_lookup)
             };
+
             tokio::select! {
                 next_limit = &mut lookup => limit = next_limit,
                 Some(first) = sending.next() => {
@@ -165,6 +168,7 @@ impl KeyOrderDelivery {
         let sink = &self.sink;
         let is_available = self.sink.worker.driver.is_available();
         let mut job = JobBuilder::new(sink, false);
+
         while let Some(next) = keys.peek_run() {
             if !is_available || !next.row.lease.deadline.is_valid() {
                 if let Some((key, _)) = keys.pop_run(|_| false) {
@@ -175,6 +179,7 @@ impl KeyOrderDelivery {
             if !job.admission.has_room() {
                 break;
             }
+
             let head = (next.row.row.to_ref(), next.number);
             let is_waiting = next.has_failed;
             let Some((key, len)) = keys.pop_run(|next| {
@@ -185,6 +190,7 @@ impl KeyOrderDelivery {
             };
             let (ack, written) = Ack::new(len);
             job.end_run(len, &ack);
+
             // Makes a rebalance wait for the run. The worker checks the lease again.
             let guard = self.dispatcher.in_flight.track_ordered(sink.routes, len);
             sending.push(Box::pin(async move {
@@ -199,6 +205,7 @@ impl KeyOrderDelivery {
                 }
             }));
         }
+
         if let Some(job) = job.build() {
             job.send();
         }
@@ -219,6 +226,7 @@ impl KeyOrderDelivery {
         if !keys.needs_lookup() || !worker.driver.is_available() || lanes.list().is_empty() {
             return None;
         }
+
         let group_of = |lane| lanes.leases(lane).pop().map(LeaseGroup);
         // Half the limit, so that keys with a single row are not truncated.
         let selection = keys.start_lookup(limit / 2, group_of)?;
@@ -230,15 +238,18 @@ impl KeyOrderDelivery {
             lease: selection.group.0,
             max_bytes: keys.budget / 2,
         };
+
         Some(async move {
             let run = || async {
                 let _turn = worker.limit.lock_lookup().await;
                 lookup.run(&self.dispatcher, &worker.name).await
             };
             let (found, is_truncated) = self.lookups.retry(run).await;
+
             let keys = &mut *lock(&self.sequencer.keys);
             let results = lookup.keys.into_iter().zip(found);
             let useful = results.map(|(key, found)| keys.loaded(key, found)).sum();
+
             // The rows of a long or blocked key may be read in vain, so follow the useful ones.
             let next = match selection.room {
                 Some(_) => limit,
@@ -290,12 +301,15 @@ impl KeyOrderDelivery {
             lock(&sequencer.keys).clear_blocked();
             return Ok(None);
         }
+
         lock(&sequencer.keys).recheck();
         sequencer.offered.notify_one();
+
         let routes = self.dispatcher.routes.ids(lanes.routes_for(&owned));
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
         let store = &self.dispatcher.store;
         let sink = &self.sink.worker.name;
+
         let mut after = Arc::from("");
         let mut busy = Duration::ZERO;
         loop {
@@ -303,10 +317,12 @@ impl KeyOrderDelivery {
             let started = Instant::now();
             let page = store.scan_keys(sink, &labels, &after).await?;
             busy += started.elapsed();
+
             let Some((last, _)) = page.last() else {
                 return Ok(Some(busy));
             };
             after = last.key.clone();
+
             for (sequence, lane) in &page {
                 if let Some(lane) = lane.filter(|lane| owned.contains(lane)) {
                     lock(&sequencer.keys).activate(sequence, lane);

@@ -77,12 +77,14 @@ impl ChangeListener {
             }
             return;
         }
+
         let reopen_at = Instant::now() + REOPEN_INTERVAL;
         // Start tracking before opening the stream, which may yield any row written from now on.
         self.dispatchers.set_listening(true);
         let guard = ListenGuard(self.dispatchers.clone());
         let result = self.listen(&lanes).await;
         drop(guard);
+
         match result {
             Ok(None) => {}
             Ok(Some(refusal)) => {
@@ -118,6 +120,7 @@ impl ChangeListener {
             (dispatcher.store.outbox().to_owned(), outbox)
         });
         let outboxes: HashMap<_, _> = outboxes.collect();
+
         let watched = if self.all_outboxes {
             OutboxSet::All
         } else {
@@ -127,15 +130,18 @@ impl ChangeListener {
             Err(error) if !error.is_outage() => return Ok(Some(error)),
             result => result?,
         };
+
         self.dispatchers.set_polling(None);
         tracing::debug!(lanes = lanes.len(), "change stream opened");
         // The pumps find the rows committed before the stream opened.
         self.dispatchers.progress.mark_caught_up();
         self.wake_pumps();
+
         let mut fences = FenceTracker::default();
         let mut is_first = true;
         loop {
             fences.refresh(&*self.source, &self.dispatchers).await?;
+
             let started = Instant::now();
             let event = tokio::select! {
                 biased;
@@ -146,11 +152,13 @@ impl ChangeListener {
             if std::mem::take(&mut is_first) {
                 self.operation.set_error(None);
             }
+
             match event.as_deref().and_then(InsertEvent::cluster_time) {
                 Some(commit_time) => self.dispatchers.progress.set_position(Some(commit_time)),
                 None if self.dispatchers.progress.mark_caught_up() => self.wake_pumps(),
                 None => {}
             }
+
             // Parsing the resume token is expensive, so skip it unless there is a fence.
             if fences.active.is_some()
                 && fences.clear_if_passed(event.as_deref(), stream.cluster_time())
@@ -159,6 +167,7 @@ impl ChangeListener {
                     dispatcher.in_flight.clear_fence();
                 }
             }
+
             if let Some(inserted) = event.as_deref()
                 && let Some(name) = inserted.outbox()
             {
@@ -206,10 +215,12 @@ impl WatchedOutbox {
         let Some((row, remaining)) = fetched.and_then(|it| dispatcher.accept(it)) else {
             return;
         };
+
         let leases = self.lanes.leases(row.lane);
         let routes = leased_routes(&leases);
         let candidate = dispatcher.candidate(row, remaining, leases);
         let row = &candidate.row;
+
         // The writer's clock may be slightly ahead. A scheduled row may have been cancelled.
         let delay =
             u64::try_from(row.pending.saturating_sub(dispatcher.registry.now())).unwrap_or(0);
@@ -218,12 +229,14 @@ impl WatchedOutbox {
             dispatcher.offer_streamed(&candidate);
             return dispatcher.timer.wake_after(Duration::from_millis(delay));
         }
+
         if routes.is_empty() {
             return;
         }
         if !dispatcher.has_capacity_soon(routes).await {
             return dispatcher.timer.wake_after(LAG_THRESHOLD);
         }
+
         dispatcher.dispatch(&[candidate], Source::Listener);
         self.streamed.increment(1);
     }
@@ -249,6 +262,7 @@ impl FenceTracker {
         if self.active.is_some() || is_recent {
             return Ok(());
         }
+
         self.checked_at = Some(Instant::now());
         let mut needs_fence = false;
         for dispatcher in dispatchers.list() {
@@ -285,8 +299,10 @@ mod tests {
             active: Some(at(7)),
             checked_at: None,
         };
+
         fences.clear_if_passed(None, Some(at(6)));
         assert_eq!(fences.active, Some(at(7)));
+
         fences.clear_if_passed(None, Some(at(7)));
         assert_eq!(fences.active, None);
     }
@@ -311,6 +327,7 @@ mod tests {
             all_outboxes: true,
             operation: Operation::default(),
         };
+
         let result = tokio::time::timeout(REOPEN_INTERVAL * 2, listener.run_once()).await;
         assert!(result.is_ok());
     }
@@ -323,6 +340,7 @@ mod tests {
             time: 100,
             increment: 7,
         }));
+
         let cutoff = || {
             let interval = Duration::from_secs(5);
             dispatchers.progress.poll_cutoff("pots", 103_000, interval)

@@ -219,6 +219,7 @@ impl Pump {
         if let Ok(rows @ 1..) = result {
             tracing::debug!(rows, sink = self.sink.as_deref(), took = ?started.elapsed(), "polled due rows");
         }
+
         self.operation.set_error(result.as_ref().err());
         self.operation.expect_within(self.dispatcher.interval);
         result.ok()
@@ -251,6 +252,7 @@ impl Pump {
                 sink.metrics.unassigned.increment(1);
             }
         }
+
         // Sinks can own different lanes, and a poll stops at a row that no sink can accept.
         let available = self
             .sinks()
@@ -259,11 +261,13 @@ impl Pump {
         if owned.is_empty() {
             return Ok(0);
         }
+
         self.is_interrupted = true;
         // Zero in a fast poll, which therefore has only one segment.
         let start_lane = mem::take(&mut self.start_lane);
         let (wrapped, leading): (Vec<u8>, Vec<u8>) =
             owned.into_iter().partition(|&lane| lane < start_lane);
+
         let mut rows = 0;
         for segment in [leading, wrapped] {
             let is_available = self.sinks().any(|sink| sink.worker.driver.is_available());
@@ -277,6 +281,7 @@ impl Pump {
                 return Ok(rows);
             }
         }
+
         self.is_interrupted = false;
         Ok(rows)
     }
@@ -390,14 +395,17 @@ impl Pump {
             let Some((row, remaining)) = self.dispatcher.accept(fetched) else {
                 continue;
             };
+
             if row.not_before.is_some() && remaining == RemainingRoutes::All {
                 scheduled.push(row.to_ref());
                 continue;
             }
+
             bytes += row.event.size();
             let leases = owned.leases(row.lane);
             candidates.push(self.dispatcher.candidate(row, remaining, leases));
         }
+
         (!candidates.is_empty()).then_some(candidates)
     }
 
@@ -412,6 +420,7 @@ impl Pump {
             if read.is_valid() {
                 count = dispatcher.dispatch(&candidates[sent..], Source::Pump(read));
             }
+
             if !read.is_valid() {
                 // The read is too old, so poll again immediately.
                 dispatcher.timer.wake();
@@ -432,11 +441,13 @@ impl Pump {
                     .map_or(Ok(()), |it| resume_unwind(it))
             })
         };
+
         let mut routing = self.routing.lock().await;
         routing.try_join_next().map_or(Ok(()), join)?;
         if rows.is_empty() || !routing.is_empty() {
             return Ok(());
         }
+
         let dispatcher = self.dispatcher.clone();
         routing.spawn(async move { dispatcher.route_scheduled(&rows).await });
         let finished = timeout(ROUTING_WAIT, routing.join_next()).await;

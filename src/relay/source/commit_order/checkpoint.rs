@@ -72,11 +72,13 @@ impl Checkpoint {
                 is_leading = false;
                 return true;
             }
+
             self.rows += usize::from(item.row.is_some());
             self.completions
                 .extend(item.to_completion(&owner.stream.sink));
             self.passed_rows.append(&mut item.passed_rows);
             self.lost += i64::from(item.is_lost);
+
             if is_leading {
                 let toa_row = item.row.as_ref().filter(|_| item.is_toa_managed);
                 self.toa_row = self.toa_row.take().max(toa_row.map(|row| row.id.clone()));
@@ -84,6 +86,7 @@ impl Checkpoint {
                 self.row = item.row.take().or(self.row.take());
                 self.token = item.token.take().or(self.token.take());
             }
+
             self.schedule();
             false
         });
@@ -178,6 +181,7 @@ impl Owner<'_> {
         let cursors = &self.stream.cursors;
         let routes = self.stream.routes().ids(sink_routes);
         let outstanding = cursors.rows.filter(rows, Unsent::Queued(&routes)).await?;
+
         // Due immediately, so the pump delivers it (a malformed row only once it is fixed).
         let update = DeliveryUpdate::Postponed {
             attempt: Attempt::default(),
@@ -188,6 +192,7 @@ impl Owner<'_> {
             .iter()
             .map(|row| Completion::uniform(row, sink_routes, &update));
         self.complete(completions.collect()).await?;
+
         // This comes last, because a new row has no deliveries until it is first completed.
         for route in self.stream.remote_routes() {
             self.stream.dispatcher.store.schedule(rows, &route).await?;

@@ -86,10 +86,12 @@ impl<'a> DeliveryLoop<'a> {
     ) -> Self {
         let stream = owner.stream;
         let (sender, items) = mpsc::channel(stream.order.batch_size);
+
         let reader = stream.clone();
         let deadline = owner.deadline.clone();
         let mut reader_task = JoinSet::new();
         reader_task.spawn(reader.read(cursor.clone(), deadline, sender));
+
         let last_save = LastSave {
             at: Instant::now(),
             has_failure: cursor.failure.is_some(),
@@ -120,18 +122,21 @@ impl<'a> DeliveryLoop<'a> {
 
     async fn step(&mut self) -> Result<(), StopReason> {
         self.owner.check_lease()?;
+
         while self.has_capacity()
             && let Ok(item) = self.items.try_recv()
         {
             self.push(item);
         }
         self.collect();
+
         let now = Instant::now();
         let is_reading = !self.items.is_closed() || !self.items.is_empty();
         // Deliver what the reader has left, unless the head may need a neighbour to get unstuck.
         if !is_reading && self.queue.len() <= usize::from(self.stall.is_some()) {
             return Err(self.stop_reason().await);
         }
+
         let ready_at = match &self.stall {
             Some(stall) => Some(stall.reload_at),
             None if self.queue.is_empty() => None,
@@ -144,10 +149,12 @@ impl<'a> DeliveryLoop<'a> {
             self.write_checkpoint().await?;
             return self.receive(is_reading, ready_at).await;
         }
+
         let is_due = self.checkpoint.due_at.is_some_and(|due_at| due_at <= now);
         if is_due || self.checkpoint.rows >= self.owner.stream.order.batch_size {
             self.write_checkpoint().await?;
         }
+
         if self.stall.is_some() && !self.reload_head().await? {
             return Ok(());
         }
@@ -197,6 +204,7 @@ impl<'a> DeliveryLoop<'a> {
                 }
             }
         };
+
         if let Some(item) = self.owner.wait(created_at, next).await? {
             self.push(item);
         }
@@ -275,11 +283,13 @@ impl<'a> DeliveryLoop<'a> {
         if oldest.is_none_or(|at| now_millis() - at > RECHECK_MS) && self.drop_withdrawn().await? {
             return Ok(false);
         }
+
         // Track the request before checking the lease, so that a concurrent revocation sees it.
         let rows = indexes.chunk_by(PartialEq::eq).count();
         let in_flight = &stream.dispatcher.in_flight;
         let guard = in_flight.track_ordered(stream.sink.routes, rows);
         self.owner.check_lease()?;
+
         let started_at = Instant::now();
         self.retry_requests.mark_unchanged();
         let (outcomes, is_refused) = match slot.send(&mut batch).await {
@@ -288,22 +298,26 @@ impl<'a> DeliveryLoop<'a> {
             BatchResult::Bisect => return Ok(false),
             BatchResult::Aborted => return Err(StopReason::Cancelled),
         };
+
         self.checkpoint.add_request(guard);
         let failed = self.apply(&indexes, &outcomes, attempt);
         if !is_neighbour && failed != Some(0) {
             self.end_stall();
         }
         self.collect();
+
         if let Some(index) = failed.or(is_neighbour.then_some(0)) {
             return self
                 .decide(&batch[index], &outcomes[index], is_refused)
                 .await;
         }
+
         if self.queue.is_empty() {
             self.linger_until = started_at + stream.order.interval;
         } else {
             self.linger_until = started_at;
         }
+
         // Do not let the checkpoint's limit cut the next batch short.
         if self.checkpoint.rows + rows > stream.order.batch_size {
             self.write_checkpoint().await?;
@@ -325,6 +339,7 @@ impl<'a> DeliveryLoop<'a> {
         for (position, (&index, outcome)) in indexes.iter().zip(outcomes).enumerate().rev() {
             let offset = position - indexes.partition_point(|&other| other < index);
             let item = &mut self.queue[index];
+
             // The routes share one message, which is counted once.
             if let (Some(row), Some(route)) = (&item.row, item.unsent[offset].0.iter().next()) {
                 let name = item.event_name();
@@ -332,6 +347,7 @@ impl<'a> DeliveryLoop<'a> {
                     .sink
                     .record_metrics(&row.id, name, route, attempt, outcome);
             }
+
             let is_dead =
                 matches!(outcome, Outcome::Reject(_)) && stream.policy(item).dead_letters();
             if is_dead || outcome.error().is_none() {
@@ -354,6 +370,7 @@ impl<'a> DeliveryLoop<'a> {
         let stream = self.owner.stream;
         let driver = self.owner.stream.driver();
         let interval = stream.dispatcher.interval;
+
         // A rejected neighbour has to make way for the next, which a row of Toa cannot.
         let is_testable = |item: &Item| item.blocked.is_none() && !item.is_toa_managed;
         let has_neighbour = self.queue.get(1).is_some_and(is_testable);
@@ -363,6 +380,7 @@ impl<'a> DeliveryLoop<'a> {
         let Some(Stall { policy, since, .. }) = self.stall() else {
             return Ok(false);
         };
+
         let decision = match outcome {
             _ if is_refused && policy.on_refusal(has_neighbour, retry, since.elapsed()) => {
                 Decision::Continue
@@ -381,6 +399,7 @@ impl<'a> DeliveryLoop<'a> {
             _ if policy.step == Step::Neighbour => policy.on_neighbour(outcome),
             _ => policy.on_head_failure(outcome, has_neighbour, retry, interval),
         };
+
         let attempts = policy.failures.saturating_sub(1);
         let reason = outcome.error();
         match (decision, reason) {
@@ -425,10 +444,12 @@ impl<'a> DeliveryLoop<'a> {
         let Some(stall) = self.stall() else {
             return Ok(());
         };
+
         stall.retry_at = now + delay;
         stall.reload_at = now + delay.min(stream.dispatcher.interval);
         let row = stall.row.clone();
         let failures = stall.policy.failures;
+
         let outbox = stream.dispatcher.store.name();
         let blockage = format!("ordered delivery from {outbox} is blocked by row {row}: {reason}");
         stall.blockage = Some(
@@ -447,6 +468,7 @@ impl<'a> DeliveryLoop<'a> {
                 "ordered delivery is blocked on a row, later rows are waiting"
             );
         });
+
         self.last_save.has_failure = true;
         let save = stream
             .cursors
@@ -461,6 +483,7 @@ impl<'a> DeliveryLoop<'a> {
         let (Some(stall), Some(head)) = (&mut self.stall, self.queue.front_mut()) else {
             return Ok(false);
         };
+
         let routes = stream.routes().ids(stream.sink.routes);
         let empty = Item::new(head.phase, None, None);
         // Nothing was sent of a blocked row, and an operator may repair it by replacing it.
@@ -468,6 +491,7 @@ impl<'a> DeliveryLoop<'a> {
             Some(_) => RowRef::any(stall.row.id.clone()),
             None => stall.row.clone(),
         };
+
         let has_changed = match stream.cursors.rows.reload(&row, &routes).await? {
             StoredRow::Unfinished(row) => {
                 let token = head.token.clone();
@@ -485,12 +509,14 @@ impl<'a> DeliveryLoop<'a> {
                 head.delete()
             }
         };
+
         let now = Instant::now();
         let is_due = has_changed || stall.retry_at <= now;
         if is_due {
             stall.retry_at = now;
         }
         stall.reload_at = stall.retry_at.min(now + stream.dispatcher.interval);
+
         // Check after the reload, to see what the operator discarded before unblocking the head.
         // This also covers a malformed head, which does not show which deliveries are left.
         self.drop_withdrawn().await?;
@@ -503,8 +529,15 @@ impl<'a> DeliveryLoop<'a> {
         let stream = self.owner.stream;
         let now = now_millis();
         let rows: Vec<RowRef> = self.queue.iter().filter_map(|it| it.row.clone()).collect();
-        let existing = stream.cursors.rows.find_existing(&rows).await?;
-        let existing: HashMap<_, _> = existing.iter().map(|it| (&it.0.id, it)).collect();
+        let existing: HashMap<_, _> = stream
+            .cursors
+            .rows
+            .find_existing(&rows)
+            .await?
+            .iter()
+            .map(|it| (&it.0.id, it))
+            .collect();
+
         let mut has_changed = false;
         for item in &mut self.queue {
             item.checked_at = Some(now);
@@ -524,6 +557,7 @@ impl<'a> DeliveryLoop<'a> {
             };
             has_changed |= item.discard(routes);
         }
+
         if let Some(stall) = self.stall.as_mut().filter(|_| has_changed) {
             stall.policy.cancel_test();
         }

@@ -95,6 +95,7 @@ impl Item {
         self.unsent.retain(is_kept);
         self.results.retain(|(route, ..)| !routes.contains(*route));
         self.filtered = self.filtered.difference(routes);
+
         self.blocked.take().is_some() || self.unsent.len() < before
     }
 
@@ -112,6 +113,7 @@ impl Item {
             // Nothing was sent, and the repair may change which labels apply.
             self.results.clear();
         }
+
         let finished: RouteSet = self.results.iter().map(|(route, ..)| *route).collect();
         let unsent = &mut current.unsent;
         let results = &mut current.results;
@@ -119,6 +121,7 @@ impl Item {
         results.retain(|(route, ..)| !finished.contains(*route));
         self.results.append(results);
         self.filtered = current.filtered.difference(finished);
+
         let has_changed = self.blocked != current.blocked || !self.bodies().eq(current.bodies());
         (self.unsent, self.blocked) = (current.unsent, current.blocked);
         self.is_toa_managed |= current.is_toa_managed;
@@ -137,8 +140,10 @@ impl Item {
             .row
             .as_ref()
             .filter(|_| has_results && !self.is_toa_managed)?;
+
         let mut completion = Completion::new(row, Attempts::default());
         completion.outcome.event = self.event.clone();
+
         for (route, attempt, result) in &self.results {
             completion.attempts.add(*route, *attempt);
             let partition = self
@@ -156,6 +161,7 @@ impl Item {
             );
             completion.record(*route, update);
         }
+
         for route in self.filtered.iter() {
             let attempt = Attempt::default();
             completion.attempts.add(route, attempt);

@@ -102,6 +102,7 @@ impl HeadPolicy {
         let was_exhausted = self.failures > 0 && is_exhausted(self.failures);
         self.failures = self.failures.saturating_add(1);
         let delay = policy.delay(self.failures);
+
         if self.step == Step::Confirm || self.is_overtaken && is_exhausted(self.failures) {
             Decision::DeadLetter
         } else if was_exhausted && has_neighbour && self.requests() >= self.next_test {
@@ -193,6 +194,7 @@ mod tests {
             assert_eq!(fail(&mut head, true), Decision::Retry(delay));
             assert_eq!(head.step, Step::Head);
         }
+
         assert_eq!(fail(&mut head, true), Decision::Continue);
         assert_eq!(head.step, Step::Neighbour);
         head.on_neighbour(&Outcome::Delivered);
@@ -212,6 +214,7 @@ mod tests {
     fn neighbour_is_tested_less_often_during_outage() {
         let mut head = HeadPolicy::new(5);
         let mut tests = Vec::new();
+
         while head.failures < 200 {
             if fail(&mut head, true) == Decision::Continue {
                 tests.push(head.failures);
@@ -242,10 +245,12 @@ mod tests {
             assert!(!head.on_refusal(false, &policy, MIN_REFUSAL_TIME));
             assert!(!head.on_refusal(true, &RetryPolicy::forever(), MIN_REFUSAL_TIME));
         }
+
         assert!(head.on_refusal(true, &policy, MIN_REFUSAL_TIME));
         head.on_neighbour(&Outcome::Delivered);
         assert!(!head.on_refusal(true, &policy, MIN_REFUSAL_TIME));
         assert_eq!(head.failures, 0);
+
         for _ in 0..4 {
             assert!(matches!(fail(&mut head, true), Decision::Retry(_)));
         }
@@ -257,6 +262,7 @@ mod tests {
         let mut head = HeadPolicy::new(0);
         let mut tests = Vec::new();
         let policy = RetryPolicy::backoff();
+
         while head.requests() < 40 {
             if head.on_refusal(true, &policy, MIN_REFUSAL_TIME) {
                 tests.push(head.requests());

@@ -47,6 +47,7 @@ impl CommitOrderDelivery {
             now: &|| self.dispatcher.registry.now(),
         };
         let mut feed = self.cursors.feed(cursor, options);
+
         let mut is_first = true;
         let mut yielded_at = Instant::now();
         loop {
@@ -54,10 +55,12 @@ impl CommitOrderDelivery {
                 yield_now().await;
                 yielded_at = Instant::now();
             }
+
             let entry = feed.next().await?;
             if std::mem::take(&mut is_first) {
                 self.operation.set_error(None);
             }
+
             if !entry.passed_rows.is_empty() {
                 let item = Item {
                     passed_rows: entry.passed_rows,
@@ -67,6 +70,7 @@ impl CommitOrderDelivery {
                     return Ok(());
                 }
             }
+
             let item = match entry.row {
                 Some(row) => Item {
                     permit: reserve(&budget, &row).await,
@@ -93,6 +97,7 @@ impl CommitOrderDelivery {
     ) -> Item {
         let mut item = Item::new(phase, fetched_ref(&fetched), token);
         item.is_toa_managed = is_toa_managed(&fetched);
+
         let metrics = &self.sink.metrics;
         let dead_letters = self.policy(&item).dead_letters();
         let (row, remaining) = match fetched {
@@ -108,10 +113,12 @@ impl CommitOrderDelivery {
                 return item;
             }
         };
+
         let event = EventKey::new(&row.event);
         (item.created_at, item.event) = (Some(row.created_at()), Some(event));
         let position: Option<Arc<str>> =
             item.token.as_ref().and_then(token_position).map(Arc::from);
+
         // The pump handles deliveries that have a `nextAttemptAt`.
         let outstanding = self
             .dispatcher
@@ -121,6 +128,7 @@ impl CommitOrderDelivery {
         let attempts = Attempts::first(outstanding.routes.intersection(routes));
         let rendered = self.sink.render(&row, &attempts, deadline);
         (item.unsent, item.filtered) = (rendered.messages, rendered.filtered);
+
         for (_, message) in &mut item.unsent {
             message.position = position.clone();
         }

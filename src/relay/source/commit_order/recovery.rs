@@ -24,6 +24,7 @@ impl Owner<'_> {
         let routes = stream.routes().ids(stream.sink.routes);
         let pauses = stream.order.pauses_on_order_loss;
         let recovery = stream.cursors.recover(cursor, &routes, reason, pauses);
+
         match recovery.await?.ok_or(StopReason::Superseded)? {
             Recovery::Restarted => tracing::info!(
                 outbox,
@@ -55,10 +56,12 @@ impl Owner<'_> {
         if !self.stream.order.pauses_on_order_loss || !cursor.is_out_of_order() {
             return Ok(());
         }
+
         let registry = &self.stream.dispatcher.registry;
         let sink = self.stream.driver().name();
         registry.refresh().await?;
         self.stream.operation.set_error(None);
+
         let resumed = async {
             while registry.snapshot().paused.contains_key(sink) {
                 sleep(LEASE_CHECK_INTERVAL).await;
