@@ -180,16 +180,20 @@ impl CommitOrderDelivery {
         &self.dispatcher.routes
     }
 
+    /// Returns this instance's routes to the sink.
+    fn route_ids(&self) -> Vec<RouteId> {
+        self.routes().ids(self.sink.routes)
+    }
+
     /// Returns the sink's registered routes that this instance does not have.
     fn remote_routes(&self) -> Vec<RouteId> {
         let snapshot = self.dispatcher.registry.snapshot();
         let routes = self.routes();
-        let registered = snapshot
+        snapshot
             .registered_routes(self.dispatcher.store.outbox(), routes)
             .routes
             .into_iter()
-            .map(|entry| entry.route);
-        registered
+            .map(|entry| entry.route)
             .filter(|route| route.sink == self.sink.worker.name && routes.index_of(route).is_none())
             .collect()
     }
@@ -209,12 +213,10 @@ impl CommitOrderDelivery {
             StopReason::Failed(error) => return self.operation.set_error(Some(error)),
         };
 
-        let outbox = self.dispatcher.store.name();
-        let sink = self.driver().name();
         log_throttle.log_similar(&message, |count| {
             tracing::warn!(
-                outbox,
-                sink,
+                outbox = self.dispatcher.store.name(),
+                sink = self.driver().name(),
                 count,
                 error = message,
                 "ordered delivery interrupted, resuming from the saved cursor"
@@ -231,6 +233,7 @@ struct Owner<'a> {
 }
 
 impl Owner<'_> {
+    /// Takes over the cursor and delivers from it, until the lease ends or something fails.
     async fn run(&self, log_throttle: &mut LogThrottle) -> Result<(), StopReason> {
         let mut cursor = self.take_over().await?;
         loop {
@@ -243,8 +246,10 @@ impl Owner<'_> {
             }
 
             self.wait_for_operator(&cursor).await?;
-            let routes = self.stream.routes().ids(self.stream.sink.routes);
-            self.stream.cursors.rewind(&mut cursor, &routes).await?;
+            self.stream
+                .cursors
+                .rewind(&mut cursor, &self.stream.route_ids())
+                .await?;
 
             match DeliveryLoop::new(self, &mut cursor, log_throttle)
                 .run()

@@ -36,7 +36,7 @@ use crate::{
         sendable::Sendable,
         sequencer::{
             Sequencer,
-            keys::{Keys, SHARE_ROWS},
+            keys::{Keys, Loaded, SHARE_ROWS},
         },
         worker::{JobBuilder, SinkHandle},
     },
@@ -116,6 +116,8 @@ impl KeyOrderDelivery {
         while sending.next().await.is_some() {}
     }
 
+    /// Keeps the keys moving: sends their runs, looks up their rows (one lookup at a time) and
+    /// parks the rows that have to wait. Never returns.
     async fn deliver(&self, sending: &mut FuturesUnordered<BoxFuture<'static, Sent>>) {
         let sequencer = &*self.sequencer;
         let worker = &*self.sink.worker;
@@ -125,8 +127,11 @@ impl KeyOrderDelivery {
         let mut availability = worker.driver.availability();
 
         loop {
+            // Start all work that is possible now.
             let (needs_permit, needs_lookup) = {
-                let (lanes, keys) = (self.lanes.lanes(), &mut *lock(&sequencer.keys));
+                let lanes = self.lanes.lanes();
+                let keys = &mut *lock(&sequencer.keys);
+
                 self.send_ready(keys, sending);
                 if lookup.is_terminated()
                     && let Some(next) = self.next_lookup(keys, &lanes, limit)
@@ -143,12 +148,15 @@ impl KeyOrderDelivery {
                 (keys.peek_run().is_some(), needs_lookup)
             };
 
+            // Wait until some work ends, or more becomes possible.
             tokio::select! {
                 next_limit = &mut lookup => limit = next_limit,
                 Some(first) = sending.next() => {
                     let keys = &mut *lock(&sequencer.keys);
-                    let others = std::iter::from_fn(|| sending.next().now_or_never()?);
-                    [first].into_iter().chain(others).for_each(|sent| sent.record(keys));
+                    first.record(keys);
+                    while let Some(Some(sent)) = sending.next().now_or_never() {
+                        sent.record(keys);
+                    }
                 }
                 Some(rows) = parking.next() => lock(&sequencer.keys).parked(rows),
                 () = worker.limit.ready(false), if needs_permit => {}
@@ -165,11 +173,11 @@ impl KeyOrderDelivery {
         keys: &mut Keys<Sendable>,
         sending: &FuturesUnordered<BoxFuture<'static, Sent>>,
     ) {
-        let sink = &self.sink;
         let is_available = self.sink.worker.driver.is_available();
-        let mut job = JobBuilder::new(sink, false);
+        let mut job = JobBuilder::new(&self.sink, false);
 
         while let Some(next) = keys.peek_run() {
+            // Give up a run that cannot be sent. A later lookup finds its rows again.
             if !is_available || !next.row.lease.deadline.is_valid() {
                 if let Some((key, _)) = keys.pop_run(|_| false) {
                     keys.failed(key);
@@ -182,17 +190,21 @@ impl KeyOrderDelivery {
 
             let head = (next.row.row.to_ref(), next.number);
             let is_waiting = next.has_failed;
-            let Some((key, len)) = keys.pop_run(|next| {
+            let add_to_job = |next: Loaded<Sendable>| {
                 job.push(next.row);
                 job.admission.has_room()
-            }) else {
+            };
+            let Some((key, len)) = keys.pop_run(add_to_job) else {
                 break;
             };
             let (ack, written) = Ack::new(len);
             job.end_run(len, &ack);
 
             // Makes a rebalance wait for the run. The worker checks the lease again.
-            let guard = self.dispatcher.in_flight.track_ordered(sink.routes, len);
+            let guard = self
+                .dispatcher
+                .in_flight
+                .track_ordered(self.sink.routes, len);
             sending.push(Box::pin(async move {
                 let written = written.await.ok();
                 drop(guard);
@@ -247,8 +259,12 @@ impl KeyOrderDelivery {
             let (found, is_truncated) = self.lookups.retry(run).await;
 
             let keys = &mut *lock(&self.sequencer.keys);
-            let results = lookup.keys.into_iter().zip(found);
-            let useful = results.map(|(key, found)| keys.loaded(key, found)).sum();
+            let useful = lookup
+                .keys
+                .into_iter()
+                .zip(found)
+                .map(|(key, found)| keys.loaded(key, found))
+                .sum();
 
             // The rows of a long or blocked key may be read in vain, so follow the useful ones.
             let next = match selection.room {
@@ -280,9 +296,11 @@ impl KeyOrderDelivery {
             let scan = async {
                 let result = self.scan().await;
                 self.scans.set_error(result.as_ref().err());
-                let pause =
-                    |busy: Duration| (interval * SCAN_INTERVALS).max(busy * SCAN_PAUSE_FACTOR);
-                sleep(result.ok().flatten().map_or(interval, pause)).await;
+                let pause = match result {
+                    Ok(Some(busy)) => (interval * SCAN_INTERVALS).max(busy * SCAN_PAUSE_FACTOR),
+                    _ => interval,
+                };
+                sleep(pause).await;
             };
             tokio::select! {
                 () = scan => {}
@@ -307,15 +325,17 @@ impl KeyOrderDelivery {
 
         let routes = self.dispatcher.routes.ids(lanes.routes_for(&owned));
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
-        let store = &self.dispatcher.store;
-        let sink = &self.sink.worker.name;
 
         let mut after = Arc::from("");
         let mut busy = Duration::ZERO;
         loop {
             sequencer.wait_until(Keys::has_capacity).await;
             let started = Instant::now();
-            let page = store.scan_keys(sink, &labels, &after).await?;
+            let page = self
+                .dispatcher
+                .store
+                .scan_keys(&self.sink.worker.name, &labels, &after)
+                .await?;
             busy += started.elapsed();
 
             let Some((last, _)) = page.last() else {

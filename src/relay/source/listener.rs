@@ -64,6 +64,7 @@ impl ChangeListener {
         }
     }
 
+    /// Listens until the lanes change or the stream fails, and then waits until it may be reopened.
     async fn run_once(&mut self) {
         self.assigned.mark_unchanged();
         let lanes = self.lanes();
@@ -88,9 +89,10 @@ impl ChangeListener {
         match result {
             Ok(None) => {}
             Ok(Some(refusal)) => {
-                let min = POLL_INTERVAL;
-                let max = POLL_INTERVAL;
-                self.dispatchers.set_polling(Some(PollRange { min, max }));
+                self.dispatchers.set_polling(Some(PollRange {
+                    min: POLL_INTERVAL,
+                    max: POLL_INTERVAL,
+                }));
                 self.operation.fail(&refusal, "; polling instead");
                 tokio::time::sleep(REFUSED_INTERVAL).await;
             }
@@ -102,24 +104,38 @@ impl ChangeListener {
         }
     }
 
+    /// Returns the lanes that this instance owns in any outbox, in ascending order.
     fn lanes(&self) -> Vec<u8> {
-        let dispatchers = self.dispatchers.list().into_iter();
-        let lanes = dispatchers.flat_map(|dispatcher| dispatcher.lanes.lanes().list());
-        Vec::from_iter(lanes.collect::<BTreeSet<u8>>())
+        let lanes: BTreeSet<u8> = self
+            .dispatchers
+            .list()
+            .into_iter()
+            .flat_map(|dispatcher| dispatcher.lanes.lanes().list())
+            .collect();
+        lanes.into_iter().collect()
+    }
+
+    /// Returns the attached outboxes by name, with the leases that are held now.
+    fn outboxes(&self) -> HashMap<String, WatchedOutbox> {
+        self.dispatchers
+            .list()
+            .into_iter()
+            .map(|dispatcher| {
+                let name = dispatcher.store.outbox().to_owned();
+                let outbox = WatchedOutbox {
+                    lanes: dispatcher.lanes.lanes(),
+                    streamed: metrics::streamed_counter(dispatcher.routes.component()),
+                    dispatcher,
+                };
+                (name, outbox)
+            })
+            .collect()
     }
 
     /// Dispatches inserts until the lane assignment changes or the stream fails. Returns the
     /// server's refusal if it does not open the stream at all.
     async fn listen(&mut self, lanes: &[u8]) -> Result<Option<Error>> {
-        let outboxes = self.dispatchers.list().into_iter().map(|dispatcher| {
-            let outbox = WatchedOutbox {
-                lanes: dispatcher.lanes.lanes(),
-                streamed: metrics::streamed_counter(dispatcher.routes.component()),
-                dispatcher: dispatcher.clone(),
-            };
-            (dispatcher.store.outbox().to_owned(), outbox)
-        });
-        let outboxes: HashMap<_, _> = outboxes.collect();
+        let outboxes = self.outboxes();
 
         let watched = if self.all_outboxes {
             OutboxSet::All
@@ -153,11 +169,7 @@ impl ChangeListener {
                 self.operation.set_error(None);
             }
 
-            match event.as_deref().and_then(InsertEvent::cluster_time) {
-                Some(commit_time) => self.dispatchers.progress.set_position(Some(commit_time)),
-                None if self.dispatchers.progress.mark_caught_up() => self.wake_pumps(),
-                None => {}
-            }
+            self.record_progress(event.as_deref());
 
             // Parsing the resume token is expensive, so skip it unless there is a fence.
             if fences.active.is_some()
@@ -179,6 +191,17 @@ impl ChangeListener {
                     .progress
                     .record_time(name, started.elapsed());
             }
+        }
+    }
+
+    /// Records how far the stream has come. Wakes the pumps once it has caught up, because they
+    /// leave recent rows to a stream that lags.
+    fn record_progress(&self, event: Option<&dyn InsertEvent>) {
+        let commit_time = event.and_then(InsertEvent::cluster_time);
+        if commit_time.is_some() {
+            self.dispatchers.progress.set_position(commit_time);
+        } else if self.dispatchers.progress.mark_caught_up() {
+            self.wake_pumps();
         }
     }
 
@@ -212,7 +235,7 @@ impl WatchedOutbox {
     async fn dispatch(&self, inserted: &dyn InsertEvent) {
         let dispatcher = &self.dispatcher;
         let fetched = inserted.row(&*dispatcher.store);
-        let Some((row, remaining)) = fetched.and_then(|it| dispatcher.accept(it)) else {
+        let Some((row, remaining)) = fetched.and_then(|fetched| dispatcher.accept(fetched)) else {
             return;
         };
 
@@ -280,10 +303,9 @@ impl FenceTracker {
         event: Option<&dyn InsertEvent>,
         position: Option<Timestamp>,
     ) -> bool {
-        let passed = self
-            .active
-            .take_if(|fence| has_passed(*fence, event, position));
-        passed.is_some()
+        self.active
+            .take_if(|fence| has_passed(*fence, event, position))
+            .is_some()
     }
 }
 

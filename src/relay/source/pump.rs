@@ -20,17 +20,18 @@ use futures::{FutureExt, future::select_all};
 use tokio::{
     sync::{Mutex, MutexGuard, watch},
     task::{JoinError, JoinSet},
-    time::{Instant, sleep, sleep_until, timeout, timeout_at},
+    time::{Instant, Interval, sleep, sleep_until, timeout, timeout_at},
 };
 
 use crate::{
     error::Result,
-    lease::Lanes,
+    lease::{Lanes, Ownership},
     model::{row::RowRef, sink::IssueScope},
     operations::{Operation, Operations},
     relay::pipeline::{
         dispatcher::{Candidate, Dispatcher, routes_to},
         in_flight::{ReadGuard, Source},
+        pump_timer::PollRange,
         worker::{SinkHandle, names_of},
     },
     routing::routes::RouteSet,
@@ -114,77 +115,154 @@ enum PollKind {
 
 /// Polls every interval, and earlier when woken, until cancelled. Polls never overlap.
 pub(crate) async fn run(pump: Arc<Mutex<Pump>>) {
-    let (dispatcher, mut availability, reads_new_rows) = {
+    let mut schedule = {
         let pump = pump.lock().await;
         pump.operation.expect_within(pump.dispatcher.interval);
-        let availability = Vec::from_iter(pump.sinks().map(|it| it.worker.driver.availability()));
-        (pump.dispatcher.clone(), availability, pump.sink.is_none())
+        Schedule::new(&pump)
     };
-    let mut tick = ticker(dispatcher.interval);
-    let mut lanes = dispatcher.lanes.clone();
-    let mut wakeups = dispatcher.timer.wakeups.subscribe();
-    let mut scheduled = dispatcher.timer.scheduled.subscribe();
-    let mut polling = dispatcher.timer.polling.subscribe();
-    let [mut polled_at, mut full_at, mut next_full_at] = [Instant::now(); 3];
-    let mut wake_at = None;
-    let mut delay = Duration::ZERO;
-    let mut has_failed = false;
+
     loop {
-        // Keep a wakeup until a full poll has covered it, even if the timer has replaced it.
-        let times = wake_at.into_iter().chain(*scheduled.borrow_and_update());
-        wake_at = times.filter(|&due_at| due_at > full_at).min();
-        let range = polling
-            .borrow_and_update()
-            .filter(|_| reads_new_rows && !has_failed);
-        delay = range.map_or(Duration::ZERO, |range| delay.clamp(range.min, range.max));
-        let fast_poll_due = async {
-            sleep_until_opt(range.map(|range| next_tick(polled_at, range.min))).await;
-            let nudged = dispatcher.timer.new_rows.notified();
-            let _ = timeout_at(next_tick(polled_at, delay), nudged).await;
-        };
-        let mut kind = tokio::select! {
-            biased;
-            _ = tick.tick() => {
-                if dispatcher.timer.polling.borrow().is_some() {
-                    tick.reset_at(next_tick(Instant::now(), dispatcher.interval));
-                }
-                PollKind::Full
-            }
-            _ = wakeups.changed() => PollKind::Full,
-            () = lanes.changed() => PollKind::Full,
-            () = any_available(&mut availability) => PollKind::Full,
-            () = sleep_until_opt(wake_at) => PollKind::Full,
-            () = fast_poll_due => PollKind::Fast,
-            _ = scheduled.changed() => continue,
-            _ = polling.changed() => continue,
-        };
+        let mut kind = schedule.wait().await;
         let mut pump = pump.lock().await;
         if pump.is_interrupted {
             kind = PollKind::Full;
         }
-        if kind == PollKind::Full {
-            if Instant::now() < next_full_at {
-                sleep_until(next_full_at).await;
-            }
-            // This poll covers every wakeup received so far.
-            full_at = Instant::now();
-            next_full_at = full_at + MIN_POLL_INTERVAL;
-            wakeups.mark_unchanged();
-            lanes.mark_unchanged();
-            availability
-                .iter_mut()
-                .for_each(watch::Receiver::mark_unchanged);
-        }
-        polled_at = Instant::now();
+
+        schedule.start(kind).await;
         tokio::select! {
-            rows = pump.poll(kind) => {
-                has_failed = rows.is_none();
-                delay = if rows == Some(0) { delay * 2 } else { Duration::ZERO };
-            }
+            rows = pump.poll(kind) => schedule.finish(rows),
             // A poll uses the leases it began with. Start over, or a poll that is waiting for a
             // stalled sink would keep the other sinks from using their new ones.
-            () = lanes.changed() => dispatcher.timer.wake(),
+            () = schedule.lanes.changed() => schedule.dispatcher.timer.wake(),
         }
+    }
+}
+
+/// Decides when a pump polls next, and which kind of poll that is.
+struct Schedule {
+    dispatcher: Arc<Dispatcher>,
+    reads_new_rows: bool,
+
+    // The triggers of a full poll.
+    tick: Interval,
+    lanes: Ownership,
+    availability: Vec<watch::Receiver<bool>>,
+    wakeups: watch::Receiver<()>,
+    scheduled: watch::Receiver<Option<Instant>>,
+    /// The earliest scheduled wakeup that no full poll has covered.
+    wake_at: Option<Instant>,
+
+    /// When the last full poll started.
+    full_at: Instant,
+    /// The earliest start of the next full poll.
+    next_full_at: Instant,
+    /// When the last poll of either kind started.
+    polled_at: Instant,
+
+    /// `Some` while fast polls are enabled.
+    polling: watch::Receiver<Option<PollRange>>,
+    /// The delay between fast polls, which doubles while they find nothing.
+    delay: Duration,
+    /// Whether the last poll failed, which suspends fast polls.
+    has_failed: bool,
+}
+
+impl Schedule {
+    fn new(pump: &Pump) -> Self {
+        let dispatcher = pump.dispatcher.clone();
+        let now = Instant::now();
+        Self {
+            reads_new_rows: pump.sink.is_none(),
+            tick: ticker(dispatcher.interval),
+            lanes: dispatcher.lanes.clone(),
+            availability: pump
+                .sinks()
+                .map(|sink| sink.worker.driver.availability())
+                .collect(),
+            wakeups: dispatcher.timer.wakeups.subscribe(),
+            scheduled: dispatcher.timer.scheduled.subscribe(),
+            wake_at: None,
+            full_at: now,
+            next_full_at: now,
+            polled_at: now,
+            polling: dispatcher.timer.polling.subscribe(),
+            delay: Duration::ZERO,
+            has_failed: false,
+            dispatcher,
+        }
+    }
+
+    /// Waits until a poll is due, and returns its kind.
+    async fn wait(&mut self) -> PollKind {
+        loop {
+            // Keep a wakeup until a full poll has covered it, even if the timer has replaced it.
+            self.wake_at = [self.wake_at, *self.scheduled.borrow_and_update()]
+                .into_iter()
+                .flatten()
+                .filter(|&due_at| due_at > self.full_at)
+                .min();
+
+            // A fast poll waits for at least `range.min`. News of a row skips the rest of the delay.
+            let allows_fast_polls = self.reads_new_rows && !self.has_failed;
+            let range = self
+                .polling
+                .borrow_and_update()
+                .filter(|_| allows_fast_polls);
+            self.delay = range.map_or(Duration::ZERO, |range| {
+                self.delay.clamp(range.min, range.max)
+            });
+            let fast_poll_due = async {
+                sleep_until_opt(range.map(|range| next_tick(self.polled_at, range.min))).await;
+                let nudged = self.dispatcher.timer.new_rows.notified();
+                let _ = timeout_at(next_tick(self.polled_at, self.delay), nudged).await;
+            };
+
+            return tokio::select! {
+                biased;
+                _ = self.tick.tick() => {
+                    if self.polling.borrow().is_some() {
+                        self.tick.reset_at(next_tick(Instant::now(), self.dispatcher.interval));
+                    }
+                    PollKind::Full
+                }
+                _ = self.wakeups.changed() => PollKind::Full,
+                () = self.lanes.changed() => PollKind::Full,
+                () = any_available(&mut self.availability) => PollKind::Full,
+                () = sleep_until_opt(self.wake_at) => PollKind::Full,
+                () = fast_poll_due => PollKind::Fast,
+                _ = self.scheduled.changed() => continue,
+                _ = self.polling.changed() => continue,
+            };
+        }
+    }
+
+    /// Records the start of a poll. A full one first waits out [`MIN_POLL_INTERVAL`].
+    async fn start(&mut self, kind: PollKind) {
+        if kind == PollKind::Full {
+            if Instant::now() < self.next_full_at {
+                sleep_until(self.next_full_at).await;
+            }
+            self.full_at = Instant::now();
+            self.next_full_at = self.full_at + MIN_POLL_INTERVAL;
+
+            // This poll covers every wakeup received so far.
+            self.wakeups.mark_unchanged();
+            self.lanes.mark_unchanged();
+            for receiver in &mut self.availability {
+                receiver.mark_unchanged();
+            }
+        }
+        self.polled_at = Instant::now();
+    }
+
+    /// Records the number of rows that a poll found, or `None` if it failed.
+    fn finish(&mut self, rows: Option<u64>) {
+        self.has_failed = rows.is_none();
+        self.delay = if rows == Some(0) {
+            self.delay * 2
+        } else {
+            Duration::ZERO
+        };
     }
 }
 
@@ -217,7 +295,12 @@ impl Pump {
         let started = Instant::now();
         let result = self.try_poll(kind).await;
         if let Ok(rows @ 1..) = result {
-            tracing::debug!(rows, sink = self.sink.as_deref(), took = ?started.elapsed(), "polled due rows");
+            tracing::debug!(
+                rows,
+                sink = self.sink.as_deref(),
+                took = ?started.elapsed(),
+                "polled due rows"
+            );
         }
 
         self.operation.set_error(result.as_ref().err());
@@ -242,6 +325,8 @@ impl Pump {
         self.try_poll(PollKind::Full).await
     }
 
+    /// Dispatches the due rows in the lanes of the available sinks, and returns their number. A
+    /// poll that has to stop early notes its lane, where the next one resumes.
     async fn try_poll(&mut self, kind: PollKind) -> Result<u64> {
         let _timer = self.sinks().next().map(|sink| sink.metrics.time_poll());
         let lanes = self.dispatcher.lanes.restrict(self.routes()).lanes();
@@ -263,7 +348,8 @@ impl Pump {
         }
 
         self.is_interrupted = true;
-        // Zero in a fast poll, which therefore has only one segment.
+        // Resume at `start_lane` and wrap around. It is zero in a fast poll, which therefore has
+        // only one segment.
         let start_lane = mem::take(&mut self.start_lane);
         let (wrapped, leading): (Vec<u8>, Vec<u8>) =
             owned.into_iter().partition(|&lane| lane < start_lane);
@@ -274,6 +360,7 @@ impl Pump {
             if segment.is_empty() || !is_available {
                 continue;
             }
+
             let (count, stopped_at) = self.dispatch(kind, &segment, &lanes).await?;
             rows += count;
             if let Some(lane) = stopped_at {
@@ -296,10 +383,9 @@ impl Pump {
         lanes: &[u8],
         owned: &Lanes,
     ) -> Result<(u64, Option<u8>)> {
-        let dispatcher = self.dispatcher.clone();
-        let mut rows = 0;
-        let in_flight = &dispatcher.in_flight;
-        let sinks = Vec::from_iter(self.sinks().cloned());
+        let in_flight = self.dispatcher.in_flight.clone();
+        let sinks: Vec<_> = self.sinks().cloned().collect();
+
         // Begin the reads before querying. A document that did not fit in one batch is returned
         // unchanged in the next, so each batch is attributed to the previous batch's read.
         let mut previous_read = in_flight.begin_read();
@@ -308,24 +394,32 @@ impl Pump {
         let mut batches = match kind {
             PollKind::Full => self.query_due(lanes).await?,
             PollKind::Fast => {
-                let limit = self.read_size.limit;
-                dispatcher.store.find_recent(lanes, limit).await?
+                self.dispatcher
+                    .store
+                    .find_recent(lanes, self.read_size.limit)
+                    .await?
             }
         };
+
+        let mut rows = 0;
+        // The right to hold a large batch.
         let mut turn = None;
-        while let Some(mut batch) = batches.next_batch().await? {
+        while let Some(batch) = batches.next_batch().await? {
             // A cursor keeps its batch size, so only a new one can read more.
             let has_grown = self.read_size.adapt(&*batch) && rows == 0;
             // A slow sink may keep the poll waiting for any length of time.
             let _waiting = self.operation.suspend();
-            let needs_turn = turn.is_none() && batch.size() > LARGE_BATCH_BYTES;
-            if needs_turn {
+
+            let is_large = batch.size() > LARGE_BATCH_BYTES;
+            if is_large && turn.is_none() {
                 turn = lock_large_read(&sinks).now_or_never();
             }
-            if has_grown || needs_turn && turn.is_none() {
+            let needs_turn = is_large && turn.is_none();
+
+            if has_grown || needs_turn {
                 // Wait without the batch, and then read its rows again.
                 drop((batch, batches));
-                if needs_turn && turn.is_none() {
+                if needs_turn {
                     turn = Some(lock_large_read(&sinks).await);
                 }
                 (previous_read, current_read) = (in_flight.begin_read(), in_flight.begin_read());
@@ -333,26 +427,15 @@ impl Pump {
                 batches = self.query_due(lanes).await?;
                 continue;
             }
-            let mut fetched = batch.rows();
-            let mut scheduled = Vec::new();
-            let mut stopped_at = None;
-            while stopped_at.is_none()
-                && let Some(candidates) = self.decode(&mut fetched, owned, &mut scheduled).await
-            {
-                let read_time = reading_since.elapsed();
-                let count = self.send(&candidates, &previous_read).await;
-                stopped_at = candidates.get(count).map(|it| it.row.lane);
-                rows += count as u64;
 
-                self.pause_for_rereads(candidates.len(), read_time).await;
-                reading_since = Instant::now();
-            }
-            drop(fetched);
-            drop(batch);
-            self.route_scheduled(scheduled).await?;
+            let (count, stopped_at) = self
+                .dispatch_batch(batch, owned, &previous_read, reading_since)
+                .await?;
+            rows += count;
             if stopped_at.is_some() {
                 return Ok((rows, stopped_at));
             }
+
             // Let the other pumps go first, and expect the next batch to be large too.
             if turn.take().is_some() {
                 turn = Some(lock_large_read(&sinks).await);
@@ -363,8 +446,41 @@ impl Pump {
         Ok((rows, None))
     }
 
-    /// Pauses a sink's pump, which has just read `rows` in `read_time`, as far as its recent reads
-    /// were in vain.
+    /// Decodes and dispatches a batch in chunks, and then routes its scheduled rows. Returns the
+    /// number of dispatched rows and, if the poll has to stop, the lane of the next one.
+    async fn dispatch_batch(
+        &self,
+        mut batch: Box<dyn RowBatch>,
+        owned: &Lanes,
+        read: &ReadGuard,
+        mut reading_since: Instant,
+    ) -> Result<(u64, Option<u8>)> {
+        let mut fetched = batch.rows();
+        let mut scheduled = Vec::new();
+        let mut rows = 0;
+        let mut stopped_at = None;
+
+        while stopped_at.is_none()
+            && let Some(candidates) = self.decode(&mut fetched, owned, &mut scheduled).await
+        {
+            let read_time = reading_since.elapsed();
+            let count = self.send(&candidates, read).await;
+            stopped_at = candidates.get(count).map(|unsent| unsent.row.lane);
+            rows += count as u64;
+
+            self.pause_for_rereads(candidates.len(), read_time).await;
+            reading_since = Instant::now();
+        }
+
+        // Free the batch before waiting for the database.
+        drop(fetched);
+        drop(batch);
+        self.route_scheduled(scheduled).await?;
+        Ok((rows, stopped_at))
+    }
+
+    /// Pauses a sink's pump, which has just read `rows` in `read_time`, in proportion to the time
+    /// it spent on rows that still have to wait.
     async fn pause_for_rereads(&self, rows: usize, read_time: Duration) {
         let Some(sink) = self.sinks().next().filter(|_| self.sink.is_some()) else {
             return;
@@ -434,12 +550,9 @@ impl Pump {
     /// Routes scheduled rows in the background, so that an open cancellation delays only scheduled
     /// rows. Leaves them to a later poll while an earlier update is still waiting.
     async fn route_scheduled(&self, rows: Vec<RowRef>) -> Result<()> {
-        let join = |result: Result<_, JoinError>| {
-            result.unwrap_or_else(|error| {
-                error
-                    .try_into_panic()
-                    .map_or(Ok(()), |it| resume_unwind(it))
-            })
+        let join = |result: Result<_, JoinError>| match result {
+            Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+            result => result.unwrap_or(Ok(())),
         };
 
         let mut routing = self.routing.lock().await;
@@ -454,41 +567,44 @@ impl Pump {
         finished.ok().flatten().map_or(Ok(()), join)
     }
 
+    /// Starts the query of a full poll.
     async fn query_due(&self, lanes: &[u8]) -> Result<Box<dyn RowCursor>> {
         let dispatcher = &self.dispatcher;
         let store = &dispatcher.store;
         let now = dispatcher.registry.now();
-        match &self.sink {
-            None => {
-                let progress = &dispatcher.progress;
-                let interval = dispatcher.interval;
-                let cutoff = progress.poll_cutoff(store.outbox(), now, interval);
-                store.find_due(lanes, cutoff, self.read_size.limit).await
-            }
-            Some(sink) => {
-                let owned = dispatcher.lanes.lanes().routes_for(lanes);
-                let route_ids = dispatcher.routes.ids(self.routes().intersection(owned));
-                let labels: Vec<&str> = route_ids.iter().map(|route| &*route.label).collect();
-                let order = self
-                    .sinks()
-                    .next()
-                    .map(|it| it.worker.options.order)
-                    .unwrap_or_default();
-                let size = self.read_size.limit;
-                let query = store.find_due_for_sink(sink, &labels, order, now, lanes, size);
-                query.await
-            }
-        }
+        let limit = self.read_size.limit;
+
+        let Some(sink) = &self.sink else {
+            let cutoff = dispatcher
+                .progress
+                .poll_cutoff(store.outbox(), now, dispatcher.interval);
+            return store.find_due(lanes, cutoff, limit).await;
+        };
+
+        let owned = dispatcher.lanes.lanes().routes_for(lanes);
+        let route_ids = dispatcher.routes.ids(self.routes().intersection(owned));
+        let labels: Vec<&str> = route_ids.iter().map(|route| &*route.label).collect();
+        let order = self
+            .sinks()
+            .next()
+            .map(|sink| sink.worker.options.order)
+            .unwrap_or_default();
+        store
+            .find_due_for_sink(sink, &labels, order, now, lanes, limit)
+            .await
     }
 }
 
 /// Takes the turn of any one sink, so that a stalled sink does not delay the others.
 async fn lock_large_read(sinks: &[Arc<SinkHandle>]) -> MutexGuard<'_, ()> {
-    let turns = sinks.iter().map(|sink| sink.worker.limit.lock_large_read());
+    let turns = sinks
+        .iter()
+        .map(|sink| Box::pin(sink.worker.limit.lock_large_read()));
     // Not empty, because a pump without sinks owns no lanes.
-    select_all(Vec::from_iter(turns.map(Box::pin))).await.0
+    select_all(turns).await.0
 }
 
+/// Waits until one of the sinks becomes available.
 async fn any_available(availability: &mut [watch::Receiver<bool>]) {
     while !availability.is_empty() {
         let changes = availability

@@ -37,6 +37,22 @@ pub(super) struct LastSave {
     pub(super) has_failure: bool,
 }
 
+impl LastSave {
+    /// Returns `true` if the cursor has advanced enough with `checkpoint` to be saved.
+    fn is_outdated_by(&self, checkpoint: &Checkpoint, phase: Phase) -> bool {
+        let age = self.at.elapsed();
+        let has_row = checkpoint.row.is_some();
+        if checkpoint.token.is_some() {
+            has_row || age >= IDLE_SAVE_INTERVAL
+        } else if phase == Phase::Stream {
+            // The feed has no positions, so the rows already record all progress.
+            has_row && (self.has_failure || age >= FENCE_INTERVAL)
+        } else {
+            has_row
+        }
+    }
+}
+
 /// Progress that is not recorded yet.
 #[derive(Default)]
 pub(super) struct Checkpoint {
@@ -97,7 +113,7 @@ impl Checkpoint {
             .get_or_insert_with(|| Instant::now() + MAX_DELAY);
     }
 
-    /// Writes and resets the checkpoint.
+    /// Writes and resets the checkpoint: first the rows, and then the cursor if that is due.
     pub(super) async fn write(
         &mut self,
         owner: &Owner<'_>,
@@ -107,58 +123,54 @@ impl Checkpoint {
     ) -> Result<(), StopReason> {
         let mut this = take(self);
         owner.complete(take(&mut this.completions)).await?;
+
         // Rows that are still queued will be delivered in order.
         let is_queued = |row: &RowRef| queue.iter().any(|item| item.row.as_ref() == Some(row));
         this.passed_rows.retain(|row| !is_queued(row));
         if !this.passed_rows.is_empty() {
-            let scheduled = owner
-                .stream
-                .cursors
-                .rows
-                .filter(&this.passed_rows, Unsent::Scheduled)
-                .await?;
-            owner.stream.dispatcher.route_scheduled(&scheduled).await?;
             owner.reschedule(&this.passed_rows).await?;
         }
-        cursor.toa_row = cursor.toa_row.take().max(this.toa_row);
+
+        cursor.toa_row = cursor.toa_row.take().max(this.toa_row.take());
         if this.lost > 0 {
-            let stream = owner.stream;
-            let rows = this.lost;
-            let outbox = stream.dispatcher.store.name();
-            let sink = stream.driver().name();
             tracing::error!(
-                outbox,
-                sink,
-                rows,
+                outbox = owner.stream.dispatcher.store.name(),
+                sink = owner.stream.driver().name(),
+                rows = this.lost,
                 "rows of Toa were deleted before they were delivered"
             );
-            cursor.record_deleted(rows);
+            cursor.record_deleted(this.lost);
         }
+
         let phase = this.phase.unwrap_or(cursor.phase);
-        let age = last_save.at.elapsed();
-        let has_row = this.row.is_some();
-        let is_due = match (phase, &this.token) {
-            (_, Some(_)) => has_row || age >= IDLE_SAVE_INTERVAL,
-            // The feed has no positions, so the rows already record all progress.
-            (Phase::Stream, None) => has_row && (last_save.has_failure || age >= FENCE_INTERVAL),
-            (Phase::Snapshot | Phase::Backlog, None) => has_row,
-        };
-        if !is_due && this.lost == 0 && phase == cursor.phase {
+        if !last_save.is_outdated_by(&this, phase) && this.lost == 0 && phase == cursor.phase {
             return Ok(());
         }
-        (cursor.phase, last_save.at) = (phase, Instant::now());
-        last_save.has_failure &= !has_row;
-        let row = this.row.as_ref();
-        let token = this.token.as_ref();
-        let mut backoff = retry_delays();
+
+        cursor.phase = phase;
+        last_save.at = Instant::now();
+        if this.row.is_some() {
+            last_save.has_failure = false;
+        }
+        this.save_cursor(owner, cursor).await
+    }
+
+    /// Moves the stored cursor to this checkpoint's position. Retries while the lease is valid.
+    async fn save_cursor(&self, owner: &Owner<'_>, cursor: &mut Cursor) -> Result<(), StopReason> {
         let saves = &owner.stream.saves;
+        let mut backoff = retry_delays();
         loop {
-            let result = owner.stream.cursors.save(cursor, row, token).await;
+            let result = owner
+                .stream
+                .cursors
+                .save(cursor, self.row.as_ref(), self.token.as_ref())
+                .await;
             saves.set_error(result.as_ref().err());
             if let Ok(saved) = result {
                 return check_saved(saved);
             }
-            // From then on, the cursor is the next owner's to save.
+
+            // Once the lease has ended, the cursor is the next owner's to save.
             owner.check_lease().inspect_err(|_| saves.set_error(None))?;
             sleep(backoff.next().unwrap_or_default()).await;
         }
@@ -175,12 +187,18 @@ impl Owner<'_> {
         result.map(drop).map_err(|_| StopReason::Cancelled)
     }
 
-    /// Reschedules rows that the stream has passed but that are still outstanding.
+    /// Leaves rows that the stream has passed, but that are still outstanding, to the pumps.
     async fn reschedule(&self, rows: &[RowRef]) -> Result<(), StopReason> {
-        let sink_routes = self.stream.sink.routes;
-        let cursors = &self.stream.cursors;
-        let routes = self.stream.routes().ids(sink_routes);
-        let outstanding = cursors.rows.filter(rows, Unsent::Queued(&routes)).await?;
+        let stream = self.stream;
+        let scheduled = stream.cursors.rows.filter(rows, Unsent::Scheduled).await?;
+        stream.dispatcher.route_scheduled(&scheduled).await?;
+
+        let routes = stream.route_ids();
+        let outstanding = stream
+            .cursors
+            .rows
+            .filter(rows, Unsent::Queued(&routes))
+            .await?;
 
         // Due immediately, so the pump delivers it (a malformed row only once it is fixed).
         let update = DeliveryUpdate::Postponed {
@@ -190,12 +208,12 @@ impl Owner<'_> {
         };
         let completions = outstanding
             .iter()
-            .map(|row| Completion::uniform(row, sink_routes, &update));
+            .map(|row| Completion::uniform(row, stream.sink.routes, &update));
         self.complete(completions.collect()).await?;
 
         // This comes last, because a new row has no deliveries until it is first completed.
-        for route in self.stream.remote_routes() {
-            self.stream.dispatcher.store.schedule(rows, &route).await?;
+        for route in stream.remote_routes() {
+            stream.dispatcher.store.schedule(rows, &route).await?;
         }
         Ok(())
     }

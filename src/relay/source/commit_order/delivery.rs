@@ -87,10 +87,12 @@ impl<'a> DeliveryLoop<'a> {
         let stream = owner.stream;
         let (sender, items) = mpsc::channel(stream.order.batch_size);
 
-        let reader = stream.clone();
-        let deadline = owner.deadline.clone();
         let mut reader_task = JoinSet::new();
-        reader_task.spawn(reader.read(cursor.clone(), deadline, sender));
+        reader_task.spawn(
+            stream
+                .clone()
+                .read(cursor.clone(), owner.deadline.clone(), sender),
+        );
 
         let last_save = LastSave {
             at: Instant::now(),
@@ -120,6 +122,7 @@ impl<'a> DeliveryLoop<'a> {
         }
     }
 
+    /// Takes in what the reader has produced, and then either waits or sends the next request.
     async fn step(&mut self) -> Result<(), StopReason> {
         self.owner.check_lease()?;
 
@@ -133,17 +136,20 @@ impl<'a> DeliveryLoop<'a> {
         let now = Instant::now();
         let is_reading = !self.items.is_closed() || !self.items.is_empty();
         // Deliver what the reader has left, unless the head may need a neighbour to get unstuck.
-        if !is_reading && self.queue.len() <= usize::from(self.stall.is_some()) {
+        let is_stuck = self.stall.is_some() && self.queue.len() == 1;
+        if !is_reading && (self.queue.is_empty() || is_stuck) {
             return Err(self.stop_reason().await);
         }
 
-        let ready_at = match &self.stall {
-            Some(stall) => Some(stall.reload_at),
-            None if self.queue.is_empty() => None,
-            None if self.linger_until > now && is_reading && !self.is_full() => {
-                Some(self.linger_until)
-            }
-            None => Some(now),
+        // When to turn to the head, or `None` if there is none.
+        let ready_at = if let Some(stall) = &self.stall {
+            Some(stall.reload_at)
+        } else if self.queue.is_empty() {
+            None
+        } else if self.linger_until > now && is_reading && !self.is_full() {
+            Some(self.linger_until)
+        } else {
+            Some(now)
         };
         if ready_at.is_none_or(|ready_at| ready_at > now) {
             self.write_checkpoint().await?;
@@ -198,7 +204,8 @@ impl<'a> DeliveryLoop<'a> {
                 () = sleep_until_opt(deadline) => None,
                 Ok(()) = self.retry_requests.changed() => {
                     if let Some(stall) = &mut self.stall {
-                        [stall.retry_at, stall.reload_at] = [Instant::now(); 2];
+                        stall.retry_at = Instant::now();
+                        stall.reload_at = stall.retry_at;
                     }
                     None
                 }
@@ -225,41 +232,75 @@ impl<'a> DeliveryLoop<'a> {
         self.checkpoint.collect(self.owner, &mut self.queue);
         let head = self.queue.front().and_then(|head| head.row.as_ref());
         self.stall.take_if(|stall| Some(&stall.row) != head);
-        if let (None, Some(row)) = (&self.stall, head) {
+
+        if self.stall.is_none()
+            && let Some(row) = head
+        {
             let failures = self.cursor.failures(row);
-            self.stall = (failures > 0).then(|| Stall::new(row.clone(), failures));
+            if failures > 0 {
+                self.stall = Some(Stall::new(row.clone(), failures));
+            }
         }
     }
 
     async fn write_checkpoint(&mut self) -> Result<(), StopReason> {
-        let queue = &self.queue;
-        let last_save = &mut self.last_save;
-        let write = self
-            .checkpoint
-            .write(self.owner, queue, self.cursor, last_save);
-        write.await
+        self.checkpoint
+            .write(self.owner, &self.queue, self.cursor, &mut self.last_save)
+            .await
+    }
+
+    /// Returns the messages that the next request may contain, and the queue position of each.
+    fn next_messages(&self, is_neighbour: bool) -> (Vec<usize>, Vec<&Message>) {
+        let first_row = if is_neighbour { 1 } else { 0 };
+        let max_rows = self
+            .owner
+            .stream
+            .order
+            .batch_size
+            .saturating_sub(self.checkpoint.rows);
+
+        // A message that has failed is sent alone, and so is its neighbour.
+        let has_failed = self
+            .stall
+            .as_ref()
+            .is_some_and(|stall| stall.policy.requests() > 0);
+        let max_messages = if has_failed { 1 } else { usize::MAX };
+
+        self.queue
+            .iter()
+            .enumerate()
+            .skip(first_row)
+            .take(max_rows.max(1))
+            .take_while(|(_, item)| item.blocked.is_none())
+            .flat_map(|(index, item)| item.unsent.iter().map(move |(_, message)| (index, message)))
+            .take(max_messages)
+            .unzip()
+    }
+
+    /// Returns `true` if one of the rows at `indexes` was read too long ago to be sent unchecked.
+    fn needs_recheck(&self, indexes: &[usize]) -> bool {
+        let oldest = indexes
+            .iter()
+            .map(|&index| self.queue[index].checked_at)
+            .min()
+            .flatten();
+        oldest.is_none_or(|at| now_millis() - at > RECHECK_MS)
     }
 
     /// Sends one request. Returns `true` if the neighbour must follow without delay.
     async fn send(&mut self) -> Result<bool, StopReason> {
         let stream = self.owner.stream;
-        let policy = self.stall.as_ref().map(|it| &it.policy);
+        let policy = self.stall.as_ref().map(|stall| &stall.policy);
         let is_neighbour = policy.is_some_and(|policy| policy.step == Step::Neighbour);
-        let has_failed = policy.is_some_and(|policy| policy.requests() > 0);
         let attempt = Attempt {
             replays: 0,
-            attempts: policy.filter(|_| !is_neighbour).map_or(0, |it| it.failures),
+            attempts: policy
+                .filter(|_| !is_neighbour)
+                .map_or(0, |policy| policy.failures),
         };
-        // A message that has failed is sent alone, and so is its neighbour.
-        let max_messages = if has_failed { 1 } else { usize::MAX };
-        let max_rows = stream.order.batch_size.saturating_sub(self.checkpoint.rows);
-        let items = self.queue.iter().enumerate().skip(is_neighbour.into());
-        let (mut indexes, mut offered): (Vec<usize>, Vec<&Message>) = items
-            .take(max_rows.max(1))
-            .take_while(|(_, item)| item.blocked.is_none())
-            .flat_map(|(index, item)| item.unsent.iter().map(move |(_, it)| (index, it)))
-            .take(max_messages)
-            .unzip();
+
+        // Wait for the driver, but not past a due checkpoint unless that would interrupt a test.
+        let (mut indexes, offered) = self.next_messages(is_neighbour);
         let due_at = self.checkpoint.due_at.filter(|_| !is_neighbour);
         let acquire = async {
             tokio::select! {
@@ -271,23 +312,22 @@ impl<'a> DeliveryLoop<'a> {
         let Some(slot) = self.owner.wait(self.created_at(), acquire).await? else {
             return Ok(false);
         };
-        indexes.truncate(slot.size);
-        offered.truncate(slot.size);
-        let mut batch: Vec<Message> = offered.into_iter().cloned().collect();
-        batch
-            .iter_mut()
-            .for_each(|it| it.attempt = attempt.attempts + 1);
 
-        let checked_at = |index: &usize| self.queue[*index].checked_at;
-        let oldest = indexes.iter().map(checked_at).min().flatten();
-        if oldest.is_none_or(|at| now_millis() - at > RECHECK_MS) && self.drop_withdrawn().await? {
+        indexes.truncate(slot.size);
+        let mut batch: Vec<Message> = offered.into_iter().take(slot.size).cloned().collect();
+        for message in &mut batch {
+            message.attempt = attempt.attempts + 1;
+        }
+        if self.needs_recheck(&indexes) && self.drop_withdrawn().await? {
             return Ok(false);
         }
 
         // Track the request before checking the lease, so that a concurrent revocation sees it.
         let rows = indexes.chunk_by(PartialEq::eq).count();
-        let in_flight = &stream.dispatcher.in_flight;
-        let guard = in_flight.track_ordered(stream.sink.routes, rows);
+        let guard = stream
+            .dispatcher
+            .in_flight
+            .track_ordered(stream.sink.routes, rows);
         self.owner.check_lease()?;
 
         let started_at = Instant::now();
@@ -306,16 +346,16 @@ impl<'a> DeliveryLoop<'a> {
         }
         self.collect();
 
-        if let Some(index) = failed.or(is_neighbour.then_some(0)) {
+        if failed.is_some() || is_neighbour {
+            let index = failed.unwrap_or(0);
             return self
                 .decide(&batch[index], &outcomes[index], is_refused)
                 .await;
         }
 
+        self.linger_until = started_at;
         if self.queue.is_empty() {
-            self.linger_until = started_at + stream.order.interval;
-        } else {
-            self.linger_until = started_at;
+            self.linger_until += stream.order.interval;
         }
 
         // Do not let the checkpoint's limit cut the next batch short.
@@ -337,15 +377,15 @@ impl<'a> DeliveryLoop<'a> {
         let mut failed = None;
         // Go backwards, so that finishing a message does not shift those still to be handled.
         for (position, (&index, outcome)) in indexes.iter().zip(outcomes).enumerate().rev() {
+            // The position of the message among those of its row.
             let offset = position - indexes.partition_point(|&other| other < index);
             let item = &mut self.queue[index];
 
             // The routes share one message, which is counted once.
             if let (Some(row), Some(route)) = (&item.row, item.unsent[offset].0.iter().next()) {
-                let name = item.event_name();
                 stream
                     .sink
-                    .record_metrics(&row.id, name, route, attempt, outcome);
+                    .record_metrics(&row.id, item.event_name(), route, attempt, outcome);
             }
 
             let is_dead =
@@ -368,7 +408,7 @@ impl<'a> DeliveryLoop<'a> {
         is_refused: bool,
     ) -> Result<bool, StopReason> {
         let stream = self.owner.stream;
-        let driver = self.owner.stream.driver();
+        let driver = stream.driver();
         let interval = stream.dispatcher.interval;
 
         // A rejected neighbour has to make way for the next, which a row of Toa cannot.
@@ -381,28 +421,24 @@ impl<'a> DeliveryLoop<'a> {
             return Ok(false);
         };
 
-        let decision = match outcome {
-            _ if is_refused && policy.on_refusal(has_neighbour, retry, since.elapsed()) => {
-                Decision::Continue
-            }
-            Outcome::Pause { .. } => {
-                // The driver logs the pause and holds back the next request.
-                policy.cancel_test();
-                return Ok(false);
-            }
-            Outcome::Throttled { retry_after, .. } => {
-                policy.cancel_test();
-                // There is no deferral while the breaker paces the whole sink.
-                let deferral = driver.deferral(message);
-                Decision::Retry(retry_after.unwrap_or(deferral.unwrap_or_default().min(interval)))
-            }
-            _ if policy.step == Step::Neighbour => policy.on_neighbour(outcome),
-            _ => policy.on_head_failure(outcome, has_neighbour, retry, interval),
+        let decision = if is_refused && policy.on_refusal(has_neighbour, retry, since.elapsed()) {
+            Decision::Continue
+        } else if let Outcome::Pause { .. } = outcome {
+            // The driver logs the pause and holds back the next request.
+            policy.cancel_test();
+            return Ok(false);
+        } else if let Outcome::Throttled { retry_after, .. } = outcome {
+            policy.cancel_test();
+            // There is no deferral while the breaker paces the whole sink.
+            let deferral = driver.deferral(message).unwrap_or_default();
+            Decision::Retry(retry_after.unwrap_or(deferral.min(interval)))
+        } else if policy.step == Step::Neighbour {
+            policy.on_neighbour(outcome)
+        } else {
+            policy.on_head_failure(outcome, has_neighbour, retry, interval)
         };
 
-        let attempts = policy.failures.saturating_sub(1);
-        let reason = outcome.error();
-        match (decision, reason) {
+        match (decision, outcome.error()) {
             (Decision::Continue, _) => driver.skip_backoff(message),
             (Decision::Retry(delay), Some(reason)) => self.block(delay, reason).await?,
             (Decision::Outage(delay), Some(reason)) => {
@@ -412,7 +448,7 @@ impl<'a> DeliveryLoop<'a> {
             (Decision::DeadLetter, _) => {
                 let attempt = Attempt {
                     replays: 0,
-                    attempts,
+                    attempts: policy.failures.saturating_sub(1),
                 };
                 self.queue[0].finish(0, attempt, outcome);
                 self.end_stall();
@@ -460,7 +496,7 @@ impl<'a> DeliveryLoop<'a> {
         );
         self.log_throttle.log(&format!("{row}: {reason}"), |_| {
             tracing::warn!(
-                outbox = stream.dispatcher.store.name(),
+                outbox,
                 sink = stream.driver().name(),
                 %row,
                 failures,
@@ -470,10 +506,11 @@ impl<'a> DeliveryLoop<'a> {
         });
 
         self.last_save.has_failure = true;
-        let save = stream
+        let saved = stream
             .cursors
-            .record_failure(self.cursor, &row, failures, reason);
-        check_saved(save.await?)
+            .record_failure(self.cursor, &row, failures, reason)
+            .await?;
+        check_saved(saved)
     }
 
     /// Replaces the stalled head with the outbox's current version of the row. Returns `true` if
@@ -484,21 +521,24 @@ impl<'a> DeliveryLoop<'a> {
             return Ok(false);
         };
 
-        let routes = stream.routes().ids(stream.sink.routes);
-        let empty = Item::new(head.phase, None, None);
         // Nothing was sent of a blocked row, and an operator may repair it by replacing it.
         let row = match head.blocked {
             Some(_) => RowRef::any(stall.row.id.clone()),
             None => stall.row.clone(),
         };
 
-        let has_changed = match stream.cursors.rows.reload(&row, &routes).await? {
+        let has_changed = match stream
+            .cursors
+            .rows
+            .reload(&row, &stream.route_ids())
+            .await?
+        {
             StoredRow::Unfinished(row) => {
                 let token = head.token.clone();
                 head.update(stream.build_item(head.phase, row, token, &self.owner.deadline))
             }
             StoredRow::Unrouted => false,
-            StoredRow::Published => head.update(empty),
+            StoredRow::Published => head.update(Item::new(head.phase, None, None)),
             StoredRow::Deleted => {
                 tracing::warn!(
                     outbox = stream.dispatcher.store.name(),
@@ -528,37 +568,35 @@ impl<'a> DeliveryLoop<'a> {
     async fn drop_withdrawn(&mut self) -> Result<bool, StopReason> {
         let stream = self.owner.stream;
         let now = now_millis();
-        let rows: Vec<RowRef> = self.queue.iter().filter_map(|it| it.row.clone()).collect();
-        let existing: HashMap<_, _> = stream
-            .cursors
-            .rows
-            .find_existing(&rows)
-            .await?
+        let rows: Vec<RowRef> = self
+            .queue
             .iter()
-            .map(|it| (&it.0.id, it))
+            .filter_map(|item| item.row.clone())
+            .collect();
+        let existing = stream.cursors.rows.find_existing(&rows).await?;
+        let by_id: HashMap<_, _> = existing
+            .iter()
+            .map(|(row, discarded)| (&row.id, (row, discarded)))
             .collect();
 
         let mut has_changed = false;
         for item in &mut self.queue {
             item.checked_at = Some(now);
             let Some(row) = &item.row else { continue };
-            let routes = match existing.get(&row.id).filter(|it| row.matches(&it.0)) {
-                None => {
-                    has_changed |= item.delete();
-                    continue;
-                }
-                Some((_, discarded)) if discarded.is_empty() => continue,
+
+            has_changed |= match by_id.get(&row.id).filter(|(stored, _)| row.matches(stored)) {
+                None => item.delete(),
+                Some((_, discarded)) if discarded.is_empty() => false,
                 Some((_, discarded)) => {
-                    let routes = discarded.iter();
-                    routes
-                        .filter_map(|it| stream.routes().index_of(it))
-                        .collect()
+                    let routes = discarded
+                        .iter()
+                        .filter_map(|route| stream.routes().index_of(route));
+                    item.discard(routes.collect())
                 }
             };
-            has_changed |= item.discard(routes);
         }
 
-        if let Some(stall) = self.stall.as_mut().filter(|_| has_changed) {
+        if has_changed && let Some(stall) = &mut self.stall {
             stall.policy.cancel_test();
         }
         Ok(has_changed)

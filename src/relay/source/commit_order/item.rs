@@ -102,7 +102,9 @@ impl Item {
     /// Drops all messages, because the row was deleted. Returns `true` if any was left to send.
     pub(super) fn delete(&mut self) -> bool {
         let has_changed = self.discard(RouteSet::all());
-        self.is_lost |= self.is_toa_managed && has_changed;
+        if self.is_toa_managed && has_changed {
+            self.is_lost = true;
+        }
         has_changed
     }
 
@@ -115,15 +117,18 @@ impl Item {
         }
 
         let finished: RouteSet = self.results.iter().map(|(route, ..)| *route).collect();
-        let unsent = &mut current.unsent;
-        let results = &mut current.results;
-        unsent.retain(|(routes, _)| !routes.difference(finished).is_empty());
-        results.retain(|(route, ..)| !finished.contains(*route));
-        self.results.append(results);
+        current
+            .unsent
+            .retain(|(routes, _)| !routes.difference(finished).is_empty());
+        current
+            .results
+            .retain(|(route, ..)| !finished.contains(*route));
+        self.results.append(&mut current.results);
         self.filtered = current.filtered.difference(finished);
 
         let has_changed = self.blocked != current.blocked || !self.bodies().eq(current.bodies());
-        (self.unsent, self.blocked) = (current.unsent, current.blocked);
+        self.unsent = current.unsent;
+        self.blocked = current.blocked;
         self.is_toa_managed |= current.is_toa_managed;
         self.row = current.row.or(self.row.take());
         self.event = current.event.or(self.event.take());
@@ -134,12 +139,13 @@ impl Item {
         self.unsent.iter().map(|(_, message)| message.body())
     }
 
+    /// Returns the results to write to the row, or `None` if there are none or Toa manages it.
     pub(super) fn to_completion(&self, sink: &SinkHandle) -> Option<Completion> {
         let has_results = !self.results.is_empty() || !self.filtered.is_empty();
-        let row = self
-            .row
-            .as_ref()
-            .filter(|_| has_results && !self.is_toa_managed)?;
+        if !has_results || self.is_toa_managed {
+            return None;
+        }
+        let row = self.row.as_ref()?;
 
         let mut completion = Completion::new(row, Attempts::default());
         completion.outcome.event = self.event.clone();
@@ -149,7 +155,7 @@ impl Item {
             let partition = self
                 .partitions
                 .iter()
-                .find(|it| it.0.contains(*route))
+                .find(|(routes, _)| routes.contains(*route))
                 .map_or("", |(_, name)| name);
             let update = sink.resolve(
                 &row.id,

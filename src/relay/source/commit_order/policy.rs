@@ -98,17 +98,18 @@ impl HeadPolicy {
         policy: &RetryPolicy,
         interval: Duration,
     ) -> Decision {
-        let is_exhausted = |failures| policy.after_failure(failures) == RetryDecision::Dead;
-        let was_exhausted = self.failures > 0 && is_exhausted(self.failures);
+        let exhausts = |failures| policy.after_failure(failures) == RetryDecision::Dead;
+        let was_exhausted = self.failures > 0 && exhausts(self.failures);
         self.failures = self.failures.saturating_add(1);
         let delay = policy.delay(self.failures);
+        let is_exhausted = exhausts(self.failures);
 
-        if self.step == Step::Confirm || self.is_overtaken && is_exhausted(self.failures) {
+        if self.step == Step::Confirm || (self.is_overtaken && is_exhausted) {
             Decision::DeadLetter
         } else if was_exhausted && has_neighbour && self.requests() >= self.next_test {
             self.step = Step::Neighbour;
             Decision::Continue
-        } else if is_exhausted(self.failures) {
+        } else if is_exhausted {
             Decision::Retry(delay.min(interval))
         } else if let Outcome::Reject(_) = outcome
             && let RetryDecision::Retry(delay) = policy.after_rejection(self.failures)

@@ -42,7 +42,7 @@ impl CommitOrderDelivery {
         let options = FeedOptions {
             batch_size: u32::try_from(self.order.batch_size).unwrap_or(u32::MAX),
             interval: self.dispatcher.interval,
-            routes: self.routes().ids(self.sink.routes),
+            routes: self.route_ids(),
             remote_routes: &|| self.remote_routes(),
             now: &|| self.dispatcher.registry.now(),
         };
@@ -88,6 +88,10 @@ impl CommitOrderDelivery {
         }
     }
 
+    /// Renders the routes of a row that the stream has to deliver.
+    ///
+    /// If the sink has no dead letters, a row that is malformed or fails to render blocks the
+    /// stream. Otherwise the former is skipped, and the latter is rejected.
     pub(super) fn build_item(
         &self,
         phase: Phase,
@@ -98,7 +102,6 @@ impl CommitOrderDelivery {
         let mut item = Item::new(phase, fetched_ref(&fetched), token);
         item.is_toa_managed = is_toa_managed(&fetched);
 
-        let metrics = &self.sink.metrics;
         let dead_letters = self.policy(&item).dead_letters();
         let (row, remaining) = match fetched {
             Ok(decoded) => decoded,
@@ -108,16 +111,14 @@ impl CommitOrderDelivery {
                 return item;
             }
             Err(malformed) => {
-                metrics.malformed.increment(1);
+                self.sink.metrics.malformed.increment(1);
                 item.blocked = Some(Reason::unreadable(&malformed.problem));
                 return item;
             }
         };
 
-        let event = EventKey::new(&row.event);
-        (item.created_at, item.event) = (Some(row.created_at()), Some(event));
-        let position: Option<Arc<str>> =
-            item.token.as_ref().and_then(token_position).map(Arc::from);
+        item.created_at = Some(row.created_at());
+        item.event = Some(EventKey::new(&row.event));
 
         // The pump handles deliveries that have a `nextAttemptAt`.
         let outstanding = self
@@ -127,11 +128,14 @@ impl CommitOrderDelivery {
         let routes = self.sink.routes.intersection(matching);
         let attempts = Attempts::first(outstanding.routes.intersection(routes));
         let rendered = self.sink.render(&row, &attempts, deadline);
-        (item.unsent, item.filtered) = (rendered.messages, rendered.filtered);
 
+        item.filtered = rendered.filtered;
+        item.unsent = rendered.messages;
+        let position = item.token.as_ref().and_then(token_position).map(Arc::from);
         for (_, message) in &mut item.unsent {
             message.position = position.clone();
         }
+
         let first = Attempt::default();
         for route in rendered.unmatched.iter() {
             item.results.push((route, first, Outcome::Delivered));

@@ -21,7 +21,7 @@ impl Owner<'_> {
         let stream = self.stream;
         let outbox = stream.dispatcher.store.name();
         let sink = stream.driver().name();
-        let routes = stream.routes().ids(stream.sink.routes);
+        let routes = stream.route_ids();
         let pauses = stream.order.pauses_on_order_loss;
         let recovery = stream.cursors.recover(cursor, &routes, reason, pauses);
 

@@ -11,7 +11,7 @@ use crate::{
         sendable::Sendable,
         sequencer::{self, keys::Found},
     },
-    store::row_problem,
+    store::{Fetched, row_problem},
 };
 
 pub(super) struct Lookup {
@@ -32,76 +32,112 @@ impl Lookup {
         dispatcher: &Dispatcher,
         sink: &str,
     ) -> Result<(Vec<Found<Sendable>>, bool)> {
-        let store = &dispatcher.store;
         let routes = dispatcher.routes.ids(self.lease.routes);
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
         let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
-        let query = store.find_sequenced(sink, &labels, &self.keys, self.after, limit);
-        let mut batches = query.await?;
-        let mut found = HashMap::new();
-        let mut last_key = None;
-        let mut count = 0;
-        let mut read_bytes = 0;
-        let mut kept_bytes = 0;
-        while read_bytes.max(kept_bytes) < self.max_bytes
+        let mut batches = dispatcher
+            .store
+            .find_sequenced(sink, &labels, &self.keys, self.after, limit)
+            .await?;
+
+        let mut results = Results::default();
+        while results.bytes() < self.max_bytes
             && let Some(mut batch) = batches.next_batch().await?
         {
             let now = dispatcher.registry.now();
-            read_bytes += batch.size();
+            results.read_bytes += batch.size();
             for fetched in batch.rows() {
-                if kept_bytes >= self.max_bytes {
+                if results.kept_bytes >= self.max_bytes {
                     break;
                 }
-                count += 1;
-                let sequence = match &fetched {
-                    Ok((row, _)) => row.sequence.clone(),
-                    Err(malformed) => malformed.sequence.clone(),
-                };
-                let Some(Sequence { key, number }) = sequence else {
-                    continue;
-                };
-                let found = found.entry(key.clone()).or_insert_with(Found::nothing);
-                last_key = Some(key);
-                let Found::Rows { rows, has_more } = found else {
-                    continue;
-                };
-                let loaded = match &fetched {
-                    _ if *has_more => continue,
-                    Ok((row, remaining)) => {
-                        let routes = &dispatcher.routes;
-                        sequencer::load((row, remaining), number, &self.lease, routes, now)
-                    }
-                    Err(malformed) => {
-                        dispatcher.report_malformed(malformed);
-                        let problem = Reason::unreadable(&malformed.problem);
-                        Err(problem.with_text(row_problem(&malformed.id, &problem)))
-                    }
-                };
-                match loaded {
-                    Ok(row) => {
-                        kept_bytes += row.bytes;
-                        rows.push(row);
-                    }
-                    Err(reason) if rows.is_empty() => *found = Found::Blocked { number, reason },
-                    Err(_) => *has_more = true,
-                }
+                results.add(&fetched, &self.lease, dispatcher, now);
             }
         }
-        let is_truncated = count >= self.limit || read_bytes.max(kept_bytes) >= self.max_bytes;
-        if let Some(Found::Rows { has_more, .. }) = last_key.and_then(|key| found.get_mut(&key)) {
-            *has_more |= is_truncated;
+
+        let is_truncated = results.rows >= self.limit || results.bytes() >= self.max_bytes;
+        Ok((results.finish(&self.keys, is_truncated), is_truncated))
+    }
+}
+
+/// What a lookup has read so far. The rows arrive ordered by key and number.
+#[derive(Default)]
+struct Results {
+    by_key: HashMap<Arc<str>, Found<Sendable>>,
+    last_key: Option<Arc<str>>,
+    /// The number of rows, including those that were not kept.
+    rows: usize,
+    /// The size of the batches as they were read.
+    read_bytes: usize,
+    /// The size of the decoded rows in `by_key`.
+    kept_bytes: usize,
+}
+
+impl Results {
+    fn bytes(&self) -> usize {
+        self.read_bytes.max(self.kept_bytes)
+    }
+
+    /// Appends a row to those of its key. A row that cannot be sent now ends them, and blocks the
+    /// key if it is the first.
+    fn add(&mut self, fetched: &Fetched, lease: &Lease, dispatcher: &Dispatcher, now: i64) {
+        self.rows += 1;
+        let sequence = match fetched {
+            Ok((row, _)) => &row.sequence,
+            Err(malformed) => &malformed.sequence,
+        };
+        let Some(Sequence { key, number }) = sequence.clone() else {
+            return;
+        };
+
+        let found = self
+            .by_key
+            .entry(key.clone())
+            .or_insert_with(Found::nothing);
+        self.last_key = Some(key);
+        let Found::Rows { rows, has_more } = found else {
+            return;
+        };
+        if *has_more {
+            return;
         }
-        let absent = || {
-            if is_truncated {
-                Found::Unreached
-            } else {
-                Found::nothing()
+
+        let loaded = match fetched {
+            Ok((row, remaining)) => {
+                sequencer::load((row, remaining), number, lease, &dispatcher.routes, now)
+            }
+            Err(malformed) => {
+                dispatcher.report_malformed(malformed);
+                let problem = Reason::unreadable(&malformed.problem);
+                Err(problem.with_text(row_problem(&malformed.id, &problem)))
             }
         };
-        let found = self
-            .keys
-            .iter()
-            .map(|key| found.remove(key).unwrap_or_else(absent));
-        Ok((found.collect(), is_truncated))
+
+        match loaded {
+            Ok(row) => {
+                self.kept_bytes += row.bytes;
+                rows.push(row);
+            }
+            Err(reason) if rows.is_empty() => *found = Found::Blocked { number, reason },
+            Err(_) => *has_more = true,
+        }
+    }
+
+    /// Returns the result for each of `keys`. After a truncated lookup, the last key may have more
+    /// rows, and nothing is known about the keys without any.
+    fn finish(mut self, keys: &[Arc<str>], is_truncated: bool) -> Vec<Found<Sendable>> {
+        if is_truncated
+            && let Some(key) = &self.last_key
+            && let Some(Found::Rows { has_more, .. }) = self.by_key.get_mut(key)
+        {
+            *has_more = true;
+        }
+
+        keys.iter()
+            .map(|key| match self.by_key.remove(key) {
+                Some(found) => found,
+                None if is_truncated => Found::Unreached,
+                None => Found::nothing(),
+            })
+            .collect()
     }
 }
