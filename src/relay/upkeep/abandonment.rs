@@ -74,6 +74,7 @@ impl HandlerMonitor {
             if membership.may_run(outbox, &handler.sink) {
                 continue;
             }
+
             let key = (handler.sink.clone(), handler.registered_at);
             let since = previous.get(&key).copied().unwrap_or_else(Instant::now);
             absences.insert(key, since);

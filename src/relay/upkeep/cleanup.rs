@@ -121,6 +121,7 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
     if from.kind() != EventKind::Named || !to.iter().any(is_other) {
         return Ok(());
     }
+
     let mut batches = store.scan(RowClass::OutstandingOn(from)).await?;
     while let Some(mut batch) = batches.next_batch().await? {
         let mut groups = HashMap::<Vec<RouteId>, Vec<RowRef>>::new();
@@ -140,6 +141,7 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
             }
         }
         drop(batch);
+
         for (to, rows) in &groups {
             store
                 .apply(rows, &Transition::Reassign { from, to })
@@ -162,6 +164,7 @@ pub(crate) async fn release_route(
     if ids.is_empty() {
         return Ok(false);
     }
+
     let rows = store.summaries(&ids).await?;
     let outbox = store.outbox();
     let mut snapshot = registry.load().await?;
@@ -169,12 +172,14 @@ pub(crate) async fn release_route(
     if snapshot.registration(outbox, route).is_some() {
         return Ok(false);
     }
+
     // Rows can share an id. A pattern that one of them does not need sends nothing for it.
     let mut carriers = HashMap::<_, BTreeSet<_>>::new();
     for row in rows {
         let to = snapshot.carriers(outbox, route, row.name.as_deref());
         carriers.entry(row.id).or_default().extend(to);
     }
+
     let mut groups = HashMap::<_, Vec<_>>::new();
     for id in ids {
         let to: Vec<_> = carriers
@@ -185,6 +190,7 @@ pub(crate) async fn release_route(
             .collect();
         groups.entry(to).or_default().push(RowRef::any(id));
     }
+
     for (to, rows) in &groups {
         let transition = if to.is_empty() {
             let read_at = snapshot.read_at;

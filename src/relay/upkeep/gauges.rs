@@ -210,6 +210,7 @@ impl Gauges {
                 metrics.set_state(Some(&sink.state.to_string()));
             }
         }
+
         self.issues.values_mut().for_each(|count| *count = 0);
         for issue in &report.issues {
             *self.issues.entry((issue.kind, issue.severity)).or_default() += 1;
@@ -222,6 +223,7 @@ impl Gauges {
                     .log(&issue.cause, |count| tracing::error!(count, "{issue}"));
             }
         }
+
         for ((kind, severity), count) in &self.issues {
             metrics::set_issues(kind.to_string(), severity.to_string(), *count);
         }
@@ -258,6 +260,7 @@ impl Gauges {
         });
         let counts = counts.buffer_unordered(CONCURRENCY);
         let mut counts = pin!(counts.take_until(sleep_until(deadline)));
+
         let mut failure = None;
         while let Some(result) = counts.next().await {
             match result {
@@ -303,6 +306,7 @@ impl Gauges {
         for name in outbox.unregistered_dead.keys() {
             gauges.sink(name);
         }
+
         gauges.sinks.retain(|name, (metrics, _)| {
             let is_registered = snapshot.sinks_for(table).any(|sink| sink.sink == *name);
             let dead = outbox
@@ -323,6 +327,7 @@ impl Gauges {
                 .as_ref()
                 .map_or(Duration::ZERO, OldestRow::due_for);
             self.stats.record_lag(&sink.sink, *age);
+
             metrics.outstanding.set(status.outstanding as f64);
             metrics.oldest.set(*age);
             metrics.retrying.set(status.retrying as f64);

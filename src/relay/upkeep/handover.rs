@@ -64,6 +64,7 @@ impl Handover {
         self.take_over(&previous).await;
         // Only a sink that keeps an order waits for this.
         let _ = done.send(());
+
         loop {
             sleep(self.dispatcher.interval).await;
             let current = self.registered();
@@ -80,10 +81,12 @@ impl Handover {
         let snapshot = self.dispatcher.registry.snapshot();
         let served = snapshot.served(store.outbox(), routes);
         let served = routes.ids(served.intersection(self.sink.routes));
-        let records = snapshot.records(store.outbox());
-        let records = records
+
+        let records = snapshot
+            .records(store.outbox())
             .iter()
             .filter(|it| *it.sink == *self.sink.worker.name);
+
         let mut registered = Registered::default();
         let removed = records.clone().flat_map(|record| &record.removed);
         registered.removed = removed.map(|entry| entry.route.clone()).collect();
@@ -122,6 +125,7 @@ impl Handover {
         let Some(since) = registered.since.filter(|_| has_others) else {
             return;
         };
+
         // An update that is based on an earlier registry snapshot can still route a row.
         let now = Date(self.dispatcher.registry.now());
         let delay = REGISTRY_MAX_AGE.saturating_sub(now.duration_since(since));

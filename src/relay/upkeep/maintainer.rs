@@ -112,6 +112,7 @@ impl RegistryMaintainer {
                     sleep_until(retry_at).await;
                 }
             };
+
             tokio::select! {
                 () = stop.cancelled() => {}
                 _ = tick.tick() => {}
@@ -131,6 +132,7 @@ impl RegistryMaintainer {
                     continue;
                 }
             }
+
             self.progress.expect_within(Duration::ZERO);
             let Some(result) = stop.run_until_cancelled(self.run_once()).await else {
                 break;
@@ -138,12 +140,14 @@ impl RegistryMaintainer {
             self.progress.set_idle();
             self.refreshes.set_error(result.as_ref().err());
         }
+
         // Best effort: the next delivery records a consumer again.
         let _ = timeout(CLEANUP_TIMEOUT, self.store_consumers()).await;
     }
 
     async fn run_once(&mut self) -> Result<()> {
         let snapshot = self.cache.refresh().await?;
+
         // A hold has ended, and rows that were read before may have been discarded.
         if !self.held.is_subset(&snapshot.held) {
             let dispatchers = self.dispatchers.list();
@@ -157,6 +161,7 @@ impl RegistryMaintainer {
         for request in &lost {
             self.cache.registry.register(request, &snapshot).await?;
         }
+
         self.store_consumers().await;
         self.clean_up_outboxes(&snapshot).await;
         Ok(())
@@ -177,6 +182,7 @@ impl RegistryMaintainer {
                     self.operations.add_for_all(name, scope)
                 })
                 .clone();
+
             let result = async {
                 for sink in snapshot.sinks_for(outbox) {
                     self.clean_up(&dispatcher, sink, deadline).await?;
@@ -189,6 +195,7 @@ impl RegistryMaintainer {
             let result: Result<()> = result.await;
             operation.set_error(result.as_ref().err());
         }
+
         if is_prune_due {
             self.pruned_at = Instant::now();
         }
@@ -276,6 +283,7 @@ impl RegistryMaintainer {
             let Some(retention) = worker.options.retry.retention() else {
                 continue;
             };
+
             let retention = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
             let cutoff = Date(self.cache.now().saturating_sub(retention));
             if !dispatcher.routes.for_sink(&worker.name).is_empty() {

@@ -114,6 +114,7 @@ impl Rebalance {
         if rows == 0 {
             return;
         }
+
         tracing::warn!(
             sink,
             rows,
@@ -123,6 +124,7 @@ impl Rebalance {
         workers
             .filter(|worker| *worker.name == *sink)
             .for_each(|worker| worker.driver.abort());
+
         // Aborted sends cannot go out any more, so a timeout here is harmless.
         let _ = tokio::time::timeout(STEP_TIMEOUT, self.wait_none(sink, sending)).await;
     }

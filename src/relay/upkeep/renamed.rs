@@ -38,6 +38,7 @@ async fn check(dispatchers: &Dispatchers, cache: &RegistryCache) -> Result<()> {
     if declared.is_empty() {
         return Ok(());
     }
+
     let is_declared = |name: &str| declared.iter().any(|it| it.store.outbox() == name);
     let database = cache.registry.database();
     let snapshot = cache.snapshot();

@@ -31,6 +31,7 @@ async fn repair_forever(store: &StoreRef, operation: &Operation) {
         };
         let result = store.repair_index(pause).await;
         operation.set_error(result.as_ref().err());
+
         if let Ok(rows @ 1..) = result {
             tracing::warn!(
                 outbox = store.name(),

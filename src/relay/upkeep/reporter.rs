@@ -37,6 +37,7 @@ impl Reporter {
         let workers = self.workers.iter();
         let reports = workers.map(|worker| join(self.report(worker), self.store_streak(worker)));
         stop.run_until_cancelled(join_all(reports)).await;
+
         let registry = &self.cache.registry;
         let workers = self.workers.iter();
         let deletions = workers.map(|it| registry.delete_report(&it.name, &self.instance));
@@ -54,9 +55,11 @@ impl Reporter {
         let operation = self
             .operations
             .add_for_sink(name, sink, IssueScope::Auxiliary);
+
         loop {
             tick.tick().await;
             recent = recent.then(worker.driver.take_streak());
+
             // The snapshot may predate this instance's last write.
             let mut known = written
                 .into_iter()
@@ -84,6 +87,7 @@ impl Reporter {
             .operations
             .add_for_sink(name, sink, IssueScope::Maintenance(None));
         let selector = self.selectors.iter().find(|it| it.sink == *sink);
+
         loop {
             tick.tick().await;
             let mut issues = worker.health_issues();
@@ -92,6 +96,7 @@ impl Reporter {
             if issues == stored && Instant::now() < renew_at {
                 continue;
             }
+
             let report = self
                 .cache
                 .registry

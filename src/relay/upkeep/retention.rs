@@ -63,6 +63,7 @@ impl Cleaner {
         let registry = &self.registry.registry;
         let outbox = self.store.outbox();
         let is_held = || registry.is_backfilling(outbox).boxed();
+
         // The cached retention may have just been raised.
         let mut snapshot = self.registry.refresh().await?;
         while let Some(Retention::For(retention)) = self.retention(&snapshot)
@@ -79,6 +80,7 @@ impl Cleaner {
         let outbox = self.store.outbox();
         snapshot.check_format(outbox).ok()?;
         let stored = snapshot.retention(outbox)?;
+
         Some(match (stored, self.configured.unwrap_or(stored)) {
             (Retention::For(stored), Retention::For(configured)) => {
                 Retention::For(stored.max(configured))

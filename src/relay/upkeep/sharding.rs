@@ -19,10 +19,12 @@ pub(crate) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operat
         .iter()
         .find(|it| it.worker.options.order.has_cursor())
         .map(|sink| &*sink.worker.name);
+
     let scope = IssueScope::Sharding(store.outbox().to_owned());
     let name = format!("checking the sharding of {}", store.name());
     let verdict = operations.add_for(name.clone(), names_of(&sinks), scope);
     let requests = operations.add_for(name, names_of(&sinks), IssueScope::Auxiliary);
+
     let mut tick = ticker(CHECK_INTERVAL);
     loop {
         tick.tick().await;

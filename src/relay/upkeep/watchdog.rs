@@ -24,12 +24,14 @@ pub(crate) async fn run(
 ) {
     let two_leases = settings.heartbeat * 6;
     let write_timeout = MIN_WRITE_TIMEOUT.max(settings.interval * 5);
+
     let mut sinks = Vec::new();
     for worker in dispatchers.workers.iter() {
         let lease = operations.add(format!("acquiring the lease of sink {}", worker.name));
         lease.expect_within(two_leases);
         sinks.push((worker, lease, Instant::now()));
     }
+
     let mut tick = tokio::time::interval(settings.heartbeat / 2);
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
         let mut unhealthy = UnhealthySinks::default();
@@ -37,16 +39,19 @@ pub(crate) async fn run(
             if dispatchers.has_lease(&worker.name) {
                 lease.expect_within(two_leases);
             }
+
             // An open breaker does not count: the destination is likely down for every instance.
             if worker.driver.is_ready() {
                 *ready_at = Instant::now();
             }
+
             if ready_at.elapsed() >= two_leases
                 || operations.recording_delay(&worker.name) >= write_timeout
             {
                 Arc::make_mut(&mut unhealthy).insert(worker.name.clone());
             }
         }
+
         sender
             .send_if_modified(|current| std::mem::replace(current, unhealthy.clone()) != unhealthy);
     }
