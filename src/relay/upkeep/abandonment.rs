@@ -23,7 +23,7 @@ use crate::{
     store::{RowClass, StoreRef},
 };
 
-/// Since when this instance has seen no other run a handler, by its name and its last registration.
+/// When this instance first found that no instance runs a handler, by name and last registration.
 ///
 /// An age in the registry would also count the time in which the database was down or in a backup.
 type Absences = BTreeMap<(String, Date), Instant>;
@@ -47,6 +47,8 @@ impl HandlerMonitor {
         }
     }
 
+    /// Abandons the handlers that have been absent for their grace period, and skips the deliveries
+    /// of those that are abandoned already. Returns the absences to pass to the next call.
     async fn run_once(&self, previous: Absences) -> Result<Absences> {
         let outbox = self.store.outbox();
         let snapshot = self.cache.snapshot();
@@ -55,7 +57,7 @@ impl HandlerMonitor {
             return Ok(absences);
         }
 
-        for handler in snapshot.sinks_for(outbox).filter(|it| !it.is_removed()) {
+        for handler in snapshot.sinks_for(outbox).filter(|sink| !sink.is_removed()) {
             let is_local = !self.routes.for_sink(&handler.sink).is_empty();
             let Some(grace) = handler.grace.filter(|_| !is_local) else {
                 continue;
@@ -65,7 +67,7 @@ impl HandlerMonitor {
                 // The completer of any other sink routes the new rows.
                 let is_alone = snapshot
                     .sinks_for(outbox)
-                    .all(|it| it.is_abandoned || it.is_removed());
+                    .all(|sink| sink.is_abandoned || sink.is_removed());
                 self.end_deliveries(handler, is_alone).await?;
                 continue;
             }
@@ -97,8 +99,10 @@ impl HandlerMonitor {
         let registry = &self.cache.registry;
         for route in handler.routes.iter().map(|entry| &entry.route) {
             // Rows move through the classes in this order, so none slips past.
-            let unrouted = with_unrouted.then_some(RowClass::Unrouted);
-            for class in unrouted.into_iter().chain([RowClass::OutstandingOn(route)]) {
+            for class in [RowClass::Unrouted, RowClass::OutstandingOn(route)] {
+                if !with_unrouted && matches!(class, RowClass::Unrouted) {
+                    continue;
+                }
                 if !abandon_route(&self.store, handler, route, class, registry).await? {
                     return Ok(false);
                 }

@@ -9,7 +9,7 @@ use crate::{
         row::{Date, EventKind, RowRef},
         transition::{SkipCause, Transition},
     },
-    registry::{Registry, SinkRecord},
+    registry::{Registry, RegistrySnapshot, SinkRecord},
     routing::routes::{Routes, carries, matches_name},
     store::{BATCH_SIZE, DeliveryUpdate, RowClass, StoreRef, any_rows, fetched_ref},
 };
@@ -59,12 +59,13 @@ pub(super) async fn abandon_route(
     let outbox = store.outbox();
     let mut batches = store.scan(class).await?;
     while let Some(mut batch) = batches.next_batch().await? {
+        // Sort the rows by what becomes of their delivery.
         let mut unselected = Vec::new();
         let mut skipped = Vec::new();
         let mut dead = Vec::new();
         for fetched in batch.rows() {
             let rows = match &fetched {
-                Ok((row, _)) if !carries(route, row.event.name().map(|it| &**it)) => {
+                Ok((row, _)) if !carries(route, row.event.name().map(|name| &**name)) => {
                     &mut unselected
                 }
                 // Retention must not delete a row that an operator has just replayed.
@@ -79,28 +80,20 @@ pub(super) async fn abandon_route(
 
         // Read after the rows, so that none of them was committed after the handler returned.
         let snapshot = registry.load_routes(outbox).await?;
-        let is_unchanged = snapshot.records(outbox).iter().any(|current| {
-            current.sink == handler.sink
-                && current.registered_at == handler.registered_at
-                && current.is_abandoned == handler.is_abandoned
-        });
-        if !is_unchanged {
+        if !is_unchanged(handler, outbox, &snapshot) {
             return Ok(false);
         }
 
         let registry = &snapshot.registered_routes(outbox, &Routes::default());
         let updates = &[(route.clone(), DeliveryUpdate::Delivered)];
-        let cause = SkipCause::Abandoned;
+        let skip = Transition::SkipOutstanding {
+            registry,
+            route,
+            cause: SkipCause::Abandoned,
+        };
         for (rows, transition) in [
             (unselected, Transition::Complete { registry, updates }),
-            (
-                skipped,
-                Transition::SkipOutstanding {
-                    registry,
-                    route,
-                    cause,
-                },
-            ),
+            (skipped, skip),
             (dead, Transition::DeadLetterAbandoned { registry, route }),
         ] {
             if !rows.is_empty() {
@@ -112,6 +105,15 @@ pub(super) async fn abandon_route(
         }
     }
     Ok(true)
+}
+
+/// Returns `true` if `handler` has neither returned nor been abandoned since its record was read.
+fn is_unchanged(handler: &SinkRecord, outbox: &str, snapshot: &RegistrySnapshot) -> bool {
+    snapshot.records(outbox).iter().any(|current| {
+        current.sink == handler.sink
+            && current.registered_at == handler.registered_at
+            && current.is_abandoned == handler.is_abandoned
+    })
 }
 
 /// Lists each delivery that is outstanding under the pattern `from` under those of its sink's
@@ -130,14 +132,16 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
             let Some(name) = row.event.name().filter(|name| matches_name(from, name)) else {
                 continue;
             };
-            let to: Vec<_> = to
+
+            let targets: Vec<_> = to
                 .iter()
-                .filter(|it| matches_name(it, name))
+                .filter(|route| matches_name(route, name))
                 .cloned()
                 .collect();
-            let is_listed = to.contains(from) && to.iter().all(|it| remaining.contains(it));
-            if !to.is_empty() && !is_listed {
-                groups.entry(to).or_default().push(row.to_ref());
+            let is_listed =
+                targets.contains(from) && targets.iter().all(|route| remaining.contains(route));
+            if !targets.is_empty() && !is_listed {
+                groups.entry(targets).or_default().push(row.to_ref());
             }
         }
         drop(batch);

@@ -88,13 +88,22 @@ struct OutboxGauges {
 impl OutboxGauges {
     fn sink(&mut self, name: &str) -> &mut (SinkBacklogMetrics, Duration) {
         let states = SinkState::OF_OUTBOX.map(|state| state.to_string());
-        let metrics = || {
-            (
-                SinkBacklogMetrics::new(&self.component, name, &states),
-                Duration::ZERO,
-            )
-        };
-        self.sinks.entry(name.to_owned()).or_insert_with(metrics)
+        self.sinks.entry(name.to_owned()).or_insert_with(|| {
+            let metrics = SinkBacklogMetrics::new(&self.component, name, &states);
+            (metrics, Duration::ZERO)
+        })
+    }
+
+    /// Advances the ages without a count. Assumes that the oldest row is still there, or that new
+    /// rows have arrived.
+    fn extrapolate(&self) {
+        let elapsed = self.updated_at.elapsed();
+        if let Some((metrics, age)) = &self.backlog {
+            metrics.oldest.set(*age + elapsed);
+        }
+        for (metrics, age) in self.sinks.values() {
+            metrics.oldest.set(*age + elapsed);
+        }
     }
 }
 
@@ -134,37 +143,43 @@ impl Gauges {
         }
     }
 
-    /// Returns `true` if every outbox was counted.
+    /// Counts the outboxes, and publishes their gauges and health issues. Returns `true` if every
+    /// outbox was counted.
     async fn refresh(&mut self) -> bool {
         let started = Instant::now();
         let snapshot = self.cache.snapshot();
         let dispatchers = self.dispatchers.list();
         for dispatcher in &dispatchers {
-            let metrics = || BacklogMetrics::new(dispatcher.routes.component());
-            let entry = self.outboxes.entry(dispatcher.store.outbox().to_owned());
-            entry.or_insert_with(|| OutboxGauges {
-                component: dispatcher.routes.component().to_owned(),
-                backlog: self.with_backlog.then(|| (metrics(), Duration::ZERO)),
-                sinks: HashMap::new(),
-                updated_at: Instant::now(),
-            });
+            self.add_outbox(dispatcher);
         }
-        let known = self.outboxes.iter();
-        let names = snapshot.names(known.map(|(table, it)| (table.clone(), it.component.clone())));
+
+        let components = self
+            .outboxes
+            .iter()
+            .map(|(table, gauges)| (table.clone(), gauges.component.clone()));
+        let names = snapshot.names(components);
         let mut observed = Observations {
             is_new_database: dispatchers.is_empty() && !snapshot.has_outboxes(),
+            configured: self.configured_sinks(),
             ..Observations::default()
         };
         let deadline = started + COUNT_TIMEOUT;
-        let count = self.count(dispatchers, &names, &snapshot, deadline, &mut observed);
-        let mut failure = count.await.err();
-        let outboxes = self.outboxes.iter_mut();
-        for (outbox, gauges) in outboxes.filter(|(_, gauges)| gauges.updated_at < started) {
+        let mut failure = self
+            .count(dispatchers, &names, &snapshot, deadline, &mut observed)
+            .await
+            .err();
+
+        // The outboxes that were not counted are still assessed, from the registry alone.
+        for (outbox, gauges) in &self.outboxes {
+            if gauges.updated_at >= started {
+                continue;
+            }
+
             let observer = OutboxObserver {
                 name: names.get(outbox),
                 sinks: snapshot
                     .sinks_for(outbox)
-                    .filter(|it| !it.is_removed())
+                    .filter(|sink| !sink.is_removed())
                     .collect(),
                 unused: &[],
                 membership: &self.membership,
@@ -174,35 +189,49 @@ impl Gauges {
             failure = failure.or(uncounted.failure);
             observed.outboxes.push(uncounted.outbox);
             observed.sinks.extend(uncounted.sinks);
-
-            // Assume that the oldest row is still there, or that new rows have arrived.
-            let elapsed = gauges.updated_at.elapsed();
-            if let Some((metrics, age)) = &gauges.backlog {
-                metrics.oldest.set(*age + elapsed);
-            }
-            for (metrics, age) in gauges.sinks.values() {
-                metrics.oldest.set(*age + elapsed);
-            }
+            gauges.extrapolate();
         }
+
         let effect = "; the gauges are extrapolated, and do not show new hazards";
         match &failure {
             Some(error) => self.operation.fail(error, effect),
             None => self.operation.set_error(None),
         }
+
         observed.membership = self.membership.clone();
-        let workers = self.dispatchers.workers.iter();
-        observed
-            .configured
-            .extend(workers.map(|worker| ConfiguredSink {
-                paused: None,
-                name: worker.name.to_string(),
-                is_registered: true,
-                patterns: Vec::new(),
-            }));
         self.publish(&assess(observed));
         failure.is_none()
     }
 
+    /// Creates the gauges of an outbox, unless they exist.
+    fn add_outbox(&mut self, dispatcher: &Dispatcher) {
+        let component = dispatcher.routes.component();
+        self.outboxes
+            .entry(dispatcher.store.outbox().to_owned())
+            .or_insert_with(|| OutboxGauges {
+                component: component.to_owned(),
+                backlog: self
+                    .with_backlog
+                    .then(|| (BacklogMetrics::new(component), Duration::ZERO)),
+                sinks: HashMap::new(),
+                updated_at: Instant::now(),
+            });
+    }
+
+    fn configured_sinks(&self) -> Vec<ConfiguredSink> {
+        self.dispatchers
+            .workers
+            .iter()
+            .map(|worker| ConfiguredSink {
+                paused: None,
+                name: worker.name.to_string(),
+                is_registered: true,
+                patterns: Vec::new(),
+            })
+            .collect()
+    }
+
+    /// Sets the gauges of the sinks' states, and of the number of issues.
     fn publish(&mut self, report: &Report) {
         for sink in &report.sinks {
             if let Some(gauges) = self.outboxes.get_mut(&sink.status.outbox) {
@@ -258,8 +287,11 @@ impl Gauges {
             };
             observe_and_scan(&observer, &dispatcher.store).await
         });
-        let counts = counts.buffer_unordered(CONCURRENCY);
-        let mut counts = pin!(counts.take_until(sleep_until(deadline)));
+        let mut counts = pin!(
+            counts
+                .buffer_unordered(CONCURRENCY)
+                .take_until(sleep_until(deadline))
+        );
 
         let mut failure = None;
         while let Some(result) = counts.next().await {
@@ -279,14 +311,14 @@ impl Gauges {
         failure.map_or(Ok(()), Err)
     }
 
+    /// Sets the gauges of an outbox and its sinks, and adds the observation to `observed`.
     fn record(
         &mut self,
-        Observation {
-            mut outbox, sinks, ..
-        }: Observation,
+        observation: Observation,
         snapshot: &RegistrySnapshot,
         observed: &mut Observations,
     ) {
+        let mut outbox = observation.outbox;
         let table = &outbox.name.table;
         let Some(gauges) = self.outboxes.get_mut(table) else {
             return;
@@ -303,6 +335,7 @@ impl Gauges {
             metrics.oldest.set(*age);
         }
 
+        // A sink that is no longer registered keeps its gauges while it has dead letters.
         for name in outbox.unregistered_dead.keys() {
             gauges.sink(name);
         }
@@ -320,7 +353,7 @@ impl Gauges {
             is_registered || dead > 0
         });
 
-        for (sink, status) in snapshot.sinks_for(table).zip(sinks) {
+        for (sink, status) in snapshot.sinks_for(table).zip(observation.sinks) {
             let (metrics, age) = gauges.sink(&sink.sink);
             *age = status
                 .oldest

@@ -82,19 +82,23 @@ impl Handover {
         let served = snapshot.served(store.outbox(), routes);
         let served = routes.ids(served.intersection(self.sink.routes));
 
-        let records = snapshot
-            .records(store.outbox())
+        let all_records = snapshot.records(store.outbox());
+        let records = all_records
             .iter()
-            .filter(|it| *it.sink == *self.sink.worker.name);
+            .filter(|record| *record.sink == *self.sink.worker.name);
 
-        let mut registered = Registered::default();
         let removed = records.clone().flat_map(|record| &record.removed);
-        registered.removed = removed.map(|entry| entry.route.clone()).collect();
+        let mut registered = Registered {
+            removed: removed.map(|entry| entry.route.clone()).collect(),
+            ..Registered::default()
+        };
         for entry in records.flat_map(|record| &record.routes) {
             let is_named = entry.route.kind() == EventKind::Named;
             if served.contains(&entry.route) {
                 registered.own.insert(entry.route.clone());
-                registered.since = registered.since.max(is_named.then_some(entry.since));
+                if is_named {
+                    registered.since = registered.since.max(Some(entry.since));
+                }
             } else if is_named || snapshot.has_entities {
                 registered.others.insert(entry.route.clone());
             }
@@ -103,9 +107,12 @@ impl Handover {
     }
 
     fn warn_of_unselected(&self, Registered { own, others, .. }: &Registered) {
-        let others = others.iter();
-        let unselected = others.filter(|other| !own.iter().any(|it| covers(it, other)));
-        let events = BTreeSet::from_iter(unselected.map(|route| events_of(&route.label)));
+        let events: BTreeSet<_> = others
+            .iter()
+            .filter(|other| !own.iter().any(|route| covers(route, other)))
+            .map(|route| events_of(&route.label))
+            .collect();
+
         if !own.is_empty() && !events.is_empty() {
             tracing::warn!(
                 outbox = self.dispatcher.store.name(),
@@ -121,7 +128,7 @@ impl Handover {
         let has_others = registered
             .others
             .union(&registered.removed)
-            .any(|it| it.kind() == EventKind::Named);
+            .any(|route| route.kind() == EventKind::Named);
         let Some(since) = registered.since.filter(|_| has_others) else {
             return;
         };

@@ -40,6 +40,9 @@ const CONSUMER_WRITE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of poll intervals between deletions of expired dead letters.
 const PRUNE_INTERVALS: u32 = 12;
 
+/// The backoff of storing a pause reaches its maximum delay long before this many failures.
+const MAX_BACKOFF_STEPS: usize = 10;
+
 pub(crate) struct RegistryMaintainer {
     cache: Arc<RegistryCache>,
     dispatchers: Dispatchers,
@@ -88,47 +91,32 @@ impl RegistryMaintainer {
         }
     }
 
+    /// Refreshes the registry periodically until `stop` is cancelled. In between, stores new
+    /// consumers and requested pauses, and passes on the snapshots that other tasks have read.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut tick = ticker(refresh_interval(self.settings.interval));
         let mut snapshots = self.cache.subscribe();
         let mut store_consumers_at = Instant::now();
-        while !stop.is_cancelled() {
-            let workers = &self.dispatchers.workers;
-            let consumers_due = async {
-                sleep_until(store_consumers_at).await;
-                let found: Vec<_> = workers
-                    .iter()
-                    .map(|it| it.driver.consumer_found.notified())
-                    .collect();
-                first_of(found).await;
-            };
-            let pause_due = async {
-                let pauses: Vec<_> = workers
-                    .iter()
-                    .map(|it| it.driver.pause_requested())
-                    .collect();
-                first_of(pauses).await;
-                if let Some((_, retry_at)) = self.pause_backoff {
-                    sleep_until(retry_at).await;
-                }
-            };
 
+        while !stop.is_cancelled() {
             tokio::select! {
                 () = stop.cancelled() => {}
                 _ = tick.tick() => {}
                 // Store it promptly, so that a crash is unlikely to lose it.
-                () = consumers_due => {
+                () = self.consumer_found(store_consumers_at) => {
                     store_consumers_at = Instant::now() + CONSUMER_WRITE_INTERVAL;
                     let _ = stop.run_until_cancelled(self.store_consumers()).await;
                     continue;
                 }
-                () = pause_due => {
+                () = self.pause_due() => {
                     let _ = stop.run_until_cancelled(self.store_pauses()).await;
                     continue;
                 }
                 Ok(()) = snapshots.changed() => {
                     let snapshot = snapshots.borrow_and_update().clone();
-                    self.dispatchers.list().iter().for_each(|it| it.follow(&snapshot));
+                    for dispatcher in self.dispatchers.list() {
+                        dispatcher.follow(&snapshot);
+                    }
                     continue;
                 }
             }
@@ -145,13 +133,40 @@ impl RegistryMaintainer {
         let _ = timeout(CLEANUP_TIMEOUT, self.store_consumers()).await;
     }
 
+    /// Waits until `not_before`, and then until a sink has found a new consumer.
+    async fn consumer_found(&self, not_before: Instant) {
+        sleep_until(not_before).await;
+        let workers = self.dispatchers.workers.iter();
+        first_of(
+            workers
+                .map(|worker| worker.driver.consumer_found.notified())
+                .collect(),
+        )
+        .await;
+    }
+
+    /// Waits until a sink has requested a pause, and the backoff of a failed write has ended.
+    async fn pause_due(&self) {
+        let workers = self.dispatchers.workers.iter();
+        first_of(
+            workers
+                .map(|worker| worker.driver.pause_requested())
+                .collect(),
+        )
+        .await;
+        if let Some((_, retry_at)) = self.pause_backoff {
+            sleep_until(retry_at).await;
+        }
+    }
+
     async fn run_once(&mut self) -> Result<()> {
         let snapshot = self.cache.refresh().await?;
 
         // A hold has ended, and rows that were read before may have been discarded.
         if !self.held.is_subset(&snapshot.held) {
-            let dispatchers = self.dispatchers.list();
-            dispatchers.iter().for_each(|it| it.forget_reads());
+            for dispatcher in self.dispatchers.list() {
+                dispatcher.forget_reads();
+            }
         }
         self.held.clone_from(&snapshot.held);
         update_drivers(&self.dispatchers.workers, &snapshot);
@@ -171,6 +186,7 @@ impl RegistryMaintainer {
     async fn clean_up_outboxes(&mut self, snapshot: &RegistrySnapshot) {
         let deadline = Instant::now() + CLEANUP_BUDGET;
         let is_prune_due = self.pruned_at.elapsed() >= self.settings.interval * PRUNE_INTERVALS;
+
         for dispatcher in self.usable_outboxes(snapshot) {
             let outbox = dispatcher.store.outbox();
             let operation = self
@@ -183,7 +199,7 @@ impl RegistryMaintainer {
                 })
                 .clone();
 
-            let result = async {
+            let result: Result<()> = async {
                 for sink in snapshot.sinks_for(outbox) {
                     self.clean_up(&dispatcher, sink, deadline).await?;
                 }
@@ -191,8 +207,8 @@ impl RegistryMaintainer {
                     self.prune(&dispatcher).await?;
                 }
                 Ok(())
-            };
-            let result: Result<()> = result.await;
+            }
+            .await;
             operation.set_error(result.as_ref().err());
         }
 
@@ -224,8 +240,10 @@ impl RegistryMaintainer {
         for worker in self.dispatchers.workers.iter() {
             let unstored = worker.driver.unstored_consumers();
             if unstored != ConsumerHistory::default() {
-                let registry = &self.cache.registry;
-                registry.add_consumers(&worker.name, &unstored).await?;
+                self.cache
+                    .registry
+                    .add_consumers(&worker.name, &unstored)
+                    .await?;
                 worker.driver.mark_consumers_stored(&unstored);
             }
         }
@@ -238,8 +256,9 @@ impl RegistryMaintainer {
         self.pauses.set_error(result.as_ref().err());
         self.pause_backoff = result.is_err().then(|| {
             let failures = self.pause_backoff.map_or(0, |(failures, _)| failures);
-            // The delay reaches its maximum long before the tenth failure.
-            let retry_in = retry_delays().nth(failures.min(10)).unwrap_or_default();
+            let retry_in = retry_delays()
+                .nth(failures.min(MAX_BACKOFF_STEPS))
+                .unwrap_or_default();
             (failures + 1, Instant::now() + retry_in)
         });
     }
@@ -248,8 +267,10 @@ impl RegistryMaintainer {
         for worker in self.dispatchers.workers.iter() {
             if let Some(request) = worker.driver.requested_pause() {
                 // Start the pause now, so that it postdates the failures that caused it.
-                let since = Date::now();
-                let pause = Pause { since, ..request };
+                let pause = Pause {
+                    since: Date::now(),
+                    ..request
+                };
                 self.cache.registry.pause(&worker.name, &pause).await?;
                 worker.driver.set_paused(true);
             }
@@ -266,7 +287,11 @@ impl RegistryMaintainer {
         deadline: Instant,
     ) -> Result<()> {
         let registry = &self.cache.registry;
-        for removed in sink.removed.iter().filter(|it| it.age > PROPAGATION_DELAY) {
+        for removed in sink
+            .removed
+            .iter()
+            .filter(|route| route.age > PROPAGATION_DELAY)
+        {
             while release_route(&dispatcher.store, &removed.route, registry).await? {
                 if Instant::now() >= deadline {
                     return Ok(());

@@ -105,12 +105,16 @@ impl Rebalance {
                 counts.sending_leased
             }
         };
-        let dispatchers = self.dispatchers.list().into_iter();
-        let counts = dispatchers.map(|dispatcher| {
-            let routes = dispatcher.routes.for_sink(sink);
-            dispatcher.in_flight.counts_for(routes)
-        });
-        let rows: usize = counts.map(sending).sum();
+
+        let rows: usize = self
+            .dispatchers
+            .list()
+            .into_iter()
+            .map(|dispatcher| {
+                let routes = dispatcher.routes.for_sink(sink);
+                sending(dispatcher.in_flight.counts_for(routes))
+            })
+            .sum();
         if rows == 0 {
             return;
         }
@@ -120,10 +124,11 @@ impl Rebalance {
             rows,
             "lanes revoked with rows still in flight, aborting sends"
         );
-        let workers = self.dispatchers.workers.iter();
-        workers
-            .filter(|worker| *worker.name == *sink)
-            .for_each(|worker| worker.driver.abort());
+        for worker in self.dispatchers.workers.iter() {
+            if *worker.name == *sink {
+                worker.driver.abort();
+            }
+        }
 
         // Aborted sends cannot go out any more, so a timeout here is harmless.
         let _ = tokio::time::timeout(STEP_TIMEOUT, self.wait_none(sink, sending)).await;

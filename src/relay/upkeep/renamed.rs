@@ -34,12 +34,16 @@ pub(crate) async fn monitor(
 
 async fn check(dispatchers: &Dispatchers, cache: &RegistryCache) -> Result<()> {
     let mut declared = dispatchers.list();
-    declared.retain(|it| it.routes.is_declared());
+    declared.retain(|dispatcher| dispatcher.routes.is_declared());
     if declared.is_empty() {
         return Ok(());
     }
 
-    let is_declared = |name: &str| declared.iter().any(|it| it.store.outbox() == name);
+    let is_declared = |name: &str| {
+        declared
+            .iter()
+            .any(|dispatcher| dispatcher.store.outbox() == name)
+    };
     let database = cache.registry.database();
     let snapshot = cache.snapshot();
     for renamed in RenamedOutbox::find_all(database, &snapshot).await? {

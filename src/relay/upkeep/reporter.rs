@@ -38,9 +38,11 @@ impl Reporter {
         let reports = workers.map(|worker| join(self.report(worker), self.store_streak(worker)));
         stop.run_until_cancelled(join_all(reports)).await;
 
-        let registry = &self.cache.registry;
-        let workers = self.workers.iter();
-        let deletions = workers.map(|it| registry.delete_report(&it.name, &self.instance));
+        let deletions = self.workers.iter().map(|worker| {
+            self.cache
+                .registry
+                .delete_report(&worker.name, &self.instance)
+        });
         // Best effort: readers ignore reports older than `ISSUE_TTL`.
         let _ = timeout(CLEANUP_TIMEOUT, join_all(deletions)).await;
     }
@@ -60,11 +62,9 @@ impl Reporter {
             tick.tick().await;
             recent = recent.then(worker.driver.take_streak());
 
-            // The snapshot may predate this instance's last write.
-            let mut known = written
-                .into_iter()
-                .chain([self.cache.snapshot().streak(sink)]);
-            if known.any(|stored| stored.then(recent) != stored) {
+            // The snapshot may predate this instance's last write, so compare with both.
+            let changes = |stored: Streak| stored.then(recent) != stored;
+            if written.is_some_and(changes) || changes(self.cache.snapshot().streak(sink)) {
                 let result = self.cache.registry.extend_streak(sink, recent).await;
                 operation.set_error(result.as_ref().err());
                 let Ok(stored) = result else { continue };
@@ -86,7 +86,7 @@ impl Reporter {
         let operation = self
             .operations
             .add_for_sink(name, sink, IssueScope::Maintenance(None));
-        let selector = self.selectors.iter().find(|it| it.sink == *sink);
+        let selector = self.selectors.iter().find(|route| route.sink == *sink);
 
         loop {
             tick.tick().await;
@@ -97,14 +97,15 @@ impl Reporter {
                 continue;
             }
 
-            let report = self
+            let result = self
                 .cache
                 .registry
-                .report_issues(sink, &self.instance, selector, &issues);
-            let result = report.await;
+                .report_issues(sink, &self.instance, selector, &issues)
+                .await;
             operation.set_error(result.as_ref().err());
             if result.is_ok() {
-                (stored, renew_at) = (issues, Instant::now() + ISSUE_TTL / 3);
+                stored = issues;
+                renew_at = Instant::now() + ISSUE_TTL / 3;
             }
         }
     }

@@ -55,14 +55,21 @@ impl Cleaner {
         Ok(())
     }
 
+    /// Deletes the expired rows in batches, if the database does not expire them itself.
     async fn delete_all(&self) -> Result<()> {
-        match self.retention(&self.registry.snapshot()) {
-            Some(Retention::For(retention)) if self.store.has_expired(retention).await? => {}
-            _ => return Ok(()),
+        let Some(Retention::For(retention)) = self.retention(&self.registry.snapshot()) else {
+            return Ok(());
+        };
+        if !self.store.has_expired(retention).await? {
+            return Ok(());
         }
-        let registry = &self.registry.registry;
-        let outbox = self.store.outbox();
-        let is_held = || registry.is_backfilling(outbox).boxed();
+
+        let is_held = || {
+            self.registry
+                .registry
+                .is_backfilling(self.store.outbox())
+                .boxed()
+        };
 
         // The cached retention may have just been raised.
         let mut snapshot = self.registry.refresh().await?;

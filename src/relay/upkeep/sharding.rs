@@ -17,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operations: Operations) {
     let ordered = sinks
         .iter()
-        .find(|it| it.worker.options.order.has_cursor())
+        .find(|sink| sink.worker.options.order.has_cursor())
         .map(|sink| &*sink.worker.name);
 
     let scope = IssueScope::Sharding(store.outbox().to_owned());

@@ -22,6 +22,7 @@ pub(crate) async fn run(
     sender: watch::Sender<UnhealthySinks>,
     stop: CancellationToken,
 ) {
+    // A lease lasts three heartbeats.
     let two_leases = settings.heartbeat * 6;
     let write_timeout = MIN_WRITE_TIMEOUT.max(settings.interval * 5);
 
