@@ -273,11 +273,13 @@ impl Registry {
         let operation = "reading the sink registry";
         let requested_at = BootInstant::now();
         let (documents, read_at) = self.database.list_documents(operation, query).await?;
+
         let mut snapshot = RegistrySnapshot {
             read_at,
             requested_at,
             ..self.empty_snapshot().await?
         };
+
         for mut document in documents {
             // Health reports and order losses expire relative to this field.
             document.insert("now", DateTime::from_millis(read_at));

@@ -45,6 +45,7 @@ impl RegistrySnapshot {
         if let Some(sink) = snapshot.stored.get_mut(id) {
             sink.routes.retain(|entry| !routes.contains(&entry.route));
         }
+
         for name in self.resolved.keys().filter(|name| id.covers(name)) {
             let records = snapshot.resolve(name);
             snapshot.resolved.insert(name.clone(), records);

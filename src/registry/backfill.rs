@@ -38,12 +38,14 @@ impl SinkCursor {
         if !registry.is_in_snapshot(outbox, &self.sink).await? {
             return Ok(());
         }
+
         let snapshot = registry.load_routes(outbox).await?;
         self.renew_ttl().await?;
         let mut scan = self.rows.scan(Retained::Lacking {
             routes: &routes.ids_for_sink(&self.sink),
             skips_new: snapshot.is_only_sink(outbox, &self.sink),
         });
+
         while let Some(ids) = scan.try_next().await? {
             if !ids.is_empty() && !self.add_routes(&any_rows(ids), routes).await? {
                 return Ok(());
@@ -77,6 +79,7 @@ impl SinkCursor {
                 routes: &registry.routes_to(&self.sink),
                 registry,
             };
+
             match self.rows.apply_in_snapshot(rows, &transition).await {
                 // Retry with a new registry snapshot. After a failover, the server's clock may find
                 // this one stale before we do, and the batch would pass for done.
@@ -104,6 +107,7 @@ impl SinkCursor {
             Some(max_id) => doc! { "phase": Phase::Backlog.as_str(), "maxId": max_id },
             None => doc! { "phase": Phase::Stream.as_str() },
         };
+
         let id = &self.id;
         let phase = Phase::Snapshot;
         if let Some(log) = self.log() {
@@ -205,6 +209,7 @@ mod tests {
         let row = doc! { "published": false, "deliveries": [delivery], "event": { "state": {} } };
         rows.insert_one(row).await.unwrap();
         cursors.create(Start::Existing).await.unwrap();
+
         let mut session = client.start_session().await.unwrap();
         session.start_transaction().await.unwrap();
         let lock = rows.update_one(doc! {}, doc! { "$set": { "held": true } });
@@ -213,6 +218,7 @@ mod tests {
             sleep(REGISTRY_MAX_AGE * 2).await;
             session.abort_transaction().await.unwrap();
         };
+
         let (result, ()) = tokio::join!(cursors.snapshot(&routes), release);
         result.unwrap();
         let count = rows

@@ -72,6 +72,7 @@ impl RegistryCache {
         if snapshot.is_fresh() {
             return Ok(snapshot);
         }
+
         let _guard = self.load_lock.lock().await;
         let snapshot = self.snapshot();
         if snapshot.is_fresh() {
@@ -114,6 +115,7 @@ impl RegistryCache {
         while registry.restore(&previous, &snapshot).await? {
             snapshot = registry.load().await?;
         }
+
         let snapshot = Arc::new(snapshot);
         self.snapshot.send_replace(snapshot.clone());
         Ok(snapshot)

@@ -97,6 +97,7 @@ impl SinkCursor {
         };
         let mut cursor =
             doc! { "_id": &self.id, "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str() };
+
         if let Some(log) = self.log() {
             let time = match start {
                 Start::Since(time) | Start::At(time) => time,
@@ -109,6 +110,7 @@ impl SinkCursor {
                 cursor.insert("toaRow", log.max_id(self.store.outbox()).await?);
             }
         }
+
         // The write is durable, so later reads see every row committed before `start`. Unlike an
         // upsert, it does not conflict with the batches of a running snapshot.
         let operation = "creating the cursor of an ordered sink";
@@ -118,6 +120,7 @@ impl SinkCursor {
                 break;
             }
         }
+
         // The rows of an outbox that is still empty follow the log from the first one.
         if let Some(log) = self.log().filter(|_| phase == Phase::Snapshot)
             && log.max_id(self.store.outbox()).await?.is_none()
@@ -135,6 +138,7 @@ impl SinkCursor {
             let stored = log.increment_epoch(operation, &self.id).await?;
             return Ok(stored.as_ref().map(Cursor::parse));
         }
+
         let update = self.registry.update(operation, &self.id, |stored, _| {
             stored.insert("epoch", Cursor::parse(stored).epoch + 1);
             Ok(Some(Cursor::parse(stored)))
@@ -192,6 +196,7 @@ impl SinkCursor {
         let since = previous
             .and_then(|failure| get_date(failure, "since"))
             .unwrap_or_else(Date::now);
+
         let failure = doc! {
             "row": id::to_bson(&row.id),
             "stamp": row.stamp.map(|it| it.0),
@@ -200,6 +205,7 @@ impl SinkCursor {
             "fault": reason.fault_name(),
             "since": since,
         };
+
         if cursor.failure.as_ref() == Some(&failure) {
             return Ok(true);
         }
@@ -211,6 +217,7 @@ impl SinkCursor {
     /// a lower version. Returns `false` otherwise.
     pub(crate) async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
         cursor.next_version();
+
         // The stored cursor is nearly always the one that its owner last saw, which saves a read.
         let mut new = self.encode(cursor, &cursor.stored);
         if !self
@@ -230,6 +237,7 @@ impl SinkCursor {
                 None => return Ok(false),
             }
         }
+
         cursor.stored = new;
         Ok(true)
     }
@@ -268,6 +276,7 @@ impl SinkCursor {
         let Some(log) = self.log() else {
             return Ok(None);
         };
+
         // The stream was to stand in for the snapshot, but has returned nothing.
         let needs_snapshot = cursor.phase == Phase::Stream && cursor.is_unused();
         let outbox = self.store.outbox();
@@ -276,6 +285,7 @@ impl SinkCursor {
         if !self.write(cursor).await? {
             return Ok(None);
         }
+
         let toa_row = cursor.toa_row.take();
         if let Some(row) = toa_row.clone().map(RowRef::any)
             && self.rows.find_existing(&[row]).await?.is_empty()
@@ -283,6 +293,7 @@ impl SinkCursor {
             // Later rows may have expired too, and nothing is left to count them by.
             cursor.record_deleted(0);
         }
+
         // Toa's rows do not record who has had them, so all that remain are delivered again.
         let has_backlog = toa_row.is_some()
             || self.store.toa_outbox().await?.is_some()
@@ -295,14 +306,17 @@ impl SinkCursor {
             (Phase::Stream, None)
         };
         (cursor.start, cursor.row, cursor.token, cursor.failure) = (start, None, None, None);
+
         // The history can expire again before the sink has caught up, for example during the pause.
         if !has_backlog || cursor.is_out_of_order() {
             return Ok(self.write(cursor).await?.then_some(Recovery::Restarted));
         }
+
         cursor.order_loss = Some(OrderLoss::new(reason));
         if !pauses_on_loss {
             return Ok(self.write(cursor).await?.then_some(Recovery::OutOfOrder));
         }
+
         // One transaction, so that a loss pauses the sink exactly once. It replaces an existing
         // pause, because resuming that one must not approve the loss.
         cursor.next_version();
@@ -334,6 +348,7 @@ impl SinkCursor {
             new.insert("failure", &cursor.failure);
             return new;
         }
+
         let order_loss = cursor.order_loss.as_ref().map(OrderLoss::encode);
         for (field, value) in [
             ("start", Some(Bson::from(cursor.start))),
@@ -484,6 +499,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let key = id.get_document("cursor").ok()?;
     let sink = key.get_str("sink").ok()?;
     let outbox = key.get_str("collection").ok()?;
+
     let issue = |scope, reason: String, since| HealthIssue {
         sink: sink.to_owned(),
         outbox: Some(outbox.to_owned()),
@@ -493,6 +509,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         since,
         reporters: Vec::new(),
     };
+
     let blocked = document.get_document("failure").ok().and_then(|failure| {
         let row = StoredId::from_bson(failure.get("row")?.clone()).into_valid()?;
         let error = failure.get_str("error").unwrap_or_default();
@@ -503,10 +520,12 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
             ..issue(IssueScope::Sink, reason, since)
         })
     });
+
     let lost = OrderLoss::parse(document).and_then(|loss| {
         let reason = loss.describe(get_date(document, "now")?)?;
         Some(issue(IssueScope::Order, reason, Some(loss.at)))
     });
+
     let deleted = document.get_document("deleted").ok().and_then(|deleted| {
         let (rows, at) = parse_deleted(deleted, get_date(document, "now")?)?;
         let rows = match rows {
@@ -516,5 +535,6 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         let reason = format!("{rows} deleted before delivery");
         Some(issue(IssueScope::Deleted, reason, Some(at)))
     });
+
     Some(blocked.into_iter().chain(lost).chain(deleted).collect())
 }

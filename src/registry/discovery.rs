@@ -162,6 +162,7 @@ impl Candidate {
             self.skip_reason = Some(SkipReason::Renamed(renamed.clone()));
             self.sidecar_skip_reason = self.skip_reason.clone();
         }
+
         if vacant.is_empty()
             || vacant.contains(&self.component.id())
             || self.skip_reason.is_some()
@@ -169,6 +170,7 @@ impl Candidate {
         {
             return Ok(self);
         }
+
         let store = database.store(&outbox, StoreOptions::default());
         if store.finished_rows().await? != FinishedRows::None {
             let vacant = vacant.to_vec();
@@ -193,6 +195,7 @@ pub(crate) async fn discover(
     let listed: Vec<String> = outboxes.iter().map(|(name, _)| name.clone()).collect();
     outboxes.retain(|(name, _)| !is_known(name));
     outboxes.sort();
+
     let mut sampled: Vec<_> = stream::iter(outboxes)
         .map(async |(name, is_initialized)| {
             let contents = database.sample_contents(&name).await;
@@ -201,12 +204,14 @@ pub(crate) async fn discover(
         .buffered(CONCURRENCY)
         .collect()
         .await;
+
     if sampled.is_empty() {
         return Ok(Vec::new());
     }
     if sampled.iter().filter(|it| it.1.is_err()).count() == listed.len() {
         sampled.swap_remove(0).1?;
     }
+
     // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
     let registry = Registry::new(database).load().await?;
     let renamed = if sampled
@@ -218,11 +223,13 @@ pub(crate) async fn discover(
         RenamedOutbox::find_all(database, &registry).await?
     };
     let vacant = registry.vacant_names(&listed);
+
     let mut candidates = Vec::new();
     for (name, contents, is_initialized) in sampled {
         let Some(component) = registry.component(&name) else {
             continue;
         };
+
         let inspect = async {
             let candidate = Candidate::new(component.clone(), contents?, is_initialized, &registry);
             candidate

@@ -49,16 +49,19 @@ impl Registry {
             .with_max_times(MAX_RETRIES)
             .with_jitter()
             .build();
+
         loop {
             let (old, now) = database.get_document(operation, key).await?;
             let mut new = old.clone();
             let output = edit(&mut new, DateTime::from_millis(now))
                 .map_err(|error| self.damaged(operation, id, error))?;
+
             let deadline = now + millis(MAX_EDIT_AGE);
             let swap = database.swap_document(operation, key, old.as_ref(), new.as_ref(), deadline);
             if swap.await? {
                 return Ok(output);
             }
+
             let Some(delay) = delays.next() else {
                 let problem = format!("every update of document {id} conflicted or took too long");
                 return Err(self.error(operation, problem));

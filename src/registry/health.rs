@@ -110,6 +110,7 @@ impl RegistrySnapshot {
         };
         let selector = document.get_str("selector").ok().and_then(RouteId::parse);
         self.reports.insert(author, selector);
+
         for new in issues {
             let same = self.issues.iter_mut().find(|known| {
                 known.sink == new.sink && known.scope == new.scope && known.reason == new.reason
@@ -141,6 +142,7 @@ impl Registry {
             bson::serialize_to_bson(&(scope, reason, reason.fault_name())).ok()
         };
         let reasons: Vec<Bson> = reasons.iter().filter_map(encode).collect();
+
         self.upsert(operation, &id, |report, now| {
             let previous = report.get_document("health").ok();
             let same = previous.filter(|it| it.get_array("reasons").ok() == Some(&reasons));
@@ -151,6 +153,7 @@ impl Registry {
             Ok(())
         })
         .await?;
+
         self.delete_expired_reports(sink).await
     }
 
@@ -167,6 +170,7 @@ impl Registry {
             .database
             .list_documents(operation, Query::Registry)
             .await?;
+
         for report in &documents {
             let id = report.get_document("_id").ok();
             if let Some(id) = id.filter(|id| id.get_str("health").ok() == Some(sink))
@@ -195,6 +199,7 @@ fn parse_report(document: &Document) -> Option<((String, String), Vec<HealthIssu
     let sink = id.get_str("health").ok()?;
     let instance = id.get_str("instance").ok()?;
     let health = document.get_document("health").ok()?;
+
     let now = get_datetime(document, "now")?;
     let reasons = health
         .get_array("reasons")
@@ -235,6 +240,7 @@ mod tests {
             let issues = registry.load().await.unwrap().issues;
             Vec::from_iter(issues.into_iter().map(|issue| issue.reason))
         };
+
         report("a", &["timeout"]).await;
         assert_eq!(report("b", &["timeout", "503"]).await, ["timeout", "503"]);
         assert_eq!(report("b", &[]).await, ["timeout"]);

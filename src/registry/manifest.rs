@@ -109,6 +109,7 @@ impl Manifest {
             record.insert("name", &self.name);
             record.insert("renames", self.renames + 1);
         }
+
         if let Some(namespace) = &self.namespace {
             record.insert("namespace", namespace);
         }
@@ -165,6 +166,7 @@ impl Update<'_> {
     fn apply(&self, record: &mut Document) {
         self.apply_name(record);
         self.apply_retention(record);
+
         // Only `init` applies migrations.
         let is_init = matches!(self.author, Author::Init { .. });
         if get_number(record, "version").is_none_or(|it| is_init && it < self.format.version) {
@@ -205,6 +207,7 @@ impl Update<'_> {
                 record.insert("retention", retention.to_string());
             }
         }
+
         // Only a retention that was set for this very outbox may delete its history.
         let is_chosen = match self.author {
             Author::Discovery => false,
@@ -408,6 +411,7 @@ impl Registry {
         if component.names_outbox() {
             return Ok(component);
         }
+
         let id = component.id();
         let default = component.outbox_name();
         let listed = match self.database.outbox_names().await {
@@ -449,6 +453,7 @@ impl Registry {
                 return Err(Error::Component { component, problem });
             }
         }
+
         let is_recorded = |name: &str| snapshot.outbox(name).is_some() && is_present(name);
         let unprefixed = snapshot.namings().find_map(|it| it.unprefixed_outbox(&id));
         if let Some(other) = unprefixed.filter(|name| snapshot.stored_name(name).is_none())
@@ -486,6 +491,7 @@ impl Registry {
     ) -> Result<Manifest> {
         let written = self.write_manifest(store, snapshot, author, settings.retention);
         let manifest = written.await?;
+
         let outbox = store.outbox();
         if let (Some(name), Some(derived)) = (&manifest.name, snapshot.naming.derive(outbox))
             && matches!(author, Author::Discovery)
@@ -498,6 +504,7 @@ impl Registry {
                 "using the stored component name"
             );
         }
+
         match manifest.retention() {
             None => tracing::warn!(
                 outbox = store.name(),
@@ -551,6 +558,7 @@ impl Registry {
             finished_rows,
             format: LATEST,
         };
+
         let ids = self.database.outbox_uuids(&[outbox]).await?;
         let operation = "writing the manifest of an outbox";
         let id = outbox_id(outbox);
@@ -563,10 +571,12 @@ impl Registry {
             }
             Ok(record.clone())
         });
+
         let mut current = self.empty_snapshot().await?;
         let result = current.insert(written.await?);
         result.map_err(|error| self.damaged(operation, &id, error))?;
         current.check_format(outbox)?;
+
         // Someone else may have named it first.
         if let Author::Declaration(name) = author {
             current.check_name(outbox, name)?;
@@ -623,15 +633,18 @@ mod tests {
         let discovered = |finished_rows| update(Author::Discovery, Some(HOUR), finished_rows);
         let declared =
             |setting| update(Author::Declaration("a.b"), setting, FinishedRows::Retained);
+
         assert_eq!(retention(&[discovered(FinishedRows::None)]), Some(HOUR));
         assert_eq!(retention(&[discovered(FinishedRows::Retained)]), None);
         assert_eq!(retention(&[declared(None)]), None);
         assert_eq!(retention(&[declared(Some(HOUR))]), Some(HOUR));
+
         let emptied = [
             discovered(FinishedRows::Retained),
             discovered(FinishedRows::None),
         ];
         assert_eq!(retention(&emptied), None);
+
         let init = |setting| {
             [
                 declared(None),
@@ -640,6 +653,7 @@ mod tests {
         };
         assert_eq!(retention(&init(None)), None);
         assert_eq!(retention(&init(Some(HOUR))), Some(HOUR));
+
         let new = update(INIT, None, FinishedRows::None);
         assert_eq!(retention(&[new]), Some(DEFAULT_RETENTION));
         let indexed = update(INIT, None, FinishedRows::Expiring(HOUR));
@@ -655,8 +669,10 @@ mod tests {
             format: FUTURE_MIGRATION,
             ..update(author, None, FinishedRows::None)
         };
+
         let attached = written(&[current(), future(Author::Discovery)]);
         assert_eq!(Manifest::parse_newer(&attached), None);
+
         let migrated = written(&[current(), future(INIT), current()]);
         let manifest = Manifest::parse_newer(&migrated).unwrap();
         assert!(manifest.is_too_new());
@@ -684,6 +700,7 @@ mod tests {
         let old = parse(&written(&[chosen]));
         let mut record = written(&[update(INIT, None, FinishedRows::Retained)]);
         assert!(old.is_lost_in(&parse(&record)));
+
         old.restore(&mut record);
         assert_eq!(parse(&record), Manifest { renames: 1, ..old });
     }

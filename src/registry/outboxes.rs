@@ -21,6 +21,7 @@ impl Registry {
         if hazards.is_empty() {
             return Ok(());
         }
+
         let describe = |it: &Hazard| format!("{}; {}", it.cause, it.remedy);
         let hazards = Vec::from_iter(hazards.iter().map(describe)).join("; also, ");
         let problem = format!("{} is not safe as an outbox: {hazards}", store.outbox());
@@ -49,11 +50,13 @@ impl Registry {
             Some(outbox) if outbox.omit_window > 0 || !outbox.discovered_by.is_empty() => true,
             _ => store.has_rows().await?,
         };
+
         let active: Vec<&str> = snapshot
             .stored_in(None)
             .filter(|sink| is_used && !sink.routes.is_empty())
             .map(|sink| sink.id.sink.as_str())
             .collect();
+
         self.update_outbox(name, |outbox| {
             add_discoverers(outbox, &active)?;
             outbox.insert("embedded", true);
@@ -72,6 +75,7 @@ impl Registry {
     pub(crate) async fn record_ids(&self, snapshot: &RegistrySnapshot) -> Result<()> {
         let names = snapshot.outboxes.keys().map(String::as_str);
         let names = Vec::from_iter(names.filter(|it| snapshot.stored_name(it).is_some()));
+
         for (name, id) in self.database.outbox_uuids(&names).await? {
             let record = snapshot.outbox(&name);
             if record.is_some_and(|it| !it.ids.contains(&id)) {

@@ -65,6 +65,7 @@ impl Registry {
             .iter()
             .filter(|(name, old)| current.has_lost(name, old))
             .collect();
+
         for (name, outbox) in &outboxes {
             let operation = "restoring the record of an outbox";
             self.upsert(operation, &outbox_id(name), |stored, _| {
@@ -80,6 +81,7 @@ impl Registry {
             })
             .await?;
         }
+
         for sink in &sinks {
             let outbox = sink.id.outbox.as_ref();
             tracing::warn!(
@@ -98,6 +100,7 @@ impl Registry {
         let entries: Result<Vec<_>, _> = sink.routes.iter().map(bson::serialize_to_bson).collect();
         let entries = entries.map_err(|error| self.error(operation, error.to_string()))?;
         let routes: Vec<_> = sink.routes.iter().map(|it| it.route.clone()).collect();
+
         self.upsert(operation, &sink.id.encode(), |stored, _| {
             set_default(stored, "kind", &sink.kind);
             set_default(stored, "order", sink.order.name());
@@ -109,6 +112,7 @@ impl Registry {
             }
             set_default(stored, "since", sink.since);
             set_default(stored, "activeAt", sink.active_at);
+
             for (route, entry) in routes.iter().zip(&entries) {
                 if entries_for(stored, "routes", route)?.next().is_none() {
                     array(stored, "routes")?.push(entry.clone());

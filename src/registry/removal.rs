@@ -68,6 +68,7 @@ impl Registry {
         if sink.is_removed() {
             self.delete_cursor(&sink.outbox, &sink.sink).await?;
         }
+
         let id = RegistrationId::new(Some(&sink.outbox), &sink.sink);
         self.update(OPERATION, &id.encode(), |stored, _| {
             for entry in entries_for(stored, "removed", &removed.route)? {

@@ -276,6 +276,7 @@ impl RegistrySnapshot {
                 routes.list[index].order.has_cursor(),
             )
         });
+
         let mut routes: Vec<RegisteredRoute> = Vec::new();
         for (route, has_cursor) in registered.chain(local) {
             if routes.iter().all(|existing| existing.route != *route) {
@@ -286,6 +287,7 @@ impl RegistrySnapshot {
                 });
             }
         }
+
         let removed = records.iter().flat_map(|sink| &sink.removed);
         RegisteredRoutes {
             routes,
@@ -337,6 +339,7 @@ impl RegistrySnapshot {
         let Some(outbox) = &request.id.outbox else {
             return Vec::new();
         };
+
         let record = self.resolve_sink(outbox, &request.id.sink);
         let discovered = record.filter(|record| record.selectors.is_some());
         let routes = discovered
@@ -368,6 +371,7 @@ impl RegistrySnapshot {
         let scopes = [id.outbox.as_deref(), None].into_iter();
         let mut scopes = scopes.filter_map(|scope| self.stored_sink(scope, &id.sink));
         let registered = scopes.find(|sink| !sink.routes.is_empty())?;
+
         let is_covered = |outbox: &str| !self.routes_to(outbox, &id.sink).is_empty();
         let is_in_effect = registered.id == *id || id.outbox.as_deref().is_some_and(is_covered);
         let differs = registered.order.has_cursor() != request.order.has_cursor();
@@ -416,6 +420,7 @@ impl RegistrySnapshot {
             .stored_sink(None, sink)
             .filter(|_| self.is_discoverable(outbox, sink));
         let source = discovered.or(declared)?;
+
         let routes = if discovered.is_some() {
             self.selected_routes(outbox, source, declared)
         } else {

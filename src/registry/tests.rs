@@ -33,8 +33,10 @@ async fn concurrent_registrations_keep_all_routes() {
     let (registry, _) = open().await;
     let before = RegistrySnapshot::default();
     let requests = Vec::from_iter((0..16).map(|index| request(&format!("label{index}"))));
+
     let registrations = requests.iter().map(|it| registry.register(it, &before));
     try_join_all(registrations).await.unwrap();
+
     let snapshot = registry.load().await.unwrap();
     assert_eq!(snapshot.sinks().next().unwrap().routes.len(), 16);
 }
@@ -47,8 +49,10 @@ async fn unknown_fields_survive_edits() {
     let edited =
         doc! { "_id": request.id.encode(), "order": "none", "routes": [&route], "now": 1.5 };
     documents.insert_one(edited).await.unwrap();
+
     let before = registry.load().await.unwrap();
     registry.register(&request, &before).await.unwrap();
+
     let stored = documents.find_one(doc! {}).await.unwrap().unwrap();
     assert_eq!(stored.get("now"), Some(&Bson::Double(1.5)));
     assert_eq!(stored.get_array("routes").unwrap()[0], route.into());
@@ -76,6 +80,7 @@ async fn stalled_edit_is_repeated_with_a_later_time() {
             Ok(())
         });
         upsert.await.unwrap();
+
         let stored = documents.find_one(doc! {}).await.unwrap().unwrap();
         let at = get_datetime(&stored, "at").unwrap();
         assert!(at > *stalled_at.get().unwrap(), "{write}");
@@ -90,10 +95,12 @@ async fn tombstone_never_predates_its_route() {
     let route = doc! { "route": "hook/created", "at": since, "since": since };
     let sink = doc! { "_id": id.encode(), "routes": [route] };
     documents.insert_one(sink).await.unwrap();
+
     let before = registry.load().await.unwrap();
     let routes = request("created").routes;
     let removal = registry.replace_with_tombstones(&id, &routes);
     removal.await.unwrap();
+
     let after = registry.load().await.unwrap();
     assert!(after.sinks().next().unwrap().is_removed());
     assert!(!registry.restore(&before, &after).await.unwrap());

@@ -59,6 +59,7 @@ mod tests {
         let mut loss = OrderLoss::new("history lost");
         loss.at = hours(0);
         assert!(loss.describe(hours(100)).is_some());
+
         loss.recovered_at = Some(hours(100));
         assert!(loss.describe(hours(123)).is_some());
         assert!(loss.describe(hours(124)).is_none());

@@ -59,6 +59,7 @@ impl Watermarks {
         else {
             return Ok(None);
         };
+
         let watermark = Watermark::measure(database, log).await?;
         for sink in &sinks {
             let id = id(sink);
@@ -71,6 +72,7 @@ impl Watermarks {
                 swap.await?;
             }
         }
+
         Ok(Some(Self {
             database: database.clone(),
             sinks,
@@ -85,6 +87,7 @@ impl Watermarks {
         if starts_now {
             return Ok(Start::Since(self.opened_at));
         }
+
         let operation = "reading the watermark of an ordered sink";
         let (stored, _) = self
             .database

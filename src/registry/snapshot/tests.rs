@@ -103,6 +103,7 @@ fn tombstone_masks_selector_until_it_is_registered_again() {
     let mask = doc! { "route": "hook/created", "at": at(20), "masks": [at(10)] };
     own.insert("removed", [mask]);
     let registered_at = |seconds| [discovered("*", seconds), own.clone()];
+
     assert_eq!(
         labels(&registered_at(10), POTS),
         ["updated", "deleted", "*"]
@@ -169,6 +170,7 @@ fn lookups_cover_declared_recorded_and_included_outboxes() {
     let mut registry = snapshot(&[discovered("*", 10), other_sink(), cups]);
     registry.include("tea_spoons_outbox");
     let outboxes = |sink| Vec::from_iter(registry.sinks_named(sink).map(|it| &*it.outbox));
+
     assert_eq!(outboxes("hook"), [CUPS, POTS, "tea_spoons_outbox"]);
     assert_eq!(outboxes("log"), [POTS]);
     assert!(registry.has_outboxes() && !snapshot(&[]).has_outboxes());
@@ -185,10 +187,12 @@ fn removed_route_is_listed_until_its_rows_are_cleaned() {
     let records = |labels, cleaned: bool| {
         snapshot(&[with_tombstone(labels, doc! { "cleaned": cleaned })]).resolve(POTS)
     };
+
     let partly = &records(&["created"], false)[0];
     let routes = Vec::from_iter(partly.all_routes().cloned());
     assert_eq!(routes, ["created", "deleted"].map(route));
     assert!(partly.is_declared() && !partly.is_removed());
+
     let wholly = &records(&[], false)[0];
     assert!(wholly.is_removed() && !wholly.is_declared());
     assert!(records(&[], true).is_empty());
@@ -216,6 +220,7 @@ fn routes_differ_by_label_scope_cursor_and_format() {
         snapshot(&[declared(&labels)]).has_same_routes(&snapshot(documents), POTS)
     };
     let ordered = |order: &str| with(declared(&labels), doc! { "order": order });
+
     assert!(is_same(&[ordered("key")]));
     assert!(!is_same(&[ordered("commit")]));
     assert!(!is_same(&[ordered("from a newer release")]));
@@ -227,6 +232,7 @@ fn routes_differ_by_label_scope_cursor_and_format() {
 fn instance_registers_again_only_if_it_is_missing_or_abandoned() {
     let [known, missing] = ["created", "deleted"].map(|it| request(Some(POTS), [route(it)]));
     let registry = |fields| snapshot(&[with(declared(&["created"]), fields)]);
+
     assert!(!registry(doc! {}).lacks(&known));
     assert!(registry(doc! {}).lacks(&missing));
     assert!(registry(doc! { "abandoned": true }).lacks(&known));
@@ -260,6 +266,7 @@ fn sink_cannot_gain_or_lose_a_cursor_where_it_is_in_effect() {
     };
     let selector = || discovered("tea.pots.*", 10);
     let audit = Some(Order::Audit);
+
     assert_eq!(conflict(declared(&["created"]), "audit", Some(POTS)), audit);
     assert_eq!(conflict(declared(&["created"]), "key", Some(POTS)), None);
     assert_eq!(conflict(declared(&[]), "audit", Some(POTS)), None);
@@ -275,6 +282,7 @@ fn activation_waits_for_the_writers_in_scope() {
         doc! { "_id": { "outbox": CUPS }, "omitWindow": 6000, "embedded": true },
         with(declared(&["created"]), doc! { "activeAt": at(8) }),
     ]);
+
     let ids = [Some(POTS), Some(CUPS), None].map(|outbox| RegistrationId::new(outbox, "hook"));
     let windows = ids.each_ref().map(|id| registry.omit_window(id).as_secs());
     assert_eq!(windows, [3, 6, 3]);
