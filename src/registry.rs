@@ -91,7 +91,9 @@ impl RegistrationRequest {
 
     /// Returns the order of the stored `sink` if it conflicts with the requested one.
     fn conflict(&self, sink: &Document) -> Option<Order> {
-        let has_routes = sink.get_array("routes").is_ok_and(|it| !it.is_empty());
+        let has_routes = sink
+            .get_array("routes")
+            .is_ok_and(|routes| !routes.is_empty());
         let without_cursor = [Order::None, Order::Key].map(Order::name);
         let registered = match sink.get_str("order") {
             Ok(name) if without_cursor.contains(&name) => Order::None,
@@ -115,6 +117,7 @@ impl RegistrationRequest {
             routes.extend_from_slice(inherited);
         }
 
+        // A route that is registered again keeps the time of its first registration.
         let mut entries = Vec::new();
         for route in &routes {
             let since = entries_for(sink, "routes", route)?
@@ -133,17 +136,17 @@ impl RegistrySnapshot {
     /// Adds a registry document. Ignores unknown kinds.
     fn insert(&mut self, mut document: Document) -> bson::error::Result<()> {
         let id = document.get_document("_id").ok();
-        if let Some(name) = id.and_then(|id| id.get_str("outbox").ok()) {
-            let name = name.to_owned();
-            let outbox = records::OutboxRecord::parse(document)?;
-            self.outboxes.insert(name, outbox);
-        } else if let Some(sink) = id.and_then(|id| id.get_str("consumers").ok()) {
-            let sink = sink.to_owned();
-            let history = bson::deserialize_from_document(document)?;
-            self.consumers.insert(sink, history);
-        } else if let Some(sink) = id.and_then(|id| id.get_str("streak").ok()) {
-            let streak = streaks::parse(&document).unwrap_or_default();
-            self.streaks.insert(sink.to_owned(), streak);
+        let key = |field| id?.get_str(field).ok().map(str::to_owned);
+
+        if let Some(outbox) = key("outbox") {
+            self.outboxes
+                .insert(outbox, records::OutboxRecord::parse(document)?);
+        } else if let Some(sink) = key("consumers") {
+            self.consumers
+                .insert(sink, bson::deserialize_from_document(document)?);
+        } else if let Some(sink) = key("streak") {
+            self.streaks
+                .insert(sink, streaks::parse(&document).unwrap_or_default());
         } else if id.is_some_and(|id| id.contains_key("collection")) {
             let unknown = records::take_unknown::<Order>(&mut document, "order");
             let sink: records::StoredSink = bson::deserialize_from_document(document)?;
@@ -152,23 +155,31 @@ impl RegistrySnapshot {
             }
             self.stored.insert(sink.id.clone(), sink);
         } else {
-            if let Some(sink) = id.and_then(|id| id.get_str("sink").ok()) {
-                let pause = parse_pause(&document);
-                let retry_at = get_date(&document, "retryAt");
-                self.paused.extend(pause.map(|it| (sink.to_owned(), it)));
-                self.retry_requests
-                    .extend(retry_at.map(|it| (sink.to_owned(), it)));
-                if get_datetime(&document, "heldUntil") > get_datetime(&document, "now") {
-                    self.held.insert(sink.to_owned());
-                }
+            if let Some(sink) = key("sink") {
+                self.add_controls(sink, &document);
             }
+
+            // Each of these ignores a document of another kind.
             self.add_report(&document);
-            let issues = cursors::parse_issues(&document).unwrap_or_default();
-            self.issues.extend(issues);
-            let toa_row = document.get("toaRow").cloned();
-            self.toa_rows.extend(id.cloned().zip(toa_row));
+            self.issues
+                .extend(cursors::parse_issues(&document).unwrap_or_default());
+            self.toa_rows
+                .extend(id.cloned().zip(document.get("toaRow").cloned()));
         }
         Ok(())
+    }
+
+    /// Adds the pause, the retry request and the hold of `sink`, as far as `document` has them.
+    fn add_controls(&mut self, sink: String, document: &Document) {
+        if let Some(pause) = parse_pause(document) {
+            self.paused.insert(sink.clone(), pause);
+        }
+        if let Some(retry_at) = get_date(document, "retryAt") {
+            self.retry_requests.insert(sink.clone(), retry_at);
+        }
+        if get_datetime(document, "heldUntil") > get_datetime(document, "now") {
+            self.held.insert(sink);
+        }
     }
 }
 
@@ -285,8 +296,9 @@ impl Registry {
             document.insert("now", DateTime::from_millis(read_at));
             let id = document.get("_id").cloned().unwrap_or_default();
             // Ignoring a damaged registration would complete rows without its sink.
-            let result = snapshot.insert(document);
-            result.map_err(|error| self.damaged(operation, id, error))?;
+            snapshot
+                .insert(document)
+                .map_err(|error| self.damaged(operation, id, error))?;
         }
         Ok(snapshot)
     }

@@ -18,11 +18,11 @@ impl RegistrySnapshot {
 
     /// Returns the selectors that discovering instances have registered for `sink`.
     pub(crate) fn selectors(&self, sink: &str) -> Vec<RouteId> {
-        let entries = self
-            .stored_sink(None, sink)
+        self.stored_sink(None, sink)
             .into_iter()
-            .flat_map(|it| &it.routes);
-        entries.map(|entry| entry.route.clone()).collect()
+            .flat_map(|sink| &sink.routes)
+            .map(|entry| entry.route.clone())
+            .collect()
     }
 
     /// Returns the registered routes that carry the delivery that a row lists under `route`. For an
@@ -35,7 +35,7 @@ impl RegistrySnapshot {
     ) -> Vec<RouteId> {
         let name = name.filter(|name| matches_name(route, name));
         let mut routes = self.routes_to(outbox, &route.sink);
-        routes.retain(|it| it == route || name.is_some_and(|name| matches_name(it, name)));
+        routes.retain(|other| other == route || name.is_some_and(|name| matches_name(other, name)));
         routes
     }
 
@@ -77,7 +77,7 @@ impl Registry {
     pub(crate) async fn hold(&self, sink: &str, duration: Duration) -> Result<()> {
         self.upsert("holding a sink", &pause_id(sink), |stored, now| {
             let until = now.saturating_add_duration(duration);
-            if get_datetime(stored, "heldUntil") < Some(until) {
+            if get_datetime(stored, "heldUntil").is_none_or(|held_until| held_until < until) {
                 stored.insert("heldUntil", until);
             }
             Ok(())

@@ -108,20 +108,22 @@ impl SinkCursor {
             None => doc! { "phase": Phase::Stream.as_str() },
         };
 
-        let id = &self.id;
-        let phase = Phase::Snapshot;
+        // A commit log updates in place. Every batch of a slower instance changes the cursor there,
+        // which would starve a swap.
         if let Some(log) = self.log() {
-            // Here every batch of a slower instance changes the cursor, which would starve a swap.
-            let update = log.set_fields(SNAPSHOT_OPERATION, id, Some(phase), fields);
-            return update.await;
+            return log
+                .set_fields(SNAPSHOT_OPERATION, &self.id, Some(Phase::Snapshot), fields)
+                .await;
         }
-        let update = self.registry.update(SNAPSHOT_OPERATION, id, |cursor, _| {
-            if Phase::of(cursor) == phase {
-                cursor.extend(fields.clone());
-            }
-            Ok(())
-        });
-        update.await
+
+        self.registry
+            .update(SNAPSHOT_OPERATION, &self.id, |cursor, _| {
+                if Phase::of(cursor) == Phase::Snapshot {
+                    cursor.extend(fields.clone());
+                }
+                Ok(())
+            })
+            .await
     }
 }
 

@@ -53,7 +53,7 @@ impl RegistryCache {
         let mut snapshots = self.subscribe();
         // Fails only without a sender, which `self` is.
         let _ = snapshots
-            .wait_for(|it| it.newer_format(outbox).is_some())
+            .wait_for(|snapshot| snapshot.newer_format(outbox).is_some())
             .await;
     }
 
@@ -73,6 +73,7 @@ impl RegistryCache {
             return Ok(snapshot);
         }
 
+        // Another task may have reloaded it while this one waited for the lock.
         let _guard = self.load_lock.lock().await;
         let snapshot = self.snapshot();
         if snapshot.is_fresh() {

@@ -111,8 +111,8 @@ impl SinkCursor {
             }
         }
 
-        // The write is durable, so later reads see every row committed before `start`. Unlike an
-        // upsert, it does not conflict with the batches of a running snapshot.
+        // Insert it unless it exists. The write is durable, so later reads see every row committed
+        // before `start`. Unlike an upsert, it does not conflict with a running snapshot.
         let operation = "creating the cursor of an ordered sink";
         while !self.swap(operation, None, &cursor).await? {
             let key = Key::Registry(&self.id);
@@ -122,7 +122,8 @@ impl SinkCursor {
         }
 
         // The rows of an outbox that is still empty follow the log from the first one.
-        if let Some(log) = self.log().filter(|_| phase == Phase::Snapshot)
+        if phase == Phase::Snapshot
+            && let Some(log) = self.log()
             && log.max_id(self.store.outbox()).await?.is_none()
         {
             self.leave_snapshot(None).await?;
@@ -139,11 +140,12 @@ impl SinkCursor {
             return Ok(stored.as_ref().map(Cursor::parse));
         }
 
-        let update = self.registry.update(operation, &self.id, |stored, _| {
-            stored.insert("epoch", Cursor::parse(stored).epoch + 1);
-            Ok(Some(Cursor::parse(stored)))
-        });
-        update.await
+        self.registry
+            .update(operation, &self.id, |stored, _| {
+                stored.insert("epoch", Cursor::parse(stored).epoch + 1);
+                Ok(Some(Cursor::parse(stored)))
+            })
+            .await
     }
 
     /// Returns the rows after `cursor`, which is past the `snapshot` phase, in delivery order.
@@ -171,7 +173,8 @@ impl SinkCursor {
         token: Option<&Bson>,
     ) -> Result<bool> {
         if let Some(row) = row {
-            (cursor.row, cursor.failure) = (Some(id::to_bson(&row.id)), None);
+            cursor.row = Some(id::to_bson(&row.id));
+            cursor.failure = None;
         }
         if let Some(token) = token {
             cursor.token = Some(token.clone());
@@ -199,7 +202,7 @@ impl SinkCursor {
 
         let failure = doc! {
             "row": id::to_bson(&row.id),
-            "stamp": row.stamp.map(|it| it.0),
+            "stamp": row.stamp.map(|stamp| stamp.0),
             "count": i64::from(count),
             "error": &*error,
             "fault": reason.fault_name(),
@@ -219,26 +222,27 @@ impl SinkCursor {
         cursor.next_version();
 
         // The stored cursor is nearly always the one that its owner last saw, which saves a read.
-        let mut new = self.encode(cursor, &cursor.stored);
-        if !self
+        let new = self.encode(cursor, &cursor.stored);
+        if self
             .swap(SAVE_OPERATION, Some(&cursor.stored), &new)
             .await?
         {
-            let update = self.registry.update(SAVE_OPERATION, &self.id, |stored, _| {
-                let old = Cursor::parse(stored);
-                if old.epoch != cursor.epoch || old.version >= cursor.version {
-                    return Ok(None);
-                }
-                *stored = self.encode(cursor, stored);
-                Ok(Some(stored.clone()))
-            });
-            match update.await? {
-                Some(stored) => new = stored,
-                None => return Ok(false),
-            }
+            cursor.stored = new;
+            return Ok(true);
         }
 
-        cursor.stored = new;
+        let update = self.registry.update(SAVE_OPERATION, &self.id, |stored, _| {
+            let old = Cursor::parse(stored);
+            if old.epoch != cursor.epoch || old.version >= cursor.version {
+                return Ok(None);
+            }
+            *stored = self.encode(cursor, stored);
+            Ok(Some(stored.clone()))
+        });
+        let Some(stored) = update.await? else {
+            return Ok(false);
+        };
+        cursor.stored = stored;
         Ok(true)
     }
 
@@ -253,7 +257,8 @@ impl SinkCursor {
             && first <= *last
         {
             if cursor.phase == Phase::Stream {
-                (cursor.phase, cursor.max_id) = (Phase::Backlog, Some(id::to_bson(last)));
+                cursor.phase = Phase::Backlog;
+                cursor.max_id = Some(id::to_bson(last));
             }
             cursor.row = Some(id::to_bson(&first));
         }
@@ -279,7 +284,6 @@ impl SinkCursor {
 
         // The stream was to stand in for the snapshot, but has returned nothing.
         let needs_snapshot = cursor.phase == Phase::Stream && cursor.is_unused();
-        let outbox = self.store.outbox();
         let start = log.next_start().await?;
         // This durable write makes every commit before `start` visible to the next reads.
         if !self.write(cursor).await? {
@@ -297,15 +301,21 @@ impl SinkCursor {
         // Toa's rows do not record who has had them, so all that remain are delivered again.
         let has_backlog = toa_row.is_some()
             || self.store.toa_outbox().await?.is_some()
-            || (log.first_queued(&*self.store, &self.sink, routes).await?).is_some();
-        (cursor.phase, cursor.max_id) = if needs_snapshot {
-            (Phase::Snapshot, None)
+            || log
+                .first_queued(&*self.store, &self.sink, routes)
+                .await?
+                .is_some();
+        if needs_snapshot {
+            cursor.reset(start, Phase::Snapshot, None);
         } else if has_backlog {
-            (Phase::Backlog, log.max_id(outbox).await?)
+            cursor.reset(
+                start,
+                Phase::Backlog,
+                log.max_id(self.store.outbox()).await?,
+            );
         } else {
-            (Phase::Stream, None)
-        };
-        (cursor.start, cursor.row, cursor.token, cursor.failure) = (start, None, None, None);
+            cursor.reset(start, Phase::Stream, None);
+        }
 
         // The history can expire again before the sink has caught up, for example during the pause.
         if !has_backlog || cursor.is_out_of_order() {
@@ -334,10 +344,16 @@ impl SinkCursor {
         old: Option<&Document>,
         new: &Document,
     ) -> Result<bool> {
-        let database = &self.registry.database;
-        let key = Key::Registry(&self.id);
-        let swap = database.swap_document(operation, key, old, Some(new), NO_DEADLINE);
-        swap.await
+        self.registry
+            .database
+            .swap_document(
+                operation,
+                Key::Registry(&self.id),
+                old,
+                Some(new),
+                NO_DEADLINE,
+            )
+            .await
     }
 
     /// Returns `stored` with the state of `cursor`. Unknown fields survive.
@@ -434,11 +450,24 @@ impl Cursor {
         }
     }
 
+    /// Forgets the position, and begins `phase` with a stream that starts at `start`.
+    fn reset(&mut self, start: Timestamp, phase: Phase, max_id: Option<Bson>) {
+        self.start = start;
+        self.phase = phase;
+        self.max_id = max_id;
+        self.row = None;
+        self.token = None;
+        self.failure = None;
+    }
+
     /// Adds `rows` of Toa that were deleted before the sink had them, for the next save. Zero
     /// stands for an unknown number.
     pub(crate) fn record_deleted(&mut self, rows: i64) {
         let now = Date::now();
-        let earlier = self.deleted.as_ref().and_then(|it| parse_deleted(it, now));
+        let earlier = self
+            .deleted
+            .as_ref()
+            .and_then(|deleted| parse_deleted(deleted, now));
         let rows = rows + earlier.map_or(0, |(rows, _)| rows);
         self.deleted = Some(doc! { "rows": rows, "at": now });
     }
@@ -450,8 +479,9 @@ impl Cursor {
 
     /// Returns `true` if the sink has lost commit order and not yet returned to it.
     pub(crate) fn is_out_of_order(&self) -> bool {
-        let loss = self.order_loss.as_ref();
-        loss.is_some_and(|loss| loss.recovered_at.is_none())
+        self.order_loss
+            .as_ref()
+            .is_some_and(|loss| loss.recovered_at.is_none())
     }
 
     /// Prepares the cursor for a write.
@@ -466,10 +496,11 @@ impl Cursor {
 
     /// Returns how often `row` has failed when sent on its own, including under earlier owners.
     pub(crate) fn failures(&self, row: &RowRef) -> u32 {
-        let failure = self.failure.as_ref();
-        let current = failure.filter(|failure| is_failure_of(failure, row));
-        let count = current.and_then(|failure| u32::try_from(failure.get_i64("count").ok()?).ok());
-        count.unwrap_or(0)
+        self.failure
+            .as_ref()
+            .filter(|failure| is_failure_of(failure, row))
+            .and_then(|failure| u32::try_from(failure.get_i64("count").ok()?).ok())
+            .unwrap_or(0)
     }
 }
 
@@ -484,19 +515,22 @@ impl RegistrySnapshot {
     pub(crate) fn last_toa_row(&self, outbox: &str, sink: &str) -> Option<&Bson> {
         let id = cursor_id(outbox, sink);
         let mut cursors = self.toa_rows.iter();
-        cursors.find(|(it, _)| *it == id).map(|(_, row)| row)
+        cursors.find(|(other, _)| *other == id).map(|(_, row)| row)
     }
 }
 
 fn is_failure_of(failure: &Document, row: &RowRef) -> bool {
     failure.get("row") == Some(&id::to_bson(&row.id))
-        && failure.get_i64("stamp").ok() == row.stamp.map(|it| it.0)
+        && failure.get_i64("stamp").ok() == row.stamp.map(|stamp| stamp.0)
 }
 
 /// Returns the health issues that a cursor records. Returns `None` for other registry documents.
 pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
-    let id = document.get_document("_id").ok()?;
-    let key = id.get_document("cursor").ok()?;
+    let key = document
+        .get_document("_id")
+        .ok()?
+        .get_document("cursor")
+        .ok()?;
     let sink = key.get_str("sink").ok()?;
     let outbox = key.get_str("collection").ok()?;
 
@@ -514,10 +548,9 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         let row = StoredId::from_bson(failure.get("row")?.clone()).into_valid()?;
         let error = failure.get_str("error").unwrap_or_default();
         let reason = format!("blocked by row {row}: {error}");
-        let since = get_date(failure, "since");
         Some(HealthIssue {
             fault: failure.get_str("fault").ok().and_then(Fault::parse),
-            ..issue(IssueScope::Sink, reason, since)
+            ..issue(IssueScope::Sink, reason, get_date(failure, "since"))
         })
     });
 
@@ -536,5 +569,5 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         Some(issue(IssueScope::Deleted, reason, Some(at)))
     });
 
-    Some(blocked.into_iter().chain(lost).chain(deleted).collect())
+    Some([blocked, lost, deleted].into_iter().flatten().collect())
 }

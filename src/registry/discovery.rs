@@ -4,7 +4,7 @@
 use futures::{StreamExt, stream};
 
 use crate::{
-    error::{Error, Result},
+    error::Result,
     registry::{Registry, RegistrySnapshot, renamed::RenamedOutbox},
     routing::component::Component,
     store::{DatabaseRef, FinishedRows, SampledContents, StoreOptions},
@@ -73,6 +73,31 @@ pub(crate) enum SkipReason {
 }
 
 impl SkipReason {
+    /// Returns why a collection with these `contents` is not known to be a usable outbox.
+    fn of(
+        outbox: &str,
+        contents: SampledContents,
+        is_initialized: bool,
+        registry: &RegistrySnapshot,
+    ) -> Option<Self> {
+        let is_known = is_initialized || registry.outbox(outbox).is_some();
+        let is_unrelated = !is_known && matches!(contents, SampledContents::Foreign(_));
+        if !is_unrelated && let Some(cause) = registry.newer_format(outbox) {
+            return Some(Self::NewerFormat { cause });
+        }
+
+        match contents {
+            SampledContents::Empty if !is_known => Some(Self::Empty),
+            SampledContents::Foreign(missing) if !is_initialized => Some(Self::Foreign { missing }),
+            SampledContents::Incomplete(problem) => Some(Self::Incomplete {
+                outbox: outbox.to_owned(),
+                problem,
+                has_manifest: registry.manifest(outbox).is_some(),
+            }),
+            _ => None,
+        }
+    }
+
     /// Returns `true` if the collection may have rows that wait for an operator.
     pub(crate) fn needs_action(&self) -> bool {
         !matches!(
@@ -107,31 +132,23 @@ impl Candidate {
         let outbox = component.outbox_name();
         let record = registry.outbox(&outbox);
         let is_empty = matches!(contents, SampledContents::Empty);
-        let newer_format = registry.newer_format(&outbox);
-        let skip_reason = match (contents, newer_format) {
-            (SampledContents::Foreign(missing), _) if !is_initialized && record.is_none() => {
-                Some(SkipReason::Foreign { missing })
-            }
-            (_, Some(cause)) => Some(SkipReason::NewerFormat { cause }),
-            (SampledContents::Rows, None) => None,
-            (SampledContents::Incomplete(problem), None) => Some(SkipReason::Incomplete {
-                outbox: outbox.clone(),
-                problem,
-                has_manifest: registry.manifest(&outbox).is_some(),
-            }),
-            _ if is_initialized => None,
-            (SampledContents::Empty, None) => record.is_none().then_some(SkipReason::Empty),
-            (SampledContents::Foreign(missing), None) => Some(SkipReason::Foreign { missing }),
-        };
-        let sidecar_skip_reason = match record {
-            _ if skip_reason.is_some() => skip_reason.clone(),
-            Some(record) if record.embedded => Some(SkipReason::Embedded {
+        let skip_reason = SkipReason::of(&outbox, contents, is_initialized, registry);
+
+        let sidecar_skip_reason = if skip_reason.is_some() {
+            skip_reason.clone()
+        } else if let Some(record) = record
+            && record.embedded
+        {
+            Some(SkipReason::Embedded {
                 outbox,
                 kept_by: record.discovered_by.clone(),
-            }),
-            _ if is_empty && record.is_none_or(|it| !it.is_used()) => Some(SkipReason::Empty),
-            _ => None,
+            })
+        } else if is_empty && record.is_none_or(|record| !record.is_used()) {
+            Some(SkipReason::Empty)
+        } else {
+            None
         };
+
         Self {
             component,
             skip_reason,
@@ -139,28 +156,28 @@ impl Candidate {
         }
     }
 
-    fn unreadable(component: Component, error: &Error) -> Self {
-        let cause = error.to_string();
-        let skip_reason = Some(SkipReason::Unreadable { cause });
+    fn skipped(component: Component, reason: SkipReason) -> Self {
         Self {
             component,
-            sidecar_skip_reason: skip_reason.clone(),
-            skip_reason,
+            skip_reason: Some(reason.clone()),
+            sidecar_skip_reason: Some(reason),
         }
     }
 
     /// Skips the outbox if it is among the `renamed`, or may have had one of the `vacant` names.
     async fn check_renamed(
-        mut self,
+        self,
         database: &DatabaseRef,
         registry: &RegistrySnapshot,
         renamed: &[RenamedOutbox],
         vacant: &[String],
     ) -> Result<Self> {
         let outbox = self.component.outbox_name();
-        if let Some(renamed) = renamed.iter().find(|it| it.outbox == outbox) {
-            self.skip_reason = Some(SkipReason::Renamed(renamed.clone()));
-            self.sidecar_skip_reason = self.skip_reason.clone();
+        if let Some(renamed) = renamed.iter().find(|renamed| renamed.outbox == outbox) {
+            return Ok(Self::skipped(
+                self.component,
+                SkipReason::Renamed(renamed.clone()),
+            ));
         }
 
         if vacant.is_empty()
@@ -172,12 +189,14 @@ impl Candidate {
         }
 
         let store = database.store(&outbox, StoreOptions::default());
-        if store.finished_rows().await? != FinishedRows::None {
-            let vacant = vacant.to_vec();
-            self.skip_reason = Some(SkipReason::Unnamed { outbox, vacant });
-            self.sidecar_skip_reason = self.skip_reason.clone();
+        if store.finished_rows().await? == FinishedRows::None {
+            return Ok(self);
         }
-        Ok(self)
+        let vacant = vacant.to_vec();
+        Ok(Self::skipped(
+            self.component,
+            SkipReason::Unnamed { outbox, vacant },
+        ))
     }
 }
 
@@ -185,8 +204,8 @@ impl Candidate {
 ///
 /// # Errors
 ///
-/// [`Error::Store`] if the collections cannot be listed, if none of them can be read, or if the
-/// registry cannot be.
+/// [`Error::Store`](crate::Error::Store) if the collections cannot be listed, if none of them can
+/// be read, or if the registry cannot be.
 pub(crate) async fn discover(
     database: &DatabaseRef,
     is_known: impl Fn(&str) -> bool + Sync,
@@ -208,16 +227,21 @@ pub(crate) async fn discover(
     if sampled.is_empty() {
         return Ok(Vec::new());
     }
-    if sampled.iter().filter(|it| it.1.is_err()).count() == listed.len() {
-        sampled.swap_remove(0).1?;
+    let failures = sampled
+        .iter()
+        .filter(|(_, contents, _)| contents.is_err())
+        .count();
+    if failures == listed.len() {
+        let (_, contents, _) = sampled.swap_remove(0);
+        contents?;
     }
 
     // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
     let registry = Registry::new(database).load().await?;
-    let renamed = if sampled
+    let are_all_named = sampled
         .iter()
-        .all(|it| registry.stored_name(&it.0).is_some())
-    {
+        .all(|(name, ..)| registry.stored_name(name).is_some());
+    let renamed = if are_all_named {
         Vec::new()
     } else {
         RenamedOutbox::find_all(database, &registry).await?
@@ -231,13 +255,14 @@ pub(crate) async fn discover(
         };
 
         let inspect = async {
-            let candidate = Candidate::new(component.clone(), contents?, is_initialized, &registry);
-            candidate
+            Candidate::new(component.clone(), contents?, is_initialized, &registry)
                 .check_renamed(database, &registry, &renamed, &vacant)
                 .await
         };
-        let candidate = inspect.await;
-        candidates.push(candidate.unwrap_or_else(|error| Candidate::unreadable(component, &error)));
+        candidates.push(inspect.await.unwrap_or_else(|error| {
+            let cause = error.to_string();
+            Candidate::skipped(component, SkipReason::Unreadable { cause })
+        }));
     }
     Ok(candidates)
 }
@@ -251,9 +276,9 @@ pub(crate) async fn undeclared_outboxes(
     let candidates = discover(database, |name| declared.iter().any(|other| other == name)).await?;
     Ok(candidates
         .iter()
-        .filter(|it| {
+        .filter(|candidate| {
             matches!(
-                it.sidecar_skip_reason,
+                candidate.sidecar_skip_reason,
                 None | Some(SkipReason::Unnamed { .. })
             )
         })

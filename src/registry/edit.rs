@@ -41,7 +41,6 @@ impl Registry {
         id: &Document,
         edit: &Edit<'_, T>,
     ) -> Result<T> {
-        let database = &self.database;
         let key = Key::Registry(id);
         let mut delays = ExponentialBuilder::default()
             .with_min_delay(Duration::from_millis(4))
@@ -51,14 +50,17 @@ impl Registry {
             .build();
 
         loop {
-            let (old, now) = database.get_document(operation, key).await?;
+            let (old, now) = self.database.get_document(operation, key).await?;
             let mut new = old.clone();
             let output = edit(&mut new, DateTime::from_millis(now))
                 .map_err(|error| self.damaged(operation, id, error))?;
 
             let deadline = now + millis(MAX_EDIT_AGE);
-            let swap = database.swap_document(operation, key, old.as_ref(), new.as_ref(), deadline);
-            if swap.await? {
+            if self
+                .database
+                .swap_document(operation, key, old.as_ref(), new.as_ref(), deadline)
+                .await?
+            {
                 return Ok(output);
             }
 
@@ -112,7 +114,9 @@ impl Registry {
         condition: impl Fn(&Document, DateTime) -> bool + Sync,
     ) -> Result<bool> {
         self.modify(operation, id, &|stored, now| {
-            Ok(stored.take_if(|it| condition(it, now)).is_some())
+            Ok(stored
+                .take_if(|document| condition(document, now))
+                .is_some())
         })
         .await
     }
@@ -167,7 +171,11 @@ pub(super) fn remove_entries<'a>(
     routes: &[RouteId],
 ) -> EditResult<&'a mut Vec<Bson>> {
     let entries = array(document, field)?;
-    entries.retain(|entry| entry.as_document().is_none_or(|it| !is_listed(it, routes)));
+    entries.retain(|entry| {
+        entry
+            .as_document()
+            .is_none_or(|entry| !is_listed(entry, routes))
+    });
     Ok(entries)
 }
 

@@ -59,13 +59,16 @@ impl RegistrySnapshot {
         self.issues.iter().filter(move |issue| {
             let is_current = live.is_empty()
                 || issue.reporters.is_empty()
-                || issue.reporters.iter().any(|it| live.contains(it.as_str()))
+                || issue
+                    .reporters
+                    .iter()
+                    .any(|instance| live.contains(instance.as_str()))
                 || matches!(
                     issue.scope,
                     IssueScope::Coordination | IssueScope::Unattached(_)
                 );
-            let scope = issue.outbox.as_deref();
-            issue.sink == sink && scope.is_none_or(|scope| scope == outbox) && is_current
+            let is_in_outbox = issue.outbox.as_ref().is_none_or(|own| own == outbox);
+            issue.sink == sink && is_in_outbox && is_current
         })
     }
 
@@ -80,7 +83,10 @@ impl RegistrySnapshot {
         self.reports
             .iter()
             .filter(move |((name, _), selector)| {
-                name == sink && selector.as_ref().is_some_and(|it| self.selects(it, outbox))
+                name == sink
+                    && selector
+                        .as_ref()
+                        .is_some_and(|selector| self.selects(selector, outbox))
             })
             .map(|((_, instance), _)| instance.as_str())
     }
@@ -92,8 +98,9 @@ impl RegistrySnapshot {
         membership: &MembershipSnapshot,
     ) -> BTreeSet<&RouteId> {
         let is_alive = |instance: &str| {
-            let mut members = membership.live_members();
-            members.any(|member| instance_of(&member.id) == instance)
+            membership
+                .live_members()
+                .any(|member| instance_of(&member.id) == instance)
         };
         self.reports
             .iter()
@@ -145,8 +152,10 @@ impl Registry {
 
         self.upsert(operation, &id, |report, now| {
             let previous = report.get_document("health").ok();
-            let same = previous.filter(|it| it.get_array("reasons").ok() == Some(&reasons));
-            let since = same.and_then(|it| get_datetime(it, "since")).unwrap_or(now);
+            let same = previous.filter(|health| health.get_array("reasons").ok() == Some(&reasons));
+            let since = same
+                .and_then(|health| get_datetime(health, "since"))
+                .unwrap_or(now);
             let health = doc! { "reasons": &reasons, "since": since, "at": now };
             report.insert("health", health);
             set_optional(report, "selector", selector.map(RouteId::to_string));
@@ -200,23 +209,27 @@ fn parse_report(document: &Document) -> Option<((String, String), Vec<HealthIssu
     let instance = id.get_str("instance").ok()?;
     let health = document.get_document("health").ok()?;
 
-    let now = get_datetime(document, "now")?;
-    let reasons = health
+    if is_expired(document, get_datetime(document, "now")?) {
+        return None;
+    }
+
+    let issues = health
         .get_array("reasons")
         .ok()?
         .iter()
-        .filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
-    let to_issue = |(scope, reason, fault): (IssueScope, String, Option<String>)| HealthIssue {
-        sink: sink.to_owned(),
-        outbox: scope.outbox().map(str::to_owned),
-        scope,
-        fault: fault.as_deref().and_then(Fault::parse),
-        reason,
-        since: get_date(health, "since"),
-        reporters: vec![instance.to_owned()],
-    };
-    let author = (sink.to_owned(), instance.to_owned());
-    (!is_expired(document, now)).then(|| (author, reasons.map(to_issue).collect()))
+        .filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok())
+        .map(
+            |(scope, reason, fault): (IssueScope, String, Option<String>)| HealthIssue {
+                sink: sink.to_owned(),
+                outbox: scope.outbox().map(str::to_owned),
+                scope,
+                fault: fault.as_deref().and_then(Fault::parse),
+                reason,
+                since: get_date(health, "since"),
+                reporters: vec![instance.to_owned()],
+            },
+        );
+    Some(((sink.to_owned(), instance.to_owned()), issues.collect()))
 }
 
 #[cfg(test)]
@@ -231,14 +244,17 @@ mod tests {
         let report = async |instance, reasons: &[&str]| {
             let issues: Vec<_> = reasons
                 .iter()
-                .map(|&it| (IssueScope::Sink, it.into()))
+                .map(|&reason| (IssueScope::Sink, reason.into()))
                 .collect();
             registry
                 .report_issues("hook", instance, None, &issues)
                 .await
                 .unwrap();
             let issues = registry.load().await.unwrap().issues;
-            Vec::from_iter(issues.into_iter().map(|issue| issue.reason))
+            issues
+                .into_iter()
+                .map(|issue| issue.reason)
+                .collect::<Vec<_>>()
         };
 
         report("a", &["timeout"]).await;

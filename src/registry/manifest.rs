@@ -76,7 +76,8 @@ impl Manifest {
 
     /// Reads only the versions of a record whose other fields may have changed their meaning.
     pub(super) fn parse_newer(record: &Document) -> Option<Self> {
-        let min_version = get_number(record, "minVersion").filter(|it| *it > LATEST.version)?;
+        let min_version =
+            get_number(record, "minVersion").filter(|version| *version > LATEST.version)?;
         Some(Self {
             version: get_number(record, "version").unwrap_or(min_version),
             min_version,
@@ -91,6 +92,7 @@ impl Manifest {
     /// Returns `true` if `new` lacks something that no command removes.
     pub(super) fn is_lost_in(&self, new: &Self) -> bool {
         self.is_name_lost(new.name.as_deref(), new.renames)
+            // `adopted` only ever advances from `None` over `false` to `true`.
             || self.adopted > new.adopted
             || (self.retention.is_some() && new.retention.is_none())
             || (self.version != 0 && new.version == 0)
@@ -128,8 +130,8 @@ impl Manifest {
 
 fn parse_retention<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Retention>, D::Error> {
     let text = Option::<String>::deserialize(input)?;
-    let retention = text.map(|text| text.parse().map_err(de::Error::custom));
-    retention.transpose()
+    text.map(|text| text.parse().map_err(de::Error::custom))
+        .transpose()
 }
 
 /// Who writes a manifest.
@@ -169,7 +171,9 @@ impl Update<'_> {
 
         // Only `init` applies migrations.
         let is_init = matches!(self.author, Author::Init { .. });
-        if get_number(record, "version").is_none_or(|it| is_init && it < self.format.version) {
+        if get_number(record, "version")
+            .is_none_or(|stored| is_init && stored < self.format.version)
+        {
             record.insert("version", self.format.version);
             record.insert("minVersion", self.format.min_version);
         }
@@ -198,9 +202,8 @@ impl Update<'_> {
     }
 
     fn apply_retention(&self, record: &mut Document) {
-        if let Some(finished_rows) = self
-            .finished_rows
-            .filter(|_| !record.contains_key("adopted"))
+        if let Some(finished_rows) = self.finished_rows
+            && !record.contains_key("adopted")
         {
             record.insert("adopted", finished_rows == FinishedRows::None);
             if let FinishedRows::Expiring(retention) = finished_rows {
@@ -240,7 +243,9 @@ impl RegistrySnapshot {
     /// naming its outboxes alike.
     fn namespaces(&self) -> Vec<&str> {
         let manifests = self.outboxes.values().map(|record| &record.manifest);
-        let mut stored: BTreeSet<_> = manifests.filter_map(|it| it.namespace.as_deref()).collect();
+        let mut stored: BTreeSet<_> = manifests
+            .filter_map(|manifest| manifest.namespace.as_deref())
+            .collect();
         let current = &*self.naming.namespace;
         stored.remove(current);
         stored.into_iter().chain([current]).collect()
@@ -273,7 +278,7 @@ impl RegistrySnapshot {
                 .name
                 .clone()
                 .or_else(|| self.derived_name(table));
-            names.current.extend(name.map(|it| (table.clone(), it)));
+            names.current.extend(name.map(|name| (table.clone(), name)));
         }
         names.current.extend(known);
         names
@@ -282,7 +287,8 @@ impl RegistrySnapshot {
     /// Maps the id of a collection to the outbox that it is or was.
     pub(crate) fn outboxes_by_id(&self) -> HashMap<&str, &str> {
         let outboxes = self.outboxes.iter();
-        let ids = outboxes.flat_map(|(name, it)| it.ids.iter().map(move |id| (&**id, &**name)));
+        let ids =
+            outboxes.flat_map(|(name, record)| record.ids.iter().map(move |id| (&**id, &**name)));
         ids.collect()
     }
 
@@ -309,14 +315,21 @@ impl RegistrySnapshot {
             return Ok(());
         };
 
-        for record in self.records(outbox).iter().filter(|it| !it.is_declared()) {
+        for record in self
+            .records(outbox)
+            .iter()
+            .filter(|record| !record.is_declared())
+        {
             let sink = &record.sink;
             let kept: Vec<_> = self
                 .selectors(sink)
                 .iter()
                 .flat_map(|selector| Selector::from_route(selector).routes(sink, &renamed))
                 .collect();
-            let is_kept = |route| kept.iter().any(|it| it == route || covers(it, route));
+            let is_kept = |route| {
+                kept.iter()
+                    .any(|other| other == route || covers(other, route))
+            };
             if !record.routes.iter().all(|entry| is_kept(&entry.route)) {
                 let problem = format!(
                     "sink {sink} selects the events of this outbox as {}, and would lose them under \
@@ -361,7 +374,10 @@ impl RegistrySnapshot {
 
     /// Explains why only a newer release can use `outbox`, if that is so.
     pub(crate) fn newer_format(&self, outbox: &str) -> Option<String> {
-        if let Some(manifest) = self.manifest(outbox).filter(|it| it.is_too_new()) {
+        if let Some(manifest) = self
+            .manifest(outbox)
+            .filter(|manifest| manifest.is_too_new())
+        {
             return Some(format!(
                 "it has format version {}, and this release supports only version {}",
                 manifest.version, LATEST.version
@@ -418,50 +434,65 @@ impl Registry {
             Err(error) if error.is_unauthorized() => None,
             result => Some(result?),
         };
-        let is_present = |name: &str| listed.as_ref().is_none_or(|it| !snapshot.is_gone(name, it));
-        let found: Vec<&str> = snapshot
-            .outboxes
-            .keys()
-            .map(String::as_str)
-            .filter(|outbox| is_present(outbox) && snapshot.stored_name(outbox) == Some(&id))
+
+        let is_present = |name: &str| {
+            listed
+                .as_ref()
+                .is_none_or(|listed| !snapshot.is_gone(name, listed))
+        };
+        let present = || {
+            snapshot
+                .outboxes
+                .iter()
+                .filter(|(outbox, _)| is_present(outbox))
+        };
+        let refuse = |problem| {
+            Err(Error::Component {
+                component: id.clone(),
+                problem,
+            })
+        };
+
+        // Prefer the outbox whose manifest has the name.
+        let found: Vec<&str> = present()
+            .map(|(outbox, _)| outbox.as_str())
+            .filter(|outbox| snapshot.stored_name(outbox) == Some(&id))
             .collect();
-        match found[..] {
-            [] => {
-                // A new, empty outbox would take the place of one that was renamed.
-                for (outbox, OutboxRecord { manifest, .. }) in &snapshot.outboxes {
-                    if let Some(name) = &manifest.name
-                        && manifest.former_name.as_ref() == Some(&id)
-                        && is_present(outbox)
-                    {
-                        let problem = format!(
-                            "its outbox was renamed to {name}; declare that name, or choose \
-                             another table with `outbox`"
-                        );
-                        let component = id;
-                        return Err(Error::Component { component, problem });
-                    }
-                }
-            }
-            _ if found.contains(&&*default) => return Ok(component),
-            [outbox] => return Ok(component.outbox(outbox)),
-            _ => {
-                let problem = format!(
-                    "several outboxes have this name ({}); choose one with `outbox`",
-                    found.join(", ")
-                );
-                let component = id;
-                return Err(Error::Component { component, problem });
+        if found.contains(&&*default) {
+            return Ok(component);
+        } else if let [outbox] = found[..] {
+            return Ok(component.outbox(outbox));
+        } else if !found.is_empty() {
+            return refuse(format!(
+                "several outboxes have this name ({}); choose one with `outbox`",
+                found.join(", ")
+            ));
+        }
+
+        // A new, empty outbox would take the place of one that was renamed.
+        for (_, OutboxRecord { manifest, .. }) in present() {
+            if let Some(name) = &manifest.name
+                && manifest.former_name.as_ref() == Some(&id)
+            {
+                return refuse(format!(
+                    "its outbox was renamed to {name}; declare that name, or choose another table \
+                     with `outbox`"
+                ));
             }
         }
 
+        // Use an outbox that discovery would give this name, if only that one exists.
         let is_recorded = |name: &str| snapshot.outbox(name).is_some() && is_present(name);
-        let unprefixed = snapshot.namings().find_map(|it| it.unprefixed_outbox(&id));
+        let unprefixed = snapshot
+            .namings()
+            .find_map(|naming| naming.unprefixed_outbox(&id));
         if let Some(other) = unprefixed.filter(|name| snapshot.stored_name(name).is_none())
             && (is_recorded(&other) || self.holds_rows(&other).await?)
             && !(is_recorded(&default) || self.holds_rows(&default).await?)
         {
             return Ok(component.outbox(other));
         }
+
         self.database.check_name(&default)?;
         Ok(component)
     }
@@ -489,8 +520,9 @@ impl Registry {
         author: Author<'_>,
         settings: &Settings,
     ) -> Result<Manifest> {
-        let written = self.write_manifest(store, snapshot, author, settings.retention);
-        let manifest = written.await?;
+        let manifest = self
+            .write_manifest(store, snapshot, author, settings.retention)
+            .await?;
 
         let outbox = store.outbox();
         if let (Some(name), Some(derived)) = (&manifest.name, snapshot.naming.derive(outbox))
@@ -541,7 +573,10 @@ impl Registry {
             name: Some(name), ..
         } = author
             && let Err(error) = snapshot.check_rename(outbox, name)
-            && (snapshot.outbox(outbox).is_some_and(|it| it.is_used()) || store.has_rows().await?)
+            && (snapshot
+                .outbox(outbox)
+                .is_some_and(|record| record.is_used())
+                || store.has_rows().await?)
         {
             return Err(error);
         }
@@ -572,9 +607,11 @@ impl Registry {
             Ok(record.clone())
         });
 
+        // Decode the written record like any other, to check it and return its manifest.
         let mut current = self.empty_snapshot().await?;
-        let result = current.insert(written.await?);
-        result.map_err(|error| self.damaged(operation, &id, error))?;
+        current
+            .insert(written.await?)
+            .map_err(|error| self.damaged(operation, &id, error))?;
         current.check_format(outbox)?;
 
         // Someone else may have named it first.

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    store::{Hazard, Store, StoreRef},
+    store::{Store, StoreRef},
 };
 
 impl Registry {
@@ -22,9 +22,15 @@ impl Registry {
             return Ok(());
         }
 
-        let describe = |it: &Hazard| format!("{}; {}", it.cause, it.remedy);
-        let hazards = Vec::from_iter(hazards.iter().map(describe)).join("; also, ");
-        let problem = format!("{} is not safe as an outbox: {hazards}", store.outbox());
+        let hazards: Vec<_> = hazards
+            .iter()
+            .map(|hazard| format!("{}; {}", hazard.cause, hazard.remedy))
+            .collect();
+        let problem = format!(
+            "{} is not safe as an outbox: {}",
+            store.outbox(),
+            hazards.join("; also, ")
+        );
         Err(Error::unsupported(self.database.name(), problem))
     }
 
@@ -73,12 +79,16 @@ impl Registry {
 
     /// Records the ids of the outboxes that were recreated since their manifests were written.
     pub(crate) async fn record_ids(&self, snapshot: &RegistrySnapshot) -> Result<()> {
-        let names = snapshot.outboxes.keys().map(String::as_str);
-        let names = Vec::from_iter(names.filter(|it| snapshot.stored_name(it).is_some()));
+        let names: Vec<_> = snapshot
+            .outboxes
+            .keys()
+            .map(String::as_str)
+            .filter(|name| snapshot.stored_name(name).is_some())
+            .collect();
 
         for (name, id) in self.database.outbox_uuids(&names).await? {
             let record = snapshot.outbox(&name);
-            if record.is_some_and(|it| !it.ids.contains(&id)) {
+            if record.is_some_and(|record| !record.ids.contains(&id)) {
                 self.update_outbox(&name, |outbox| add_names(outbox, "ids", &[&id]))
                     .await?;
             }

@@ -16,27 +16,35 @@ use crate::error::Result;
 impl RegistrySnapshot {
     /// Returns the sinks of `previous` that have lost routes, each with only those routes.
     fn lost_sinks(&self, previous: &Self) -> Vec<StoredSink> {
-        let lost = |old: &StoredSink| {
-            let is_lost = |entry: &&StoredRoute| {
-                self.stored.get(&old.id).is_none_or(|new| {
-                    // A backup can contain the tombstone of an earlier registration.
-                    let mut tombstones = new.removed.iter();
-                    new.route(&entry.route).is_none()
-                        && !tombstones.any(|it| it.route == entry.route && it.at >= entry.since)
-                })
-            };
-            let routes: Vec<_> = old.routes.iter().filter(is_lost).cloned().collect();
-            (!routes.is_empty()).then(|| StoredSink {
-                routes,
-                ..old.clone()
-            })
-        };
-        // This release cannot write a setting that it does not know.
-        let known = previous
-            .stored
-            .values()
-            .filter(|sink| !previous.unknown.contains_key(&sink.id));
-        known.filter_map(lost).collect()
+        let mut lost = Vec::new();
+        for old in previous.stored.values() {
+            let routes: Vec<_> = old
+                .routes
+                .iter()
+                .filter(|entry| self.has_lost_route(old, entry))
+                .cloned()
+                .collect();
+            // This release cannot write a setting that it does not know.
+            if !routes.is_empty() && !previous.unknown.contains_key(&old.id) {
+                lost.push(StoredSink {
+                    routes,
+                    ..old.clone()
+                });
+            }
+        }
+        lost
+    }
+
+    /// Returns `true` if a route that `sink` had is gone without a tombstone.
+    fn has_lost_route(&self, sink: &StoredSink, entry: &StoredRoute) -> bool {
+        self.stored.get(&sink.id).is_none_or(|new| {
+            // A backup can contain the tombstone of an earlier registration.
+            let is_removed = new
+                .removed
+                .iter()
+                .any(|tombstone| tombstone.route == entry.route && tombstone.at >= entry.since);
+            new.route(&entry.route).is_none() && !is_removed
+        })
     }
 
     fn has_lost(&self, name: &str, old: &OutboxRecord) -> bool {
@@ -45,7 +53,7 @@ impl RegistrySnapshot {
             !new.manifest.is_too_new()
                 && (old.manifest.is_lost_in(&new.manifest)
                     || !is_subset(&old.ids, &new.ids)
-                    || old.declared && !new.declared
+                    || (old.declared && !new.declared)
                     || !is_subset(&old.discovered_by, &new.discovered_by)
                     || new.omit_window < old.omit_window)
         })
@@ -85,7 +93,7 @@ impl Registry {
         for sink in &sinks {
             let outbox = sink.id.outbox.as_ref();
             tracing::warn!(
-                outbox = outbox.map(|it| previous.names([]).get(it).to_string()),
+                outbox = outbox.map(|outbox| previous.names([]).get(outbox).to_string()),
                 sink = sink.id.sink,
                 "sink registration was deleted, restoring it; use `toa-outbox sinks remove` to remove a sink"
             );
@@ -99,7 +107,11 @@ impl Registry {
         let operation = "restoring a sink registration";
         let entries: Result<Vec<_>, _> = sink.routes.iter().map(bson::serialize_to_bson).collect();
         let entries = entries.map_err(|error| self.error(operation, error.to_string()))?;
-        let routes: Vec<_> = sink.routes.iter().map(|it| it.route.clone()).collect();
+        let routes: Vec<_> = sink
+            .routes
+            .iter()
+            .map(|entry| entry.route.clone())
+            .collect();
 
         self.upsert(operation, &sink.id.encode(), |stored, _| {
             set_default(stored, "kind", &sink.kind);

@@ -85,7 +85,10 @@ impl Registry {
     /// again. Also deletes its pause and consumer history once it is registered nowhere.
     pub(crate) async fn reset_sink(&self, sink: &str) -> Result<()> {
         let snapshot = self.load().await?;
-        for record in snapshot.sinks_named(sink).filter(|it| it.is_removed()) {
+        for record in snapshot
+            .sinks_named(sink)
+            .filter(|record| record.is_removed())
+        {
             self.delete_cursor(&record.outbox, sink).await?;
         }
 

@@ -28,22 +28,25 @@ impl RenamedOutbox {
         registry: &RegistrySnapshot,
     ) -> Result<Vec<Self>> {
         let known = registry.outboxes_by_id();
-        let names = database
-            .former_names(&known)
-            .await?
+        let names = database.former_names(&known).await?;
+
+        let renamed = names
             .into_iter()
-            .filter(|(outbox, _)| registry.stored_name(outbox).is_none());
-        let renamed = names.filter_map(|(outbox, former)| {
-            let name = registry.stored_name(&former)?;
-            // A declared sink belongs to its outbox, whatever the component names are.
-            let is_discoverable = registry.component(&outbox).is_some()
-                && registry.records(&former).iter().all(|it| !it.is_declared());
-            Some(Self {
-                name: is_discoverable.then(|| name.clone()),
-                outbox,
-                former,
-            })
-        });
+            .filter(|(outbox, _)| registry.stored_name(outbox).is_none())
+            .filter_map(|(outbox, former)| {
+                let name = registry.stored_name(&former)?;
+                // A declared sink belongs to its outbox, whatever the component names are.
+                let is_discoverable = registry.component(&outbox).is_some()
+                    && registry
+                        .records(&former)
+                        .iter()
+                        .all(|sink| !sink.is_declared());
+                Some(Self {
+                    name: is_discoverable.then(|| name.clone()),
+                    outbox,
+                    former,
+                })
+            });
         Ok(renamed.collect())
     }
 
@@ -56,7 +59,7 @@ impl RenamedOutbox {
         let store = database.store(&self.outbox, StoreOptions::default());
         for kind in [New, Partial, Dead, Scheduled] {
             let stats = store.stats(kind, 1).await;
-            if !stats.is_ok_and(|it| it.rows == 0) {
+            if !stats.is_ok_and(|stats| stats.rows == 0) {
                 return true;
             }
         }

@@ -192,8 +192,9 @@ impl RegistrySnapshot {
 
     /// Returns the registered routes of an included `outbox`.
     pub(crate) fn route_ids(&self, outbox: &str) -> impl Iterator<Item = &RouteId> {
-        let registrations = self.sinks_for(outbox).flat_map(|sink| &sink.routes);
-        registrations.map(|registration| &registration.route)
+        self.sinks_for(outbox)
+            .flat_map(|sink| &sink.routes)
+            .map(|registration| &registration.route)
     }
 
     /// Returns the sinks of any outbox, whether or not it is included.
@@ -206,15 +207,18 @@ impl RegistrySnapshot {
 
     /// Returns the registered routes from `outbox` to `sink`.
     pub(crate) fn routes_to(&self, outbox: &str, sink: &str) -> Vec<RouteId> {
-        let records = self.records(outbox);
-        let records = records.iter().filter(|record| record.sink == sink);
-        let routes = records.flat_map(|record| &record.routes);
-        routes.map(|entry| entry.route.clone()).collect()
+        self.records(outbox)
+            .iter()
+            .filter(|record| record.sink == sink)
+            .flat_map(|record| &record.routes)
+            .map(|entry| entry.route.clone())
+            .collect()
     }
 
     pub(crate) fn registration(&self, outbox: &str, route: &RouteId) -> Option<&Registration> {
-        let mut routes = self.sinks_for(outbox).flat_map(|sink| &sink.routes);
-        routes.find(|entry| entry.route == *route)
+        self.sinks_for(outbox)
+            .flat_map(|sink| &sink.routes)
+            .find(|entry| entry.route == *route)
     }
 
     pub(crate) fn outbox(&self, outbox: &str) -> Option<&OutboxRecord> {
@@ -267,14 +271,13 @@ impl RegistrySnapshot {
     pub(crate) fn registered_routes(&self, outbox: &str, routes: &Routes) -> RegisteredRoutes {
         let records = self.records(outbox);
         let registered = records.iter().flat_map(|sink| {
-            let routes = sink.routes.iter();
-            routes.map(|entry| (&entry.route, sink.has_cursor()))
+            sink.routes
+                .iter()
+                .map(|entry| (&entry.route, sink.has_cursor()))
         });
         let local = self.served(outbox, routes).iter().map(|index| {
-            (
-                &routes.list[index].id,
-                routes.list[index].order.has_cursor(),
-            )
+            let route = &routes.list[index];
+            (&route.id, route.order.has_cursor())
         });
 
         let mut routes: Vec<RegisteredRoute> = Vec::new();
@@ -312,7 +315,10 @@ impl RegistrySnapshot {
     /// Returns `true` if a running instance must register `request` again, because it was lost,
     /// removed by force or abandoned.
     pub(crate) fn lacks(&self, request: &RegistrationRequest) -> bool {
-        let is_abandoned = self.stored.get(&request.id).is_some_and(|it| it.abandoned);
+        let is_abandoned = self
+            .stored
+            .get(&request.id)
+            .is_some_and(|sink| sink.abandoned);
         !self.unknown.contains_key(&request.id) && (is_abandoned || self.adds_routes(request))
     }
 
@@ -323,7 +329,10 @@ impl RegistrySnapshot {
         }
 
         self.is_discoverable(outbox, &request.id.sink)
-            && request.routes.iter().any(|it| self.selects(it, outbox))
+            && request
+                .routes
+                .iter()
+                .any(|selector| self.selects(selector, outbox))
     }
 
     /// Returns `true` if a registered `selector` matches some event of `outbox`.
@@ -340,24 +349,28 @@ impl RegistrySnapshot {
             return Vec::new();
         };
 
-        let record = self.resolve_sink(outbox, &request.id.sink);
-        let discovered = record.filter(|record| record.selectors.is_some());
-        let routes = discovered
+        self.resolve_sink(outbox, &request.id.sink)
+            .filter(|record| record.selectors.is_some())
             .into_iter()
             .flat_map(|record| record.routes)
-            .map(|entry| entry.route);
-        routes.filter(|it| !request.routes.contains(it)).collect()
+            .map(|entry| entry.route)
+            .filter(|route| !request.routes.contains(route))
+            .collect()
     }
 
     /// Returns `true` if `request` may give some outbox a route that it does not have yet.
     pub(super) fn adds_routes(&self, request: &RegistrationRequest) -> bool {
         let stored = self.stored.get(&request.id);
         let is_masked = |entry: &StoredRoute| {
-            let mut tombstones = self.stored.values().flat_map(|sink| &sink.removed);
-            tombstones.any(|it| it.route.sink == entry.route.sink && it.masks.contains(&entry.at))
+            self.stored
+                .values()
+                .flat_map(|sink| &sink.removed)
+                .any(|tombstone| {
+                    tombstone.route.sink == entry.route.sink && tombstone.masks.contains(&entry.at)
+                })
         };
-        let mut routes = request.routes.iter();
-        routes.any(|route| {
+
+        request.routes.iter().any(|route| {
             stored
                 .and_then(|sink| sink.route(route))
                 .is_none_or(is_masked)
@@ -368,9 +381,10 @@ impl RegistrySnapshot {
     /// their progress differently, so one cannot turn into the other.
     pub(crate) fn conflicting_order(&self, request: &RegistrationRequest) -> Option<Order> {
         let id = &request.id;
-        let scopes = [id.outbox.as_deref(), None].into_iter();
-        let mut scopes = scopes.filter_map(|scope| self.stored_sink(scope, &id.sink));
-        let registered = scopes.find(|sink| !sink.routes.is_empty())?;
+        let registered = [id.outbox.as_deref(), None]
+            .into_iter()
+            .filter_map(|scope| self.stored_sink(scope, &id.sink))
+            .find(|sink| !sink.routes.is_empty())?;
 
         let is_covered = |outbox: &str| !self.routes_to(outbox, &id.sink).is_empty();
         let is_in_effect = registered.id == *id || id.outbox.as_deref().is_some_and(is_covered);
@@ -388,9 +402,12 @@ impl RegistrySnapshot {
             Some(scope) => scope == *name,
             None => outbox.is_discoverable_by(&id.sink),
         };
-        let outboxes = self.outboxes.iter().filter(is_in_scope);
-        let windows = outboxes.map(|(_, outbox)| duration(outbox.omit_window));
-        windows.max().unwrap_or_default()
+        self.outboxes
+            .iter()
+            .filter(is_in_scope)
+            .map(|(_, outbox)| duration(outbox.omit_window))
+            .max()
+            .unwrap_or_default()
     }
 
     pub(super) fn stored_sink(&self, outbox: Option<&str>, sink: &str) -> Option<&StoredSink> {
@@ -398,22 +415,23 @@ impl RegistrySnapshot {
     }
 
     pub(super) fn stored_in(&self, outbox: Option<&str>) -> impl Iterator<Item = &StoredSink> {
-        let sinks = self
-            .stored
+        self.stored
             .range(RegistrationId::new(outbox, "")..)
-            .map(|(_, sink)| sink);
-        sinks.take_while(move |sink| sink.id.outbox.as_deref() == outbox)
+            .map(|(_, sink)| sink)
+            .take_while(move |sink| sink.id.outbox.as_deref() == outbox)
     }
 
     pub(super) fn resolve(&self, outbox: &str) -> Vec<SinkRecord> {
         let sinks = self.stored_in(Some(outbox)).chain(self.stored_in(None));
         let names: BTreeSet<&str> = sinks.map(|sink| sink.id.sink.as_str()).collect();
-        let records = names
+        names
             .into_iter()
-            .filter_map(|sink| self.resolve_sink(outbox, sink));
-        records.collect()
+            .filter_map(|sink| self.resolve_sink(outbox, sink))
+            .collect()
     }
 
+    /// Applies the rules of this module to one sink. Returns `None` if it has no route from
+    /// `outbox`, and no removed one that rows may still list.
     fn resolve_sink(&self, outbox: &str, sink: &str) -> Option<SinkRecord> {
         let declared = self.stored_sink(Some(outbox), sink);
         let discovered = self
@@ -427,6 +445,7 @@ impl RegistrySnapshot {
             source.routes.iter().map(Registration::from).collect()
         };
 
+        // Tombstones are stored per outbox, even for discovered routes.
         let tombstones: Vec<_> = declared
             .into_iter()
             .flat_map(|declared| &declared.removed)
@@ -462,7 +481,8 @@ impl RegistrySnapshot {
             is_abandoned: source.abandoned,
             since: source.since.into(),
             active_at: source.active_at.into(),
-            selectors: discovered.map(|sink| sink.routes.iter().map(|it| it.at.into()).collect()),
+            selectors: discovered
+                .map(|sink| sink.routes.iter().map(|entry| entry.at.into()).collect()),
         })
     }
 

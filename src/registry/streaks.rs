@@ -21,7 +21,9 @@ impl Registry {
                 "hasDelivered": streak.has_delivered,
                 "failures": i64::from(streak.failures),
             };
-            fields.extend(streak.since.map(|at| ("since".to_owned(), at.into())));
+            if let Some(since) = streak.since {
+                fields.insert("since", since);
+            }
             stored.insert("streak", fields);
             Ok(streak)
         })

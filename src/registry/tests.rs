@@ -32,9 +32,13 @@ fn request(label: &str) -> RegistrationRequest {
 async fn concurrent_registrations_keep_all_routes() {
     let (registry, _) = open().await;
     let before = RegistrySnapshot::default();
-    let requests = Vec::from_iter((0..16).map(|index| request(&format!("label{index}"))));
+    let requests: Vec<_> = (0..16)
+        .map(|index| request(&format!("label{index}")))
+        .collect();
 
-    let registrations = requests.iter().map(|it| registry.register(it, &before));
+    let registrations = requests
+        .iter()
+        .map(|request| registry.register(request, &before));
     try_join_all(registrations).await.unwrap();
 
     let snapshot = registry.load().await.unwrap();
@@ -44,7 +48,8 @@ async fn concurrent_registrations_keep_all_routes() {
 #[tokio::test]
 #[ignore = "needs MongoDB"]
 async fn unknown_fields_survive_edits() {
-    let ((registry, documents), request) = (open().await, request("created"));
+    let (registry, documents) = open().await;
+    let request = request("created");
     let route = doc! { "route": "hook/old", "at": DateTime::now(), "note": "$kept" };
     let edited =
         doc! { "_id": request.id.encode(), "order": "none", "routes": [&route], "now": 1.5 };
@@ -61,7 +66,8 @@ async fn unknown_fields_survive_edits() {
 #[tokio::test]
 #[ignore = "needs MongoDB"]
 async fn update_does_not_create_a_document() {
-    let ((registry, documents), id) = (open().await, request("created").id);
+    let (registry, documents) = open().await;
+    let id = request("created").id;
     registry.activate(&id, Duration::ZERO).await.unwrap();
     assert_eq!(documents.count_documents(doc! {}).await.unwrap(), 0);
 }
@@ -69,7 +75,8 @@ async fn update_does_not_create_a_document() {
 #[tokio::test]
 #[ignore = "needs MongoDB"]
 async fn stalled_edit_is_repeated_with_a_later_time() {
-    let ((registry, documents), id) = (open().await, request("created").id.encode());
+    let (registry, documents) = open().await;
+    let id = request("created").id.encode();
     for write in ["insert", "replace"] {
         let stalled_at = OnceLock::new();
         let upsert = registry.upsert(write, &id, |stored, now| {
@@ -90,7 +97,8 @@ async fn stalled_edit_is_repeated_with_a_later_time() {
 #[tokio::test]
 #[ignore = "needs MongoDB"]
 async fn tombstone_never_predates_its_route() {
-    let ((registry, documents), id) = (open().await, request("created").id);
+    let (registry, documents) = open().await;
+    let id = request("created").id;
     let since = DateTime::now().saturating_add_duration(Duration::from_secs(3600));
     let route = doc! { "route": "hook/created", "at": since, "since": since };
     let sink = doc! { "_id": id.encode(), "routes": [route] };
@@ -109,7 +117,8 @@ async fn tombstone_never_predates_its_route() {
 #[tokio::test]
 #[ignore = "needs MongoDB"]
 async fn handler_that_has_registered_again_is_not_abandoned() {
-    let ((registry, _), request) = (open().await, request("created"));
+    let (registry, _) = open().await;
+    let request = request("created");
     let load = async || {
         registry
             .load()

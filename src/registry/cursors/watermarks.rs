@@ -67,9 +67,9 @@ impl Watermarks {
             if let (None, _) = database.get_document(SAVE_OPERATION, key).await? {
                 let mut new = doc! { "_id": &id };
                 new.extend(watermark.fields());
-                let swap =
-                    database.swap_document(SAVE_OPERATION, key, None, Some(&new), NO_DEADLINE);
-                swap.await?;
+                database
+                    .swap_document(SAVE_OPERATION, key, None, Some(&new), NO_DEADLINE)
+                    .await?;
             }
         }
 
@@ -93,8 +93,8 @@ impl Watermarks {
             .database
             .get_document(operation, Key::Registry(&id(sink)))
             .await?;
-        let watermark = stored.and_then(|it| bson::deserialize_from_document(it).ok());
-        let start = watermark.and_then(|it: Watermark| it.before_first_row(outbox));
+        let watermark = stored.and_then(|stored| bson::deserialize_from_document(stored).ok());
+        let start = watermark.and_then(|watermark: Watermark| watermark.before_first_row(outbox));
         Ok(start.map_or(Start::Existing, Start::At))
     }
 

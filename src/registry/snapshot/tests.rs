@@ -230,7 +230,8 @@ fn routes_differ_by_label_scope_cursor_and_format() {
 
 #[test]
 fn instance_registers_again_only_if_it_is_missing_or_abandoned() {
-    let [known, missing] = ["created", "deleted"].map(|it| request(Some(POTS), [route(it)]));
+    let known = request(Some(POTS), [route("created")]);
+    let missing = request(Some(POTS), [route("deleted")]);
     let registry = |fields| snapshot(&[with(declared(&["created"]), fields)]);
 
     assert!(!registry(doc! {}).lacks(&known));
