@@ -143,6 +143,7 @@ impl Delivery {
         let outstanding = row.outstanding.iter().flatten().map(Self::from_pending);
         let dead = row.dead.iter().map(Self::from_dead);
         let skipped = row.skipped.iter().map(Self::from_skipped);
+
         let mut deliveries = Vec::<Self>::new();
         for mut delivery in outstanding.chain(dead).chain(skipped) {
             delivery.route = row.display_route(&delivery.route);
@@ -204,6 +205,7 @@ impl Delivery {
                 "the row records no deliveries; only commit and audit sinks get it, from their cursors"
             }
         };
+
         let reason = skipped.cause.as_str();
         let attempt = Attempt {
             replays: skipped.replays,
@@ -233,6 +235,7 @@ impl Delivery {
 
 pub(super) fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rendered) -> Delivery {
     let unattempted = |state, reason| Delivery::new(route, state, Attempt::default(), reason);
+
     match row.state(route) {
         RouteState::Dead(dead) => Delivery::from_dead(dead),
         _ if matches!(rendered, Rendered::Unmatched) => Delivery {

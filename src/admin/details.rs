@@ -120,6 +120,7 @@ pub(crate) async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<
     let database = operator.database;
     let registry = load_registry(database, operator.outboxes).await?;
     let membership = MembershipSnapshot::load(database).await?;
+
     let mut details = Vec::new();
     for outbox in operator.outboxes {
         for row in outbox.store.describe(&candidates).await? {
@@ -150,20 +151,24 @@ fn describe_row(
         });
         for route in routes {
             let rendered = render(outbox, row, &route);
+
             let registration = registry.registration(name, &route);
             // A route that is only configured has had no row yet.
             let since = registration.map_or(Date(i64::MIN), |it| it.since);
             summary.skip_unless_sent(&route, since);
+
             let mut delivery = delivery_status(&summary, &route, &rendered);
             delivery.issue = find_issue(&delivery, &rendered, registry, membership, name);
             delivery.is_orphaned = delivery.state == DeliveryState::Outstanding
                 && registration.is_some()
                 && !membership.is_covered(name, &route);
+
             delivery.route = summary.display_route(&route);
             delivery.route_label = (delivery.route != route).then(|| route.label.to_string());
             add_delivery(&mut deliveries, (delivery, rendered));
         }
     }
+
     RowDetails {
         outbox: registry
             .names([outbox.component.table_and_name()])
@@ -193,6 +198,7 @@ fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rend
         let is_unknown = matches!(rendered, Rendered::Unknown);
         (state, delivery.is_orphaned, is_unknown)
     };
+
     match deliveries.iter_mut().find(|it| it.0.route == new.0.route) {
         Some(known) if rank(&new) < rank(known) => *known = new,
         Some(_) => {}
@@ -212,6 +218,7 @@ fn find_issue(
     if is_outstanding && let Some(pause) = registry.paused.get(&*delivery.route.sink) {
         return Some(format!("sink is paused: {}", pause.reason));
     }
+
     let partition = match rendered {
         Rendered::Message(rendered) => Some(rendered.message.destination()),
         _ => None,
@@ -250,12 +257,14 @@ fn candidate_routes(
     let configured: Vec<&RouteId> = configured
         .filter(|route| registered.is_empty() || registered.contains(route))
         .collect();
+
     let mut others = registered;
     others.extend(row.unfinished().map(|(_, route, _)| route));
     others.extend(row.skipped.iter().map(|skipped| &skipped.route));
     let sinks = registry.sinks_for(outbox.name());
     let former = sinks.flat_map(|sink| &sink.former_patterns);
     others.extend(former.filter(|route| row.is_delivered_on(route)));
+
     others.retain(|route| !configured.contains(route));
     configured.into_iter().chain(others).cloned().collect()
 }

@@ -31,6 +31,7 @@ fn compare(
     if before == after {
         return;
     }
+
     let empty = Map::new();
     let (before, after) = match (before.and_then(as_document), after.and_then(as_document)) {
         (Some(before), Some(after)) => (before, after),
@@ -45,6 +46,7 @@ fn compare(
             });
         }
     };
+
     let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     for name in names {
         let path = if field.is_empty() {
@@ -82,6 +84,7 @@ mod tests {
             json!({ "a": 1, "b": { "c": 2, "d": [1] }, "e": { "$date": "x" }, "gone": null });
         let after =
             json!({ "a": 1, "b": { "c": 3, "d": [1, 2] }, "e": { "$date": "y" }, "new": {} });
+
         assert_eq!(
             diff(&before, &after),
             [

@@ -112,6 +112,7 @@ pub(crate) async fn failure_groups(
             }
         }
     }
+
     let mut groups = merge_groups(groups);
     if let Some(mask) = mask {
         for FailureSummary { reason, .. } in groups.iter_mut().filter(|it| !it.is_blocked) {
@@ -129,6 +130,7 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
         let reason = format!("sink is paused: {}", pause.reason);
         (LikelyCause::Paused, reason, Some(pause.since))
     });
+
     let cause_of = |issue: &HealthIssue| match issue.scope {
         IssueScope::Sink => issue.fault.map_or(LikelyCause::Destination, Into::into),
         _ => LikelyCause::Database,
@@ -138,6 +140,7 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
     let issue = issues
         .min_by_key(|issue| (cause_of(issue), issue.outbox.is_some(), issue.since))
         .map(|issue| (cause_of(issue), issue.reason.clone(), issue.since));
+
     let (likely_cause, error, since) = paused.or(issue)?;
     let reason = FailureStats {
         sink: sink.sink.clone(),
@@ -166,12 +169,14 @@ fn likely_cause(reason: &FailureStats, streak: Streak) -> LikelyCause {
     if let Some(fault) = reason.fault {
         return fault.into();
     }
+
     let is_outage = streak.failures >= Streak::OUTAGE;
     let predates_streak = reason.last.is_some() && reason.last < streak.since;
     // If the group is larger than the streak, a delivery has followed one of its failures.
     let is_isolated = streak.failures <= 1 || reason.deliveries > streak.failures.into();
     // A removed sink has no recorded results, which is no evidence that it never delivered.
     let has_only_failed = !streak.has_delivered && streak.failures > 0;
+
     if !reason.was_attempted {
         LikelyCause::Destination
     } else if streak.has_delivered && (predates_streak || is_isolated && !is_outage) {
@@ -303,11 +308,13 @@ mod tests {
             is_blocked: false,
             is_unregistered: false,
         };
+
         let merged = merge_groups(vec![
             group("tea.pots", 3, None),
             group("tea.pots", 2, Some((7, 8))),
             group("tea.cups", 4, Some((5, 6))),
         ]);
+
         let actual: Vec<_> = merged
             .iter()
             .map(|group| (&group.reason, group.components.len()))

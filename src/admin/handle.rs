@@ -69,6 +69,7 @@ impl Admin {
             };
             (worker.name.to_string(), preview)
         });
+
         let outbox = OutboxHandle {
             component: component.clone(),
             store: open_store(database, component),
@@ -76,6 +77,7 @@ impl Admin {
             has_assumed_routes: workers.is_empty(),
             previews: previews.collect(),
         };
+
         Self {
             database: database.clone(),
             outbox: Arc::new(outbox),
@@ -118,6 +120,7 @@ impl Admin {
         let end = filter.max_rows().map(|max| offset.saturating_add(max));
         // One extra row shows whether another page follows.
         filter.limit = end.map_or(0, |end| end.saturating_add(1));
+
         let mut listing = Listing::open(self.operator(), &filter).await?;
         let mut rows = Vec::new();
         let mut index = 0;
@@ -311,6 +314,7 @@ impl Action {
         let mut plan = Plan::new(admin.operator(), self.operation, filter).await?;
         let mut warnings = plan.warnings().await?;
         warnings.extend(plan.order_warning().await);
+
         let mut reasons = BTreeSet::new();
         let report = |_: &str, route: &RouteId, skipped: Option<&SkipReason>| {
             reasons.extend(skipped.map(|reason| format!("{route}: unchanged: {reason}")));
@@ -319,6 +323,7 @@ impl Action {
         let stop = CancellationToken::new();
         plan.run(&self.limits, self.dry_run, actor, &stop, report)
             .await?;
+
         warnings.extend(reasons.into_iter().chain(plan.unchanged()));
         Ok(Summary {
             warnings,

@@ -90,6 +90,7 @@ impl ActionLimits {
         if rows <= APPROVAL_THRESHOLD {
             return Ok(());
         }
+
         let rows = at_least(rows, is_capped);
         let expected = format!(
             "sending {rows} rows requires approval (more than {APPROVAL_THRESHOLD}), so nothing was changed; \
@@ -121,11 +122,13 @@ mod tests {
                 .check_approval(APPROVAL_THRESHOLD, false, "approval", "list")
                 .is_ok()
         );
+
         let error = limits
             .check_approval(APPROVAL_THRESHOLD + 1, false, "approval", "list")
             .unwrap_err()
             .to_string();
         assert!(error.contains("101 rows"), "{error}");
+
         limits.approval = Some("OPS-1".into());
         assert!(
             limits

@@ -77,6 +77,7 @@ pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Ren
     let Some(route) = exact.or_else(by_name).or_else(by_label) else {
         return Rendered::Unknown;
     };
+
     let preview = outbox.previews.get(&*id.sink);
     let default = Renderer::default();
     match route.preview(row, preview.map_or(&default, |it| &it.renderer)) {

@@ -51,6 +51,7 @@ impl Operation {
                 format!("pass row ids, {sink} or {state}; `{all_dead}` selects all dead letters");
             return Err(invalid_arg(terms.ids, "", expected));
         }
+
         let has_delivered = matches!(
             filter.state,
             Some(StateFilter::Delivered | StateFilter::All)
@@ -321,20 +322,24 @@ impl<'a> Plan<'a> {
                 "it is not a dead letter that matches the filter; an outstanding delivery needs {sink} or {state}"
             ),
         };
+
         let message = |text: &String| {
             let candidates = StoredId::candidates(text);
             let display_id = mask_uris(text);
             let is_named =
                 |item: &&PlanItem<'_>| item.id == *text || candidates.contains(&item.stored.id);
             let items: Vec<_> = self.items.iter().filter(is_named).collect();
+
             if items.is_empty() {
                 return Some(format!(
                     "{display_id}: no such row, or {mismatch}; see `{show}`"
                 ));
             }
+
             let is_unchanged = items.iter().all(|item| item.changed.is_empty());
             is_unchanged.then(|| format!("{display_id}: nothing was changed"))
         };
+
         self.requested.ids.iter().filter_map(message).collect()
     }
 
@@ -354,6 +359,7 @@ impl<'a> Plan<'a> {
                 |sink| format!("a message that sink {sink} is already sending may still arrive");
             return Ok(self.sinks_to_hold().into_iter().map(warn).collect());
         }
+
         let mut routes = BTreeSet::new();
         for item in &self.items {
             let steps = item
@@ -364,9 +370,11 @@ impl<'a> Plan<'a> {
             let name = item.name.as_deref();
             routes.extend(steps.map(|(route, _)| (outbox, route, name)));
         }
+
         let membership = MembershipSnapshot::load(self.operator.database).await?;
         let mut warnings = BTreeSet::new();
         let names = super::outbox_names(self.operator.outboxes, &self.registry);
+
         for (outbox, route, name) in routes {
             let sink = &route.sink;
             let carriers = self.registry.carriers(outbox, route, name);
@@ -389,6 +397,7 @@ impl<'a> Plan<'a> {
         if self.operation == Operation::Discard {
             return None;
         }
+
         let mut overtaken = Overtaken::default();
         for outbox in self.operator.outboxes {
             let items = self

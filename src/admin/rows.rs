@@ -49,6 +49,7 @@ pub(super) async fn search<'a: 'f, 'f>(
     if filter.key.is_none() {
         return scan(outboxes, registry, filter).await;
     }
+
     // No index has a key's finished rows in sequence order, so read them all and keep the first.
     let unlimited = Filter {
         limit: 0,
@@ -63,6 +64,7 @@ pub(super) async fn search<'a: 'f, 'f>(
         });
         rows.truncate(limit);
     };
+
     let mut matches = scan(outboxes, registry, &unlimited).await?;
     let mut rows = Vec::new();
     while let Some(row) = matches.next().await? {
@@ -72,6 +74,7 @@ pub(super) async fn search<'a: 'f, 'f>(
         }
     }
     keep_first(&mut rows);
+
     MergedStream::new(vec![stream::iter(rows).map(Ok).boxed()], |_| None, u64::MAX).await
 }
 
@@ -109,6 +112,7 @@ pub(super) async fn scan<'a: 'f, 'f>(
             streams.push(stream.map_ok(move |row| (outbox, row)).boxed());
         }
     }
+
     let limit = filter.max_rows().map_or(u64::MAX, u64::from);
     MergedStream::new(streams, |(_, row)| filter.sort_key(&row.row), limit).await
 }
@@ -175,14 +179,17 @@ pub(crate) async fn load_page(
         timeout: Some(PAGE_TIMEOUT),
         ..filter.clone()
     };
+
     let mut matches = search(outboxes, registry, &filter).await?;
     let mut rows = Vec::new();
     while let Some((_, row)) = matches.next().await? {
         rows.push(row);
     }
+
     let mut rows = rows.split_off(rows.len().min(index * PAGE_SIZE));
     let has_more = rows.len() > PAGE_SIZE;
     rows.truncate(PAGE_SIZE);
+
     // The rows of a key are sorted after the scan, so any page can lack some.
     let may_lack_rows = !has_more || filter.key.is_some();
     let coverage = if may_lack_rows {
@@ -199,6 +206,7 @@ pub(crate) async fn load_page(
     } else {
         Coverage::Complete
     };
+
     Ok(Page {
         rows,
         has_more,

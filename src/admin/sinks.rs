@@ -67,9 +67,11 @@ pub(crate) async fn pause(
     if !may_be_new {
         require_sink(name, &registry.load().await?, database)?;
     }
+
     let reason = reason.chars().filter(|c| !c.is_control());
     let requested = Pause::new(None, reason.take(MAX_REASON_LEN).collect(), None);
     registry.pause(name, &requested).await?;
+
     // Read it back, because a concurrent pause may have won.
     let Some(pause) = registry.load().await?.paused.remove(name) else {
         let message = format!("{name}: paused, but immediately resumed by another process");
@@ -85,6 +87,7 @@ pub(crate) async fn forget(database: &DatabaseRef, name: &str, targets: &[String
     let registry = Registry::new(database);
     let snapshot = registry.load().await?;
     require_sink(name, &snapshot, database)?;
+
     let history = snapshot.consumers(name);
     let expected: Vec<_> = history.expected().cloned().collect();
     let known = expected.iter().chain(&history.forgotten);
@@ -119,6 +122,7 @@ pub(crate) async fn resume(
     let terms = operator.terms;
     let registry = Registry::new(database);
     let mut snapshot = load_registry(database, operator.outboxes).await?;
+
     let Some(pause) = snapshot.paused.remove(name) else {
         require_sink(name, &snapshot, database)?;
         return Ok(false);
@@ -130,6 +134,7 @@ pub(crate) async fn resume(
         );
         return Err(invalid_arg("circuit", circuit, expected));
     }
+
     let mut sinks = Vec::new();
     for sink in snapshot.sinks_named(name) {
         if let Some(store) = store_with_rows(database, sink).await? {
@@ -144,11 +149,13 @@ pub(crate) async fn resume(
         stop,
         terms,
     };
+
     let backlog = resumption.backlog().await?;
     resumption.check_limits(limits, &backlog).await?;
     if let Some(approval) = &limits.approval {
         resumption.registry.approve(name, circuit, approval).await?;
     }
+
     let canaries = if limits.canary && backlog.rows > 0 {
         resumption.canaries(operator.outboxes).await?
     } else {
@@ -203,6 +210,7 @@ impl Resumption<'_> {
                 .first_by_lane(RowFilter::OutstandingFor(&sink.sink))
                 .await?;
             rows.extend(store.first_by_lane(RowFilter::New).await?);
+
             let outbox = outboxes.iter().find(|outbox| outbox.name() == sink.outbox);
             // If the routes are not configured locally, assume that a message is rendered.
             let has_message = |row: &Arc<Row>| {
@@ -211,6 +219,7 @@ impl Resumption<'_> {
                     rendered.any(|rendered| !rendered.is_empty())
                 })
             };
+
             let rows = store
                 .describe(&rows)
                 .await?
@@ -234,6 +243,7 @@ impl Resumption<'_> {
                 if row.is_published && !row.was_relayed() {
                     continue;
                 }
+
                 let mut states = sink.routes.iter().map(|entry| row.state(&entry.route));
                 // Nothing is sent during a pause, so a newer dead letter dates from this resume.
                 let is_dead =
@@ -259,6 +269,7 @@ impl Resumption<'_> {
         let terms = self.terms;
         let truncated = is_truncated(backlog.rows);
         limits.check_approval(backlog.rows, truncated, terms.approval, terms.status)?;
+
         if let Some(max) = limits.max_rows
             && (backlog.rows > max || truncated)
         {
@@ -268,6 +279,7 @@ impl Resumption<'_> {
             );
             return Err(invalid_arg(self.terms.max_rows, &max.to_string(), expected));
         }
+
         if let Some(max) = limits.max_bytes {
             let mut bytes = 0;
             for (store, sink) in &self.sinks {
@@ -303,10 +315,12 @@ impl Resumption<'_> {
                     pause.reason, self.terms.status
                 )));
             }
+
             let is_done = poll().await?;
             if is_done == Some(true) {
                 return Ok(());
             }
+
             let is_stopped = self.stop.is_cancelled();
             if is_stopped || is_done == Some(false) || Instant::now() >= deadline {
                 self.registry.pause(name, &self.pause).await?;
@@ -319,6 +333,7 @@ impl Resumption<'_> {
                     "{name}: {failure}, so the sink was paused again with the same circuit id; check that a relay serves it, and read the relay's log"
                 )));
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -68,6 +68,7 @@ impl LastHour {
             stats.minutes[index as usize].merge(entry.counts);
             stats.total.merge(entry.counts);
         }
+
         Self {
             since: Date(since),
             elapsed: now - minute_of(now),

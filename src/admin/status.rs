@@ -63,6 +63,7 @@ impl Status {
             .zip(&observed.outboxes)
             .filter_map(|(handle, seen)| seen.error.is_none().then_some(handle));
         let failures = failure_groups(&Vec::from_iter(readable), &observed.sinks, mask).await?;
+
         let unregistered_dead = observed
             .outboxes
             .iter()
@@ -70,6 +71,7 @@ impl Status {
             .flat_map(BTreeMap::values)
             .copied()
             .collect();
+
         let unreadable = observed.outboxes.iter().filter(|it| it.error.is_some());
         let unreadable = Vec::from_iter(unreadable.map(|it| it.name.table.clone()));
         let mut health = assess(observed);
@@ -78,6 +80,7 @@ impl Status {
         for sink in sinks.filter(|it| unreadable.contains(&it.outbox)) {
             (sink.outstanding_more, sink.retrying_more, sink.dead_more) = (true, true, true);
         }
+
         Ok(Self {
             outboxes,
             unregistered_dead,
@@ -153,6 +156,7 @@ pub(crate) async fn load_status(
         MembershipSnapshot::load(database),
         load_registry(database, outboxes)
     )?;
+
     let backlogs = outboxes
         .iter()
         .map(|outbox| load_backlog(outbox, max_count));
@@ -161,6 +165,7 @@ pub(crate) async fn load_status(
         backlogs.buffered(CONCURRENCY).collect::<Vec<_>>(),
         observe(database, outboxes, membership, &registry),
     );
+
     let mut statuses = Vec::new();
     let membership = &observed.membership;
     for (backlog, seen) in backlogs.into_iter().zip(&mut observed.outboxes) {
@@ -211,6 +216,7 @@ pub(crate) async fn observe(
 ) -> Observations {
     let mut observed = Observations::default();
     let names = outbox_names(outboxes, registry);
+
     let queries = outboxes
         .iter()
         .map(|outbox| observe_configured(outbox, names.get(outbox.name()), &membership, registry));
@@ -219,6 +225,7 @@ pub(crate) async fn observe(
         observed.outboxes.push(outbox);
         observed.sinks.extend(sinks);
     }
+
     observed.membership = membership;
     if !observed.is_running() {
         observed.commit_stall = database.find_commit_stall().await;
@@ -299,6 +306,7 @@ async fn unused_routes(
     if !registry.has_entities {
         return Ok(routes.into_iter().filter(is_change).cloned().collect());
     }
+
     let defaults = Label::defaults();
     let is_custom =
         |it: &&RouteId| is_change(it) && defaults.iter().all(|label| label.name() != &*it.label);
@@ -307,6 +315,7 @@ async fn unused_routes(
         EventKind::Change => !has_changes,
         EventKind::Named => *route.label == *NAMED_PREFIX && kinds == [EventKind::Change],
     });
+
     let mut unused = Vec::new();
     for route in routes {
         let outstanding = outbox.store.first_ids(RowClass::OutstandingOn(route));
@@ -333,6 +342,7 @@ impl OutboxBacklog {
     ) -> Self {
         let name = &*title.table;
         let (alive, instances) = membership.instance_counts(name);
+
         let groups = membership.groups_for(name).into_iter();
         let owners = groups.flat_map(|(sink, group)| {
             let mut records = registry.sinks_for(name);
@@ -341,6 +351,7 @@ impl OutboxBacklog {
             let assignment = Owners::new(&group.state, name, sink, order);
             lane_owners(sink, group, name, &assignment, backlog)
         });
+
         Self {
             component: title.name.clone(),
             name: name.to_owned(),
@@ -424,6 +435,7 @@ fn lane_owners(
             unpublished: unpublished.sum(),
         }
     };
+
     let mut owners = Vec::new();
     let mut unowned = Vec::from_iter(0..LANES);
     for member in group.serving(outbox) {
@@ -431,6 +443,7 @@ fn lane_owners(
         unowned.retain(|lane| !lanes.contains(lane));
         owners.push(owner(Some(&member.id), group.is_alive(member), &lanes));
     }
+
     owners.sort_by(|a, b| a.instance.cmp(&b.instance));
     if !unowned.is_empty() {
         owners.push(owner(None, false, &unowned));

@@ -53,10 +53,12 @@ impl Plan<'_> {
                 Registry::new(database).request_retry(sink).await?;
             }
         }
+
         let is_audited = !dry_run && self.steps().any(|(_, step)| step.discards_outstanding());
         let Some(actor) = actor.filter(|_| is_audited) else {
             return self.apply(limits, dry_run, stop, report).await;
         };
+
         let audit_log = AuditLog::new(database);
         let entry = AuditEntry {
             id: Uuid::now_v7().simple().to_string(),
@@ -67,6 +69,7 @@ impl Plan<'_> {
             result: None,
         };
         audit_log.begin(&entry).await?;
+
         let result = self.apply(limits, dry_run, stop, report).await;
         let completion = AuditResult {
             at: DateTime::now(),
@@ -193,6 +196,7 @@ impl Plan<'_> {
         let rows = limits.max_rows.unwrap_or(u64::MAX).min(rows.count() as u64);
         let terms = self.operator.terms;
         limits.check_approval(rows, false, terms.approval, terms.dry_run)?;
+
         if let Some(approval) = &limits.approval {
             let sinks: BTreeSet<&str> = self.steps().map(|(route, _)| &*route.sink).collect();
             let registry = Registry::new(self.operator.database);

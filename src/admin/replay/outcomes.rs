@@ -40,11 +40,13 @@ impl Plan<'_> {
         let changed = self.items.iter().filter(|item| !item.changed.is_empty());
         let mut pending: Vec<_> = changed.collect();
         pending.sort_by_key(|item| item.store.outbox());
+
         let mut total = Outcomes::default();
         let mut last_progress = Instant::now();
         while !pending.is_empty() && !stop.is_cancelled() && last_progress.elapsed() < idle_timeout
         {
             sleep(POLL_INTERVAL).await;
+
             let store = pending[0].store;
             let batch = pending.iter().take(POLL_SIZE);
             let size = batch
@@ -53,6 +55,7 @@ impl Plan<'_> {
             let batch: Vec<_> = pending.drain(..size).collect();
             let ids: Vec<_> = batch.iter().map(|item| item.stored.id.clone()).collect();
             let rows = store.summaries(&ids).await?;
+
             for item in batch {
                 let row = rows.iter().find(|row| row.id == item.id);
                 if Outcomes::default().add(item, row).outstanding > 0 {
@@ -63,6 +66,7 @@ impl Plan<'_> {
                 }
             }
         }
+
         total.outstanding = pending.iter().map(|item| item.changed.len() as u64).sum();
         Ok(total)
     }
@@ -99,6 +103,7 @@ pub(super) async fn await_canary(
 ) -> Result<()> {
     let started = Instant::now();
     let ids = std::slice::from_ref(&item.stored.id);
+
     while !stop.is_cancelled() {
         let rows = item.store.summaries(ids).await?;
         let outcomes = Outcomes::default().add(item, rows.first());
@@ -115,6 +120,7 @@ pub(super) async fn await_canary(
                 terms.status
             ),
         };
+
         return Err(Error::action_failed(format!(
             "replay stopped: canary row {} {problem}",
             item.id

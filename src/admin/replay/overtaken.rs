@@ -74,6 +74,7 @@ impl Overtaken {
         if events.is_empty() {
             return;
         }
+
         // A warning must not prevent the replay.
         let history = History::load(outbox, registry, events)
             .await
@@ -81,6 +82,7 @@ impl Overtaken {
                 tracing::debug!(%error, "failed to read the later events of replayed keys");
                 History::default()
             });
+
         let routes = Vec::from_iter(registry.route_ids(outbox.name()));
         let replayed = HashSet::<_>::from_iter(
             (events.iter()).flat_map(|event| event.sinks.iter().map(|sink| (event.id, *sink))),
@@ -89,6 +91,7 @@ impl Overtaken {
             Some(Retention::For(period)) => Some(Date(registry.now() - period.as_millis() as i64)),
             Some(Retention::Forever) | None => None,
         };
+
         for event in events {
             let rows = history.rows.get(event.key).into_iter().flatten();
             let later = rows.filter(|it| Position::of(&it.row).is_after(event.position));
@@ -106,6 +109,7 @@ impl Overtaken {
                 // Replays are not ordered among themselves.
                 _ => replayed.contains(&(&*row.id, &*route.sink)),
             };
+
             if deliveries.clone().any(is_received) {
                 self.certain += 1;
             } else if deliveries.any(is_under_way)
@@ -128,6 +132,7 @@ impl Overtaken {
                 "{count} events {verb} arrive after later events of their keys"
             )),
         };
+
         let parts = [
             describe(self.certain, "will"),
             describe(self.possible, "may"),
@@ -165,6 +170,7 @@ impl History {
             timeout: Some(QUERY_TIMEOUT),
             ..Filter::default()
         };
+
         let outboxes = slice::from_ref(outbox);
         let mut examined = 0;
         let mut matches = scan(outboxes, registry, &filter).await?;
@@ -174,6 +180,7 @@ impl History {
                 rows.push(matched);
             }
         }
+
         let is_complete = examined < SCAN_WINDOW
             && coverage(outboxes, registry, &filter).await? == Coverage::Complete;
         Ok(Self { rows, is_complete })

@@ -111,6 +111,7 @@ pub(super) async fn select_steps(
         Operation::Discard => discard_steps(filter, outbox, row, registry, terms),
         Operation::Replay => replay_steps(filter, row, registry),
     };
+
     if row.is_toa_managed {
         let refuse = |(route, _)| (route, Step::Skip(SkipReason::ToaManaged));
         return Ok(steps.into_iter().map(refuse).collect());
@@ -118,6 +119,7 @@ pub(super) async fn select_steps(
     if operation == Operation::Discard {
         return Ok(steps);
     }
+
     drop_empty_resends(&mut steps, outbox, row).await?;
     // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
     let is_skipped = |step: &Step| matches!(step, Step::Unskip | Step::Unconfirmed);
