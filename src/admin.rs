@@ -103,13 +103,19 @@ pub(crate) async fn load_registry(
     outboxes: &[OutboxHandle],
 ) -> Result<RegistrySnapshot> {
     let mut snapshot = Registry::new(database).load().await?;
-    outboxes.iter().for_each(|it| snapshot.include(it.name()));
+    for outbox in outboxes {
+        snapshot.include(outbox.name());
+    }
     Ok(snapshot)
 }
 
 /// Returns the names of `outboxes`, and of the other outboxes in the registry.
 pub(crate) fn outbox_names(outboxes: &[OutboxHandle], registry: &RegistrySnapshot) -> OutboxNames {
-    registry.names(outboxes.iter().map(|it| it.component.table_and_name()))
+    registry.names(
+        outboxes
+            .iter()
+            .map(|outbox| outbox.component.table_and_name()),
+    )
 }
 
 /// A component's outbox, with the routes from the local configuration.
@@ -131,7 +137,10 @@ impl OutboxHandle {
     /// Returns the stored retention, or the one that the first relay would store by default.
     /// Returns `None` if no row may be deleted.
     pub(crate) async fn retention(&self, registry: &RegistrySnapshot) -> Option<Retention> {
-        if let Some(manifest) = registry.manifest(self.name()).filter(|it| it.is_settled()) {
+        if let Some(manifest) = registry
+            .manifest(self.name())
+            .filter(|manifest| manifest.is_settled())
+        {
             return manifest.retention();
         }
         match self.store.finished_rows().await {

@@ -67,13 +67,25 @@ impl AuditLog {
     /// Returns the entry with `id`, or else the latest entries, newest first.
     pub(crate) async fn list(&self, id: Option<&str>) -> Result<Vec<AuditEntry>> {
         let operation = "reading the audit log";
-        let latest = Query::Audit(MAX_ENTRIES);
         let documents = match id {
-            Some(id) => Vec::from_iter(self.0.get_document(operation, Key::Audit(id)).await?.0),
-            None => self.0.list_documents(operation, latest).await?.0,
+            Some(id) => self
+                .0
+                .get_document(operation, Key::Audit(id))
+                .await?
+                .0
+                .into_iter()
+                .collect(),
+            None => {
+                self.0
+                    .list_documents(operation, Query::Audit(MAX_ENTRIES))
+                    .await?
+                    .0
+            }
         };
-        let entries = documents.into_iter().map(bson::deserialize_from_document);
-        Ok(entries.filter_map(Result::ok).collect())
+        Ok(documents
+            .into_iter()
+            .filter_map(|entry| bson::deserialize_from_document(entry).ok())
+            .collect())
     }
 
     /// Each entry has one writer, so a conflict is an error.

@@ -147,7 +147,7 @@ impl Delivery {
         let mut deliveries = Vec::<Self>::new();
         for mut delivery in outstanding.chain(dead).chain(skipped) {
             delivery.route = row.display_route(&delivery.route);
-            if deliveries.iter().all(|it| it.route != delivery.route) {
+            if deliveries.iter().all(|known| known.route != delivery.route) {
                 deliveries.push(delivery);
             }
         }
@@ -233,6 +233,8 @@ impl Delivery {
     }
 }
 
+/// Returns the delivery of `row` on `route`. It counts as skipped if the event does not meet the
+/// label's condition, unless it is a dead letter.
 pub(super) fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rendered) -> Delivery {
     let unattempted = |state, reason| Delivery::new(route, state, Attempt::default(), reason);
 
@@ -253,9 +255,8 @@ pub(super) fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rend
         },
         RouteState::Skipped(skipped) => Delivery::from_skipped(skipped),
         RouteState::Delivered => {
-            let replays = row.replays(route).unwrap_or(0);
             let attempt = Attempt {
-                replays,
+                replays: row.replays(route).unwrap_or(0),
                 attempts: 0,
             };
             Delivery {

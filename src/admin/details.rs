@@ -80,38 +80,41 @@ impl RowDetails {
     }
 
     pub(crate) fn to_json(&self) -> Value {
-        let message = |(delivery, rendered): &(Delivery, Rendered)| {
-            let mut value = json!({
-                "route": delivery.route.to_string(),
-                "delivery": delivery,
-            });
-            if delivery.is_parked {
-                value["delivery"]["nextAttemptAt"] = Value::Null;
-            }
-            match rendered {
-                Rendered::Message(rendered) => {
-                    let message = &rendered.message;
-                    let destination = Some(message.destination()).filter(|it| !it.is_empty());
-                    value["destination"] = json!(destination);
-                    value["properties"] = rendered.properties.clone();
-                    value["body"] = body_json(message);
-                }
-                Rendered::Unmatched => value["skipped"] = json!(CONDITION_UNMET),
-                Rendered::Filtered => value["skipped"] = json!(FILTER_UNMET),
-                Rendered::Failed(problem) => value["problem"] = json!(problem),
-                Rendered::Unknown | Rendered::Hidden => {}
-            }
-            value
-        };
-        let messages = self.routes.iter().map(message);
+        let messages: Vec<_> = self.routes.iter().map(message_json).collect();
         json!({
             "component": self.outbox.name,
             "outbox": self.outbox.table,
             "row": self.row,
             "problem": self.problem,
-            "messages": messages.collect::<Vec<_>>(),
+            "messages": messages,
         })
     }
+}
+
+/// Returns a delivery with its message, or with the reason why it has none.
+fn message_json((delivery, rendered): &(Delivery, Rendered)) -> Value {
+    let mut value = json!({
+        "route": delivery.route.to_string(),
+        "delivery": delivery,
+    });
+    if delivery.is_parked {
+        value["delivery"]["nextAttemptAt"] = Value::Null;
+    }
+
+    match rendered {
+        Rendered::Message(rendered) => {
+            let message = &rendered.message;
+            let destination = Some(message.destination()).filter(|name| !name.is_empty());
+            value["destination"] = json!(destination);
+            value["properties"] = rendered.properties.clone();
+            value["body"] = body_json(message);
+        }
+        Rendered::Unmatched => value["skipped"] = json!(CONDITION_UNMET),
+        Rendered::Filtered => value["skipped"] = json!(FILTER_UNMET),
+        Rendered::Failed(problem) => value["problem"] = json!(problem),
+        Rendered::Unknown | Rendered::Hidden => {}
+    }
+    value
 }
 
 /// Loads every row whose id prints as `id`. There can be several, across outboxes and id types.
@@ -130,6 +133,8 @@ pub(crate) async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<
     Ok(details)
 }
 
+/// Renders a row for each route that applies to it, and finds the state of that delivery. A row
+/// that cannot be decoded gets none.
 fn describe_row(
     outbox: &OutboxHandle,
     stored: RowDescription,
@@ -139,6 +144,7 @@ fn describe_row(
     let name = outbox.name();
     let decoded = stored.fetched.ok().map(|(row, _)| row);
     let mut summary = stored.summary;
+
     let mut deliveries = Vec::new();
     if let Some(row) = &decoded {
         let mut routes = candidate_routes(outbox, &summary, registry);
@@ -149,12 +155,13 @@ fn describe_row(
             }
             None => route.kind() == row.event.kind(),
         });
+
         for route in routes {
             let rendered = render(outbox, row, &route);
 
             let registration = registry.registration(name, &route);
             // A route that is only configured has had no row yet.
-            let since = registration.map_or(Date(i64::MIN), |it| it.since);
+            let since = registration.map_or(Date(i64::MIN), |entry| entry.since);
             summary.skip_unless_sent(&route, since);
 
             let mut delivery = delivery_status(&summary, &route, &rendered);
@@ -176,7 +183,7 @@ fn describe_row(
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         not_before: summary.not_before,
         finished_at: summary.published_at,
-        is_keyed: summary.seq.is_some() || summary.name.is_some() && summary.key.is_some(),
+        is_keyed: summary.seq.is_some() || (summary.name.is_some() && summary.key.is_some()),
         name: summary.name,
         row: stored.fields,
         problem: stored.problem,
@@ -187,6 +194,7 @@ fn describe_row(
 /// Adds a delivery. Of the entries for a named event under several patterns of a sink, keeps the
 /// one that says most about it.
 fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rendered)) {
+    // The lowest rank wins.
     let rank = |(delivery, rendered): &(Delivery, Rendered)| {
         let state = match delivery.state {
             DeliveryState::Scheduled | DeliveryState::Outstanding => 0,
@@ -199,7 +207,10 @@ fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rend
         (state, delivery.is_orphaned, is_unknown)
     };
 
-    match deliveries.iter_mut().find(|it| it.0.route == new.0.route) {
+    match deliveries
+        .iter_mut()
+        .find(|(known, _)| known.route == new.0.route)
+    {
         Some(known) if rank(&new) < rank(known) => *known = new,
         Some(_) => {}
         None => deliveries.push(new),
@@ -223,25 +234,26 @@ fn find_issue(
         Rendered::Message(rendered) => Some(rendered.message.destination()),
         _ => None,
     };
-    let mut issues = registry.issues(outbox, &delivery.route.sink, membership);
-    let issue = issues.find(|issue| match &issue.scope {
-        IssueScope::Sink
-        | IssueScope::Outbox(_)
-        | IssueScope::Results(_)
-        | IssueScope::Coordination => is_outstanding,
-        IssueScope::Maintenance(_)
-        | IssueScope::Auxiliary
-        | IssueScope::Unattached(_)
-        | IssueScope::Throughput
-        | IssueScope::Credentials
-        | IssueScope::Limits => false,
-        IssueScope::Sharding(_)
-        | IssueScope::Order
-        | IssueScope::Deleted
-        | IssueScope::Key
-        | IssueScope::Unnumbered => false,
-        IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == partition,
-    })?;
+    let issue = registry
+        .issues(outbox, &delivery.route.sink, membership)
+        .find(|issue| match &issue.scope {
+            IssueScope::Sink
+            | IssueScope::Outbox(_)
+            | IssueScope::Results(_)
+            | IssueScope::Coordination => is_outstanding,
+            IssueScope::Maintenance(_)
+            | IssueScope::Auxiliary
+            | IssueScope::Unattached(_)
+            | IssueScope::Throughput
+            | IssueScope::Credentials
+            | IssueScope::Limits
+            | IssueScope::Sharding(_)
+            | IssueScope::Order
+            | IssueScope::Deleted
+            | IssueScope::Key
+            | IssueScope::Unnumbered => false,
+            IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == partition,
+        })?;
     Some(issue.reason.clone())
 }
 
@@ -252,17 +264,21 @@ fn candidate_routes(
     registry: &RegistrySnapshot,
 ) -> Vec<RouteId> {
     let registered: BTreeSet<&RouteId> = registry.route_ids(outbox.name()).collect();
-    let configured = outbox.routes.list.iter().map(|route| &route.id);
     // The registry takes precedence over the local configuration.
-    let configured: Vec<&RouteId> = configured
+    let configured: Vec<&RouteId> = outbox
+        .routes
+        .list
+        .iter()
+        .map(|route| &route.id)
         .filter(|route| registered.is_empty() || registered.contains(route))
         .collect();
 
     let mut others = registered;
     others.extend(row.unfinished().map(|(_, route, _)| route));
     others.extend(row.skipped.iter().map(|skipped| &skipped.route));
-    let sinks = registry.sinks_for(outbox.name());
-    let former = sinks.flat_map(|sink| &sink.former_patterns);
+    let former = registry
+        .sinks_for(outbox.name())
+        .flat_map(|sink| &sink.former_patterns);
     others.extend(former.filter(|route| row.is_delivered_on(route)));
 
     others.retain(|route| !configured.contains(route));

@@ -22,6 +22,7 @@ pub(crate) fn diff(before: &Value, after: &Value) -> Vec<FieldChange> {
     changes
 }
 
+/// Appends the differences under the path `field` to `changes`, descending into documents.
 fn compare(
     field: String,
     before: Option<&Value>,

@@ -67,59 +67,83 @@ pub(crate) async fn failure_groups(
     let mut groups = Vec::new();
     for outbox in outboxes {
         let reasons = outbox.store.failure_stats(MAX_COUNT).await?;
-        let sinks: Vec<_> = sinks
-            .iter()
-            .filter(|sink| sink.outbox == outbox.name())
-            .collect();
-        let name = sinks.first().map(|it| it.title.to_string());
-        let components = BTreeSet::from([name.unwrap_or_else(|| outbox.component.id())]);
-        let start = groups.len();
-        groups.extend(sinks.iter().filter_map(|sink| {
-            let (likely_cause, reason) = blocker(sink, mask.is_some())?;
-            Some(FailureSummary {
+        groups.extend(outbox_groups(outbox, reasons, sinks, mask));
+    }
+
+    let mut groups = merge_groups(groups);
+    if let Some(mask) = mask {
+        for FailureSummary { reason, .. } in groups.iter_mut().filter(|group| !group.is_blocked) {
+            reason.error = mask(&reason.error);
+            reason.cause = mask(&reason.cause);
+        }
+    }
+    Ok(groups)
+}
+
+/// Returns the groups of one outbox: one for each sink that is blocked as a whole, and one for each
+/// of the `reasons` in its rows that such a group does not explain.
+fn outbox_groups(
+    outbox: &OutboxHandle,
+    reasons: Vec<FailureStats>,
+    sinks: &[SinkStatus],
+    mask: Option<fn(&str) -> String>,
+) -> Vec<FailureSummary> {
+    let sinks: Vec<_> = sinks
+        .iter()
+        .filter(|sink| sink.outbox == outbox.name())
+        .collect();
+    let name = sinks.first().map(|sink| sink.title.to_string());
+    let components = BTreeSet::from([name.unwrap_or_else(|| outbox.component.id())]);
+
+    let mut groups = Vec::new();
+    for sink in &sinks {
+        if let Some((likely_cause, reason)) = blocker(sink, mask.is_some()) {
+            groups.push(FailureSummary {
                 reason,
                 truncated: sink.outstanding_more,
                 components: components.clone(),
                 likely_cause,
                 is_blocked: true,
                 is_unregistered: false,
-            })
-        }));
-        // If the count hit `MAX_COUNT`, the uncounted rows could belong to any of these groups.
-        let truncated = [false, true].map(|is_dead| {
-            let same_state = reasons.iter().filter(|reason| reason.is_dead == is_dead);
-            is_truncated(same_state.map(|reason| reason.deliveries).sum())
-        });
-        for reason in reasons {
-            let sink = sinks.iter().find(|it| it.sink == reason.sink);
-            let likely_cause = likely_cause(&reason, sink.map(|it| it.streak).unwrap_or_default());
-            let cause = mask.map_or_else(|| reason.cause.clone(), |mask| mask(&reason.error));
-            // A sink-wide group already includes the rows that its outage has failed.
-            let includes = |it: &FailureSummary| {
-                let is_same =
-                    it.likely_cause == likely_cause || cause::covers(&cause, &it.reason.cause);
-                it.is_blocked && it.reason.sink == reason.sink && is_same
-            };
-            if reason.is_dead || !groups[start..].iter().any(includes) {
-                groups.push(FailureSummary {
-                    truncated: truncated[usize::from(reason.is_dead)],
-                    components: components.clone(),
-                    reason,
-                    likely_cause,
-                    is_blocked: false,
-                    is_unregistered: sink.is_none(),
-                });
-            }
+            });
         }
     }
 
-    let mut groups = merge_groups(groups);
-    if let Some(mask) = mask {
-        for FailureSummary { reason, .. } in groups.iter_mut().filter(|it| !it.is_blocked) {
-            (reason.error, reason.cause) = (mask(&reason.error), mask(&reason.cause));
+    // If the count hit `MAX_COUNT`, the uncounted rows could belong to any group in that state.
+    let is_capped = |is_dead| {
+        let same_state = reasons.iter().filter(|reason| reason.is_dead == is_dead);
+        is_truncated(same_state.map(|reason| reason.deliveries).sum())
+    };
+    let is_dead_capped = is_capped(true);
+    let is_retrying_capped = is_capped(false);
+
+    for reason in reasons {
+        let sink = sinks.iter().find(|sink| sink.sink == reason.sink);
+        let likely_cause = likely_cause(&reason, sink.map(|sink| sink.streak).unwrap_or_default());
+        let cause = mask.map_or_else(|| reason.cause.clone(), |mask| mask(&reason.error));
+
+        // A sink-wide group already includes the rows that its outage has failed.
+        let includes = |group: &FailureSummary| {
+            let is_same =
+                group.likely_cause == likely_cause || cause::covers(&cause, &group.reason.cause);
+            group.is_blocked && group.reason.sink == reason.sink && is_same
+        };
+        if reason.is_dead || !groups.iter().any(includes) {
+            groups.push(FailureSummary {
+                truncated: if reason.is_dead {
+                    is_dead_capped
+                } else {
+                    is_retrying_capped
+                },
+                components: components.clone(),
+                reason,
+                likely_cause,
+                is_blocked: false,
+                is_unregistered: sink.is_none(),
+            });
         }
     }
-    Ok(groups)
+    groups
 }
 
 /// Returns the pause or the sink-wide issue that blocks `sink`. Rows do not record these.
@@ -135,9 +159,11 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
         IssueScope::Sink => issue.fault.map_or(LikelyCause::Destination, Into::into),
         _ => LikelyCause::Database,
     };
-    let issues = sink.reported.iter().filter(|issue| !issue.is_partial());
     // An issue of all outboxes goes first, so that their groups merge.
-    let issue = issues
+    let issue = sink
+        .reported
+        .iter()
+        .filter(|issue| !issue.is_partial())
         .min_by_key(|issue| (cause_of(issue), issue.outbox.is_some(), issue.since))
         .map(|issue| (cause_of(issue), issue.reason.clone(), issue.since));
 
@@ -179,9 +205,9 @@ fn likely_cause(reason: &FailureStats, streak: Streak) -> LikelyCause {
 
     if !reason.was_attempted {
         LikelyCause::Destination
-    } else if streak.has_delivered && (predates_streak || is_isolated && !is_outage) {
+    } else if streak.has_delivered && (predates_streak || (is_isolated && !is_outage)) {
         LikelyCause::Message
-    } else if is_outage || has_only_failed && reason.deliveries > 1 {
+    } else if is_outage || (has_only_failed && reason.deliveries > 1) {
         LikelyCause::Destination
     } else {
         LikelyCause::Unknown
@@ -223,7 +249,7 @@ impl FailureSummary {
 
 /// Merges matching groups from different outboxes and sorts them, largest first.
 fn merge_groups(mut groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
-    merge_by_cause(&mut groups, |it| &it.reason, FailureSummary::merge);
+    merge_by_cause(&mut groups, |group| &group.reason, FailureSummary::merge);
     groups
 }
 

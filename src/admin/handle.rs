@@ -225,7 +225,10 @@ impl Admin {
     pub async fn status(&self) -> Result<OutboxStatus> {
         let (backlogs, observed, _) = load_status(self.operator(), Some(MAX_COUNT)).await?;
         // An outbox that cannot be read would otherwise appear to be empty.
-        let problem = observed.outboxes.iter().find_map(|it| it.error.clone());
+        let problem = observed
+            .outboxes
+            .iter()
+            .find_map(|outbox| outbox.error.clone());
         match (backlogs.first(), problem) {
             (Some(backlog), None) => Ok(OutboxStatus::new(backlog, assess(observed))),
             (_, problem) => {
@@ -257,9 +260,10 @@ impl Admin {
 
 impl fmt::Debug for Admin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut admin = f.debug_struct("Admin");
-        admin.field("outbox", &self.outbox.name());
-        admin.field("actor", &self.actor).finish_non_exhaustive()
+        f.debug_struct("Admin")
+            .field("outbox", &self.outbox.name())
+            .field("actor", &self.actor)
+            .finish_non_exhaustive()
     }
 }
 

@@ -66,13 +66,14 @@ impl RenderedMessage {
 /// Renders `row` for a route. Falls back to another pattern of the sink or the same label on
 /// another sink, and to the default format for a sink that is not configured here.
 pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
-    let routes = &outbox.routes;
-    let by_label = || routes.list.iter().find(|route| route.id.label == id.label);
-    let exact = routes.list.iter().find(|route| route.id == *id);
+    let routes = &outbox.routes.list;
+    let exact = routes.iter().find(|route| route.id == *id);
+    let by_label = || routes.iter().find(|route| route.id.label == id.label);
     let by_name = || {
         let name = row.event.name().filter(|name| matches_name(id, name))?;
-        let mut routes = routes.list.iter();
-        routes.find(|route| route.id.sink == id.sink && matches_name(&route.id, name))
+        routes
+            .iter()
+            .find(|route| route.id.sink == id.sink && matches_name(&route.id, name))
     };
     let Some(route) = exact.or_else(by_name).or_else(by_label) else {
         return Rendered::Unknown;
@@ -80,9 +81,9 @@ pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Ren
 
     let preview = outbox.previews.get(&*id.sink);
     let default = Renderer::default();
-    match route.preview(row, preview.map_or(&default, |it| &it.renderer)) {
+    match route.preview(row, preview.map_or(&default, |preview| &preview.renderer)) {
         Ok(Rendering::Message(message)) => Rendered::Message(Box::new(RenderedMessage {
-            destination_kind: preview.and_then(|it| it.destination_kind),
+            destination_kind: preview.and_then(|preview| preview.destination_kind),
             properties: match preview {
                 Some(preview) => (preview.properties)(&message),
                 None => message.properties(),
@@ -97,7 +98,10 @@ pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Ren
 
 /// Returns the body as JSON, or as a base64 string if it is binary or not valid JSON.
 pub(crate) fn body_json(message: &Message) -> Value {
-    let json = (!message.is_binary()).then(|| serde_json::from_slice(&message.body).ok());
-    json.flatten()
-        .unwrap_or_else(|| BASE64.encode(&message.body).into())
+    if !message.is_binary()
+        && let Ok(json) = serde_json::from_slice(&message.body)
+    {
+        return json;
+    }
+    BASE64.encode(&message.body).into()
 }

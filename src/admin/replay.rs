@@ -44,9 +44,12 @@ impl Operation {
     /// delivered ones.
     pub(crate) fn check(self, filter: &Filter, terms: &Terms) -> Result<()> {
         if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
-            let sink = terms.sink;
-            let state = terms.state;
-            let all_dead = terms.all_dead;
+            let Terms {
+                sink,
+                state,
+                all_dead,
+                ..
+            } = terms;
             let expected =
                 format!("pass row ids, {sink} or {state}; `{all_dead}` selects all dead letters");
             return Err(invalid_arg(terms.ids, "", expected));
@@ -169,97 +172,138 @@ impl<'a> Plan<'a> {
         operation: Operation,
         requested: Filter,
     ) -> Result<Self> {
-        let database = operator.database;
-        let outboxes = operator.outboxes;
-        let terms = operator.terms;
-        operation.check(&requested, terms)?;
-        let mut filter = requested.clone();
-        let selects_backlog = filter.ids.is_empty()
-            && matches!(
-                filter.state,
-                None | Some(StateFilter::Retrying | StateFilter::Outstanding)
-            );
-        if filter.state.is_none() && filter.ids.is_empty() {
-            filter.state = Some(StateFilter::Dead);
-        }
-        let max_rows = filter.max_rows().unwrap_or(MAX_ROWS).min(MAX_ROWS);
-        filter.limit = max_rows + 1;
-        // The steps select each delivery by its own state.
-        filter.allows_skipped = true;
-        let registry = load_registry(database, outboxes).await?;
-        for outbox in outboxes {
+        operation.check(&requested, operator.terms)?;
+        let registry = load_registry(operator.database, operator.outboxes).await?;
+        for outbox in operator.outboxes {
             registry.check_format(outbox.name())?;
         }
-        let mut items = Vec::new();
-        let mut summary = Summary::default();
-        let mut scanned = 0;
+
+        // A discard retries no sink, so it need not know which of them are running.
         let membership = match operation {
-            Operation::Replay => Some(MembershipSnapshot::load(database).await?),
-            Operation::Discard => None,
+            Operation::Replay => MembershipSnapshot::load(operator.database).await?,
+            Operation::Discard => MembershipSnapshot::default(),
         };
-        let is_running = |outbox: &str, route: &RouteId| {
-            let is_served = |it: &MembershipSnapshot| !it.served_by(outbox, route).is_empty();
-            !registry.paused.contains_key(&*route.sink)
-                && membership.as_ref().is_some_and(is_served)
-        };
-        let mut retried_sinks = BTreeSet::new();
-        // The backoff of a sink leaves no trace in its rows, so the filter may match none of them.
-        if selects_backlog {
-            for outbox in outboxes.iter().map(|it| it.store.outbox()) {
-                let routes = registry
-                    .route_ids(outbox)
-                    .filter(|&route| is_running(outbox, route));
-                retried_sinks.extend(routes.map(|route| route.sink.to_string()));
-            }
-            retried_sinks.retain(|name| filter.sink.as_ref().is_none_or(|sink| sink == name));
-        }
-        let mut selected = 0;
-        let mut rows = search(outboxes, &registry, &filter).await?;
-        while let Some((outbox, row)) = rows.next().await? {
-            if scanned == max_rows {
-                summary.truncated = true;
-                break;
-            }
-            scanned += 1;
-            let mut steps =
-                select_steps(operation, &filter, outbox, &row, &registry, terms).await?;
-            for (route, step) in &mut steps {
-                let carriers = registry.carriers(&row.outbox, route, row.row.name.as_deref());
-                let mut routes = carriers.iter().chain([&*route]);
-                if !routes.any(|it| is_running(&row.outbox, it)) {
-                    continue;
-                }
-                if matches!(step, Step::Skip(SkipReason::Outstanding))
-                    && row.row.scheduled_for().is_none()
-                {
-                    *step = Step::RetrySink;
-                }
-                if !matches!(step, Step::Skip(_)) {
-                    retried_sinks.insert(route.sink.to_string());
-                }
-            }
-            selected += by_delivery(&steps, row.row.name.as_deref()).count() as u64;
-            if !steps.is_empty() {
-                items.push(PlanItem::new(&outbox.store, row, steps));
-            }
-        }
-        summary.remaining = (!summary.truncated).then_some(selected);
-        // A removed sink can still have dead letters, so its name is checked only if none matched.
-        if items.is_empty()
-            && let Some(sink) = &filter.sink
-        {
-            require_sink(sink, &registry, database)?;
-        }
-        Ok(Self {
+
+        let mut plan = Self {
             operation,
             operator,
             requested,
             registry,
-            items,
-            selected,
-            retried_sinks,
-            summary,
-        })
+            items: Vec::new(),
+            selected: 0,
+            retried_sinks: BTreeSet::new(),
+            summary: Summary::default(),
+        };
+        plan.select_sinks(&membership);
+        plan.select_rows(&membership).await?;
+
+        // A removed sink can still have dead letters, so its name is checked only if none matched.
+        if plan.items.is_empty()
+            && let Some(sink) = &plan.requested.sink
+        {
+            require_sink(sink, &plan.registry, operator.database)?;
+        }
+        Ok(plan)
+    }
+
+    /// Retries the running sinks whose whole backlog the filter selects. The backoff of a sink
+    /// leaves no trace in its rows, so the filter may match none of them.
+    fn select_sinks(&mut self, membership: &MembershipSnapshot) {
+        let filter = &self.requested;
+        let is_backlog = matches!(
+            filter.state,
+            None | Some(StateFilter::Retrying | StateFilter::Outstanding)
+        );
+        if !is_backlog || !filter.ids.is_empty() {
+            return;
+        }
+
+        for outbox in self.operator.outboxes {
+            for route in self.registry.route_ids(outbox.name()) {
+                let is_selected = filter
+                    .sink
+                    .as_ref()
+                    .is_none_or(|sink| **sink == *route.sink);
+                if is_selected && self.is_running(membership, outbox.name(), route) {
+                    self.retried_sinks.insert(route.sink.to_string());
+                }
+            }
+        }
+    }
+
+    /// Adds an item for each matching row that has a selected delivery, up to the filter's limit.
+    async fn select_rows(&mut self, membership: &MembershipSnapshot) -> Result<()> {
+        let mut filter = self.requested.clone();
+        if filter.state.is_none() && filter.ids.is_empty() {
+            filter.state = Some(StateFilter::Dead);
+        }
+        // One extra row shows whether the selection is truncated.
+        let max_rows = filter.max_rows().unwrap_or(MAX_ROWS).min(MAX_ROWS);
+        filter.limit = max_rows + 1;
+        // The steps select each delivery by its own state.
+        filter.allows_skipped = true;
+
+        let mut scanned = 0;
+        let mut rows = search(self.operator.outboxes, &self.registry, &filter).await?;
+        while let Some((outbox, row)) = rows.next().await? {
+            if scanned == max_rows {
+                self.summary.truncated = true;
+                return Ok(());
+            }
+            scanned += 1;
+
+            let mut steps = select_steps(
+                self.operation,
+                &filter,
+                outbox,
+                &row,
+                &self.registry,
+                self.operator.terms,
+            )
+            .await?;
+            self.retry_running_sinks(membership, &row, &mut steps);
+            self.selected += by_delivery(&steps, row.row.name.as_deref()).count() as u64;
+            if !steps.is_empty() {
+                self.items.push(PlanItem::new(&outbox.store, row, steps));
+            }
+        }
+
+        self.summary.remaining = Some(self.selected);
+        Ok(())
+    }
+
+    /// Retries the running sinks that `steps` replay to. That also helps a delivery which is
+    /// already due, so its step becomes [`Step::RetrySink`].
+    fn retry_running_sinks(
+        &mut self,
+        membership: &MembershipSnapshot,
+        row: &RowMatch,
+        steps: &mut [(RouteId, Step)],
+    ) {
+        for (route, step) in steps {
+            let carriers = self
+                .registry
+                .carriers(&row.outbox, route, row.row.name.as_deref());
+            let is_running = |route| self.is_running(membership, &row.outbox, route);
+            if !is_running(route) && !carriers.iter().any(is_running) {
+                continue;
+            }
+
+            if matches!(step, Step::Skip(SkipReason::Outstanding))
+                && row.row.scheduled_for().is_none()
+            {
+                *step = Step::RetrySink;
+            }
+            if !matches!(step, Step::Skip(_)) {
+                self.retried_sinks.insert(route.sink.to_string());
+            }
+        }
+    }
+
+    /// Returns `true` if an instance serves `route`, and its sink is not paused.
+    fn is_running(&self, membership: &MembershipSnapshot, outbox: &str, route: &RouteId) -> bool {
+        !self.registry.paused.contains_key(&*route.sink)
+            && !membership.served_by(outbox, route).is_empty()
     }
 
     pub(crate) fn dead_letters(&self) -> impl Iterator<Item = SelectedDeadLetter> {
@@ -287,8 +331,11 @@ impl<'a> Plan<'a> {
     /// Returns `true` if the plan discards an outstanding delivery to a key-ordered sink.
     pub(crate) fn unblocks_key(&self) -> bool {
         self.steps().any(|(route, step)| {
-            let mut sinks = self.registry.sinks_named(&route.sink);
-            step.discards_outstanding() && sinks.any(|sink| sink.order == Order::Key)
+            step.discards_outstanding()
+                && self
+                    .registry
+                    .sinks_named(&route.sink)
+                    .any(|sink| sink.order == Order::Key)
         })
     }
 
@@ -307,7 +354,9 @@ impl<'a> Plan<'a> {
             plural(summary.deliveries, "delivery"),
             plural(summary.bytes, "byte"),
             plural(summary.skipped, "delivery"),
-            summary.remaining.map_or("more".into(), |it| it.to_string()),
+            summary
+                .remaining
+                .map_or("more".into(), |count| count.to_string()),
         )
     }
 
@@ -319,7 +368,8 @@ impl<'a> Plan<'a> {
         let mismatch = match self.operation {
             Operation::Replay => "none of its deliveries matches".to_owned(),
             Operation::Discard => format!(
-                "it is not a dead letter that matches the filter; an outstanding delivery needs {sink} or {state}"
+                "it is not a dead letter that matches the filter; an outstanding delivery needs \
+                 {sink} or {state}"
             ),
         };
 
@@ -362,19 +412,17 @@ impl<'a> Plan<'a> {
 
         let mut routes = BTreeSet::new();
         for item in &self.items {
-            let steps = item
-                .steps
-                .iter()
-                .filter(|(_, step)| !matches!(step, Step::Skip(SkipReason::Orphaned)));
-            let outbox = item.store.outbox();
-            let name = item.name.as_deref();
-            routes.extend(steps.map(|(route, _)| (outbox, route, name)));
+            for (route, step) in &item.steps {
+                if !matches!(step, Step::Skip(SkipReason::Orphaned)) {
+                    routes.insert((item.store.outbox(), route, item.name.as_deref()));
+                }
+            }
         }
 
         let membership = MembershipSnapshot::load(self.operator.database).await?;
-        let mut warnings = BTreeSet::new();
         let names = super::outbox_names(self.operator.outboxes, &self.registry);
 
+        let mut warnings = BTreeSet::new();
         for (outbox, route, name) in routes {
             let sink = &route.sink;
             let carriers = self.registry.carriers(outbox, route, name);
@@ -383,9 +431,15 @@ impl<'a> Plan<'a> {
                 warnings.insert(format!(
                     "sink {sink} is paused ({reason}); its deliveries wait until it is resumed"
                 ));
-            } else if !carriers.iter().any(|it| membership.is_covered(outbox, it)) {
+            } else if !carriers
+                .iter()
+                .any(|carrier| membership.is_covered(outbox, carrier))
+            {
                 let outbox = names.get(outbox);
-                warnings.insert(format!("no relay is running for sink {sink} of {outbox}; its deliveries wait until one starts"));
+                warnings.insert(format!(
+                    "no relay is running for sink {sink} of {outbox}; its deliveries wait until \
+                     one starts"
+                ));
             }
         }
         Ok(warnings.into_iter().collect())
@@ -400,11 +454,12 @@ impl<'a> Plan<'a> {
 
         let mut overtaken = Overtaken::default();
         for outbox in self.operator.outboxes {
-            let items = self
+            let events: Vec<_> = self
                 .items
                 .iter()
-                .filter(|item| item.store.outbox() == outbox.name());
-            let events: Vec<_> = items.filter_map(PlanItem::to_replayed).collect();
+                .filter(|item| item.store.outbox() == outbox.name())
+                .filter_map(PlanItem::to_replayed)
+                .collect();
             overtaken.add(outbox, &self.registry, &events).await;
         }
         overtaken.warning()

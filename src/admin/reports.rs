@@ -77,7 +77,9 @@ pub struct OutboxStatus {
 
 impl OutboxStatus {
     pub(super) fn new(backlog: &OutboxBacklog, health: Report) -> Self {
-        let lag = backlog.oldest_seconds.and_then(|it| u64::try_from(it).ok());
+        let lag = backlog
+            .oldest_seconds
+            .and_then(|seconds| u64::try_from(seconds).ok());
         Self {
             outstanding: backlog.unpublished,
             scheduled: backlog.scheduled,

@@ -25,7 +25,9 @@ pub(crate) struct Listing<'a> {
 impl<'a> Listing<'a> {
     pub(crate) async fn open(operator: Operator<'a>, filter: &'a Filter) -> Result<Self> {
         let registry = load_registry(operator.database, operator.outboxes).await?;
-        let unknown_sink = (filter.sink.as_deref())
+        let unknown_sink = filter
+            .sink
+            .as_deref()
             .and_then(|sink| require_sink(sink, &registry, operator.database).err());
         let rows = search(operator.outboxes, &registry, filter).await?;
         Ok(Self { rows, unknown_sink })
@@ -59,8 +61,11 @@ pub(super) async fn search<'a: 'f, 'f>(
     let limit = filter.max_rows().map_or(usize::MAX, |max| max as usize);
     let keep_first = |rows: &mut Vec<(&OutboxHandle, RowMatch)>| {
         rows.sort_by(|(_, a), (_, b)| {
-            let (a, b) = if filter.newest { (b, a) } else { (a, b) };
-            compare_in_key(a, b)
+            if filter.newest {
+                compare_in_key(b, a)
+            } else {
+                compare_in_key(a, b)
+            }
         });
         rows.truncate(limit);
     };
@@ -69,6 +74,7 @@ pub(super) async fn search<'a: 'f, 'f>(
     let mut rows = Vec::new();
     while let Some(row) = matches.next().await? {
         rows.push(row);
+        // Bound the memory at twice the limit.
         if rows.len() / 2 >= limit {
             keep_first(&mut rows);
         }
@@ -81,20 +87,27 @@ pub(super) async fn search<'a: 'f, 'f>(
 /// The rows of a key are sorted after the scan, whose direction then only decides which rows a
 /// bounded search examines.
 fn scans_newest_first(filter: &Filter) -> bool {
-    match filter.state() {
-        _ if filter.key.is_none() => filter.newest,
-        StateFilter::Outstanding | StateFilter::Retrying | StateFilter::Scheduled => false,
-        _ => true,
+    if filter.key.is_none() {
+        return filter.newest;
     }
+    !matches!(
+        filter.state(),
+        StateFilter::Outstanding | StateFilter::Retrying | StateFilter::Scheduled
+    )
 }
 
 /// Each outbox numbers a key on its own. Rows without a number follow, in the order they were due.
 fn compare_in_key(a: &RowMatch, b: &RowMatch) -> Ordering {
-    let [a, b] = [a, b].map(|it| {
-        let number = it.row.seq.map(|seq| (&it.outbox, seq));
-        (number.is_none(), number, it.row.pending, &it.row.id)
-    });
-    a.cmp(&b)
+    fn place(matched: &RowMatch) -> impl Ord {
+        let number = matched.row.seq.map(|seq| (&matched.outbox, seq));
+        (
+            number.is_none(),
+            number,
+            matched.row.pending,
+            &matched.row.id,
+        )
+    }
+    place(a).cmp(&place(b))
 }
 
 /// Streams the rows of `outboxes` that match `filter`, in time order.
@@ -106,9 +119,11 @@ pub(super) async fn scan<'a: 'f, 'f>(
     let mut streams = Vec::new();
     for outbox in outboxes {
         let routes = known_routes(outbox, registry, filter);
-        let store = &outbox.store;
-        let component = outbox.component.id();
-        for stream in store.query(&component, filter, &routes).await? {
+        for stream in outbox
+            .store
+            .query(&outbox.component.id(), filter, &routes)
+            .await?
+        {
             streams.push(stream.map_ok(move |row| (outbox, row)).boxed());
         }
     }
@@ -130,20 +145,19 @@ fn known_routes(
     };
 
     for sink in registry.sinks_for(outbox.name()) {
-        sink.routes
-            .iter()
-            .for_each(|it| add(&it.route, Some(it.since)));
-        sink.former_patterns
-            .iter()
-            .for_each(|route| add(route, None));
+        for entry in &sink.routes {
+            add(&entry.route, Some(entry.since));
+        }
+        for route in &sink.former_patterns {
+            add(route, None);
+        }
     }
+
     // Until a relay registers, the configuration is the only source of labels.
     if registry.route_ids(outbox.name()).next().is_none() && filter.sink.is_none() {
-        outbox
-            .routes
-            .list
-            .iter()
-            .for_each(|route| add(&route.id, Some(Date(i64::MIN))));
+        for route in &outbox.routes.list {
+            add(&route.id, Some(Date(i64::MIN)));
+        }
     }
     routes
 }
@@ -193,16 +207,11 @@ pub(crate) async fn load_page(
     // The rows of a key are sorted after the scan, so any page can lack some.
     let may_lack_rows = !has_more || filter.key.is_some();
     let coverage = if may_lack_rows {
-        let newest = scans_newest_first(&filter);
-        coverage(
-            outboxes,
-            registry,
-            &Filter {
-                newest,
-                ..filter.clone()
-            },
-        )
-        .await?
+        let scanned = Filter {
+            newest: scans_newest_first(&filter),
+            ..filter.clone()
+        };
+        coverage(outboxes, registry, &scanned).await?
     } else {
         Coverage::Complete
     };

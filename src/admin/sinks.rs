@@ -46,11 +46,15 @@ pub(crate) fn require_sink(
     snapshot: &RegistrySnapshot,
     database: &DatabaseRef,
 ) -> Result<()> {
-    let names = Vec::from_iter(snapshot.sink_names());
-    let expected = match names.as_slice() {
-        names if names.contains(&name) => return Ok(()),
-        [] => format!("no sink is registered in database {}", database.name()),
-        names => format!("unknown sink; expected one of {}", names.join(", ")),
+    let names: Vec<_> = snapshot.sink_names().into_iter().collect();
+    if names.contains(&name) {
+        return Ok(());
+    }
+
+    let expected = if names.is_empty() {
+        format!("no sink is registered in database {}", database.name())
+    } else {
+        format!("unknown sink; expected one of {}", names.join(", "))
     };
     Err(invalid_arg("sink", name, expected))
 }
@@ -91,7 +95,7 @@ pub(crate) async fn forget(database: &DatabaseRef, name: &str, targets: &[String
     let history = snapshot.consumers(name);
     let expected: Vec<_> = history.expected().cloned().collect();
     let known = expected.iter().chain(&history.forgotten);
-    let is_known = |target: &str| known.clone().any(|it| is_part_of(it, target));
+    let is_known = |target: &str| known.clone().any(|partition| is_part_of(partition, target));
     if let Some(unknown) = targets.iter().find(|target| !is_known(target)) {
         let expected = match expected.join(", ") {
             known if known.is_empty() => format!("no exchange of {name} has had a consumer"),
@@ -101,7 +105,7 @@ pub(crate) async fn forget(database: &DatabaseRef, name: &str, targets: &[String
     }
 
     let partitions: Vec<_> = known
-        .filter(|it| targets.iter().any(|target| is_part_of(it, target)))
+        .filter(|partition| targets.iter().any(|target| is_part_of(partition, target)))
         .cloned()
         .collect();
     registry.forget_consumers(name, &partitions).await
@@ -118,9 +122,9 @@ pub(crate) async fn resume(
     limits: &ActionLimits,
     stop: &CancellationToken,
 ) -> Result<bool> {
-    let database = operator.database;
-    let terms = operator.terms;
-    let registry = Registry::new(database);
+    let Operator {
+        database, terms, ..
+    } = operator;
     let mut snapshot = load_registry(database, operator.outboxes).await?;
 
     let Some(pause) = snapshot.paused.remove(name) else {
@@ -142,7 +146,7 @@ pub(crate) async fn resume(
         }
     }
     let resumption = Resumption {
-        registry,
+        registry: Registry::new(database),
         sinks,
         pause,
         name,
@@ -150,6 +154,7 @@ pub(crate) async fn resume(
         terms,
     };
 
+    // Nothing has changed yet, so a refusal leaves the sink paused.
     let backlog = resumption.backlog().await?;
     resumption.check_limits(limits, &backlog).await?;
     if let Some(approval) = &limits.approval {
@@ -164,20 +169,7 @@ pub(crate) async fn resume(
     if !resumption.registry.resume(name, circuit).await? {
         return Ok(false);
     }
-    let started = Instant::now();
-    if canaries.iter().any(|rows| !rows.is_empty()) {
-        let deadline = started + limits.canary_timeout();
-        let poll = || resumption.canary_result(&canaries);
-        let failure = "no canary message was delivered";
-        resumption.wait_or_pause(deadline, poll, failure).await?;
-    }
-    if let Some(max_time) = limits.max_time {
-        let drained = || async { Ok((resumption.backlog().await?.rows == 0).then_some(true)) };
-        let failure = format!("the backlog did not drain within {}", terms.max_time);
-        resumption
-            .wait_or_pause(started + max_time, drained, &failure)
-            .await?;
-    }
+    resumption.watch(limits, &canaries).await?;
     Ok(true)
 }
 
@@ -201,6 +193,25 @@ struct Resumption<'a> {
 }
 
 impl Resumption<'_> {
+    /// Waits for a canary and for the backlog to drain, as far as `limits` ask for them.
+    async fn watch(&self, limits: &ActionLimits, canaries: &[Vec<StoredId>]) -> Result<()> {
+        let started = Instant::now();
+        if canaries.iter().any(|rows| !rows.is_empty()) {
+            let deadline = started + limits.canary_timeout();
+            let poll = || self.canary_result(canaries);
+            self.wait_or_pause(deadline, poll, "no canary message was delivered")
+                .await?;
+        }
+
+        if let Some(max_time) = limits.max_time {
+            let drained = || async { Ok((self.backlog().await?.rows == 0).then_some(true)) };
+            let failure = format!("the backlog did not drain within {}", self.terms.max_time);
+            self.wait_or_pause(started + max_time, drained, &failure)
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Returns, per outbox, the ids of the first rows of each lane that render a message for
     /// the sink.
     async fn canaries(&self, outboxes: &[OutboxHandle]) -> Result<Vec<Vec<StoredId>>> {
@@ -215,17 +226,17 @@ impl Resumption<'_> {
             // If the routes are not configured locally, assume that a message is rendered.
             let has_message = |row: &Arc<Row>| {
                 outbox.is_none_or(|outbox| {
-                    let mut rendered = sink.routes.iter().map(|it| render(outbox, row, &it.route));
-                    rendered.any(|rendered| !rendered.is_empty())
+                    sink.routes
+                        .iter()
+                        .any(|entry| !render(outbox, row, &entry.route).is_empty())
                 })
             };
 
-            let rows = store
+            let canaries = store
                 .describe(&rows)
                 .await?
                 .into_iter()
-                .filter_map(|it| it.fetched.ok());
-            let canaries = rows
+                .filter_map(|described| described.fetched.ok())
                 .filter(|(row, _)| has_message(row))
                 .map(|(row, _)| row.id.clone().into())
                 .collect();
@@ -265,6 +276,7 @@ impl Resumption<'_> {
         Ok(total)
     }
 
+    /// Fails if the `backlog` exceeds `limits`, or needs an approval that they lack.
     async fn check_limits(&self, limits: &ActionLimits, backlog: &BacklogStats) -> Result<()> {
         let terms = self.terms;
         let truncated = is_truncated(backlog.rows);
@@ -277,7 +289,7 @@ impl Resumption<'_> {
                 "the sink stays paused because at least {} outstanding",
                 counted(backlog.rows, "row is", "rows are")
             );
-            return Err(invalid_arg(self.terms.max_rows, &max.to_string(), expected));
+            return Err(invalid_arg(terms.max_rows, &max.to_string(), expected));
         }
 
         if let Some(max) = limits.max_bytes {
@@ -290,11 +302,7 @@ impl Resumption<'_> {
             if bytes > max || truncated {
                 let expected =
                     format!("the sink stays paused because at least {bytes} bytes are outstanding");
-                return Err(invalid_arg(
-                    self.terms.max_bytes,
-                    &max.to_string(),
-                    expected,
-                ));
+                return Err(invalid_arg(terms.max_bytes, &max.to_string(), expected));
             }
         }
         Ok(())

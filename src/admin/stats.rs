@@ -41,18 +41,25 @@ impl LastHour {
 
     /// Returns the deliveries of `sink` per minute, averaged over this minute and the previous one.
     pub(crate) fn rate(&self, sink: &str) -> u64 {
-        let minutes = self.sinks.get(sink).map_or(&[][..], |it| &it.minutes);
-        let delivered: i64 = minutes.iter().rev().take(2).map(|it| it.delivered).sum();
+        let minutes = self.sinks.get(sink).map_or(&[][..], |stats| &stats.minutes);
+        let delivered: i64 = minutes
+            .iter()
+            .rev()
+            .take(2)
+            .map(|minute| minute.delivered)
+            .sum();
         let scaled = delivered.saturating_mul(MINUTE_MS).unsigned_abs();
         scaled.div_ceil((MINUTE_MS + self.elapsed).unsigned_abs())
     }
 
     /// Returns the number of minutes from the first one with any data up to the current one.
     pub(crate) fn active_minutes(&self) -> usize {
-        let idle = |it: &&Counts| **it == Counts::default();
-        let sinks = self.sinks.values();
-        let active = sinks.map(|it| it.minutes.iter().skip_while(idle).count());
-        active.max().unwrap_or(0)
+        let is_idle = |minute: &&Counts| **minute == Counts::default();
+        self.sinks
+            .values()
+            .map(|stats| stats.minutes.iter().skip_while(is_idle).count())
+            .max()
+            .unwrap_or(0)
     }
 
     fn new(now: i64, stored: Vec<SinkMinute>) -> Self {
@@ -79,9 +86,11 @@ impl LastHour {
 
 /// Returns at least the minutes that start at `since` or later.
 pub(crate) async fn read_minutes(database: &DatabaseRef, since: i64) -> Result<Vec<SinkMinute>> {
-    let read = database.list_documents("reading delivery statistics", Query::Stats(since));
-    let documents = read.await?.0.into_iter();
+    let (documents, _) = database
+        .list_documents("reading delivery statistics", Query::Stats(since))
+        .await?;
     Ok(documents
+        .into_iter()
         .flat_map(bson::deserialize_from_document)
         .collect())
 }

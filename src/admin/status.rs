@@ -14,7 +14,7 @@ use super::{
 use crate::{
     error::Result,
     health::{
-        Observations, Report, assess,
+        Observations, Report, SinkHealth, assess,
         outbox::{Observation, OutboxObserver},
         probe::{Probe, UnreadableProbe},
         sink::MAX_COUNT,
@@ -58,27 +58,36 @@ impl Status {
         observed: Observations,
         mask: Option<fn(&str) -> String>,
     ) -> Result<Self> {
-        let readable = handles
+        let readable: Vec<_> = handles
             .iter()
             .zip(&observed.outboxes)
-            .filter_map(|(handle, seen)| seen.error.is_none().then_some(handle));
-        let failures = failure_groups(&Vec::from_iter(readable), &observed.sinks, mask).await?;
+            .filter(|(_, seen)| seen.error.is_none())
+            .map(|(handle, _)| handle)
+            .collect();
+        let failures = failure_groups(&readable, &observed.sinks, mask).await?;
 
         let unregistered_dead = observed
             .outboxes
             .iter()
-            .map(|it| &it.unregistered_dead)
-            .flat_map(BTreeMap::values)
+            .flat_map(|seen| seen.unregistered_dead.values())
             .copied()
             .collect();
 
-        let unreadable = observed.outboxes.iter().filter(|it| it.error.is_some());
-        let unreadable = Vec::from_iter(unreadable.map(|it| it.name.table.clone()));
+        let unreadable: Vec<_> = observed
+            .outboxes
+            .iter()
+            .filter(|seen| seen.error.is_some())
+            .map(|seen| seen.name.table.clone())
+            .collect();
         let mut health = assess(observed);
+
         // A failed count is only a lower bound. The assessment would take that for a large backlog.
-        let sinks = health.sinks.iter_mut().map(|it| &mut it.status);
-        for sink in sinks.filter(|it| unreadable.contains(&it.outbox)) {
-            (sink.outstanding_more, sink.retrying_more, sink.dead_more) = (true, true, true);
+        for SinkHealth { status, .. } in &mut health.sinks {
+            if unreadable.contains(&status.outbox) {
+                status.outstanding_more = true;
+                status.retrying_more = true;
+                status.dead_more = true;
+            }
         }
 
         Ok(Self {
@@ -141,7 +150,8 @@ pub(crate) struct LaneOwner {
     pub(crate) unpublished: u64,
 }
 
-/// Counting scans the unpublished rows, up to `max_count` per outbox and row state.
+/// Returns the backlog of each readable outbox, the observations for the health report, and the
+/// registry. Counting scans the unpublished rows, up to `max_count` per outbox and row state.
 ///
 /// # Errors
 ///
@@ -150,19 +160,22 @@ pub(crate) async fn load_status(
     operator: Operator<'_>,
     max_count: Option<u64>,
 ) -> Result<(Vec<OutboxBacklog>, Observations, RegistrySnapshot)> {
-    let database = operator.database;
-    let outboxes = operator.outboxes;
+    let Operator {
+        database, outboxes, ..
+    } = operator;
     let (membership, registry) = tokio::try_join!(
         MembershipSnapshot::load(database),
         load_registry(database, outboxes)
     )?;
 
-    let backlogs = outboxes
+    let queries: Vec<_> = outboxes
         .iter()
-        .map(|outbox| load_backlog(outbox, max_count));
-    let backlogs = stream::iter(backlogs.collect::<Vec<_>>());
+        .map(|outbox| load_backlog(outbox, max_count))
+        .collect();
     let (backlogs, mut observed) = tokio::join!(
-        backlogs.buffered(CONCURRENCY).collect::<Vec<_>>(),
+        stream::iter(queries)
+            .buffered(CONCURRENCY)
+            .collect::<Vec<_>>(),
         observe(database, outboxes, membership, &registry),
     );
 
@@ -171,8 +184,12 @@ pub(crate) async fn load_status(
     for (backlog, seen) in backlogs.into_iter().zip(&mut observed.outboxes) {
         match backlog {
             Ok((backlog, report)) => {
-                let status = OutboxBacklog::new(seen.name.clone(), &backlog, membership, &registry);
-                statuses.push(status);
+                statuses.push(OutboxBacklog::new(
+                    seen.name.clone(),
+                    &backlog,
+                    membership,
+                    &registry,
+                ));
                 let probe = unreadable_probe(database, seen.name.clone(), report);
                 observed.probes.push(Probe::Unreadable(Box::new(probe)));
             }
@@ -251,7 +268,7 @@ async fn observe_configured(
     let mut unused = Vec::new();
     if let Ok(kinds) = &kinds {
         let registrations = sinks.iter().flat_map(|sink| &sink.routes);
-        let routes = registrations.map(|it| &it.route).chain(&unregistered);
+        let routes = registrations.map(|entry| &entry.route).chain(&unregistered);
         let found = unused_routes(outbox, routes.collect(), kinds, membership, registry).await;
         unused = found.unwrap_or_default();
     }
@@ -279,15 +296,20 @@ fn unregistered_routes(
     membership: &MembershipSnapshot,
     registry: &RegistrySnapshot,
 ) -> Vec<RouteId> {
-    let sinks = registry.sinks_for(outbox.name());
-    let registered: Vec<_> = sinks.flat_map(|sink| sink.all_routes()).collect();
+    let registered: Vec<_> = registry
+        .sinks_for(outbox.name())
+        .flat_map(|sink| sink.all_routes())
+        .collect();
     if outbox.has_assumed_routes && !registered.is_empty() {
         return Vec::new();
     }
 
     let served = membership.routes(outbox.name());
-    let configured = outbox.routes.list.iter().map(|route| &route.id);
-    configured
+    outbox
+        .routes
+        .list
+        .iter()
+        .map(|route| &route.id)
         .filter(|id| !registered.contains(id) && !served.contains(*id))
         .cloned()
         .collect()
@@ -308,8 +330,9 @@ async fn unused_routes(
     }
 
     let defaults = Label::defaults();
-    let is_custom =
-        |it: &&RouteId| is_change(it) && defaults.iter().all(|label| label.name() != &*it.label);
+    let is_custom = |route: &&RouteId| {
+        is_change(route) && defaults.iter().all(|label| label.name() != &*route.label)
+    };
     let has_changes = kinds.contains(&EventKind::Change) || routes.iter().any(is_custom);
     routes.retain(|route| match route.kind() {
         EventKind::Change => !has_changes,
@@ -343,20 +366,24 @@ impl OutboxBacklog {
         let name = &*title.table;
         let (alive, instances) = membership.instance_counts(name);
 
-        let groups = membership.groups_for(name).into_iter();
-        let owners = groups.flat_map(|(sink, group)| {
-            let mut records = registry.sinks_for(name);
-            let record = records.find(|it| it.sink == sink && !it.is_removed());
-            let order = record.map(|it| it.order).unwrap_or_default();
-            let assignment = Owners::new(&group.state, name, sink, order);
-            lane_owners(sink, group, name, &assignment, backlog)
-        });
+        let owners = membership
+            .groups_for(name)
+            .into_iter()
+            .flat_map(|(sink, group)| {
+                let order = registry
+                    .sinks_for(name)
+                    .find(|record| record.sink == sink && !record.is_removed())
+                    .map(|record| record.order)
+                    .unwrap_or_default();
+                let assignment = Owners::new(&group.state, name, sink, order);
+                lane_owners(sink, group, name, &assignment, backlog)
+            });
 
         Self {
             component: title.name.clone(),
             name: name.to_owned(),
             title: title.clone(),
-            embedded: registry.outbox(name).is_some_and(|it| it.embedded),
+            embedded: registry.outbox(name).is_some_and(|record| record.embedded),
             unpublished: backlog.unpublished,
             unpublished_more: backlog.is_truncated,
             due: backlog.due,
@@ -418,6 +445,7 @@ pub(crate) fn instance_statuses(outboxes: &[OutboxBacklog]) -> Vec<InstanceStatu
     instances.into_values().collect()
 }
 
+/// Returns the lanes and the backlog of each member that serves `outbox`, and then the unowned ones.
 fn lane_owners(
     sink: &str,
     group: &Group,
@@ -437,7 +465,7 @@ fn lane_owners(
     };
 
     let mut owners = Vec::new();
-    let mut unowned = Vec::from_iter(0..LANES);
+    let mut unowned: Vec<_> = (0..LANES).collect();
     for member in group.serving(outbox) {
         let lanes = group.lanes(member, outbox, assignment);
         unowned.retain(|lane| !lanes.contains(lane));

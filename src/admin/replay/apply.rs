@@ -1,20 +1,24 @@
 //! Applies a [`Plan`] within its limits, and records approvals and audit log entries.
 
-use std::{collections::BTreeSet, time::Instant};
+use std::{
+    collections::BTreeSet,
+    slice,
+    time::{Duration, Instant},
+};
 
 use bson::DateTime;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
-    Operation, Plan,
+    Operation, Plan, PlanItem, Summary,
     hold::Hold,
     outcomes::await_canary,
     steps::{SkipReason, Step, by_delivery},
 };
 use crate::{
     admin::{
-        ActionLimits,
+        ActionLimits, Terms,
         audit_log::{AuditEntry, AuditLog, AuditResult},
     },
     error::Result,
@@ -22,7 +26,7 @@ use crate::{
         route::RouteId,
         transition::{RegisteredRoutes, SkipCause, Transition},
     },
-    registry::Registry,
+    registry::{Registry, RegistrySnapshot},
     routing::routes::Routes,
     store::inspect::Filter,
 };
@@ -81,6 +85,8 @@ impl Plan<'_> {
         result
     }
 
+    /// Applies the items in order, until one does not fit the `limits`. With a canary, waits for
+    /// the first changed row to be delivered before it goes on.
     async fn apply(
         &mut self,
         limits: &ActionLimits,
@@ -88,100 +94,52 @@ impl Plan<'_> {
         stop: &CancellationToken,
         mut report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
     ) -> Result<()> {
-        let terms = self.operator.terms;
         let is_replay = self.operation == Operation::Replay;
-        let needs_whole_row = SkipReason::NeedsWholeRow(terms.sink);
+        let mut needs_canary = limits.canary && is_replay && !dry_run;
         let mut hold = Hold::new(self.sinks_to_hold());
         let mut started = Instant::now();
-        let summary = &mut self.summary;
-        let mut needs_canary = limits.canary && is_replay && !dry_run;
+
         for item in &mut self.items {
             let now = self.registry.now();
             if !dry_run && item.steps.iter().any(|(_, step)| step.needs_hold(now)) {
                 // The wait does not count towards the time limit.
                 started += hold.ensure(self.operator.database, stop).await?;
             }
-            if stop.is_cancelled()
-                || limits.max_time.is_some_and(|max| started.elapsed() >= max)
-                || limits.max_rows.is_some_and(|max| summary.rows >= max)
-                || limits
-                    .max_bytes
-                    .is_some_and(|max| summary.bytes + item.bytes > max)
+            if stop.is_cancelled() || !self.summary.has_room(limits, item.bytes, started.elapsed())
             {
                 break;
             }
+
             // The server refuses to route a row by a stale snapshot.
             if !is_replay && !self.registry.is_fresh() {
                 self.registry = Registry::new(self.operator.database).load().await?;
             }
-            let registry = &self
-                .registry
-                .registered_routes(item.store.outbox(), &Routes::default());
-            let routes: Vec<_> = item.steps.iter().map(|(route, _)| route.clone()).collect();
-            let outbox = item.store.outbox();
-            let name = item.name.as_deref();
-            let unreadable = item.problem.clone().map(SkipReason::Unreadable);
-            for steps in by_delivery(&item.steps, name) {
-                let mut changed = None;
-                let mut skipped = None;
-                for (route, step) in steps {
-                    let transition = step.transition(is_replay, route, &routes, registry);
-                    let rows = std::slice::from_ref(&item.stored);
-                    let is_applied = match transition {
-                        Some(_) if dry_run => true,
-                        // The row's first step has covered this one.
-                        Some(Transition::DiscardRow(_)) if *route != routes[0] => {
-                            changed.is_some() || !item.changed.is_empty()
-                        }
-                        Some(transition) => {
-                            match item.store.apply_stored(rows, &transition).await {
-                                Err(error) if error.is_too_large() && unreadable.is_some() => false,
-                                result => result? > 0,
-                            }
-                        }
-                        None => matches!(step, Step::RetrySink),
-                    };
-                    if !is_applied {
-                        skipped = skipped.or(Some(match step {
-                            Step::Skip(reason) => reason,
-                            Step::DiscardOutstanding { .. } if unreadable.is_some() => {
-                                &needs_whole_row
-                            }
-                            // The problem includes the database command that deletes the row.
-                            Step::DiscardRow => {
-                                unreadable.as_ref().unwrap_or(&SkipReason::Conflict)
-                            }
-                            _ => &SkipReason::Conflict,
-                        }));
-                        continue;
-                    }
-                    changed = Some(route.clone());
-                    // The sink's patterns may have changed since the row was routed.
-                    let to = &self.registry.carriers(outbox, route, name);
-                    let is_replayed = is_replay && step.sends_again();
-                    if is_replayed && !dry_run && to.iter().any(|it| it != route) {
-                        let transition = Transition::Reassign { from: route, to };
-                        item.store.apply_stored(rows, &transition).await?;
-                        changed = to.first().cloned();
-                    }
-                }
-                summary.remaining = summary.remaining.map(|it| it - 1);
-                let skipped = skipped.filter(|_| changed.is_none());
-                if skipped.is_some() {
-                    summary.skipped += 1;
-                } else {
-                    summary.deliveries += 1;
-                }
+
+            let writer = RowWriter::new(item, &self.registry, is_replay, dry_run);
+            for steps in by_delivery(&item.steps, item.name.as_deref()) {
+                let changed = writer.apply_delivery(item, steps).await?;
+                let (route, step) = &steps[0];
+                let skipped = changed
+                    .is_none()
+                    .then(|| step.skip_reason(item, self.operator.terms));
+
+                self.summary.count_delivery(changed.is_some());
                 item.changed.extend(changed);
-                report(&item.id, &steps[0].0.for_event(name), skipped);
+                report(
+                    &item.id,
+                    &route.for_event(item.name.as_deref()),
+                    skipped.as_ref(),
+                );
             }
             if item.changed.is_empty() {
                 continue;
             }
-            summary.rows += 1;
-            summary.bytes += item.bytes;
-            if std::mem::take(&mut needs_canary) {
-                await_canary(item, limits.canary_timeout(), stop, terms).await?;
+
+            self.summary.rows += 1;
+            self.summary.bytes += item.bytes;
+            if needs_canary {
+                needs_canary = false;
+                await_canary(item, limits.canary_timeout(), stop, self.operator.terms).await?;
             }
         }
         Ok(())
@@ -189,11 +147,12 @@ impl Plan<'_> {
 
     /// Checks and records the approval. Clearing a backoff sends nothing new, so it needs none.
     async fn authorize(&self, limits: &ActionLimits) -> Result<()> {
-        let rows = self
+        let resent = self
             .items
             .iter()
-            .filter(|item| item.steps.iter().any(|(_, step)| step.sends_again()));
-        let rows = limits.max_rows.unwrap_or(u64::MAX).min(rows.count() as u64);
+            .filter(|item| item.steps.iter().any(|(_, step)| step.sends_again()))
+            .count();
+        let rows = limits.max_rows.unwrap_or(u64::MAX).min(resent as u64);
         let terms = self.operator.terms;
         limits.check_approval(rows, false, terms.approval, terms.dry_run)?;
 
@@ -208,7 +167,131 @@ impl Plan<'_> {
     }
 }
 
+impl Summary {
+    /// Returns `true` if `limits` allow another row of `bytes`, once the time `elapsed` is used.
+    fn has_room(&self, limits: &ActionLimits, bytes: u64, elapsed: Duration) -> bool {
+        limits.max_time.is_none_or(|max| elapsed < max)
+            && limits.max_rows.is_none_or(|max| self.rows < max)
+            && limits.max_bytes.is_none_or(|max| self.bytes + bytes <= max)
+    }
+
+    fn count_delivery(&mut self, is_changed: bool) {
+        self.remaining = self.remaining.map(|remaining| remaining - 1);
+        if is_changed {
+            self.deliveries += 1;
+        } else {
+            self.skipped += 1;
+        }
+    }
+}
+
+/// Writes the steps of one row to its store.
+struct RowWriter<'a> {
+    is_replay: bool,
+    dry_run: bool,
+    snapshot: &'a RegistrySnapshot,
+    /// The registered routes of the row's outbox.
+    registered: RegisteredRoutes,
+    /// The routes of all the row's steps.
+    routes: Vec<RouteId>,
+}
+
+impl<'a> RowWriter<'a> {
+    fn new(
+        item: &PlanItem<'_>,
+        snapshot: &'a RegistrySnapshot,
+        is_replay: bool,
+        dry_run: bool,
+    ) -> Self {
+        Self {
+            is_replay,
+            dry_run,
+            snapshot,
+            registered: snapshot.registered_routes(item.store.outbox(), &Routes::default()),
+            routes: item.steps.iter().map(|(route, _)| route.clone()).collect(),
+        }
+    }
+
+    /// Applies the `steps` of one delivery. Returns a route that lists it afterwards, or `None` if
+    /// no step changed it.
+    async fn apply_delivery(
+        &self,
+        item: &PlanItem<'_>,
+        steps: &[(RouteId, Step)],
+    ) -> Result<Option<RouteId>> {
+        let mut changed = None;
+        for (route, step) in steps {
+            let is_row_changed = changed.is_some() || !item.changed.is_empty();
+            if !self.apply_step(item, route, step, is_row_changed).await? {
+                continue;
+            }
+            changed = Some(route.clone());
+
+            // The sink's patterns may have changed since the row was routed.
+            let to = &self
+                .snapshot
+                .carriers(item.store.outbox(), route, item.name.as_deref());
+            let is_replayed = self.is_replay && step.sends_again() && !self.dry_run;
+            if is_replayed && to.iter().any(|carrier| carrier != route) {
+                item.write(&Transition::Reassign { from: route, to })
+                    .await?;
+                changed = to.first().cloned();
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Returns `true` if the step took effect, or would in a dry run.
+    async fn apply_step(
+        &self,
+        item: &PlanItem<'_>,
+        route: &RouteId,
+        step: &Step,
+        is_row_changed: bool,
+    ) -> Result<bool> {
+        let Some(transition) =
+            step.transition(self.is_replay, route, &self.routes, &self.registered)
+        else {
+            return Ok(matches!(step, Step::RetrySink));
+        };
+        if self.dry_run {
+            return Ok(true);
+        }
+        // The update of the row's first step has covered this one.
+        if matches!(step, Step::DiscardRow) && *route != self.routes[0] {
+            return Ok(is_row_changed);
+        }
+
+        match item.write(&transition).await {
+            Err(error) if error.is_too_large() && item.problem.is_some() => Ok(false),
+            result => result,
+        }
+    }
+}
+
+impl PlanItem<'_> {
+    /// Returns `true` if `transition` changed the stored row.
+    async fn write(&self, transition: &Transition<'_>) -> Result<bool> {
+        Ok(self
+            .store
+            .apply_stored(slice::from_ref(&self.stored), transition)
+            .await?
+            > 0)
+    }
+}
+
 impl Step {
+    /// Explains why this step of `item` had no effect.
+    fn skip_reason(&self, item: &PlanItem<'_>, terms: &Terms) -> SkipReason {
+        match (self, &item.problem) {
+            (Self::Skip(reason), _) => reason.clone(),
+            (Self::DiscardOutstanding { .. }, Some(_)) => SkipReason::NeedsWholeRow(terms.sink),
+            // The problem includes the database command that deletes the row.
+            (Self::DiscardRow, Some(problem)) => SkipReason::Unreadable(problem.clone()),
+            _ => SkipReason::Conflict,
+        }
+    }
+
     /// Returns the update for this step on `route`. `routes` are those of all the row's steps.
     fn transition<'a>(
         &'a self,
@@ -238,9 +321,10 @@ impl Step {
 
 /// Describes what a filter selects, for the audit log.
 fn describe_subject(filter: &Filter) -> String {
-    let rows = match filter.ids.join(", ") {
-        ids if ids.is_empty() => format!("{:?} rows", filter.state()).to_lowercase(),
-        ids => format!("rows {ids}"),
+    let rows = if filter.ids.is_empty() {
+        format!("{:?} rows", filter.state()).to_lowercase()
+    } else {
+        format!("rows {}", filter.ids.join(", "))
     };
     match &filter.sink {
         Some(sink) => format!("{rows} for sink {sink}"),

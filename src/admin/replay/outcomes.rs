@@ -37,8 +37,11 @@ impl Plan<'_> {
         idle_timeout: Duration,
         stop: &CancellationToken,
     ) -> Result<Outcomes> {
-        let changed = self.items.iter().filter(|item| !item.changed.is_empty());
-        let mut pending: Vec<_> = changed.collect();
+        let mut pending: Vec<_> = self
+            .items
+            .iter()
+            .filter(|item| !item.changed.is_empty())
+            .collect();
         pending.sort_by_key(|item| item.store.outbox());
 
         let mut total = Outcomes::default();
@@ -47,9 +50,11 @@ impl Plan<'_> {
         {
             sleep(POLL_INTERVAL).await;
 
+            // Poll the first items of one outbox. Those that are not attempted yet go to the back.
             let store = pending[0].store;
-            let batch = pending.iter().take(POLL_SIZE);
-            let size = batch
+            let size = pending
+                .iter()
+                .take(POLL_SIZE)
                 .take_while(|item| item.store.outbox() == store.outbox())
                 .count();
             let batch: Vec<_> = pending.drain(..size).collect();

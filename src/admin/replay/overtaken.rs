@@ -40,8 +40,10 @@ impl Position {
     }
 
     fn is_after(self, other: Self) -> bool {
-        let numbers = self.seq.zip(other.seq);
-        numbers.map_or(self.due > other.due, |(ours, theirs)| ours > theirs)
+        match (self.seq, other.seq) {
+            (Some(ours), Some(theirs)) => ours > theirs,
+            _ => self.due > other.due,
+        }
     }
 }
 
@@ -83,23 +85,27 @@ impl Overtaken {
                 History::default()
             });
 
-        let routes = Vec::from_iter(registry.route_ids(outbox.name()));
-        let replayed = HashSet::<_>::from_iter(
-            (events.iter()).flat_map(|event| event.sinks.iter().map(|sink| (event.id, *sink))),
-        );
+        let routes: Vec<_> = registry.route_ids(outbox.name()).collect();
+        let replayed: HashSet<_> = events
+            .iter()
+            .flat_map(|event| event.sinks.iter().map(|sink| (event.id, *sink)))
+            .collect();
         let expired_before = match registry.retention(outbox.name()) {
             Some(Retention::For(period)) => Some(Date(registry.now() - period.as_millis() as i64)),
             Some(Retention::Forever) | None => None,
         };
 
         for event in events {
-            let rows = history.rows.get(event.key).into_iter().flatten();
-            let later = rows.filter(|it| Position::of(&it.row).is_after(event.position));
-            let mut deliveries = later.flat_map(|later| {
-                let routes = routes.iter().filter(|it| event.sinks.contains(&&*it.sink));
-                let carrying = routes.filter(move |route| later.is_carried_by(route));
-                carrying.map(move |route| (&later.row, *route))
+            // The deliveries of the key's later events to the sinks that get this one again.
+            let mut deliveries = history.after(event).flat_map(|later| {
+                routes
+                    .iter()
+                    .filter(move |route| {
+                        event.sinks.contains(&&*route.sink) && later.is_carried_by(route)
+                    })
+                    .map(move |route| (&later.row, *route))
             });
+
             let is_received = |(row, route): (&RowSummary, &RouteId)| {
                 matches!(row.state(route), RouteState::Delivered)
             };
@@ -152,14 +158,30 @@ struct History {
 }
 
 impl History {
+    /// Returns the rows that follow `event` in its key.
+    fn after(&self, event: &Replayed<'_>) -> impl Iterator<Item = &RowMatch> + Clone {
+        self.rows
+            .get(event.key)
+            .into_iter()
+            .flatten()
+            .filter(|other| Position::of(&other.row).is_after(event.position))
+    }
+
     /// Reads the rows of the keys of `events`, from the earliest of those on.
     async fn load(
         outbox: &OutboxHandle,
         registry: &RegistrySnapshot,
         events: &[Replayed<'_>],
     ) -> Result<Self> {
-        let mut rows = HashMap::from_iter(events.iter().map(|it| (it.key.to_owned(), Vec::new())));
-        let earliest = events.iter().map(|it| it.position.due).min().flatten();
+        let mut rows: HashMap<_, _> = events
+            .iter()
+            .map(|event| (event.key.to_owned(), Vec::new()))
+            .collect();
+        let earliest = events
+            .iter()
+            .map(|event| event.position.due)
+            .min()
+            .flatten();
         let filter = Filter {
             state: Some(StateFilter::All),
             since: earliest.map(|due| Date(due.0.saturating_sub(CLOCK_SKEW_MS))),

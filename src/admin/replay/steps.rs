@@ -107,10 +107,23 @@ pub(super) async fn select_steps(
     registry: &RegistrySnapshot,
     terms: &Terms,
 ) -> Result<Vec<(RouteId, Step)>> {
-    let mut steps = match operation {
-        Operation::Discard => discard_steps(filter, outbox, row, registry, terms),
-        Operation::Replay => replay_steps(filter, row, registry),
-    };
+    let routes = row_routes(row, registry);
+    let mut steps: Vec<_> = routes
+        .iter()
+        .filter_map(|&route| {
+            let step = match operation {
+                Operation::Discard => discard_step(filter, row, route, terms),
+                Operation::Replay => replay_step(filter, row, route, registry),
+            };
+            Some((route.clone(), step?))
+        })
+        .collect();
+
+    if operation == Operation::Discard
+        && let Some(whole_row) = discard_whole_row(filter, outbox, row, registry, &routes, &steps)
+    {
+        steps = whole_row;
+    }
 
     if row.is_toa_managed {
         let refuse = |(route, _)| (route, Step::Skip(SkipReason::ToaManaged));
@@ -144,47 +157,57 @@ fn row_routes<'a>(stored: &'a RowMatch, registry: &'a RegistrySnapshot) -> BTree
         .collect()
 }
 
-fn discard_steps(
-    filter: &Filter,
-    outbox: &OutboxHandle,
-    stored: &RowMatch,
-    registry: &RegistrySnapshot,
-    terms: &Terms,
-) -> Vec<(RouteId, Step)> {
-    let row = &stored.row;
-    let routes = row_routes(stored, registry);
-    let is_unreadable =
-        stored.problem.is_some() && !(row.is_published && row.published_at.is_some());
-    let is_scheduled = row.scheduled_for().is_some();
-    let selects = |candidate| match (filter.state, candidate) {
-        (Some(StateFilter::Unreadable), _) => candidate != StateFilter::Skipped,
-        (Some(state), _) => state == candidate || state == StateFilter::All,
+/// Returns `true` if the row is unreadable and not finished.
+fn is_unreadable(stored: &RowMatch) -> bool {
+    let is_finished = stored.row.is_published && stored.row.published_at.is_some();
+    stored.problem.is_some() && !is_finished
+}
+
+/// Returns `true` if a discard with `filter` applies to the row's deliveries in `state`.
+fn discards(filter: &Filter, stored: &RowMatch, state: StateFilter) -> bool {
+    match (filter.state, state) {
+        (Some(StateFilter::Unreadable), _) => state != StateFilter::Skipped,
+        (Some(requested), _) => requested == state || requested == StateFilter::All,
         // An id alone never takes a message from a sink that may still deliver it.
-        (None, StateFilter::Outstanding) => filter.sink.is_some() || is_unreadable,
+        (None, StateFilter::Outstanding) => filter.sink.is_some() || is_unreadable(stored),
         // Nor does it discard more when the command is repeated.
         (None, StateFilter::Skipped) => {
-            let has_discarded = row
+            let has_discarded = stored
+                .row
                 .skipped
                 .iter()
-                .any(|it| it.cause == SkipCause::Discarded);
-            row.unfinished().next().is_none() && !has_discarded
+                .any(|skipped| skipped.cause == SkipCause::Discarded);
+            stored.row.unfinished().next().is_none() && !has_discarded
         }
         (None, _) => true,
-    };
-    let step = |route: &RouteId| match row.state(route) {
+    }
+}
+
+/// Returns what a discard does to the delivery on `route`, or `None` if it does not select it.
+fn discard_step(
+    filter: &Filter,
+    stored: &RowMatch,
+    route: &RouteId,
+    terms: &Terms,
+) -> Option<Step> {
+    let row = &stored.row;
+    let selects = |state| discards(filter, stored, state);
+
+    match row.state(route) {
         RouteState::Dead(dead) => {
             let is_selected = selects(StateFilter::Dead)
                 && filter.dead_deliveries(stored).any(|other| other == dead);
             is_selected.then(|| Step::Dead(dead.clone()))
         }
         RouteState::Outstanding(entry) => {
-            let is_retrying = filter.state == Some(StateFilter::Retrying) && entry.error.is_some();
+            let has_failed = entry.error.is_some();
+            let is_retrying = filter.state == Some(StateFilter::Retrying) && has_failed;
             let is_selected = (selects(StateFilter::Outstanding) || is_retrying)
                 && filter.matches(row, route, entry.error.as_deref());
-            let retry_at = entry.next_attempt_at.filter(|_| entry.error.is_some());
+            let retry_at = entry.next_attempt_at.filter(|_| has_failed);
             is_selected.then_some(Step::DiscardOutstanding { retry_at })
         }
-        RouteState::Unattempted if is_scheduled => {
+        RouteState::Unattempted if row.scheduled_for().is_some() => {
             let is_selected = selects(StateFilter::Scheduled) && filter.matches(row, route, None);
             is_selected.then_some(Step::Skip(SkipReason::Scheduled(terms.sink)))
         }
@@ -201,116 +224,123 @@ fn discard_steps(
             (selects(StateFilter::Skipped) && filter.matches_skipped(row, skipped)).then_some(step)
         }
         RouteState::Delivered => None,
-    };
-    let mut steps: Vec<_> = routes
-        .iter()
-        .filter_map(|&route| Some((route.clone(), step(route)?)))
-        .collect();
-    if !(is_unreadable || is_scheduled && filter.sink.is_none()) {
-        return steps;
     }
-    // Such a row may accept no update of a single route, so finish it at once if nothing is left.
-    let is_unfinished = |route: &&RouteId| {
-        !matches!(
-            row.state(route),
-            RouteState::Delivered | RouteState::Skipped(_)
-        )
-    };
-    let mut unfinished: Vec<_> = routes.iter().copied().filter(is_unfinished).collect();
+}
+
+/// An unreadable or scheduled row may accept no update of a single route. If `steps` cover all that
+/// is unfinished among its `routes`, returns steps that finish it in one update instead.
+fn discard_whole_row(
+    filter: &Filter,
+    outbox: &OutboxHandle,
+    stored: &RowMatch,
+    registry: &RegistrySnapshot,
+    routes: &BTreeSet<&RouteId>,
+    steps: &[(RouteId, Step)],
+) -> Option<Vec<(RouteId, Step)>> {
+    let row = &stored.row;
+    let is_cancellation = row.scheduled_for().is_some() && filter.sink.is_none();
+    if !is_unreadable(stored) && !is_cancellation {
+        return None;
+    }
+
+    let mut unfinished: Vec<_> = routes
+        .iter()
+        .copied()
+        .filter(|route| {
+            !matches!(
+                row.state(route),
+                RouteState::Delivered | RouteState::Skipped(_)
+            )
+        })
+        .collect();
     let is_selected = if unfinished.is_empty() {
         // The row does not tell which routes it is outstanding on, or none is registered yet.
         unfinished.extend(registry.route_ids(&stored.outbox));
         if unfinished.is_empty() {
             unfinished.extend(outbox.routes.list.iter().map(|route| &route.id));
         }
-        selects(StateFilter::Outstanding)
-            && unfinished.iter().all(|it| filter.matches(row, it, None))
+        discards(filter, stored, StateFilter::Outstanding)
+            && unfinished
+                .iter()
+                .all(|route| filter.matches(row, route, None))
     } else {
         unfinished
             .iter()
-            .all(|route| steps.iter().any(|(it, _)| it == *route))
+            .all(|route| steps.iter().any(|(selected, _)| selected == *route))
     };
-    if is_selected {
-        steps = Vec::from_iter(
-            unfinished
-                .into_iter()
-                .map(|it| (it.clone(), Step::DiscardRow)),
-        );
-    }
-    steps
+
+    let whole_row = unfinished
+        .into_iter()
+        .map(|route| (route.clone(), Step::DiscardRow));
+    is_selected.then(|| whole_row.collect())
 }
 
-fn replay_steps(
+/// Returns what a replay does to the delivery on `route`, or `None` if it does not select it.
+fn replay_step(
     filter: &Filter,
     stored: &RowMatch,
+    route: &RouteId,
     registry: &RegistrySnapshot,
-) -> Vec<(RouteId, Step)> {
+) -> Option<Step> {
     let row = &stored.row;
-    let state = filter.state();
-    let selects =
-        |candidate| [candidate, StateFilter::All, StateFilter::Unreadable].contains(&state);
+    if !replays(filter, stored, route) {
+        return None;
+    }
+    if let Some(problem) = &stored.problem {
+        return Some(Step::Skip(SkipReason::Unreadable(problem.clone())));
+    }
+
+    let is_orphaned = registry
+        .carriers(&stored.outbox, route, row.name.as_deref())
+        .is_empty();
+    let is_registered = registry.sinks_named(&route.sink).next().is_some();
+    Some(match row.state(route) {
+        RouteState::Dead(_) if is_orphaned && is_registered => Step::Skip(SkipReason::Orphaned),
+        RouteState::Dead(dead) => Step::Dead(dead.clone()),
+        RouteState::Outstanding(entry)
+            if entry.error.is_some()
+                && entry.next_attempt_at.is_some_and(|at| at > registry.now()) =>
+        {
+            Step::ClearBackoff
+        }
+        RouteState::Outstanding(_) | RouteState::Unattempted => Step::Skip(SkipReason::Outstanding),
+        RouteState::Skipped(_) if is_orphaned => Step::Skip(SkipReason::Orphaned),
+        RouteState::Skipped(skipped) if skipped.cause == SkipCause::Unconfirmed => {
+            Step::Unconfirmed
+        }
+        RouteState::Skipped(_) => Step::Unskip,
+        RouteState::Delivered => Step::Resend,
+    })
+}
+
+/// Returns `true` if a replay with `filter` selects the delivery on `route`.
+fn replays(filter: &Filter, stored: &RowMatch, route: &RouteId) -> bool {
+    let row = &stored.row;
+    let requested = filter.state();
+    let selects = |state| [state, StateFilter::All, StateFilter::Unreadable].contains(&requested);
     // An id alone replays only unfinished deliveries, so other sinks get no duplicates.
     let may_reopen = is_explicit(filter) || row.unfinished().next().is_none();
-    let is_carried = |route: &RouteId| {
-        let carriers = registry.carriers(&stored.outbox, route, row.name.as_deref());
-        !carriers.is_empty()
-    };
-    let step = |route: &RouteId| match row.state(route) {
+
+    match row.state(route) {
         RouteState::Dead(dead) => {
-            let is_selected = selects(StateFilter::Dead)
-                && filter.dead_deliveries(stored).any(|other| other == dead);
-            let is_orphaned =
-                !is_carried(route) && registry.sinks_named(&route.sink).next().is_some();
-            let step = if is_orphaned {
-                Step::Skip(SkipReason::Orphaned)
-            } else {
-                Step::Dead(dead.clone())
-            };
-            is_selected.then_some(step)
+            selects(StateFilter::Dead) && filter.dead_deliveries(stored).any(|other| other == dead)
         }
         RouteState::Outstanding(entry) => {
-            let has_failed = entry.error.is_some();
-            let is_selected =
-                selects(StateFilter::Outstanding) || state == StateFilter::Retrying && has_failed;
-            let is_backing_off =
-                has_failed && entry.next_attempt_at.is_some_and(|at| at > registry.now());
-            let step = if is_backing_off {
-                Step::ClearBackoff
-            } else {
-                Step::Skip(SkipReason::Outstanding)
-            };
-            (is_selected && filter.matches(row, route, entry.error.as_deref())).then_some(step)
+            let is_retrying = requested == StateFilter::Retrying && entry.error.is_some();
+            (selects(StateFilter::Outstanding) || is_retrying)
+                && filter.matches(row, route, entry.error.as_deref())
         }
         RouteState::Unattempted => {
-            let is_selected = selects(StateFilter::Outstanding) || state == StateFilter::Scheduled;
-            (is_selected && filter.matches(row, route, None))
-                .then_some(Step::Skip(SkipReason::Outstanding))
+            (selects(StateFilter::Outstanding) || requested == StateFilter::Scheduled)
+                && filter.matches(row, route, None)
         }
         RouteState::Skipped(skipped) => {
-            let is_selected = selects(StateFilter::Skipped) && may_reopen;
-            let step = match skipped.cause {
-                _ if !is_carried(route) => Step::Skip(SkipReason::Orphaned),
-                SkipCause::Unconfirmed => Step::Unconfirmed,
-                _ => Step::Unskip,
-            };
-            (is_selected && filter.matches_skipped(row, skipped)).then_some(step)
+            selects(StateFilter::Skipped) && may_reopen && filter.matches_skipped(row, skipped)
         }
         RouteState::Delivered => {
-            let is_selected = selects(StateFilter::Delivered) && may_reopen;
-            (is_selected && filter.matches(row, route, None)).then_some(Step::Resend)
+            selects(StateFilter::Delivered) && may_reopen && filter.matches(row, route, None)
         }
-    };
-    let plan_route = |route: &RouteId| {
-        let mut step = step(route)?;
-        if let Some(problem) = &stored.problem {
-            step = Step::Skip(SkipReason::Unreadable(problem.clone()));
-        }
-        Some((route.clone(), step))
-    };
-    row_routes(stored, registry)
-        .into_iter()
-        .filter_map(plan_route)
-        .collect()
+    }
 }
 
 /// Removes the resends whose label condition the event does not meet. The relay would complete
@@ -330,10 +360,11 @@ async fn drop_empty_resends(
         RouteState::Skipped(skipped) => skipped.cause == SkipCause::Abandoned,
         _ => false,
     };
-    let store = &outbox.store;
-    let id = std::slice::from_ref(&stored.stored.id);
-    let stored = store.describe(id).await?.pop();
-    if let Some(Ok((row, _))) = stored.map(|it| it.fetched) {
+
+    let ids = std::slice::from_ref(&stored.stored.id);
+    if let Some(described) = outbox.store.describe(ids).await?.pop()
+        && let Ok((row, _)) = described.fetched
+    {
         let is_empty = |route: &RouteId| render(outbox, &row, route).is_empty();
         steps.retain(|(route, step)| !is_resend(step) || is_abandoned(route) || !is_empty(route));
     }
