@@ -75,6 +75,7 @@ impl ConnectionError {
     /// Combines the failures of several hosts, by index, unless one shows a mistake in the URL.
     pub(crate) fn for_hosts(mut failures: Vec<(usize, BoxError)>) -> BoxError {
         failures.sort_by_key(|(index, _)| *index);
+
         let mut causes = Vec::new();
         for (index, error) in failures {
             let cause = match (SqlFailure::of_any(&error), error.downcast_ref()) {
@@ -85,6 +86,7 @@ impl ConnectionError {
             };
             causes.push(format!("host {}: {cause}", index + 1));
         }
+
         Self::NoPrimary(causes.join("; ")).into()
     }
 }
@@ -108,9 +110,11 @@ impl SqlFailure {
         if error.is::<IgnoredUpdate>() {
             return Some(Self::InvalidData);
         }
+
         let Some(refusal) = error.downcast_ref() else {
             return error.downcast_ref().map(Self::of);
         };
+
         Some(match refusal {
             ConnectionError::Version { .. } | ConnectionError::Replaced(_) => Self::Incompatible,
             ConnectionError::ReadOnly => Self::ReadOnly,
@@ -130,6 +134,7 @@ impl SqlFailure {
             sqlx::Error::Io(_) | sqlx::Error::PoolTimedOut => return Self::Unreachable,
             _ => return Self::Other,
         };
+
         #[cfg(feature = "mysql")]
         if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
             // These have no SQLSTATE of their own.
@@ -233,6 +238,7 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
             super::DECRYPT_KEY
         );
     }
+
     let remedy = match SqlFailure::of(error) {
         SqlFailure::TooManyConnections => {
             "; raise the limit of the server or of this user, or lower `max_connections`"
@@ -252,6 +258,7 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
         }
         _ => "",
     };
+
     explain(error) + remedy
 }
 
@@ -274,6 +281,7 @@ fn explain(error: &sqlx::Error) -> String {
             .map(|note| format!(" ({})", note.replace('\n', " ")));
         return error.message().to_owned() + &String::from_iter(notes);
     }
+
     error.message().to_owned()
 }
 
@@ -281,6 +289,7 @@ fn connection_remedy(error: &sqlx::Error) -> Option<&'static str> {
     use rustls::{CertificateError, Error::InvalidCertificate};
     const POOLER: &str = "; check the host and port in the URL and, behind a pooler, the name of \
                           the database and the pooler's log";
+
     let error = match error {
         sqlx::Error::Database(error) if error.message().contains("startup parameter") => {
             return Some(
@@ -296,9 +305,11 @@ fn connection_remedy(error: &sqlx::Error) -> Option<&'static str> {
         sqlx::Error::Io(error) => error,
         _ => return None,
     };
+
     if error.kind() == std::io::ErrorKind::NotFound {
         return Some("; check the paths of the certificates, the key or the socket in the URL");
     }
+
     match error.get_ref()?.downcast_ref::<rustls::Error>()? {
         InvalidCertificate(CertificateError::NotValidForNameContext { .. }) => {
             Some("; verification includes the host name, so use one that the certificate lists")

@@ -45,6 +45,7 @@ impl SqlHandle {
         let problem = "there is no outbox table; run your migrations, or create one with \
                        `toa-outbox init --name NAMESPACE.NAME`";
         let mut error = self.unsupported(format!("{problem}{}", self.suggest_schema().await));
+
         for name in self.outbox_names().await? {
             match self.presence(Section::Outbox, &name).await {
                 Ok(Presence::Missing) => {
@@ -55,6 +56,7 @@ impl SqlHandle {
                 Err(foreign) => error = foreign,
             }
         }
+
         Err(error)
     }
 }
@@ -90,6 +92,7 @@ impl Database for SqlHandle {
         if self.dialect == Dialect::Postgres && self.current_schema().is_none() {
             self.now().await?;
         }
+
         let schema = self.named_schema();
         Ok(Naming {
             namespace: schema.unwrap_or(&self.name).to_owned(),
@@ -121,14 +124,17 @@ impl Database for SqlHandle {
         {
             failures.push((IssueKind::NoOutbox, error));
         }
+
         if let Err(error) = self.check_writes(META, "body", true).await {
             failures.push((IssueKind::Privileges, error));
         } else if let Err(error) = self.require_writable().await {
             failures.push((IssueKind::Database, error));
         }
+
         if let Some(Err(error)) = self.file().map(|file| self.check_lock(file)) {
             failures.push((IssueKind::File, error));
         }
+
         failures
     }
 
@@ -136,9 +142,11 @@ impl Database for SqlHandle {
         self.ensure(Section::Meta, META, settings.auto_migrate)
             .await?;
         self.pool.connector.require_primary();
+
         let Some(file) = self.file() else {
             return Ok(None);
         };
+
         let guard = self
             .lock(file, settings.shutdown_timeout + LOCK_MARGIN)
             .await?;
@@ -146,6 +154,7 @@ impl Database for SqlHandle {
         // Only a connection that was opened in WAL mode notices that the log was deleted.
         self.pool.retire_all();
         self.take_over(file).await?;
+
         Ok(Some(guard))
     }
 
@@ -159,10 +168,12 @@ impl Database for SqlHandle {
         if (other.dialect, &other.name, path(&other)) != (self.dialect, &self.name, path(self)) {
             return Err(ConnectError::other_database());
         }
+
         match other.probe().await {
             Err(error) if !error.is_outage() => return Err(ConnectError::Failed(error)),
             _ => self.pool.connector.adopt(&other.pool.connector),
         }
+
         self.pool.retire_all();
         Ok(())
     }
@@ -191,11 +202,13 @@ impl Database for SqlHandle {
             Some(missing) if !missing.is_empty() => return Ok(SampledContents::Foreign(missing)),
             Some(_) => {}
         }
+
         if self.presence(Section::Outbox, name).await? == Presence::Missing {
             let problem =
                 format!("a table that belongs to it, such as {name}_deliveries, is missing");
             return Ok(SampledContents::Incomplete(problem));
         }
+
         // Discovery waits for a first row in case a service relays the outbox itself. The default
         // table is meant for the sidecar.
         let store = self.store(name, StoreOptions::default());
@@ -212,6 +225,7 @@ impl Database for SqlHandle {
             OutboxSet::Only(names) => names.clone(),
             OutboxSet::All => self.outbox_names().await?,
         };
+
         for name in names {
             if !matches!(
                 self.sample_contents(&name).await?,
@@ -220,6 +234,7 @@ impl Database for SqlHandle {
                 tables.push(Table::new(self, &name, StoreOptions::default()));
             }
         }
+
         super::feed::inserts::watch(tables).await
     }
 
@@ -227,6 +242,7 @@ impl Database for SqlHandle {
         // Every other check needs this table. This also connects before the clock is timed.
         self.ensure(Section::Meta, META, false).await?;
         let skew = ClockSkew::estimate(now_millis(), self.now().await?, now_millis());
+
         let mut old_snapshots = Vec::new();
         if self.dialect == Dialect::Postgres {
             let sql = format!(
@@ -238,6 +254,7 @@ impl Database for SqlHandle {
             let old = self.query("listing snapshots", "pg_stat_activity", &sql, NO_PARAMS);
             old_snapshots.extend(old.await?.iter().map(|old| (old.int(0), old.int(1))));
         }
+
         Ok(ServerReport {
             description: "connected",
             skew,
@@ -249,6 +266,7 @@ impl Database for SqlHandle {
         if self.dialect == Dialect::Sqlite {
             return None;
         }
+
         let sql = stalled_commits(self.dialect);
         let stalled = self.query("listing stalled commits", META, &sql, NO_PARAMS);
         stalled.await.ok()?.first().map(|_| CommitStall {

@@ -70,6 +70,7 @@ fn decides_routes(outbox: &str, params: &mut Params) -> String {
         let length = prefix.chars().count();
         format!("substr(name, 1, {length}) = {}", params.bind(prefix))
     });
+
     let record = params.bind(record_name(&outbox_id(outbox)));
     // A name that is a digest may belong to any document.
     format!("AND ({declared} OR {discovered} OR name = {record} OR substr(name, 1, 1) <> '{{')")
@@ -95,6 +96,7 @@ impl SqlHandle {
             self.dialect.now(),
             self.dialect.is_read_only(),
         );
+
         let mut documents = Vec::new();
         let mut now = 0;
         for record in session.query(&sql, params).await? {
@@ -114,6 +116,7 @@ impl SqlHandle {
                 })?;
             documents.push((document, body.to_owned()));
         }
+
         Ok((documents, now))
     }
 
@@ -129,6 +132,7 @@ impl SqlHandle {
             .select(&mut session, operation, (kind, clauses), params)
             .await;
         drop(session);
+
         let (documents, now) = self.explain(result).await?;
         Ok((documents.into_iter().map(|it| it.0).collect(), now))
     }
@@ -291,9 +295,11 @@ impl Documents for SqlHandle {
             Query::Stats(_) => (STATS, String::new()),
         };
         let (mut documents, now) = self.read_all(operation, kind, &clauses, &params).await?;
+
         if kind == ACTIONS {
             documents.sort_by_key(|entry| Reverse(entry.get_datetime("at").ok().copied()));
         }
+
         Ok((documents, now))
     }
 
@@ -362,10 +368,12 @@ impl GroupStore for SqlHandle {
             if self.dialect == Dialect::Sqlite && stored.is_none() && *request == Request::Read {
                 *stored = Some(codec::empty_group(group));
             }
+
             let (response, written) = codec::apply(stored.as_ref(), group, request, now)?;
             *stored = written.or(stored.take());
             Ok::<_, String>(response)
         };
+
         let modify = self.modify("updating the group", (MEMBERS, group), edit);
         let result = self.replicated(modify).await;
         result

@@ -126,6 +126,7 @@ impl Inspector for Table {
             ScanDepth::Sample => (&[NEW, PARTIAL], SAMPLE_ROWS as usize),
             ScanDepth::Full { .. } => (&[NEW, PARTIAL, DEAD], usize::MAX),
         };
+
         let mut is_complete = true;
         for &state in states {
             let scan = match depth {
@@ -135,6 +136,7 @@ impl Inspector for Table {
             let mut rows = self
                 .read([scan], Projection::Full)
                 .limit(ReadLimit::rows(SAMPLE_ROWS));
+
             let mut scanned = 0;
             while scanned < limit
                 && let Some(batch) = rows.next().await?
@@ -150,6 +152,7 @@ impl Inspector for Table {
             }
             is_complete &= scanned < limit;
         }
+
         report.is_complete = is_complete;
         Ok(report)
     }
@@ -165,6 +168,7 @@ impl Inspector for Table {
                 "only MongoDB supports it; select the `event_id`s with SQL and pass those";
             return Err(Error::setting("--where", "argument", "…", problem));
         }
+
         let query = Arc::new((component.to_owned(), filter.clone(), routes.to_vec()));
         let to_match = move |record: Record| {
             let (component, filter, routes) = &*query;
@@ -172,6 +176,7 @@ impl Inspector for Table {
             let has_key = filter.key.is_none() || filter.key == matched.row.key;
             filter.select(matched, routes).filter(|_| has_key)
         };
+
         if !filter.ids.is_empty() {
             let ids: Vec<_> = filter
                 .ids
@@ -183,6 +188,7 @@ impl Inspector for Table {
             rows.sort_by_key(|matched| filter.sort_key(&matched.row));
             return Ok(vec![stream::iter(rows).map(Ok).boxed()]);
         }
+
         let projection = if filter.needs_validation() {
             Projection::Full
         } else {
@@ -214,6 +220,7 @@ impl Inspector for Table {
                 }
             }
         }
+
         Ok(coverage)
     }
 
@@ -225,6 +232,7 @@ impl Inspector for Table {
                 unknown.push((route, self.measure(&[scan], u64::MAX).await?.0));
             }
         }
+
         // A route may have only stale entries.
         unknown.retain(|(_, rows)| *rows > 0);
         Ok(unknown)

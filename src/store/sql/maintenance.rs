@@ -75,6 +75,7 @@ impl Schema for Table {
     async fn init(&self, options: InitOptions) -> Result<Option<String>> {
         let database = &self.database;
         let name = self.name.as_str();
+
         for migration in options.migrations.chunks(1) {
             database.migrate(Section::Meta, META, migration).await?;
             database.migrate(Section::Outbox, name, migration).await?;
@@ -82,6 +83,7 @@ impl Schema for Table {
                 database.migrate(Section::Keys, name, migration).await?;
             }
         }
+
         let mut sections = vec![(Section::Meta, META), (Section::Outbox, name)];
         sections.extend(options.ordered.then_some((Section::Keys, name)));
         // Check every name before creating anything.
@@ -93,10 +95,12 @@ impl Schema for Table {
                 incomplete.push((section, name));
             }
         }
+
         for (section, name) in incomplete {
             database.create(section, name).await?;
             database.ensure(section, name, false).await?;
         }
+
         self.rebuild().await?;
         if let Some(bytes) = options.max_size {
             let sql = format!(
@@ -107,6 +111,7 @@ impl Schema for Table {
                 .update("setting the size limit", name, &sql, NO_PARAMS)
                 .await?;
         }
+
         database.definer(name).await
     }
 
@@ -154,11 +159,13 @@ CliCommand::new("init --ordered").arg(name)
                 ),
             )),
         }
+
         if is_complete {
             drift.extend(self.derived_drift().await?);
             drift.extend(database.publication_drift(name).await?);
             drift.extend(database.foreign_trigger_drift(name).await?);
         }
+
         Ok(drift)
     }
 

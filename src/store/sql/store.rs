@@ -120,10 +120,12 @@ impl Store for Table {
         if tail.is_none() {
             *tail = Some(inserts::start(self).await?);
         }
+
         let due = self.marked_due().await?;
         if self.finds_nothing(&due.select("id", 1), NO_PARAMS).await {
             return Ok(Box::new(self.read([], Projection::Full)));
         }
+
         let until = self.database.now().await?.min(until.unwrap_or(i64::MAX));
         let scan = self
             .marked_state(NEW)
@@ -150,6 +152,7 @@ impl Store for Table {
                 ))));
             }
         }
+
         // A full poll is the faster way to catch up.
         *tail = None;
         drop(tail);
@@ -177,11 +180,13 @@ impl Store for Table {
             .iter()
             .map(|label| self.marked_routed(self.scan_route(sink, label).starting_at(0)));
         let ranges = try_join_all(Vec::from_iter(ranges)).await?;
+
         let sink = params.bind(sink);
         for (label, mut range) in labels.into_iter().zip(ranges) {
             if let Some(mark) = &mut range.mark {
                 mark.stragglers.insert(UNSCHEDULED);
             }
+
             let is_route = format!("sink = {sink} AND label = {}", params.bind(label));
             let route = self.scan_outstanding(&in_lanes(lanes)).and(is_route);
             let due = route.clone().with_mark(range.mark);
@@ -190,6 +195,7 @@ impl Store for Table {
                 scans.push(route.starting_at(PARKED));
             }
         }
+
         let rows = self
             .read(scans, Projection::Full)
             .limit(limit)
@@ -223,6 +229,7 @@ impl Store for Table {
         let keys = format!("msg_key IN ({}) AND seq > {after}", params.bind_all(keys));
         let source = self.dialect().indexed(&self.deliveries(), "by_key");
         let columns = format!("row_id, {} AS bytes", self.lookup("size", "TRUE"));
+
         // A routed row has up to one entry per label.
         let sql = format!(
             "SELECT * FROM ({} LIMIT {}) routed UNION ALL SELECT * FROM (\
@@ -232,6 +239,7 @@ impl Store for Table {
             limit as usize * labels.len(),
             self.dialect().indexed(&self.name, "by_key"),
         );
+
         let records = self
             .fetch("querying the next rows of keys", &sql, &params)
             .await?;
@@ -243,6 +251,7 @@ impl Store for Table {
             sorted.into_iter().take(limit as usize).map(|it| it.2),
             Projection::Full,
         );
+
         // Omitting a row that has finished since the snapshot cannot break the order.
         let routes: Vec<_> = labels
             .iter()
@@ -267,6 +276,7 @@ impl Store for Table {
         let lane = self.lookup("lane", "TRUE");
         let sql = self.select_sequenced(&lane, &source, sink, labels, &after, &mut params);
         let sql = format!("{sql} LIMIT {KEY_PAGE_SIZE}");
+
         let records = self
             .poll("scanning for waiting keys", &sql, &params)
             .await?;
@@ -317,12 +327,14 @@ impl Store for Table {
         if expired.is_empty() || is_held.await? {
             return Ok(false);
         }
+
         // A row may have been replayed since it was listed.
         let sql = format!(
             "{} WHERE id IN ({}) AND state + 0 = {FINISHED} AND done_at + 0 < {cutoff}",
             self.dialect().delete_from(&self.name),
             list(expired.iter().map(|record| record.int(0))),
         );
+
         let deleted = self
             .write_batch(|| self.database.update(operation, &self.name, &sql, NO_PARAMS))
             .await?;

@@ -87,6 +87,7 @@ impl Connector {
         if let [host] = &hosts[..] {
             return self.open(host, self.needs_primary()).await;
         }
+
         let first = self.primary.load(Relaxed);
         let mut failures = Vec::new();
         for index in (0..hosts.len()).map(|offset| (first + offset) % hosts.len()) {
@@ -98,6 +99,7 @@ impl Connector {
                 Err(error) => failures.push((index, error)),
             }
         }
+
         Err(ConnectionError::for_hosts(failures))
     }
 
@@ -106,6 +108,7 @@ impl Connector {
             if let Some(file) = &self.file {
                 file.verify()?;
             }
+
             let mut physical = PhysicalConnection {
                 connection: Some(host().await?),
                 database: None,
@@ -115,11 +118,13 @@ impl Connector {
             self.greet(&mut physical, must_write).await?;
             Ok(physical)
         };
+
         // SQLite may have to wait for a lock.
         let limit = match self.dialect {
             Dialect::Sqlite => REQUEST_TIMEOUT,
             Dialect::Postgres | Dialect::MySql => CONNECT_TIMEOUT,
         };
+
         let result = timeout(limit, handshake).await;
         result.unwrap_or_else(|_| {
             Err(timed_out(format!(
@@ -142,14 +147,17 @@ impl Connector {
             .records()
             .pop()
             .unwrap_or_default();
+
         if let Some(file) = &self.file {
             physical.files = Some(file.opened());
             return Ok(());
         }
+
         check_version(self.dialect, server.text(0).unwrap_or_default())?;
         if must_write && server.int(1) != 0 {
             return Err(ConnectionError::ReadOnly.into());
         }
+
         if self.dialect == Dialect::Postgres {
             if let Some(schema) = server.text(2) {
                 self.default_schema.get_or_init(|| schema.to_owned());
@@ -159,9 +167,11 @@ impl Connector {
                 is_asynchronous: server.text(4) == Some("off"),
             };
         }
+
         if self.needs_primary() && has_stalled_commits(self.dialect, physical).await {
             return Err(ConnectionError::Stalled.into());
         }
+
         Ok(())
     }
 }
@@ -203,6 +213,7 @@ fn check_version(dialect: Dialect, version: &str) -> Result<(), ConnectionError>
         // The collation `utf8mb4_0900_bin`.
         _ => ("MySQL", "8.0.17"),
     };
+
     let numbers = |text: &str| -> Vec<u32> {
         let parts = text.split(|it: char| !it.is_ascii_digit());
         parts.map_while(|part| part.parse().ok()).collect()
@@ -210,6 +221,7 @@ fn check_version(dialect: Dialect, version: &str) -> Result<(), ConnectionError>
     if numbers(version) >= numbers(minimum) {
         return Ok(());
     }
+
     Err(ConnectionError::Version {
         product,
         actual: version.to_owned(),
@@ -229,6 +241,7 @@ impl Drop for PhysicalConnection {
         let Some(connection) = self.connection.take() else {
             return;
         };
+
         if self.files.as_ref().is_some_and(|it| it.verify().is_err()) {
             // Closing it could checkpoint the old write-ahead log into the restored database.
             std::mem::forget(connection);

@@ -81,6 +81,7 @@ impl Params {
                 Dialect::MySql | Dialect::Sqlite => "?".to_owned(),
             }
         });
+
         Statement { sql, params }
     }
 
@@ -99,6 +100,7 @@ impl Params {
         if self.values.is_empty() {
             return sql.to_owned();
         }
+
         let mut result = String::with_capacity(sql.len());
         for (position, part) in sql.split('$').enumerate() {
             match part.parse::<usize>().ok().filter(|_| position % 2 == 1) {
@@ -106,6 +108,7 @@ impl Params {
                 None => result.push_str(part),
             }
         }
+
         result
     }
 }
@@ -320,6 +323,7 @@ macro_rules! impl_driver {
                 } else {
                     self.fetch_many(bind::<sqlx::$driver>(sql, params))
                 };
+
                 let mut output = Output::default();
                 let mut records = Vec::new();
                 while let Some(result) = results.try_next().await? {
@@ -331,6 +335,7 @@ macro_rules! impl_driver {
                         }
                     }
                 }
+
                 Ok(output)
             }
 
@@ -396,6 +401,7 @@ where
     let query = sqlx::query(sql).persistent(params.is_cached);
     // SQLite has no sessions, and would store bytes as a blob.
     let is_binary = params.is_binary && DB::DIALECT != Dialect::Sqlite;
+
     params
         .values
         .iter()
@@ -442,6 +448,7 @@ mod tests {
     fn placeholders_can_be_repeated_reordered_and_unused() {
         let mut params = Params::default();
         let [a, _, c] = ["$1$", "b", "'?"].map(|value| params.bind(value));
+
         let sql = format!("{c} < {a} OR {c}");
         let postgres = params.prepare(&sql, Dialect::Postgres);
         assert_eq!(postgres.sql, "$1 < $2 OR $3");
@@ -449,6 +456,7 @@ mod tests {
             postgres.params.values,
             ["'?", "$1$", "'?"].map(|text| Param::Text(text.into()))
         );
+
         assert_eq!(params.prepare(&sql, Dialect::MySql).sql, "? < ? OR ?");
         assert_eq!(
             params.inline(&sql, Dialect::Postgres),

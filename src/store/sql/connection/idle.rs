@@ -23,6 +23,7 @@ impl SqlHandle {
         let (result, receiver) = oneshot::channel();
         let mut queues = lock(&self.pool.idle_polls);
         let queue = queues.entry(self.schema.clone()).or_default();
+
         if queue.is_empty() {
             spawn(self.clone().run_queued());
         }
@@ -34,6 +35,7 @@ impl SqlHandle {
         sleep(LINGER).await;
         let queue = lock(&self.pool.idle_polls).get_mut(&self.schema).map(take);
         let mut queue = queue.unwrap_or_default();
+
         while !queue.is_empty() {
             let polls = queue.split_off(queue.len().saturating_sub(MAX_POLLS));
             self.run_combined(polls).await;
@@ -46,6 +48,7 @@ impl SqlHandle {
             let mut session = self.session("polling", "*").await?;
             session.query_all(&queries).await
         };
+
         match request.await {
             Ok(results) => {
                 for (poll, records) in polls.into_iter().zip(results) {

@@ -33,6 +33,7 @@ impl SqlHandle {
         let mut session = self.session(operation, table).await?;
         let result = session.query(sql, params).await;
         drop(session);
+
         self.explain(result).await
     }
 
@@ -69,6 +70,7 @@ impl SqlHandle {
         let (Dialect::Postgres, Some(schema)) = (self.dialect, &self.schema) else {
             return Ok(());
         };
+
         let mut session = self.session("finding the schema", schema).await?;
         let sql = "SELECT 1::bigint WHERE current_schema() IS NOT NULL";
         if session.query(sql, NO_PARAMS).await?.is_empty() {
@@ -76,6 +78,7 @@ impl SqlHandle {
                 "schema {schema} does not exist, or this user lacks USAGE on it"
             )));
         }
+
         Ok(())
     }
 }

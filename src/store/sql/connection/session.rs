@@ -50,11 +50,13 @@ impl SqlHandle {
             )),
             _ => Error::store("opening a connection", &self.name, error),
         })?;
+
         let physical = checkout.physical();
         let prelude = (self.dialect == Dialect::Postgres)
             .then(|| postgres_prelude(self.current_schema(), physical.defaults));
         let needs_database =
             self.dialect == Dialect::MySql && physical.database.as_ref() != Some(&self.name);
+
         let mut session = Session {
             checkout: Some(checkout),
             dialect: self.dialect,
@@ -68,6 +70,7 @@ impl SqlHandle {
         if needs_database {
             session.select_database(&self.name).await?;
         }
+
         Ok(session)
     }
 }
@@ -112,6 +115,7 @@ impl Session {
 
     pub(crate) async fn commit(mut self) -> Result<()> {
         self.script("COMMIT").await?;
+
         if let Some(checkout) = &mut self.checkout {
             checkout.is_reusable = !self.is_altered;
         }
@@ -140,6 +144,7 @@ impl Session {
             .checkout
             .take()
             .ok_or_else(|| to_error("the previous request was cancelled".into()))?;
+
         let mut statement = match self.dialect {
             Dialect::Postgres => NO_PARAMS.prepare(&params.inline(sql, self.dialect), self.dialect),
             Dialect::MySql | Dialect::Sqlite => params.prepare(sql, self.dialect),
@@ -147,6 +152,7 @@ impl Session {
         if let Some(prelude) = self.prelude.as_ref().filter(|_| !self.is_in_transaction) {
             statement.sql = format!("{prelude}; {}", statement.sql);
         }
+
         let is_clean = !self.is_in_transaction && !self.is_altered;
         let limit = self.timeout;
         let task = tokio::spawn(async move {
@@ -160,10 +166,12 @@ impl Session {
             }
             (checkout, result)
         });
+
         let (checkout, result) = task.await.map_err(|error| match error.try_into_panic() {
             Ok(panic) => resume_unwind(panic),
             Err(cancelled) => to_error(cancelled.into()),
         })?;
+
         self.checkout = Some(checkout);
         result.map_err(to_error)
     }
@@ -178,6 +186,7 @@ async fn send(
     if let Some(files) = &physical.files {
         files.verify()?;
     }
+
     let result = timeout(limit, physical.connection().send(statement)).await;
     Ok(result
         .map_err(|_| timed_out(format!("no response within {}", format_duration(limit))))??)

@@ -37,15 +37,18 @@ impl SqlHandle {
     pub(crate) async fn take_over(&self, file: &DatabaseFile) -> Result<()> {
         let mut session = self.session("resetting group membership", META).await?;
         session.begin().await?;
+
         for Renewal { stored, renewed } in self.renewals.load(file)?.into_values() {
             let mut params = Params::default();
             let [old, new] = [stored, renewed].map(|body| params.bind(body));
             let sql = format!("UPDATE {META} SET body = {new} WHERE body = {old}");
             session.update(&sql, &params).await?;
         }
+
         let sql = format!("DELETE FROM {META} WHERE kind = '{MEMBERS}'");
         session.script(&sql).await?;
         session.commit().await?;
+
         self.renewals.start();
         Ok(())
     }

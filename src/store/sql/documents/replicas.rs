@@ -55,6 +55,7 @@ impl SqlHandle {
             let problem = "the server has restarted or failed over";
             return Err(Error::store(OPERATION, self.qualify(META), problem));
         }
+
         Ok(output)
     }
 }

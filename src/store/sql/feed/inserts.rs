@@ -48,12 +48,14 @@ pub(crate) async fn poll(table: &Table, tail: &mut Tail) -> Result<Vec<Entry>> {
     if table.is_emptied().await? {
         return Ok(Vec::new());
     }
+
     let sql = tail.query(&select(table));
     let records = table.poll(OPERATION, &sql, NO_PARAMS).await?;
     if let Some(is_seen) = tail.rewind_to(&records) {
         *tail = after_last(table, &is_seen).await?;
         return Ok(Vec::new());
     }
+
     Ok(tail.advance(&records))
 }
 
@@ -89,6 +91,7 @@ impl InsertFeed for Feed {
                 self.unread.push((table.clone(), rows));
             }
         }
+
         while let Some((table, rows)) = self.unread.last_mut() {
             if let Some(record) = self.buffer.pop_front() {
                 return Ok(Some(Insert {
@@ -99,11 +102,13 @@ impl InsertFeed for Feed {
                     row: table.decode(record),
                 }));
             }
+
             match rows.next().await? {
                 Some(records) => self.buffer = records.into(),
                 None => drop(self.unread.pop()),
             }
         }
+
         Ok(None)
     }
 }

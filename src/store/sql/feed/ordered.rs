@@ -76,6 +76,7 @@ impl SinkRows {
             Some(range) => range,
             None => (0, table.max_id().await?),
         };
+
         let sql = format!(
             "SELECT id, event_id, state FROM {} WHERE id > {after} AND id <= {max_id} \
              ORDER BY id LIMIT {BATCH_SIZE}",
@@ -151,6 +152,7 @@ impl OrderedRows for SinkRows {
             table.dialect().for_update(),
         );
         let params = &params;
+
         let transaction = || async move {
             let mut session = table.begin().await?;
             let records = session.query(sql, params).await?;
@@ -158,10 +160,12 @@ impl OrderedRows for SinkRows {
             if cursor.is_none_or(|cursor| Phase::of(&cursor) != Phase::Snapshot) {
                 return Ok(None);
             }
+
             let matched = table.transition_in(&mut session, rows, transition).await?;
             session.commit().await?;
             Ok(Some(matched))
         };
+
         table.write_batch(transaction).await
     }
 
@@ -227,11 +231,13 @@ impl Feed<'_> {
             self.tail = None;
             return self.poll().await;
         };
+
         let tail = match &mut self.tail {
             Some(tail) => tail,
             None => self.tail.insert(inserts::start_early(table).await?),
         };
         let has_inserts = !inserts::poll(table, tail).await?.is_empty();
+
         let mut entries = Vec::new();
         let started = Instant::now();
         if has_inserts || drained_until != Some(mark.expires_at) {
@@ -243,6 +249,7 @@ impl Feed<'_> {
             self.delay = MAX_POLL_DELAY.min(self.delay * 2);
             table.record_activity(false);
         }
+
         self.drained_until = entries.is_empty().then_some(mark.expires_at);
         Ok(entries)
     }
@@ -311,6 +318,7 @@ impl Feed<'_> {
         if self.bypassing.is_none() && self.next_scan <= Instant::now() {
             self.next_scan = Instant::now() + self.options.interval;
             passed.extend(self.returned.values().flatten().cloned());
+
             let scheduled = table
                 .marked(table.scan_new())
                 .await?
@@ -321,18 +329,21 @@ impl Feed<'_> {
                 .map(|it| table.scan_route(&it.sink, &it.label))
                 .map(|scan| match &few {
                     Some(rows) => scan.and_time("=", UNSCHEDULED).and(rows),
+
                     None => scan.and_time("<=", UNSCHEDULED),
                 });
             let rows = table.read(remote.chain([scheduled]), Projection::Summary);
             let routes = self.options.routes.clone();
             self.bypassing = Some(rows.filter(move |record| !is_queued(record, &routes)));
         }
+
         if let Some(mut scan) = self.bypassing.take()
             && let Some(rows) = scan.next().await?
         {
             passed.extend(rows.iter().filter_map(codec::read_ref));
             self.bypassing = Some(scan);
         }
+
         Ok(passed)
     }
 }
@@ -348,6 +359,7 @@ impl OrderedFeed for Feed<'_> {
             token: None,
             passed_rows: Vec::new(),
         };
+
         loop {
             if let Some(record) = self.buffer.pop_front() {
                 self.returned
@@ -358,6 +370,7 @@ impl OrderedFeed for Feed<'_> {
                 entry.read_at = Some(self.read_at);
                 return Ok(entry);
             }
+
             let mut unread = match take(&mut self.unread) {
                 Some(unread) => unread,
                 None => {
@@ -366,6 +379,7 @@ impl OrderedFeed for Feed<'_> {
                     self.table.read_entries(entries, Projection::Full)
                 }
             };
+
             self.read_at = now_millis();
             let Some(rows) = unread.next().await? else {
                 entry.passed_rows = self.passed_rows().await?;

@@ -124,6 +124,7 @@ impl<'a> Search<'a> {
         if let Some(key) = filter.key.as_deref().filter(|it| is_bindable(it)) {
             conditions.push(format!("msg_key = {}", scan.params.bind(key)));
         }
+
         let is_name = |label: &String| is_bindable(label) && !label.starts_with(NAMED_PREFIX);
         if !filter.labels.is_empty()
             && filter.labels.iter().all(is_name)
@@ -136,6 +137,7 @@ impl<'a> Search<'a> {
                 scan.params.bind_all(&filter.labels)
             ));
         }
+
         let on_row = |condition: String| match filter.state() {
             StateFilter::Dead => format!("{} IS NOT NULL", self.table.lookup("id", &condition)),
             _ => condition,

@@ -24,6 +24,7 @@ use crate::{
 pub(crate) fn summarize(record: &Record) -> RowSummary {
     let state = codec::parse_state(record);
     let is_published = codec::is_published(record);
+
     RowSummary {
         id: codec::display_id(record),
         lane: record.int_opt(column::LANE),
@@ -51,6 +52,7 @@ impl Table {
             record.int_opt(column::DONE_AT).is_some(),
             &codec::read_delivery(&record),
         );
+
         let id = codec::display_id(&record);
         let fetched = self.decode(record);
         let diagnosis = Diagnosis::new(&id, problem, &fetched);
@@ -83,6 +85,7 @@ impl Table {
         let summary = summarize(&record);
         let fields = self.to_fields(record.clone());
         let (fetched, diagnosis) = self.diagnose(record);
+
         RowDescription {
             summary,
             fetched,
@@ -94,6 +97,7 @@ impl Table {
     /// See [`RowDescription::fields`].
     fn to_fields(&self, mut record: Record) -> Value {
         let bytes = record.take_bytes(column::BYTES, self.dialect());
+
         let mut fields = doc! {
             "_id": codec::stored_id(&record).map(|id| id.to_bson()),
             "lane": record.int(column::LANE),
@@ -114,11 +118,13 @@ impl Table {
             );
         }
         fields.extend(Document::try_from(codec::read_delivery(&record)).unwrap_or_default());
+
         let mut fields = extended_json::relaxed(fields.into());
         let json = |column| serde_json::from_str::<Value>(record.text(column)?).ok();
         if let Some(headers) = json(column::HEADERS) {
             fields["headers"] = headers;
         }
+
         let event = &mut fields["event"];
         event["name"] = record.text(column::NAME).into();
         if let Some(bytes) = bytes {
@@ -129,6 +135,7 @@ impl Table {
             event["payload"] = payload;
         }
         event["key"] = record.text(column::KEY).into();
+
         fields
     }
 }

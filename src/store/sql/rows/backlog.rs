@@ -59,6 +59,7 @@ impl Table {
             Some(sink) => (format!("sink = {}", params.bind(sink)), "label, due"),
             None => ("TRUE".into(), "sink, label, due"),
         };
+
         let source = self.marked_deliveries("due").await?;
         let range = format!("{source} WHERE due IS NOT NULL AND {condition}");
         self.skip_scan(column, "", &range, &params, order).await
@@ -99,6 +100,7 @@ impl Table {
             {
                 continue;
             }
+
             let sum = self.dialect().cast("sum(bytes)", "bigint");
             let sql = format!(
                 "SELECT count(*), {sum} FROM ({}) entries",
@@ -107,6 +109,7 @@ impl Table {
             let totals = self.fetch_one(OPERATION, &sql, &scan.params).await?;
             (rows, bytes) = (rows + totals.count(0), bytes + totals.count(1));
         }
+
         Ok((rows, bytes))
     }
 
@@ -210,6 +213,7 @@ impl Backlog for Table {
                 found.extend(codec::read_lane(record).zip(codec::stored_id(record)));
             }
         }
+
         let mut lanes = HashSet::new();
         found.retain(|(lane, _)| lanes.insert(*lane));
         Ok(found.into_iter().map(|(_, id)| id).collect())
@@ -240,10 +244,12 @@ impl Backlog for Table {
             }
             backlog.is_truncated |= backlog.unpublished - before >= max;
         }
+
         backlog.due = backlog.unpublished;
         let scheduled = self.scans(RowFilter::Scheduled).await?;
         backlog.scheduled = self.measure(&scheduled, max).await?.0;
         backlog.scheduled_truncated = backlog.scheduled >= max;
+
         let dead = self.marked(self.scan_dead(None)).await?;
         let sql = format!(
             "SELECT count(DISTINCT row_id), count(*) FROM ({}) entries",
@@ -251,9 +257,11 @@ impl Backlog for Table {
         );
         let dead = self.fetch_one(OPERATION, &sql, &dead.params).await?;
         (backlog.dead, backlog.dead_truncated) = (dead.count(0), dead.count(1) >= max);
+
         let finished = [self.marked_state(FINISHED).await?];
         let max = max.min(MAX_FINISHED);
         backlog.finished = Some(self.measure(&finished, max).await?.0).filter(|rows| *rows < max);
+
         Ok(backlog)
     }
 
@@ -289,6 +297,7 @@ impl Backlog for Table {
         // Rows stay in the index once they are replayed, and must not hide later ones.
         dated.is_descending = true;
         let mut records = self.read([dated, self.scan_undated()], Projection::Summary);
+
         let mut rows = Vec::new();
         while (rows.len() as u64) < max
             && let Some(batch) = records.next().await?
@@ -298,6 +307,7 @@ impl Backlog for Table {
                 evidence: codec::read_evidence(record),
             }));
         }
+
         rows.truncate(usize::try_from(max).unwrap_or(usize::MAX));
         Ok(rows)
     }
@@ -323,6 +333,7 @@ impl Backlog for Table {
             Dialect::MySql => "TRUE",
             Dialect::Postgres | Dialect::Sqlite => "dead_at IS NOT NULL",
         };
+
         let mut sinks = Vec::new();
         for (start, end) in ranges_between(registered) {
             let mut params = Params::default();
@@ -331,6 +342,7 @@ impl Backlog for Table {
             let found = self.skip_scan("sink", start, &range, &params, "sink, dead_at");
             sinks.extend(found.await?);
         }
+
         Ok(sinks)
     }
 
@@ -340,6 +352,7 @@ impl Backlog for Table {
             self.marked_state(PARTIAL).await?,
             self.marked_state(DEAD).await?,
         ];
+
         let (rows, bytes) = self.measure(&scans, limit.value()).await?;
         Ok(match limit {
             BacklogLimit::Rows(_) => rows,

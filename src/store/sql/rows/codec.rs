@@ -81,6 +81,7 @@ impl Projection {
         } else {
             "state, delivery, done_at"
         };
+
         // The size does not cover the other texts, so read only enough to validate them.
         let summary = format!(
             "id, event_id, substr(name, 1, 129), msg_key, seq, lane, pending, not_before, \
@@ -89,12 +90,14 @@ impl Projection {
         if self == Self::Summary {
             return summary;
         }
+
         let [payload, headers, bytes] = [
             dialect.cast("payload", "text"),
             dialect.cast("headers", "text"),
             dialect.select_bytes("payload_bytes"),
         ]
         .map(|value| format!("CASE WHEN size <= {max_bytes} THEN {value} END"));
+
         format!(
             "{summary}, {payload}, {headers}, substr(digest, 1, 65), \
              substr({}, 1, 256), {bytes}",
@@ -277,9 +280,11 @@ pub(crate) fn read_evidence(record: &Record) -> Evidence {
 
 pub(crate) fn parse_state(record: &Record) -> RowState {
     let date = |it| record.int_opt(it).map(Date);
+
     let delivery = &read_delivery(record);
     let dead = state::parse_dead(delivery);
     let published_at = date(column::DONE_AT);
+
     RowState {
         kind: Some(EventKind::Named),
         pending: Some(record.int(column::PENDING)),
@@ -326,6 +331,7 @@ pub(super) fn encode_state(
 ) -> (i64, String) {
     let mut delivery = encode_delivery(row);
     let known = encode_delivery(before);
+
     for (field, value) in stored.and_then(parse_document).unwrap_or_default() {
         match value {
             Bson::Array(entries) if LISTS.contains(&&*field) => {
@@ -335,6 +341,7 @@ pub(super) fn encode_state(
             value => drop(delivery.insert(field, value)),
         }
     }
+
     if before.is_published
         && before.routed.is_none()
         && !delivery.contains_key(FINISHED_ELSEWHERE_AT)
@@ -342,6 +349,7 @@ pub(super) fn encode_state(
         let time = before.published_at.or(before.pending.map(Date));
         delivery.insert(FINISHED_ELSEWHERE_AT, time);
     }
+
     let state = match (row.is_published, &row.deliveries, row.published_at) {
         (false, None, _) => NEW,
         (false, Some(_), _) => PARTIAL,
@@ -370,6 +378,7 @@ fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &
         "partition",
     ];
     let mut entries = delivery.get_array(list).cloned().unwrap_or_default();
+
     for old in stored.iter().filter_map(Bson::as_document) {
         let has_route = |entry: &Bson| {
             let is_equal =
@@ -383,6 +392,7 @@ fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &
             entries.push(old.into());
         }
     }
+
     if !entries.is_empty() {
         delivery.insert(list, entries);
     }
@@ -395,6 +405,7 @@ fn encode_delivery(row: &RowState) -> Document {
         entry.extend(fields.into_iter().filter(|(_, value)| *value != Bson::Null));
         entry
     };
+
     let deliveries = row.deliveries.iter().flatten().map(|it| {
         let attempts = Some(it.attempt.attempts).filter(|&attempts| attempts > 0);
         let fields = doc! {
@@ -405,6 +416,7 @@ fn encode_delivery(row: &RowState) -> Document {
         };
         entry(&it.route, it.attempt.replays, fields)
     });
+
     let dead = row.dead.iter().map(|it| {
         let fields = doc! {
             "attempts": it.attempt.attempts,
@@ -414,6 +426,7 @@ fn encode_delivery(row: &RowState) -> Document {
         };
         entry(&it.route, it.attempt.replays, fields)
     });
+
     let skipped = row.skipped.iter().map(|it| {
         entry(
             &it.route,
@@ -421,10 +434,12 @@ fn encode_delivery(row: &RowState) -> Document {
             doc! { "reason": it.cause.as_str(), "partition": &it.partition, "at": it.at },
         )
     });
+
     let reopened = row
         .reopened
         .iter()
         .map(|(route, replays)| entry(route, *replays, doc! {}));
+
     let lists: [Vec<_>; 4] = [
         deliveries.collect(),
         dead.collect(),
@@ -438,6 +453,7 @@ fn encode_delivery(row: &RowState) -> Document {
     let mut delivery: Document = lists
         .map(|(name, entries)| (name.to_owned(), entries.into()))
         .collect();
+
     if let Some(routed) = &row.routed {
         delivery.insert("routed", routed);
     }

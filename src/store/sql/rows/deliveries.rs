@@ -158,12 +158,14 @@ impl Table {
             list(rows.iter().map(|(record, _)| record.int(column::ID)))
         );
         session.script(&sql).await?;
+
         let mut params = Params::default();
         let mut values = Vec::new();
         for (record, row) in rows {
             let entries = Entry::derive(record, row).into_iter();
             values.extend(entries.map(|it| it.to_sql(record.int(column::ID), &mut params)));
         }
+
         for values in values.chunks(INSERT_SIZE) {
             let sql = format!(
                 "INSERT INTO {table} ({DELIVERY_COLUMNS}) VALUES {}",
@@ -171,6 +173,7 @@ impl Table {
             );
             session.update(&sql, &params).await?;
         }
+
         Ok(())
     }
 
@@ -187,6 +190,7 @@ impl Table {
                 self.marked_state(DEAD).await?,
             ]
         };
+
         let rows = self.read(scans, Projection::Summary);
         Ok(rows.matching(HAS_ENTRIES.into()))
     }
@@ -196,6 +200,7 @@ impl Table {
         let Some(records) = rows.next().await? else {
             return Ok(None);
         };
+
         let ids = list(records.iter().map(|it| it.int(column::ID)));
         let source = self.dialect().by_primary_key(&self.deliveries());
         let sql = format!("SELECT {DELIVERY_COLUMNS} FROM {source} WHERE row_id IN ({ids})");
@@ -239,6 +244,7 @@ impl Table {
                 tokio::time::sleep(pause).await;
                 continue;
             }
+
             let unindexed = stored_refs(&unindexed);
             let repair = || async {
                 let mut session = self.begin().await?;
@@ -251,8 +257,10 @@ impl Table {
                 session.commit().await
             };
             self.write_batch(repair).await?;
+
             count += unindexed.len();
         }
+
         Ok(count)
     }
 }

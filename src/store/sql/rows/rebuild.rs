@@ -71,29 +71,34 @@ impl Table {
             );
             drift.push(Drift::repairable(DriftKind::Broken, message, name));
         }
+
         let behind = database.has_counter_behind(name, Instant::now() + SCAN_TIMEOUT);
         if if_counters(behind.await)? {
             let counters = format!("{name}_keys");
             drift.push(Drift::counters_behind(DriftKind::Broken, &counters, name));
         }
+
         if let Some(column) = self.find_plain_column().await? {
             let message =
                 format!("column {column} is not generated, so new rows are never delivered");
             let remedy = "create a new outbox with `toa-outbox init`, and copy the rows into it";
             drift.push(Drift::new(DriftKind::Broken, message, remedy));
         }
+
         if database.allows_duplicate_ids(name).await? {
             let message = "the partitioned table accepts several rows with one event_id; all are \
                            delivered, but consumers take them for duplicates";
             let remedy = "leave event_id to its default, or use ids that never repeat";
             drift.push(Drift::new(DriftKind::Unmanaged, message, remedy));
         }
+
         Ok(drift)
     }
 
     pub(crate) async fn rebuild(&self) -> Result<()> {
         let database = &self.database;
         let name = &self.name;
+
         // This comes first, because on MySQL it can hit an entry that has just become live.
         let mut after = Some(i64::MIN);
         while let Some(stale) = self.next_stale(&mut after).await? {
@@ -108,12 +113,14 @@ impl Table {
                     .await?;
             }
         }
+
         self.reindex(self.indexed_rows(true).await?, Duration::ZERO)
             .await?;
         if self.has_wrong_usage().await? {
             // The DDL recounts the usage, and restores the triggers that maintain it.
             database.create(Section::Outbox, name).await?;
         }
+
         let raise = || async {
             let mut session = database.session("raising the key counters", name).await?;
             database.raise_counters(&mut session, name).await
@@ -127,6 +134,7 @@ impl Table {
         let Some(id) = *after else {
             return Ok(None);
         };
+
         let sql = format!(
             "SELECT row_id, CASE WHEN {} THEN 1 END FROM {} WHERE row_id > {id} \
              ORDER BY row_id LIMIT {BATCH_SIZE}",
@@ -134,6 +142,7 @@ impl Table {
             self.dialect().by_primary_key(&self.deliveries()),
         );
         let records = self.fetch(OPERATION, &sql, NO_PARAMS).await?;
+
         *after = records.get(BATCH_SIZE as usize - 1).map(|last| last.int(0));
         let stale = records.iter().filter(|it| it.int_opt(1).is_none());
         Ok(Some(stale.map(|it| it.int(0)).collect()))
@@ -143,6 +152,7 @@ impl Table {
         if self.dialect() != Dialect::Sqlite {
             return Ok(false);
         }
+
         let sql = format!(
             "SELECT (SELECT bytes FROM {}_usage) \
              IS NOT coalesce(sum(size), 0) FROM {} \
@@ -150,6 +160,7 @@ impl Table {
             self.name,
             self.quoted(),
         );
+
         let differs = self.fetch_one("measuring the rows", &sql, NO_PARAMS);
         Ok(differs.await?.int(0) != 0)
     }
@@ -172,6 +183,7 @@ impl Table {
                 "SELECT name FROM pragma_table_xinfo('{name}') WHERE name IN {columns} AND hidden = 0"
             ),
         };
+
         Ok(self.database.catalog(NO_PARAMS, &sql).await?.pop())
     }
 }

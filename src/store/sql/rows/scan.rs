@@ -105,6 +105,7 @@ impl Scan {
         let direction = if self.is_descending { " DESC" } else { "" };
         let select = format!("SELECT {columns} FROM {}", self.source);
         let order = format!("ORDER BY {time}{direction}, {id}{direction} LIMIT {limit}");
+
         match &self.mark {
             None => format!("{select} {order}"),
             // The only plan is a nested loop, which keeps the order of the spans.
@@ -283,6 +284,7 @@ impl Table {
                 self.scan_dead(Some(sink)).and_time("<", before.0)
             }
         };
+
         self.read([scan], projection)
     }
 
@@ -370,6 +372,7 @@ impl Rows {
                 self.list_page().await?;
             }
         }
+
         let mut bytes = 0;
         let fitting = self
             .listed

@@ -71,6 +71,7 @@ impl Table {
         if partial.mark.is_none() {
             return Ok(None);
         }
+
         let sql = partial.select("id", BATCH_SIZE);
         let rows = self.poll(OPERATION, &sql, NO_PARAMS).await?;
         let ids = list(rows.iter().map(|it| it.int(0)));
@@ -93,10 +94,12 @@ impl Table {
         if !self.is_quiet() {
             return Ok(false);
         }
+
         let finished = self.marked_state(FINISHED).await?.mark;
         let Some(mark) = finished.filter(|it| it.stragglers.is_empty()) else {
             return Ok(false);
         };
+
         let recent = [NEW, PARTIAL, FINISHED].map(|state| {
             let scan = self
                 .scan_state(state)
@@ -114,6 +117,7 @@ impl Table {
         if self.dialect() != Dialect::Postgres {
             return Ok(None);
         }
+
         let key = range.params.inline(&range.source, self.dialect());
         let slot = lock(&self.marks).entry(key).or_default().clone();
         let mut slot = slot.lock().await;
@@ -125,6 +129,7 @@ impl Table {
                     UNNEEDED_INTERVAL
                 }
         };
+
         if !slot.as_ref().is_some_and(is_current) {
             let previous = slot.clone().filter(|it| Instant::now() < it.expires_at);
             let mut mark = self.read_mark(range.clone().with_mark(previous)).await?;
@@ -134,6 +139,7 @@ impl Table {
             }
             *slot = Some(mark);
         }
+
         Ok(slot.clone())
     }
 
@@ -150,12 +156,14 @@ impl Table {
              WHERE indrelid = ANY ('{table}'::regclass::oid \
              || ARRAY(SELECT relid::oid FROM pg_partition_tree('{table}')))"
         );
+
         // Finished rows expire in order, so the first has no others to hold back.
         let limit = if time == "done_at" {
             1
         } else {
             BATCH_SIZE as usize
         };
+
         let horizon = format!("{} - {MARGIN_MS}", self.dialect().now());
         let range = range.and(format!("{time} < {horizon}"));
         let sql = format!(
@@ -163,10 +171,12 @@ impl Table {
             range.resumed(self.dialect()).select(time, limit),
         );
         let records = self.poll(OPERATION, &sql, &range.params).await?;
+
         let values: Vec<_> = records.iter().map(|it| it.int(0)).collect();
         let [horizon, before, times @ .., after] = &values[..] else {
             unreachable!("three parts of the query return one row each");
         };
+
         let passed = u32::try_from(after - before).unwrap_or(0);
         let now = Instant::now();
         Ok(Mark {

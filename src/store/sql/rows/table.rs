@@ -84,6 +84,7 @@ impl Table {
             .database
             .query(operation, &self.name, &sql, params)
             .await;
+
         result.inspect_err(|_| {
             self.forget_hints();
             // A locked or unreadable table must not fail the polls of the others.
@@ -126,6 +127,7 @@ impl Table {
         if !self.is_quiet() || self.dialect() == Dialect::Sqlite {
             return None;
         }
+
         let sql = params.inline(&self.apply_hints(sql), self.dialect());
         self.database.enqueue_poll(sql).await.ok()
     }
@@ -145,6 +147,7 @@ impl Table {
         if self.dialect() == Dialect::Postgres || lock(&self.hints).is_some() {
             return Ok(());
         }
+
         let hints = self.database.index_hints(&self.name).await?;
         *lock(&self.hints) = Some(hints);
         Ok(())
@@ -230,9 +233,11 @@ pub(super) fn is_one_of(
     let bound = ids.iter().map(|id| params.bind(*id));
     let values = bound.chain(opaque.map(|bytes| dialect.invalid_text(bytes)));
     let has_id = format!("event_id IN ({})", list(values));
+
     if unstamped == ids {
         return has_id;
     }
+
     // Separate lists are as exact as a list of pairs, which not every planner can hash.
     format!(
         "{has_id} AND ({STAMP} IN ({}) OR event_id IN ({}))",

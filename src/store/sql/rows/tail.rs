@@ -44,11 +44,13 @@ impl Tail {
              WHERE created_at > {}",
             self.created_at,
         );
+
         self.gaps.retain(|_, since| since.elapsed() < GAP_TIMEOUT);
         if !self.gaps.is_empty() {
             let gaps = list(self.gaps.keys());
             sql += &format!(" UNION ALL {select} WHERE id IN ({gaps})");
         }
+
         sql
     }
 
@@ -77,6 +79,7 @@ impl Tail {
         while self.gaps.len() > MAX_GAPS {
             self.gaps.pop_first();
         }
+
         self.max_id = self.max_id.max(id);
     }
 }
@@ -90,6 +93,7 @@ mod tests {
         let mut tail = Tail::default();
         [1, 2, 6, 4].into_iter().for_each(|id| tail.observe(id));
         assert_eq!(Vec::from_iter(tail.gaps.keys().copied()), [3, 5]);
+
         tail.observe(i64::MAX);
         assert!(
             tail.gaps

@@ -32,17 +32,21 @@ impl Table {
         if self.dialect() != Dialect::Sqlite {
             return retry_conflicts(request).await;
         }
+
         let mut next_batch_at = self.database.next_batch_at.lock().await;
         sleep_until(*next_batch_at).await;
+
         let started = Instant::now();
         let result = retry_conflicts(request).await;
         *next_batch_at = Instant::now() + started.elapsed().min(MAX_PAUSE);
+
         result
     }
 
     pub(crate) async fn begin(&self) -> Result<Session> {
         // This takes a connection of its own, so do not wait for one in the transaction.
         self.load_hints().await?;
+
         let mut session = self.database.session(OPERATION, &self.name).await?;
         session.begin().await?;
         Ok(session)
@@ -57,6 +61,7 @@ impl Table {
         let (sql, params) = self.select_rows(rows, Projection::Summary);
         let sql = self.apply_hints(&sql);
         let sql = format!("{sql} ORDER BY event_id {}", self.dialect().for_update());
+
         let result = session.query(&sql, &params).await;
         result.inspect_err(|_| self.forget_hints())
     }

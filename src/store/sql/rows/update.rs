@@ -52,6 +52,7 @@ fn select_value<T: Copy + PartialEq>(
         if last_value == Some(value) {
             continue;
         }
+
         let is_earlier = if last_id == Some(id) {
             format!("id < {id} OR id = {id} AND {STAMP} < {stamp}")
         } else {
@@ -59,6 +60,7 @@ fn select_value<T: Copy + PartialEq>(
         };
         runs.push((is_earlier, to_sql(value)));
     }
+
     search(&runs)
 }
 
@@ -68,6 +70,7 @@ fn search(runs: &[(String, String)]) -> String {
     if let [(_, value)] = runs {
         return value.clone();
     }
+
     let (earlier, later) = runs.split_at(runs.len() / 2);
     let is_earlier = &later[0].0;
     let earlier = search(earlier);
@@ -84,6 +87,7 @@ impl Table {
         if let Transition::Publish { registry } = transition {
             return self.publish(rows, registry).await;
         }
+
         let mut session = self.begin().await?;
         let matched = self.transition_in(&mut session, rows, transition).await?;
         session.commit().await?;
@@ -106,6 +110,7 @@ impl Table {
             rows.extend(stored_refs(&group.rows));
         }
         let select = |record: &Record| transitions.get(record.text(column::EVENT_ID)?).copied();
+
         let mut session = self.begin().await?;
         let matched = self.rewrite(&mut session, &rows, select).await?;
         session.commit().await?;
@@ -135,6 +140,7 @@ impl Table {
             is_one_of(rows, self.dialect(), &mut params),
             registry.read_at.saturating_add(millis(REGISTRY_MAX_AGE)),
         );
+
         let sql = self.resolve_hints(&sql).await?;
         let result = self
             .database
@@ -228,6 +234,7 @@ mod tests {
         let select =
             |values: &[(Key, i64)]| select_value(values.iter().copied(), |it| it.to_string());
         assert_eq!(select(&[((1, 10), 7), ((2, 20), 7)]), "7");
+
         assert_eq!(
             select(&[((1, 10), 7), ((2, 20), 7), ((2, 21), 8), ((3, 30), 9)]),
             format!(

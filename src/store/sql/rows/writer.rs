@@ -69,6 +69,7 @@ impl NewRow {
         {
             return Err("its id, name or key contains a null character".into());
         }
+
         let payload = match &self.payload {
             NewPayload::Json(json) => Some(json),
             NewPayload::Binary { .. } => None,
@@ -142,6 +143,7 @@ impl Writer {
                 Err(error) => return Err(to_error(error)),
             },
         };
+
         if is_open {
             return Ok(());
         }
@@ -166,6 +168,7 @@ impl Writer {
         {
             return Ok(is_same);
         }
+
         // Retention may delete the duplicate before it is read.
         for _ in 0..2 {
             if self.insert_row(connection, row).await? == Inserted::New {
@@ -175,6 +178,7 @@ impl Writer {
                 return Ok(is_same);
             }
         }
+
         Ok(false)
     }
 
@@ -189,6 +193,7 @@ impl Writer {
         condition: &str,
     ) -> Result<bool> {
         self.require_transaction(connection).await?;
+
         let table = &self.table;
         let index = &self.event_index;
         let id = hex::encode(id);
@@ -198,11 +203,13 @@ impl Writer {
              HANDLER toa_outbox READ {index} = (CONVERT(x'{id}' USING utf8mb4)) WHERE {condition}; \
              {close}"
         );
+
         let result = connection.run(&sql).await;
         if result.is_err() {
             // Fails if the handler was not opened.
             let _ = connection.run(close).await;
         }
+
         match result {
             Ok(output) => Ok(output.results.iter().any(|rows| !rows.is_empty())),
             // A deadlock has rolled the transaction back.
@@ -224,6 +231,7 @@ impl Writer {
         let digest = row
             .has_digest
             .then(|| codec::digest(&row.name, key, headers, content));
+
         let mut text = |value: Option<&str>| {
             or_null(value.map(|value| self.dialect.decode(&params.bind(value))))
         };
@@ -237,6 +245,7 @@ impl Writer {
             text(digest.as_deref()),
         ];
         params.is_cached = row.not_before.is_none() && self.may_cache(connection);
+
         let mut columns =
             "event_id, name, payload, headers, msg_key, not_before, digest".to_owned();
         if let NewPayload::Binary { content_type, data } = &row.payload {
@@ -244,6 +253,7 @@ impl Writer {
             values.push(self.dialect.decode(&params.bind(content_type)));
             values.push(params.bind_bytes(data.clone()));
         }
+
         let mut source = format!("VALUES ({})", values.join(", "));
         if self.dialect == Dialect::Postgres && row.has_own_id {
             // Where it is harmless, the lookup keeps a repeat from taking a number and locking its
@@ -256,6 +266,7 @@ impl Writer {
                 values[0],
             );
         }
+
         self.insert(connection, &columns, &source, &params).await
     }
 
@@ -279,6 +290,7 @@ impl Writer {
             self.table,
             self.dialect.equals("message_key", &params.bind(key))
         );
+
         let records = connection.query(&sql, &params).await;
         Ok(!records
             .map_err(|error| Error::store("reading a record", &self.name, error))?
@@ -294,17 +306,20 @@ impl Writer {
         params: &Params,
     ) -> Result<Inserted> {
         self.require_transaction(connection).await?;
+
         let mut sql = format!("INSERT INTO {} ({columns}) {source}", self.table);
         // On the other databases, a failed statement does not abort the transaction.
         if self.dialect == Dialect::Postgres {
             // Naming the column would require the privilege to read it.
             sql += " ON CONFLICT DO NOTHING";
         }
+
         let error = match connection.update(&sql, params).await {
             Ok(0) => return Ok(Inserted::Duplicate),
             Ok(_) => return Ok(Inserted::New),
             Err(error) => error,
         };
+
         match SqlFailure::of(&error) {
             SqlFailure::Duplicate if self.dialect != Dialect::Postgres => Ok(Inserted::Duplicate),
             SqlFailure::Full => Err(Error::BacklogFull {
@@ -328,6 +343,7 @@ impl Writer {
             let locked = connection.update(&sql, NO_PARAMS).await;
             locked.map_err(|error| Error::store("taking the write lock", &self.name, error))?;
         }
+
         let mut params = Params::binary();
         let to_error = |error| Error::store("reading a row", &self.name, error);
         let content = match &row.payload {
@@ -344,6 +360,7 @@ impl Writer {
             self.table,
             self.dialect.equals("event_id", &params.bind(&row.id))
         );
+
         let mut records = connection.query(&sql, &params).await.map_err(to_error)?;
         // MySQL's snapshot may predate the row or its cancellation. Lock only in these cases,
         // because locking a missing row blocks other inserts.
@@ -352,6 +369,7 @@ impl Writer {
             let sql = format!("{sql} LOCK IN SHARE MODE");
             records = connection.query(&sql, &params).await.map_err(to_error)?;
         }
+
         let is_same = |stored: &str| match &row.payload {
             NewPayload::Json(json) => is_same_json(stored, json),
             NewPayload::Binary { content_type, .. } => stored == content_type,
@@ -369,17 +387,20 @@ impl Writer {
         id: &str,
     ) -> Result<bool> {
         self.require_transaction(connection).await?;
+
         let to_error = |error| Error::store("cancelling a scheduled row", &self.name, error);
         let table = &self.table;
         let now = self.dialect.now();
         let mut params = Params::binary();
         let is_early = format!("state + 0 = {NEW} AND not_before > {now}");
         let mut key = self.dialect.equals("event_id", &params.bind(id));
+
         if self.dialect == Dialect::MySql {
             // Deleting a missing row would lock the gap, and block other inserts.
             if !self.may_exist(connection, id, &is_early).await? {
                 return Ok(false);
             }
+
             let sql = format!("SELECT id FROM {table} WHERE {key} AND {is_early}");
             let found = connection.query(&sql, &params).await.map_err(to_error)?;
             let Some(record) = found.first() else {
@@ -387,6 +408,7 @@ impl Writer {
             };
             key = format!("id = {}", record.int(0));
         }
+
         let sql = format!("DELETE FROM {table} WHERE {key} AND {is_early}");
         Ok(connection.update(&sql, &params).await.map_err(to_error)? > 0)
     }

@@ -103,6 +103,7 @@ impl SqlHandle {
                 _ => Ok(()),
             };
         }
+
         // This takes the write lock, but commits nothing.
         let sql = format!("UPDATE {META} SET body = body WHERE 1 = 0");
         match self.update(operation, META, &sql, NO_PARAMS).await {

@@ -19,6 +19,7 @@ impl SqlHandle {
         if records.is_empty() {
             self.require_schema().await?;
         }
+
         Ok(records
             .iter()
             .filter_map(|it| Some(it.text(0)?.to_owned()))
@@ -51,6 +52,7 @@ impl SqlHandle {
             ),
             Dialect::Sqlite => format!("SELECT name FROM pragma_table_xinfo({name})"),
         };
+
         let existing = self.catalog(&params, &sql).await?;
         if existing.is_empty() {
             // MySQL's catalog hides the tables that the user has no privilege on.
@@ -74,6 +76,7 @@ impl SqlHandle {
         if self.dialect != Dialect::Postgres {
             return Vec::new();
         }
+
         let sql = format!(
             "SELECT schemaname::text FROM pg_tables WHERE tablename = '{META}' \
              AND schemaname <> current_schema()"

@@ -58,6 +58,7 @@ impl CopyTriggers for SqlHandle {
                 "table {source} lacks the column {column} of --order-by; it has {names}"
             )));
         }
+
         if find(&trigger.payload) == Some("oid") {
             return Err(self.unsupported(format!(
                 "column {} of {source} refers to large objects, which the trigger cannot copy; \
@@ -66,6 +67,7 @@ impl CopyTriggers for SqlHandle {
             )));
         }
         types::check_not_before(&self.with_types(trigger, &existing), self.dialect)?;
+
         let condition = trigger.unsent.as_deref().unwrap_or("false");
         let table = script.quoted_source();
         let sql = format!("SELECT 1 FROM {table} WHERE ({condition}) LIMIT 0");
@@ -88,15 +90,18 @@ impl CopyTriggers for SqlHandle {
         let statements = script.install(trigger, outbox)?;
         self.run("installing the trigger", &script, &statements)
             .await?;
+
         let mut definer = None;
         if self.dialect == Dialect::MySql {
             let sql = "SELECT CAST(current_user() AS binary)";
             definer = self.catalog(NO_PARAMS, sql).await?.pop();
         }
+
         let mut warnings = types::warnings(trigger, self.dialect);
         let defaults = self.nullable_defaults(&script).await?;
         warnings.extend(types::default_warnings(trigger, &defaults));
         warnings.extend(self.partition_warning(&script).await?);
+
         Ok(Installed {
             trigger: script.trigger_name(),
             definer,
@@ -123,10 +128,12 @@ impl SqlHandle {
             Err(error) if error.is_missing_table() => return Ok(Vec::new()),
             result => result?,
         };
+
         let sources: Vec<_> = records
             .iter()
             .filter_map(|it| it.text(0)?.parse().ok())
             .collect();
+
         let mut detached = Vec::new();
         for source in &sources {
             if !self.has_copy_trigger(&self.script(source)?).await? {
@@ -143,6 +150,7 @@ impl SqlHandle {
             checked.map_err(|expected| Error::setting("database", "name", &self.name, expected))?;
             schema = Some(&self.name);
         }
+
         let script = Script {
             dialect: self.dialect,
             schema,
@@ -193,6 +201,7 @@ impl SqlHandle {
             ),
             Dialect::Sqlite => return Ok(Vec::new()),
         };
+
         self.catalog(NO_PARAMS, &sql).await
     }
 
@@ -201,11 +210,13 @@ impl SqlHandle {
         if self.dialect != Dialect::Postgres {
             return Ok(None);
         }
+
         let sql = format!(
             "SELECT DISTINCT pg_get_partkeydef(relid) FROM pg_partition_tree(to_regclass({})) \
              WHERE NOT isleaf",
             literal(&script.quoted_source())
         );
+
         let keys = self.catalog(NO_PARAMS, &sql).await?.join(" and ");
         Ok((!keys.is_empty()).then(|| {
             format!(
@@ -240,6 +251,7 @@ impl SqlHandle {
                  FROM sqlite_master WHERE type = 'table' AND name = {name} COLLATE NOCASE)"
             ),
         };
+
         let records = self
             .query("reading the catalog", table, &sql, NO_PARAMS)
             .await?;
@@ -258,6 +270,7 @@ impl SqlHandle {
         if is_listed || self.dialect != Dialect::MySql {
             return Ok(is_listed);
         }
+
         // MySQL's catalog hides triggers from a user without `TRIGGER`, but its errors do not.
         let sql = format!("SHOW CREATE TRIGGER {}", script.quoted_trigger());
         let table = script.source.table.as_str();
@@ -281,6 +294,7 @@ impl SqlHandle {
         statements: &[String],
     ) -> Result<()> {
         let source = script.source;
+
         let attempt = || async {
             let mut session = self.ddl_session(operation, source.table.as_str()).await?;
             if self.dialect == Dialect::MySql {
@@ -290,11 +304,13 @@ impl SqlHandle {
                 // The condition of `--unsent` must mean what it does in the user's own client.
                 session.script("SET time_zone = DEFAULT").await?;
             }
+
             for statement in statements {
                 session.script(statement).await?;
             }
             session.commit().await
         };
+
         let remedy = match retry_conflicts(attempt).await {
             Err(error) if error.is_sql(SqlFailure::Conflict) => {
                 "an open transaction holds a lock on it; try again when that has ended"
@@ -304,6 +320,7 @@ impl SqlHandle {
             }
             result => return result,
         };
+
         Err(self.unsupported(format!("{operation} of table {source} failed: {remedy}")))
     }
 }

@@ -44,6 +44,7 @@ impl SqlHandle {
                  WHERE {table}_keys.seq < excluded.seq"
             ),
         };
+
         let mut before = Some(i64::MAX);
         while let Some(behind) = self.next_behind(session, table, &mut before).await? {
             let mut params = Params::default();
@@ -58,6 +59,7 @@ impl SqlHandle {
                 session.update(&sql, &params).await?;
             }
         }
+
         Ok(())
     }
 
@@ -72,6 +74,7 @@ impl SqlHandle {
                 return Ok(true);
             }
         }
+
         Ok(false)
     }
 
@@ -86,6 +89,7 @@ impl SqlHandle {
         let Some(id) = *before else {
             return Ok(None);
         };
+
         let sql = format!(
             "SELECT id, msg_key, seq, lane, \
              (SELECT k.seq FROM {table}_keys k WHERE k.msg_key = o.msg_key) \

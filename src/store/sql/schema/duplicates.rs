@@ -26,6 +26,7 @@ use merge::merge_copies;
 pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Result<()> {
     let lock = format!("LOCK TABLE \"{table}\" IN SHARE ROW EXCLUSIVE MODE");
     session.script(&lock).await?;
+
     // The condition for all rows but the first, in the given order, of those with equal `columns`.
     let is_repeat = |columns: &str, order: &str| {
         format!(
@@ -45,6 +46,7 @@ pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Re
         "UPDATE \"{table}\" SET {key} = DEFAULT WHERE {}",
         is_repeat(key, "created_at")
     );
+
     let sql = match key {
         // Different events. The sequence started anew, and was then set to its restored value.
         "id" => format!(
@@ -70,6 +72,7 @@ pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Re
         // Any record of an inbox will do, and the index of deliveries is compared with the rows.
         _ => delete(key, "ctid DESC"),
     };
+
     session.script(&sql).await
 }
 
@@ -87,12 +90,14 @@ async fn merge_registry(session: &mut Session) -> Result<()> {
         is_repeated(REGISTRY)
     );
     let records = session.query(&sql, NO_PARAMS).await?;
+
     for copies in records.chunk_by(|a, b| a.text(0) == b.text(0)) {
         // The last row comes first. It is the one that relays have been reading and updating.
         let documents = copies.iter().filter_map(|it| parse_document(it.text(1)?));
         let (Some(name), Some(merged)) = (copies[0].text(0), documents.reduce(merge_copies)) else {
             continue;
         };
+
         let mut params = Params::default();
         let sql = format!(
             "UPDATE {META} SET body = {} WHERE kind = '{REGISTRY}' AND name = {}",
@@ -101,5 +106,6 @@ async fn merge_registry(session: &mut Session) -> Result<()> {
         );
         session.update(&sql, &params).await?;
     }
+
     Ok(())
 }

@@ -70,6 +70,7 @@ impl SqlHandle {
                 "drop that foreign key, or give it ON DELETE SET NULL".into(),
             ),
         };
+
         Some(Hazard { cause, remedy })
     }
 }

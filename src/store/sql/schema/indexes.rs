@@ -108,6 +108,7 @@ impl Index {
             && self.table.is_empty()
             && existing.columns.starts_with(&format!("{columns},"));
         let needs_primary = dialect == Dialect::MySql && self.name == PRIMARY_KEY;
+
         (existing.columns == columns || is_widened)
             && existing.condition == normalize(self.condition)
             && existing.is_unique == self.is_unique()
@@ -151,6 +152,7 @@ pub(super) fn without_indexes(ddl: &str) -> String {
         let starts = |prefix| statement.trim_start().starts_with(prefix);
         starts("CREATE INDEX") || starts("CREATE UNIQUE INDEX")
     };
+
     let statements = ddl.split_inclusive(";\n");
     statements.filter(|it| !creates_index(it)).collect()
 }
@@ -162,6 +164,7 @@ pub(super) fn key_index_ddl(dialect: Dialect, schema: Option<&str>, table: &str)
         Dialect::MySql => "/*M! IF NOT EXISTS */",
         Dialect::Postgres | Dialect::Sqlite => "IF NOT EXISTS",
     };
+
     let qualified = dialect.qualify(schema, table);
     let name = index.name;
     let definition = index.definition();
@@ -172,6 +175,7 @@ impl SqlHandle {
     async fn indexes(&self, session: &mut Session, table: &str) -> Result<Vec<Existing>> {
         let mut params = Params::default();
         let table = params.bind(table);
+
         // The name, the columns, a text that ends with the condition, and two nullable flags.
         let sql = match self.dialect {
             Dialect::Postgres => format!(
@@ -236,6 +240,7 @@ impl SqlHandle {
                 .position(|it| index.is_met_by(it, self.dialect));
             matches.push((index, position.map(|it| existing.remove(it))));
         }
+
         Ok(matches)
     }
 
@@ -324,6 +329,7 @@ impl SqlHandle {
         if self.dialect == Dialect::Postgres && self.find_key_index(table).await?.is_none() {
             self.create_key_index_concurrently(table).await?;
         }
+
         // On a partitioned table, this only attaches the indexes of the partitions.
         let mut session = self.ddl_session(CREATE_KEY_INDEX, table).await?;
         if self.match_key_index(&mut session, table).await?.is_none() {
@@ -337,6 +343,7 @@ impl SqlHandle {
                 )));
             }
         }
+
         session.commit().await
     }
 
@@ -361,6 +368,7 @@ impl SqlHandle {
              FROM pg_class t WHERE relkind = 'r' AND oid IN \
              (SELECT to_regclass({root}) UNION SELECT relid FROM pg_partition_tree(to_regclass({root})))"
         );
+
         let start = || self.session(CREATE_KEY_INDEX, table);
         for record in self.query(OPERATION, table, &sql, &params).await? {
             let leaf = record.text(0).unwrap_or(table);
@@ -370,10 +378,12 @@ impl SqlHandle {
                      end it with `SELECT pg_cancel_backend({pid})`, then run this command again"
                 )));
             }
+
             if let Some(invalid) = record.text(1) {
                 let sql = format!("DROP INDEX CONCURRENTLY IF EXISTS {invalid}");
                 start().await?.run_alone(&sql).await?;
             }
+
             let mut session = start().await?;
             if self.match_key_index(&mut session, leaf).await?.is_none() {
                 let name = match record.text(2) {
@@ -385,6 +395,7 @@ impl SqlHandle {
                 session.run_alone(&sql).await?;
             }
         }
+
         Ok(())
     }
 
@@ -393,6 +404,7 @@ impl SqlHandle {
         if self.dialect == Dialect::Postgres && index.is_unique() {
             duplicates::resolve(session, &table, index.columns).await?;
         }
+
         let quoted = self.dialect.quote(&table);
         let definition = index.definition();
         let sql = if self.dialect == Dialect::MySql && index.name == PRIMARY_KEY {
@@ -403,6 +415,7 @@ impl SqlHandle {
             format!("CREATE {unique}INDEX {name} ON {quoted} {definition}")
         };
         session.script(&sql).await?;
+
         // No foreign key can have referred to the outbox without its primary key.
         if self.dialect == Dialect::Postgres && index.columns == "id" {
             let sql = format!(
@@ -411,6 +424,7 @@ impl SqlHandle {
             );
             session.script(&sql).await?;
         }
+
         Ok(())
     }
 
@@ -426,6 +440,7 @@ impl SqlHandle {
             Dialect::Sqlite => "SELECT name FROM sqlite_master".into(),
         };
         let taken = session.query(&sql, NO_PARAMS).await?;
+
         let mut name = format!("{table}_{suffix}");
         let mut number = 1;
         while taken.iter().any(|it| it.text(0) == Some(&name)) {

@@ -33,6 +33,7 @@ impl SqlHandle {
             }
             Dialect::Sqlite => "SELECT tbl_name, name FROM sqlite_master WHERE type = 'index'",
         };
+
         let indexes = self
             .query("reading the catalog", "*", sql, NO_PARAMS)
             .await?;
