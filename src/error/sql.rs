@@ -1,8 +1,11 @@
 //! Classification of SQL errors.
 
+mod codes;
+
 use std::path::PathBuf;
 
 use super::{BoxError, Error};
+use codes::{sqlite, sqlstate};
 
 /// The text with which SQLite's size limit aborts an insert.
 const FULL_MESSAGE: &str = "the outbox is full";
@@ -125,61 +128,99 @@ impl SqlFailure {
     }
 
     pub(crate) fn of(error: &sqlx::Error) -> Self {
-        let error = match error {
-            sqlx::Error::Database(error) => error,
-            sqlx::Error::Tls(_) => return Self::Incompatible,
-            sqlx::Error::Io(io) if io.get_ref().is_some_and(|it| it.is::<rustls::Error>()) => {
-                return Self::Incompatible;
+        match error {
+            sqlx::Error::Database(error) => Self::of_database(&**error),
+            sqlx::Error::Tls(_) => Self::Incompatible,
+            sqlx::Error::Io(io)
+                if io
+                    .get_ref()
+                    .is_some_and(|cause| cause.is::<rustls::Error>()) =>
+            {
+                Self::Incompatible
             }
-            sqlx::Error::Io(_) | sqlx::Error::PoolTimedOut => return Self::Unreachable,
-            _ => return Self::Other,
-        };
-
-        #[cfg(feature = "mysql")]
-        if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-            // These have no SQLSTATE of their own.
-            match error.number() {
-                1044 | 1142 | 1143 | 1227 | 1419 => return Self::Unauthorized,
-                1040 | 1203 | 1226 => return Self::TooManyConnections,
-                1290 | 1792 | 1836 => return Self::ReadOnly,
-                1969 | 3024 => return Self::Timeout,
-                1048 => return Self::InvalidData,
-                1049 => return Self::MissingDatabase,
-                1205 => return Self::Conflict,
-                1360 => return Self::MissingTable,
-                _ => {}
-            }
+            sqlx::Error::Io(_) | sqlx::Error::PoolTimedOut => Self::Unreachable,
+            _ => Self::Other,
         }
+    }
+
+    /// Classifies an error that the database has reported, by the most specific code that it has.
+    fn of_database(error: &dyn sqlx::error::DatabaseError) -> Self {
+        #[cfg(feature = "mysql")]
+        if let Some(failure) = error.try_downcast_ref().and_then(Self::of_mysql) {
+            return failure;
+        }
+
+        // The SQLSTATEs of this check are generic, and its messages are translated.
         #[cfg(feature = "postgres")]
-        let routine = error
-            .try_downcast_ref::<sqlx::postgres::PgDatabaseError>()
-            .and_then(|error| error.routine());
-        #[cfg(not(feature = "postgres"))]
-        let routine = None;
-        // Its SQLSTATEs are generic, and its messages are translated.
-        if routine == Some("CheckCmdReplicaIdentity") {
+        if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>()
+            && error.routine() == Some("CheckCmdReplicaIdentity")
+        {
             return Self::ReplicaIdentity;
         }
-        // A SQLSTATE, or else a result code of SQLite.
-        match (&*error.code().unwrap_or_default(), error.message()) {
-            _ if error.is_unique_violation() => Self::Duplicate,
-            _ if error.is_check_violation() => Self::InvalidData,
-            (code, _) if code.len() == 5 && code.starts_with("22") => Self::InvalidData,
-            ("57P01" | "57P02" | "57P03" | "08S01", _) => Self::Unreachable,
-            ("53300", _) => Self::TooManyConnections,
-            ("57014", _) => Self::Timeout,
-            ("25006", _) => Self::ReadOnly,
-            ("08P01", message) => Self::of_pooler(message),
-            ("28000" | "28P01", _) => Self::Authentication,
-            ("42501" | "8", _) => Self::Unauthorized,
-            ("3D000", _) => Self::MissingDatabase,
-            ("42P01" | "42S02", _) => Self::MissingTable,
-            ("42703" | "42S22", _) => Self::MissingColumn,
-            ("40001" | "40P01" | "55P03" | "5" | "517", _) => Self::Conflict,
-            ("1", message) if message.starts_with("no such table") => Self::MissingTable,
-            ("1", message) if message.starts_with("no such column") => Self::MissingColumn,
-            ("1", message) if message.contains(" has no column named ") => Self::MissingColumn,
-            (_, FULL_MESSAGE) => Self::Full,
+
+        if error.is_unique_violation() {
+            Self::Duplicate
+        } else if error.is_check_violation() {
+            Self::InvalidData
+        } else {
+            Self::of_code(&error.code().unwrap_or_default(), error.message())
+        }
+    }
+
+    /// Classifies the errors of MySQL that have no SQLSTATE of their own.
+    #[cfg(feature = "mysql")]
+    fn of_mysql(error: &sqlx::mysql::MySqlDatabaseError) -> Option<Self> {
+        use codes::mysql::*;
+
+        Some(match error.number() {
+            DBACCESS_DENIED
+            | TABLEACCESS_DENIED
+            | COLUMNACCESS_DENIED
+            | SPECIFIC_ACCESS_DENIED
+            | BINLOG_CREATE_ROUTINE_NEED_SUPER => Self::Unauthorized,
+            CON_COUNT | TOO_MANY_USER_CONNECTIONS | USER_LIMIT_REACHED => Self::TooManyConnections,
+            OPTION_PREVENTS_STATEMENT | CANT_EXECUTE_IN_READ_ONLY_TRANSACTION | READ_ONLY_MODE => {
+                Self::ReadOnly
+            }
+            STATEMENT_TIMEOUT | QUERY_TIMEOUT => Self::Timeout,
+            BAD_NULL => Self::InvalidData,
+            BAD_DB => Self::MissingDatabase,
+            LOCK_WAIT_TIMEOUT => Self::Conflict,
+            TRG_DOES_NOT_EXIST => Self::MissingTable,
+            _ => return None,
+        })
+    }
+
+    /// Classifies a SQLSTATE, or a result code of SQLite.
+    fn of_code(code: &str, message: &str) -> Self {
+        use sqlstate::*;
+
+        if code.len() == LEN && code.starts_with(DATA_EXCEPTION_CLASS) {
+            return Self::InvalidData;
+        }
+
+        match code {
+            ADMIN_SHUTDOWN | CRASH_SHUTDOWN | CANNOT_CONNECT_NOW | COMMUNICATION_LINK_FAILURE => {
+                Self::Unreachable
+            }
+            TOO_MANY_CONNECTIONS => Self::TooManyConnections,
+            QUERY_CANCELED => Self::Timeout,
+            READ_ONLY_SQL_TRANSACTION => Self::ReadOnly,
+            PROTOCOL_VIOLATION => Self::of_pooler(message),
+            INVALID_AUTHORIZATION | INVALID_PASSWORD => Self::Authentication,
+            INSUFFICIENT_PRIVILEGE | sqlite::READONLY => Self::Unauthorized,
+            INVALID_CATALOG_NAME => Self::MissingDatabase,
+            UNDEFINED_TABLE | TABLE_NOT_FOUND => Self::MissingTable,
+            UNDEFINED_COLUMN | COLUMN_NOT_FOUND => Self::MissingColumn,
+            SERIALIZATION_FAILURE
+            | DEADLOCK_DETECTED
+            | LOCK_NOT_AVAILABLE
+            | sqlite::BUSY
+            | sqlite::BUSY_SNAPSHOT => Self::Conflict,
+            sqlite::ERROR if message.starts_with("no such table") => Self::MissingTable,
+            sqlite::ERROR if message.starts_with("no such column") => Self::MissingColumn,
+            sqlite::ERROR if message.contains(" has no column named ") => Self::MissingColumn,
+            _ if message == FULL_MESSAGE => Self::Full,
             _ => Self::Other,
         }
     }
@@ -267,26 +308,33 @@ fn explain(error: &sqlx::Error) -> String {
     let sqlx::Error::Database(error) = error else {
         return error.to_string();
     };
+
     #[cfg(feature = "postgres")]
     if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
         // The details of data exceptions, constraint violations and triggers may quote a row.
-        let has_data = ["22", "23", "P0"]
-            .iter()
-            .any(|it| error.code().starts_with(it));
-        let notes = error
-            .detail()
-            .filter(|_| !has_data)
-            .into_iter()
-            .chain(error.hint())
-            .map(|note| format!(" ({})", note.replace('\n', " ")));
-        return error.message().to_owned() + &String::from_iter(notes);
+        let has_data = [
+            sqlstate::DATA_EXCEPTION_CLASS,
+            sqlstate::CONSTRAINT_VIOLATION_CLASS,
+            sqlstate::PLPGSQL_ERROR_CLASS,
+        ]
+        .iter()
+        .any(|class| error.code().starts_with(class));
+        let detail = error.detail().filter(|_| !has_data);
+
+        let mut text = error.message().to_owned();
+        for note in [detail, error.hint()].into_iter().flatten() {
+            text += &format!(" ({})", note.replace('\n', " "));
+        }
+        return text;
     }
 
     error.message().to_owned()
 }
 
+/// Returns a remedy for a failed connection, if the error shows more than that it has failed.
 fn connection_remedy(error: &sqlx::Error) -> Option<&'static str> {
     use rustls::{CertificateError, Error::InvalidCertificate};
+
     const POOLER: &str = "; check the host and port in the URL and, behind a pooler, the name of \
                           the database and the pooler's log";
 

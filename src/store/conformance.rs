@@ -7,6 +7,8 @@
 //! `SEED` repeats a random sequence. The server must share the test's clock.
 
 mod cursors;
+#[cfg(feature = "postgres")]
+mod escaping;
 mod fixture;
 mod inspect;
 mod metadata;

@@ -7,6 +7,7 @@ pub(crate) mod handle;
 mod idle;
 pub(crate) mod open;
 pub(crate) mod pool;
+pub(crate) mod record;
 mod relay_lock;
 pub(crate) mod renewal_log;
 pub(crate) mod request;

@@ -35,7 +35,7 @@ impl SqlHandle {
     async fn outbox_names(&self) -> Result<Vec<String>> {
         let mut names = self.table_names().await?;
         names.retain(|name| name == DEFAULT_OUTBOX || name.ends_with("_outbox"));
-        names.retain(|name| TableName::parse(name).is_ok_and(|it| it.schema.is_none()));
+        names.retain(|name| TableName::parse(name).is_ok_and(|parsed| parsed.schema.is_none()));
         Ok(names)
     }
 
@@ -102,11 +102,11 @@ impl Database for SqlHandle {
     }
 
     fn check_name(&self, name: &str) -> Result<()> {
-        let parsed = TableName::parse(name)?;
-        let expected = "expected no schema; set `outbox` to choose one";
-        parsed.schema.map_or(Ok(()), |_| {
-            Err(Error::setting("table", "name", name, expected))
-        })
+        if TableName::parse(name)?.schema.is_some() {
+            let expected = "expected no schema; set `outbox` to choose one";
+            return Err(Error::setting("table", "name", name, expected));
+        }
+        Ok(())
     }
 
     fn store(&self, name: &str, options: StoreOptions) -> StoreRef {
@@ -131,7 +131,9 @@ impl Database for SqlHandle {
             failures.push((IssueKind::Database, error));
         }
 
-        if let Some(Err(error)) = self.file().map(|file| self.check_lock(file)) {
+        if let Some(file) = self.file()
+            && let Err(error) = self.check_lock(file)
+        {
             failures.push((IssueKind::File, error));
         }
 
@@ -190,8 +192,9 @@ impl Database for SqlHandle {
     }
 
     async fn other_databases(&self) -> Vec<String> {
-        let options = self.other_schemas().await.into_iter();
-        options
+        self.other_schemas()
+            .await
+            .into_iter()
             .map(|option| format!("{} with {option}", self.name))
             .collect()
     }
@@ -220,17 +223,15 @@ impl Database for SqlHandle {
     }
 
     async fn tail(&self, outboxes: &OutboxSet, _: bool) -> Result<Box<dyn InsertFeed>> {
-        let mut tables = Vec::new();
         let names = match outboxes {
             OutboxSet::Only(names) => names.clone(),
             OutboxSet::All => self.outbox_names().await?,
         };
 
+        let mut tables = Vec::new();
         for name in names {
-            if !matches!(
-                self.sample_contents(&name).await?,
-                SampledContents::Foreign(_)
-            ) {
+            let contents = self.sample_contents(&name).await?;
+            if !matches!(contents, SampledContents::Foreign(_)) {
                 tables.push(Table::new(self, &name, StoreOptions::default()));
             }
         }
@@ -251,8 +252,12 @@ impl Database for SqlHandle {
                  AND coalesce(backend_xmin, backend_xid) IS NOT NULL \
                  AND xact_start < now() - interval '{OLD_SNAPSHOT_SECONDS} s'"
             );
-            let old = self.query("listing snapshots", "pg_stat_activity", &sql, NO_PARAMS);
-            old_snapshots.extend(old.await?.iter().map(|old| (old.int(0), old.int(1))));
+            for session in self
+                .query("listing snapshots", "pg_stat_activity", &sql, NO_PARAMS)
+                .await?
+            {
+                old_snapshots.push((session.int(0)?, session.int(1)?));
+            }
         }
 
         Ok(ServerReport {

@@ -119,23 +119,6 @@ impl Dialect {
         self.hint(table, &format!("{table}_{index}"))
     }
 
-    /// Returns the condition of the index of the rows that someone else has finished. MySQL has no
-    /// partial indexes, so there it is part of the column `unconfirmed_at`.
-    pub(super) fn unconfirmed(self) -> Option<&'static str> {
-        match self {
-            // The casts make it read like the catalog's version.
-            Self::Postgres => Some(
-                "state = 3 AND (strpos(delivery, '\"routed\":'::text) = 0 \
-                 OR strpos(delivery, '\"deliveries\":'::text) > 0)",
-            ),
-            Self::Sqlite => Some(
-                "state = 3 AND (instr(delivery, '\"routed\":') = 0 \
-                 OR instr(delivery, '\"deliveries\":') > 0)",
-            ),
-            Self::MySql => None,
-        }
-    }
-
     /// Like [`indexed`](Self::indexed), but takes the whole name of the index.
     pub(super) fn hint(self, table: &str, index: &str) -> String {
         let quoted = self.quote(table);
@@ -168,13 +151,15 @@ impl Dialect {
     /// Compares a pair of columns with a pair of values, in a form that yields an index range.
     pub(super) fn compare(
         self,
-        (a, b): (&str, &str),
+        (first, second): (&str, &str),
         operator: char,
         (x, y): (i64, i64),
     ) -> String {
         match self {
-            Self::MySql => format!("({a} {operator} {x} OR {a} = {x} AND {b} {operator} {y})"),
-            Self::Postgres | Self::Sqlite => format!("({a}, {b}) {operator} ({x}, {y})"),
+            Self::MySql => {
+                format!("({first} {operator} {x} OR {first} = {x} AND {second} {operator} {y})")
+            }
+            Self::Postgres | Self::Sqlite => format!("({first}, {second}) {operator} ({x}, {y})"),
         }
     }
 

@@ -101,15 +101,20 @@ impl SqlHandle {
         let mut now = 0;
         for record in session.query(&sql, params).await? {
             // The registry of a former primary may lack a sink.
-            if record.int(3) != 0 && self.pool.connector.needs_primary() {
+            if record.flag(3)? && self.pool.connector.needs_primary() {
                 return Err(self.read_only_error(operation));
             }
-            now = record.int(0);
-            let Some(name) = record.text(1) else { continue };
-            let body = record.text(2).unwrap_or_default();
+
+            now = record.int(0)?;
+            // The outer join returns the time even if no document matches.
+            let Some(name) = record.text_opt(1)? else {
+                continue;
+            };
+
             // Ignoring a damaged registration would complete rows without its sink.
+            let body = record.text(2).unwrap_or_default();
             let document = parse_document(renewals.apply(kind, name, body))
-                .filter(|it| it.contains_key("_id"))
+                .filter(|document| document.contains_key("_id"))
                 .ok_or_else(|| {
                     let problem = format!("the row named {name} is damaged; repair or delete it");
                     Error::store(operation, self.qualify(META), problem)
@@ -134,7 +139,13 @@ impl SqlHandle {
         drop(session);
 
         let (documents, now) = self.explain(result).await?;
-        Ok((documents.into_iter().map(|it| it.0).collect(), now))
+        Ok((
+            documents
+                .into_iter()
+                .map(|(document, _)| document)
+                .collect(),
+            now,
+        ))
     }
 
     async fn get(
@@ -175,45 +186,49 @@ impl SqlHandle {
             // A lease or an edit is valid only if it is prompt, so it waits for one connection.
             let mut session = self.prioritized().session(operation, META).await?;
             let mut params = Params::default();
-            let condition = format!("AND name = {}", params.bind(name));
-            let found = self.select(&mut session, operation, (kind, &condition), &params);
-            let (mut found, now) = match found.await {
+            let placeholder = params.bind(name);
+            let condition = format!("AND name = {placeholder}");
+            let (mut found, now) = match self
+                .select(&mut session, operation, (kind, &condition), &params)
+                .await
+            {
                 Ok(found) => found,
                 Err(error) => {
                     drop(session);
                     return self.explain(Err(error)).await;
                 }
             };
+
             let (old, stored) = found.pop().unzip();
             let mut new = old.clone();
             let output = edit(&mut new, now);
             if new == old {
                 return Ok(Some(output));
             }
-            let is_renewal = self.renewals.is_started()
-                && (old.as_ref().zip(new.as_ref()))
-                    .is_some_and(|(old, new)| renewals::is_renewal(&old.into(), &new.into()));
-            let body = new.map(|it| text::to_json(&Bson::from(it).into_canonical_extjson()));
-            let mut sql = match (self.file(), stored, body) {
+
+            let is_renewal = self.is_renewal(&old, &new);
+            let body = new.map(|new| text::to_json(&Bson::from(new).into_canonical_extjson()));
+            let bodies = match (self.file(), stored, body) {
                 (Some(file), Some(stored), Some(renewed)) if is_renewal => {
-                    let renewal = Renewal { stored, renewed };
-                    self.renewals.write(file, (kind, name), renewal)?;
+                    self.renewals
+                        .write(file, (kind, name), Renewal { stored, renewed })?;
                     return Ok(Some(output));
                 }
-                (_, stored, body) => {
-                    let bodies = [stored, body].map(|body| body.map(|it| params.bind(it)));
-                    let expires_at = retention(kind).map(|ttl| now + millis(ttl));
-                    let name = params.bind(name);
-                    self.swap_statement((kind, &name), bodies, expires_at, deadline)
-                }
+                (_, stored, body) => [stored, body].map(|body| body.map(|body| params.bind(body))),
             };
-            if kind == MEMBERS && self.dialect == Dialect::Postgres {
-                sql = format!("{}; {sql}", replicas::COMMIT_LOCALLY);
-            }
+
+            let sql = self.swap_statement((kind, &placeholder), bodies, now, deadline);
             let result = session.update(&sql, &params).await;
             drop(session);
+
             match result {
                 Ok(0) => return Ok(None),
+                Ok(_) => {
+                    if old.is_none() && retention(kind).is_some() {
+                        self.delete_expired(operation, kind).await?;
+                    }
+                    return Ok(Some(output));
+                }
                 Err(error) if error.is_sql(SqlFailure::Duplicate) => return Ok(None),
                 // On MySQL, concurrent inserts of a deleted name can deadlock.
                 Err(error) if error.is_sql(SqlFailure::Conflict) && conflicts < MAX_RETRIES => {
@@ -221,14 +236,16 @@ impl SqlHandle {
                     jitter().await;
                 }
                 Err(error) => return Err(error),
-                Ok(_) => {
-                    if old.is_none() && retention(kind).is_some() {
-                        self.delete_expired(operation, kind).await?;
-                    }
-                    return Ok(Some(output));
-                }
             }
         }
+    }
+
+    /// Returns `true` if this change belongs in the renewal log instead of the table.
+    fn is_renewal(&self, old: &Option<Document>, new: &Option<Document>) -> bool {
+        let (Some(old), Some(new)) = (old, new) else {
+            return false;
+        };
+        self.renewals.is_started() && renewals::is_renewal(&old.into(), &new.into())
     }
 
     /// Returns the statement that replaces the `old` body of a row with the `new` one. Those and
@@ -237,12 +254,12 @@ impl SqlHandle {
         &self,
         (kind, name): (&str, &str),
         [old, new]: [Option<String>; 2],
-        expires_at: Option<i64>,
+        now: i64,
         deadline: i64,
     ) -> String {
         let in_time = format!("{} <= {deadline}", self.dialect.now());
         let key = format!("kind = '{kind}' AND name = {name}");
-        match (old, new) {
+        let sql = match (old, new) {
             (Some(old), Some(new)) => {
                 format!("UPDATE {META} SET body = {new} WHERE {key} AND body = {old} AND {in_time}")
             }
@@ -253,8 +270,14 @@ impl SqlHandle {
                 "INSERT INTO {META} (kind, name, body, expires_at) \
                  SELECT '{kind}', {name}, {}, {} FROM (SELECT 1) one WHERE {in_time}",
                 or_null(new),
-                or_null(expires_at),
+                or_null(retention(kind).map(|ttl| now + millis(ttl))),
             ),
+        };
+
+        if kind == MEMBERS && self.dialect == Dialect::Postgres {
+            format!("{}; {sql}", replicas::COMMIT_LOCALLY)
+        } else {
+            sql
         }
     }
 
@@ -331,19 +354,22 @@ impl Documents for SqlHandle {
     async fn write_stats(&self, instance: ObjectId, entry: &SinkMinute) -> Result<()> {
         let name = format!("{}/{}/{instance}", entry.minute, entry.sink);
         let raise = |stored: &mut Option<Document>, _| {
+            let new = entry.counts;
             let old = stored
                 .take()
-                .and_then(|it| bson::deserialize_from_document(it).ok());
-            let new = entry.counts;
-            let old = old.map_or(new, |it: SinkMinute| it.counts);
-            let counts = doc! {
-                "delivered": old.delivered.max(new.delivered),
-                "failed": old.failed.max(new.failed),
-                "lagMillis": old.lag_millis.max(new.lag_millis),
-            };
-            let sink = &entry.sink;
-            let minute = entry.minute;
-            *stored = Some(doc! { "sink": sink, "minute": minute, "counts": counts, "_id": &name });
+                .and_then(|document| bson::deserialize_from_document::<SinkMinute>(document).ok())
+                .map_or(new, |minute| minute.counts);
+
+            *stored = Some(doc! {
+                "sink": &entry.sink,
+                "minute": entry.minute,
+                "counts": {
+                    "delivered": old.delivered.max(new.delivered),
+                    "failed": old.failed.max(new.failed),
+                    "lagMillis": old.lag_millis.max(new.lag_millis),
+                },
+                "_id": &name,
+            });
         };
         self.modify("writing delivery statistics", (STATS, &name), raise)
             .await
@@ -375,8 +401,8 @@ impl GroupStore for SqlHandle {
         };
 
         let modify = self.modify("updating the group", (MEMBERS, group), edit);
-        let result = self.replicated(modify).await;
-        result
+        self.replicated(modify)
+            .await
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(RequestError::Failed)
     }

@@ -13,12 +13,16 @@ use futures::{
 };
 
 use super::{
-    connection::driver::Record,
+    connection::record::Record,
     rows::{
-        codec::{Projection, column},
+        codec::{self, Projection, column},
+        scan::Scan,
         table::Table,
     },
-    schema::columns::{DEAD, NEW, PARTIAL, UNSCHEDULED},
+    schema::columns::{
+        State::{Dead, New, Partial},
+        UNSCHEDULED,
+    },
 };
 use crate::{
     error::{Error, Result},
@@ -50,8 +54,60 @@ impl Table {
         let mut records = self.read_rows(&any_rows(ids.to_vec()), projection).await?;
         // A repeated id may be in several batches.
         let mut seen = HashSet::new();
-        records.retain(|it| seen.insert((it.int(column::ID), it.int(column::STAMP))));
+        records.retain(|record| {
+            seen.insert((record.int(column::ID).ok(), record.int(column::STAMP).ok()))
+        });
         Ok(records)
+    }
+
+    /// Returns the failure of each of the first `max_rows` deliveries of `scan` that has an error.
+    async fn read_failures(
+        &self,
+        scan: &Scan,
+        is_dead: bool,
+        max_rows: u64,
+    ) -> Result<Vec<FailureStats>> {
+        let sql = format!(
+            "SELECT sink, error, attempts, dead_at, {}, {}, due, fault FROM ({}) {} \
+             WHERE error IS NOT NULL",
+            self.lookup("name", "TRUE"),
+            self.lookup("event_id", "TRUE"),
+            scan.select(
+                "sink, error, attempts, dead_at, due, fault, row_id",
+                max_rows
+            ),
+            self.deliveries(),
+        );
+        let records = self
+            .fetch("reading failure statistics", &sql, &scan.params)
+            .await?;
+
+        let read = |record: &Record| {
+            let error = super::text::decode(record.text(1)?);
+            let dead_at = codec::read_date(record, 3);
+            let due = record
+                .int_opt(6)?
+                .filter(|due| ![UNSCHEDULED, PARKED].contains(due));
+            // These come from the row, which may be malformed.
+            let name = record.text(4).unwrap_or_default();
+            let id = record.text(5).unwrap_or_default();
+
+            Ok(FailureStats {
+                sink: record.text(0)?.to_owned(),
+                cause: cause::of(&error),
+                fault: record.text_opt(7)?.and_then(Fault::parse),
+                error,
+                is_dead,
+                deliveries: 1,
+                was_attempted: record.int(2)? > 0,
+                labels: [name.to_owned()].into(),
+                since: dead_at,
+                last: dead_at,
+                next_attempt: due.map(Date),
+                row: Some(id.to_owned()),
+            })
+        };
+        records.iter().map(read).collect()
     }
 }
 
@@ -74,57 +130,27 @@ impl Inspector for Table {
             scans.push((false, self.marked_routed(scan).await?));
         }
         scans.push((true, self.marked(self.scan_dead(None)).await?));
-        let [name, id] = ["name", "event_id"].map(|column| self.lookup(column, "TRUE"));
+
         let mut failures = Vec::new();
-        let mut seen = HashSet::new();
         for (is_dead, scan) in scans {
-            let sql = format!(
-                "SELECT sink, error, attempts, dead_at, {name}, {id}, due, fault FROM ({}) {} WHERE error IS NOT NULL",
-                scan.select(
-                    "sink, error, attempts, dead_at, due, fault, row_id",
-                    max_rows
-                ),
-                self.deliveries(),
-            );
-            for record in self
-                .fetch("reading failure statistics", &sql, &scan.params)
-                .await?
-            {
-                let text = |column| record.text(column).unwrap_or_default().to_owned();
-                // A row has an entry for each of the sink's patterns that selects it.
-                if !seen.insert((is_dead, text(0), text(5))) {
-                    continue;
-                }
-                let error = super::text::decode(&text(1));
-                let dead_at = record.int_opt(3).map(Date);
-                let due = record
-                    .int_opt(6)
-                    .filter(|due| ![UNSCHEDULED, PARKED].contains(due));
-                failures.push(FailureStats {
-                    sink: text(0),
-                    cause: cause::of(&error),
-                    fault: record.text(7).and_then(Fault::parse),
-                    error,
-                    is_dead,
-                    deliveries: 1,
-                    was_attempted: record.int(2) > 0,
-                    labels: [text(4)].into(),
-                    since: dead_at,
-                    last: dead_at,
-                    next_attempt: due.map(Date),
-                    row: Some(text(5)),
-                });
-            }
+            failures.extend(self.read_failures(&scan, is_dead, max_rows).await?);
         }
+
+        // A row has an entry for each of the sink's patterns that selects it.
+        let mut seen = HashSet::new();
+        failures.retain(|failure| {
+            seen.insert((failure.is_dead, failure.sink.clone(), failure.row.clone()))
+        });
         Ok(group_by_cause(failures))
     }
 
+    /// Decodes the unfinished rows, until the depth's limit of rows or time is reached.
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
         let started = Instant::now();
         let mut report = UnreadableReport::default();
         let (states, limit): (&[_], _) = match depth {
-            ScanDepth::Sample => (&[NEW, PARTIAL], SAMPLE_ROWS as usize),
-            ScanDepth::Full { .. } => (&[NEW, PARTIAL, DEAD], usize::MAX),
+            ScanDepth::Sample => (&[New, Partial], SAMPLE_ROWS as usize),
+            ScanDepth::Full { .. } => (&[New, Partial, Dead], usize::MAX),
         };
 
         let mut is_complete = true;
@@ -142,21 +168,28 @@ impl Inspector for Table {
                 && let Some(batch) = rows.next().await?
             {
                 scanned += batch.len();
-                let stuck = batch.into_iter().filter(|it| summarize(it).is_stuck());
-                stuck
-                    .filter_map(|it| self.diagnose(it).1)
-                    .for_each(|it| report.add(it));
+                for record in batch {
+                    if summarize(&record).is_stuck()
+                        && let (_, Some(diagnosis)) = self.diagnose(record)
+                    {
+                        report.add(diagnosis);
+                    }
+                }
                 if started.elapsed() > depth.timeout() || report.count() >= MAX_UNREADABLE {
                     return Ok(report);
                 }
             }
-            is_complete &= scanned < limit;
+
+            if scanned >= limit {
+                is_complete = false;
+            }
         }
 
         report.is_complete = is_complete;
         Ok(report)
     }
 
+    /// Returns one stream for the ids that `filter` lists, or else one for each index to search.
     async fn query<'a>(
         &'a self,
         component: &str,
@@ -194,20 +227,22 @@ impl Inspector for Table {
         } else {
             Projection::Summary
         };
+        // A row has one entry for each of its dead letters.
+        let may_repeat = filter.state() == StateFilter::Dead;
         let streams = self.searches(filter).await?.into_iter().map(|search| {
-            // A row has one entry for each of its dead letters.
-            let may_repeat = filter.state() == StateFilter::Dead;
             let mut seen = HashSet::new();
-            let rows = search.into_stream(projection);
             let to_match = to_match.clone();
-            rows.try_filter_map(move |record| {
-                let id = record.int(column::ID);
-                ready(Ok(
-                    to_match(record).filter(|_| !may_repeat || seen.insert(id))
-                ))
-            })
-            .boxed()
+            let select = move |record: Record| {
+                let id = record.int(column::ID).ok();
+                let matched = to_match(record).filter(|_| !may_repeat || seen.insert(id));
+                ready(Ok(matched))
+            };
+            search
+                .into_stream(projection)
+                .try_filter_map(select)
+                .boxed()
         });
+
         Ok(streams.collect())
     }
 

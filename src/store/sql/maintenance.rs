@@ -11,7 +11,9 @@ use super::{
     },
     names::META,
     rows::table::Table,
-    schema::{columns::FINISHED, install::Presence, key_triggers::Numbering, section::Section},
+    schema::{
+        columns::State::Finished, install::Presence, key_triggers::Numbering, section::Section,
+    },
 };
 use crate::{
     error::Result,
@@ -28,7 +30,7 @@ use crate::{
 impl Schema for Table {
     async fn finished_rows(&self) -> Result<FinishedRows> {
         let sql = format!(
-            "SELECT id FROM {} WHERE state = {FINISHED} LIMIT 1",
+            "SELECT id FROM {} WHERE state = {Finished} LIMIT 1",
             self.quoted()
         );
         let finished = self.fetch("looking for finished rows", &sql, NO_PARAMS);
@@ -72,6 +74,8 @@ impl Schema for Table {
             .await
     }
 
+    /// Applies the given migrations, creates what is missing, and rebuilds what is derived from the
+    /// rows. Returns the definer of MySQL's triggers.
     async fn init(&self, options: InitOptions) -> Result<Option<String>> {
         let database = &self.database;
         let name = self.name.as_str();
@@ -85,12 +89,15 @@ impl Schema for Table {
         }
 
         let mut sections = vec![(Section::Meta, META), (Section::Outbox, name)];
-        sections.extend(options.ordered.then_some((Section::Keys, name)));
+        if options.ordered {
+            sections.push((Section::Keys, name));
+        }
+
         // Check every name before creating anything.
         let mut incomplete = Vec::new();
         for (section, name) in sections {
             if database.presence(section, name).await? != Presence::Complete
-                || section == Section::Outbox && database.lacks_insert_trigger(name).await?
+                || (section == Section::Outbox && database.lacks_insert_trigger(name).await?)
             {
                 incomplete.push((section, name));
             }
@@ -119,11 +126,13 @@ impl Schema for Table {
         retry_conflicts(|| self.database.create_key_index(&self.name)).await
     }
 
+    /// Reports problems with the tables and the triggers. Only a complete outbox is examined further.
     async fn drift(&self, _: Option<Retention>) -> Result<Vec<Drift>> {
         let database = &self.database;
         let name = self.name.as_str();
         let presence = database.presence(Section::Outbox, name).await?;
         let is_complete = presence == Presence::Complete;
+
         let problem = match presence {
             Presence::Missing if self.has_rows().await? => {
                 let message = format!(
@@ -140,25 +149,10 @@ impl Schema for Table {
             }
             Presence::Complete => None,
         };
-        let mut drift = Vec::from_iter(problem.map(|(kind, it)| Drift::repairable(kind, it, name)));
-        match database.numbering(name).await? {
-            Numbering::Absent | Numbering::Working => {}
-            Numbering::Broken(problem) => drift.push(Drift::new(
-                DriftKind::Broken,
-                problem,
-                format!(
-"as an administrator whose account will be kept, run: {}",
-CliCommand::new("init --ordered").arg(name)
-                ),
-            )),
-            Numbering::Unverified => drift.push(Drift::new(
-                DriftKind::Unmanaged,
-                "cannot verify the definer of the triggers, without which every insert fails",
-                format!(
-                    "grant this user `INSERT (name)` on {name}, which is too little to write an event"
-                ),
-            )),
-        }
+
+        let mut drift = Vec::new();
+        drift.extend(problem.map(|(kind, message)| Drift::repairable(kind, message, name)));
+        drift.extend(numbering_drift(database.numbering(name).await?, name));
 
         if is_complete {
             drift.extend(self.derived_drift().await?);
@@ -175,5 +169,26 @@ CliCommand::new("init --ordered").arg(name)
 
     async fn writers(&self) -> Result<Option<Writers>> {
         self.database.list_writers(&self.name).await
+    }
+}
+
+fn numbering_drift(numbering: Numbering, name: &str) -> Option<Drift> {
+    match numbering {
+        Numbering::Absent | Numbering::Working => None,
+        Numbering::Broken(problem) => Some(Drift::new(
+            DriftKind::Broken,
+            problem,
+            format!(
+                "as an administrator whose account will be kept, run: {}",
+                CliCommand::new("init --ordered").arg(name)
+            ),
+        )),
+        Numbering::Unverified => Some(Drift::new(
+            DriftKind::Unmanaged,
+            "cannot verify the definer of the triggers, without which every insert fails",
+            format!(
+                "grant this user `INSERT (name)` on {name}, which is too little to write an event"
+            ),
+        )),
     }
 }

@@ -9,14 +9,20 @@ use futures::{
 };
 
 use super::{
-    connection::driver::{NO_PARAMS, Params, Record, list},
+    connection::{
+        driver::{NO_PARAMS, Params, list},
+        record::{Record, integers},
+    },
     feed::{inserts, ordered::SinkRows},
     rows::{
         codec::{self, Projection},
         table::Table,
         tail,
     },
-    schema::columns::{FINISHED, NEW, PARTIAL, UNSCHEDULED},
+    schema::columns::{
+        State::{Finished, New, Partial},
+        UNSCHEDULED,
+    },
 };
 use crate::{
     error::{Result, SqlFailure},
@@ -60,7 +66,7 @@ impl Table {
     /// Returns up to `limit` rows that finished more than `retention` ago.
     async fn find_expired(&self, retention: Duration, limit: i64) -> Result<Vec<Record>> {
         let scan = self
-            .marked_state(FINISHED)
+            .marked_state(Finished)
             .await?
             .and(format!("done_at < {}", self.cutoff(retention)));
         self.poll("finding expired rows", &scan.select("id", limit), NO_PARAMS)
@@ -128,14 +134,17 @@ impl Store for Table {
 
         let until = self.database.now().await?.min(until.unwrap_or(i64::MAX));
         let scan = self
-            .marked_state(NEW)
+            .marked_state(New)
             .await?
             .and_time("<=", until)
             .and(in_lanes(lanes));
-        let rows = self.read([scan], Projection::Full).limit(limit).inline();
-        Ok(Box::new(rows.matching(format!(
-            "state + 0 = {NEW} AND pending + 0 <= {until}"
-        ))))
+        let is_due = format!("state + 0 = {New} AND pending + 0 <= {until}");
+        Ok(Box::new(
+            self.read([scan], Projection::Full)
+                .limit(limit)
+                .inline()
+                .matching(is_due),
+        ))
     }
 
     async fn find_recent(&self, lanes: &[u8], limit: ReadLimit) -> Result<Box<dyn RowCursor>> {
@@ -146,10 +155,9 @@ impl Store for Table {
             if entries.len() < tail::PAGE_SIZE {
                 let now = self.dialect().now();
                 let lanes = in_lanes(lanes);
+                let is_due = format!("state + 0 = {New} AND pending + 0 <= {now} AND {lanes}");
                 let rows = self.read_entries(entries, Projection::Full).limit(limit);
-                return Ok(Box::new(rows.matching(format!(
-                    "state + 0 = {NEW} AND pending + 0 <= {now} AND {lanes}"
-                ))));
+                return Ok(Box::new(rows.matching(is_due)));
             }
         }
 
@@ -159,6 +167,7 @@ impl Store for Table {
         self.find_due(lanes, None, limit).await
     }
 
+    /// Scans the due deliveries of each label, side by side.
     async fn find_due_for_sink(
         &self,
         sink: &str,
@@ -173,14 +182,17 @@ impl Store for Table {
         } else {
             0
         };
+        let labels = named(labels);
+
+        // The marks of the routes leave out the deliveries without a time, and cover all lanes.
+        let surveys: Vec<_> = labels
+            .iter()
+            .map(|label| self.marked_routed(self.scan_route(sink, label).starting_at(0)))
+            .collect();
+        let ranges = try_join_all(surveys).await?;
+
         let mut scans = Vec::new();
         let mut params = Params::default();
-        let labels = named(labels);
-        let ranges = labels
-            .iter()
-            .map(|label| self.marked_routed(self.scan_route(sink, label).starting_at(0)));
-        let ranges = try_join_all(Vec::from_iter(ranges)).await?;
-
         let sink = params.bind(sink);
         for (label, mut range) in labels.into_iter().zip(ranges) {
             if let Some(mark) = &mut range.mark {
@@ -200,7 +212,7 @@ impl Store for Table {
             .read(scans, Projection::Full)
             .limit(limit)
             .side_by_side(params);
-        Ok(Box::new(rows.matching(format!("state + 0 = {PARTIAL}"))))
+        Ok(Box::new(rows.matching(format!("state + 0 = {Partial}"))))
     }
 
     async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>> {
@@ -216,6 +228,8 @@ impl Store for Table {
             .await
     }
 
+    /// Lists the routed and the new rows of `keys` in one statement, so that a row cannot be missed
+    /// as it moves from new to routed.
     async fn find_sequenced(
         &self,
         sink: &str,
@@ -233,7 +247,7 @@ impl Store for Table {
         // A routed row has up to one entry per label.
         let sql = format!(
             "SELECT * FROM ({} LIMIT {}) routed UNION ALL SELECT * FROM (\
-             SELECT msg_key, seq, id, size AS bytes FROM {} WHERE state = {NEW} AND seq > 0 \
+             SELECT msg_key, seq, id, size AS bytes FROM {} WHERE state = {New} AND seq > 0 \
              AND {keys} AND not_before + 0 IS NULL ORDER BY msg_key, seq LIMIT {limit}) unrouted",
             self.select_sequenced(&columns, &source, sink, &labels, &keys, &mut params),
             limit as usize * labels.len(),
@@ -243,14 +257,19 @@ impl Store for Table {
         let records = self
             .fetch("querying the next rows of keys", &sql, &params)
             .await?;
-        let sorted: BTreeSet<_> = records
-            .iter()
-            .map(|it| (it.text(0), it.int(1), (it.int(2), it.int(3))))
-            .collect();
-        let rows = self.read_entries(
-            sorted.into_iter().take(limit as usize).map(|it| it.2),
-            Projection::Full,
-        );
+
+        // Sorted by key and number. A row with invalid values stays, so that decoding reports it.
+        let mut sorted = BTreeSet::new();
+        for record in &records {
+            let position = (record.text(0).ok(), record.int(1).ok());
+            let entry = (record.int(2)?, record.int(3).unwrap_or(0));
+            sorted.insert((position, entry));
+        }
+        let entries = sorted
+            .into_iter()
+            .take(limit as usize)
+            .map(|(_, entry)| entry);
+        let rows = self.read_entries(entries, Projection::Full);
 
         // Omitting a row that has finished since the snapshot cannot break the order.
         let routes: Vec<_> = labels
@@ -258,8 +277,8 @@ impl Store for Table {
             .map(|label| RouteId::new(sink, label))
             .collect();
         Ok(Box::new(rows.filter(move |record| {
-            codec::is_outstanding(record, |it| {
-                it.attempt.replays == 0 && routes.contains(&it.route)
+            codec::is_outstanding(record, |delivery| {
+                delivery.attempt.replays == 0 && routes.contains(&delivery.route)
             })
         })))
     }
@@ -280,17 +299,16 @@ impl Store for Table {
         let records = self
             .poll("scanning for waiting keys", &sql, &params)
             .await?;
-        let mut keys: Vec<_> = records
-            .iter()
-            .filter_map(|it| {
-                let sequence = Sequence {
-                    key: it.text(0)?.into(),
-                    number: it.int(1),
-                };
-                let lane = it.int_opt(2).and_then(|lane| u8::try_from(lane).ok());
-                Some((sequence, lane))
-            })
-            .collect();
+
+        let mut keys = Vec::new();
+        for record in &records {
+            let sequence = Sequence {
+                key: record.text(0)?.into(),
+                number: record.int(1)?,
+            };
+            let lane = record.int(2).ok().and_then(|lane| u8::try_from(lane).ok());
+            keys.push((sequence, lane));
+        }
         keys.dedup_by(|(later, _), (first, _)| later.key == first.key);
         Ok(keys)
     }
@@ -330,9 +348,9 @@ impl Store for Table {
 
         // A row may have been replayed since it was listed.
         let sql = format!(
-            "{} WHERE id IN ({}) AND state + 0 = {FINISHED} AND done_at + 0 < {cutoff}",
+            "{} WHERE id IN ({}) AND state + 0 = {Finished} AND done_at + 0 < {cutoff}",
             self.dialect().delete_from(&self.name),
-            list(expired.iter().map(|record| record.int(0))),
+            list(integers(&expired, 0)?),
         );
 
         let deleted = self

@@ -15,6 +15,7 @@ use tokio::{runtime::Handle, time::timeout};
 use super::{
     driver::{Connection, Host},
     file::{DatabaseFile, OpenFiles},
+    record::Record,
     settings::{self, PostgresDefaults},
 };
 use crate::{
@@ -103,6 +104,7 @@ impl Connector {
         Err(ConnectionError::for_hosts(failures))
     }
 
+    /// Connects to `host` and greets it, within the time limit.
     async fn open(&self, host: &Host, must_write: bool) -> Result<PhysicalConnection, BoxError> {
         let handshake = async {
             if let Some(file) = &self.file {
@@ -125,46 +127,39 @@ impl Connector {
             Dialect::Postgres | Dialect::MySql => CONNECT_TIMEOUT,
         };
 
-        let result = timeout(limit, handshake).await;
-        result.unwrap_or_else(|_| {
-            Err(timed_out(format!(
-                "timed out after {}",
-                format_duration(limit)
-            )))
-        })
+        timeout(limit, handshake)
+            .await
+            .map_err(|_| timed_out(format!("timed out after {}", format_duration(limit))))?
     }
 
+    /// Sends the [greeting](settings::greeting), and records the server's defaults. Fails if the
+    /// server is too old, stalled, or read-only although we `must_write`.
     async fn greet(
         &self,
         physical: &mut PhysicalConnection,
         must_write: bool,
     ) -> Result<(), BoxError> {
         let greeting = settings::greeting(self.dialect);
-        let server = physical
-            .connection()
-            .run(&greeting)
-            .await?
-            .records()
-            .pop()
-            .unwrap_or_default();
+        let output = physical.connection().run(&greeting).await?;
 
         if let Some(file) = &self.file {
             physical.files = Some(file.opened());
             return Ok(());
         }
 
-        check_version(self.dialect, server.text(0).unwrap_or_default())?;
-        if must_write && server.int(1) != 0 {
+        let server = Record::single(output.records());
+        check_version(self.dialect, server.text(0)?)?;
+        if must_write && server.flag(1)? {
             return Err(ConnectionError::ReadOnly.into());
         }
 
         if self.dialect == Dialect::Postgres {
-            if let Some(schema) = server.text(2) {
+            if let Some(schema) = server.text_opt(2)? {
                 self.default_schema.get_or_init(|| schema.to_owned());
             }
             physical.defaults = PostgresDefaults {
-                is_sql_ascii: server.text(3) == Some("SQL_ASCII"),
-                is_asynchronous: server.text(4) == Some("off"),
+                is_sql_ascii: server.text(3)? == "SQL_ASCII",
+                is_asynchronous: server.text(4)? == "off",
             };
         }
 
@@ -206,17 +201,20 @@ pub(crate) fn stalled_commits(dialect: Dialect) -> String {
 }
 
 fn check_version(dialect: Dialect, version: &str) -> Result<(), ConnectionError> {
-    let (product, minimum) = match dialect {
-        // `CREATE OR REPLACE TRIGGER`.
-        Dialect::Postgres => ("PostgreSQL", "14"),
-        _ if version.contains("MariaDB") => ("MariaDB", "10.6"),
-        // The collation `utf8mb4_0900_bin`.
-        _ => ("MySQL", "8.0.17"),
+    let (product, minimum) = if dialect == Dialect::Postgres {
+        // For `CREATE OR REPLACE TRIGGER`.
+        ("PostgreSQL", "14")
+    } else if version.contains("MariaDB") {
+        ("MariaDB", "10.6")
+    } else {
+        // For the collation `utf8mb4_0900_bin`.
+        ("MySQL", "8.0.17")
     };
 
     let numbers = |text: &str| -> Vec<u32> {
-        let parts = text.split(|it: char| !it.is_ascii_digit());
-        parts.map_while(|part| part.parse().ok()).collect()
+        text.split(|c: char| !c.is_ascii_digit())
+            .map_while(|part| part.parse().ok())
+            .collect()
     };
     if numbers(version) >= numbers(minimum) {
         return Ok(());
@@ -231,8 +229,7 @@ fn check_version(dialect: Dialect, version: &str) -> Result<(), ConnectionError>
 
 impl PhysicalConnection {
     pub(crate) fn connection(&mut self) -> &mut dyn Connection {
-        let connection = self.connection.as_deref_mut();
-        connection.expect("taken only on drop")
+        self.connection.as_deref_mut().expect("taken only on drop")
     }
 }
 
@@ -242,7 +239,11 @@ impl Drop for PhysicalConnection {
             return;
         };
 
-        if self.files.as_ref().is_some_and(|it| it.verify().is_err()) {
+        if self
+            .files
+            .as_ref()
+            .is_some_and(|files| files.verify().is_err())
+        {
             // Closing it could checkpoint the old write-ahead log into the restored database.
             std::mem::forget(connection);
         } else if let Ok(runtime) = Handle::try_current() {

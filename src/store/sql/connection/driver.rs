@@ -7,12 +7,10 @@ use std::{borrow::Cow, path::PathBuf, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{FutureExt, TryStreamExt, future::BoxFuture};
-use sqlx::{AssertSqlSafe, ConnectOptions, Either, Executor, Row, TypeInfo, ValueRef};
+use sqlx::{AssertSqlSafe, ConnectOptions, Either, Executor, Row};
 
-use crate::{
-    model::row::RowId,
-    store::{StoredId, sql::dialect::Dialect},
-};
+use super::record::Record;
+use crate::store::sql::dialect::Dialect;
 
 #[derive(Clone, Debug, PartialEq)]
 enum Param {
@@ -86,6 +84,9 @@ impl Params {
     }
 
     /// Returns `sql` with the values as literals. Not for SQLite, which has no round trips to save.
+    ///
+    /// `SECURITY.md` explains why this is safe. The result must not be inlined or prepared with
+    /// parameters again, because a value may look like a placeholder.
     pub(crate) fn inline(&self, sql: &str, dialect: Dialect) -> String {
         self.substitute(sql, |value| match (value, dialect) {
             (Param::Text(text), Dialect::MySql) => format!("_utf8mb4 x'{}'", hex::encode(text)),
@@ -95,6 +96,7 @@ impl Params {
         })
     }
 
+    /// Replaces each placeholder `$index$` in one pass, so that no value is searched for more.
     fn substitute(&self, sql: &str, mut replace: impl FnMut(&Param) -> String) -> String {
         // Only DDL has dollar signs of its own, and it has no parameters.
         if self.values.is_empty() {
@@ -103,9 +105,10 @@ impl Params {
 
         let mut result = String::with_capacity(sql.len());
         for (position, part) in sql.split('$').enumerate() {
-            match part.parse::<usize>().ok().filter(|_| position % 2 == 1) {
-                Some(index) => result.push_str(&replace(&self.values[index])),
-                None => result.push_str(part),
+            let is_between_dollars = position % 2 == 1;
+            match part.parse::<usize>() {
+                Ok(index) if is_between_dollars => result.push_str(&replace(&self.values[index])),
+                _ => result.push_str(part),
             }
         }
 
@@ -147,79 +150,15 @@ impl Output {
 /// Joins numbers or placeholders for an `IN` list. An empty list matches nothing.
 pub(crate) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
-    or_null((!items.is_empty()).then(|| items.join(", ")))
+    if items.is_empty() {
+        "NULL".to_owned()
+    } else {
+        items.join(", ")
+    }
 }
 
 pub(crate) fn or_null(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "NULL".to_owned(), |value| value.to_string())
-}
-
-#[derive(Clone, Debug)]
-enum Value {
-    Null,
-    Integer(i64),
-    Text(String),
-    /// Not UTF-8: a blob, or text in a database that does not enforce its encoding.
-    Bytes(Vec<u8>),
-}
-
-/// One row of a result.
-#[derive(Clone, Debug, Default)]
-pub struct Record(Vec<Value>);
-
-impl Record {
-    pub(crate) fn int_opt(&self, column: usize) -> Option<i64> {
-        match self.0.get(column)? {
-            Value::Integer(number) => Some(*number),
-            _ => None,
-        }
-    }
-
-    /// Returns 0 for null.
-    pub(crate) fn int(&self, column: usize) -> i64 {
-        self.int_opt(column).unwrap_or(0)
-    }
-
-    pub(crate) fn count(&self, column: usize) -> u64 {
-        self.int(column).unsigned_abs()
-    }
-
-    pub(crate) fn text(&self, column: usize) -> Option<&str> {
-        match self.0.get(column)? {
-            Value::Text(text) => Some(text),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn event_id(&self, column: usize) -> Option<StoredId> {
-        match self.0.get(column)? {
-            Value::Text(text) => Some(RowId::Text(text.clone()).into()),
-            Value::Bytes(bytes) => Some(StoredId::Opaque(bytes.clone())),
-            Value::Null | Value::Integer(_) => None,
-        }
-    }
-
-    /// Moves a text out of the record, which leaves null.
-    pub(crate) fn take_text(&mut self, column: usize) -> Option<String> {
-        match std::mem::replace(self.0.get_mut(column)?, Value::Null) {
-            Value::Text(text) => Some(text),
-            _ => None,
-        }
-    }
-
-    /// Like [`take_text`](Self::take_text), for a column from [`Dialect::select_bytes`].
-    pub(crate) fn take_bytes(&mut self, column: usize, dialect: Dialect) -> Option<Vec<u8>> {
-        match std::mem::replace(self.0.get_mut(column)?, Value::Null) {
-            Value::Text(text) if dialect == Dialect::Postgres => hex::decode(text).ok(),
-            Value::Text(text) => Some(text.into_bytes()),
-            Value::Bytes(bytes) => Some(bytes),
-            Value::Null | Value::Integer(_) => None,
-        }
-    }
-
-    pub(crate) fn has_invalid_text(&self) -> bool {
-        self.0.iter().any(|value| matches!(value, Value::Bytes(_)))
-    }
 }
 
 /// A connection of the relay, or the one that runs a caller's transaction.
@@ -328,7 +267,10 @@ macro_rules! impl_driver {
                 let mut records = Vec::new();
                 while let Some(result) = results.try_next().await? {
                     match result {
-                        Either::Right(row) => records.push(to_record(&row, $bytes)?),
+                        Either::Right(row) => {
+                            records.push(Record::read(&row, records.last(), $bytes)?);
+                        }
+                        // The end of one statement.
                         Either::Left(done) => {
                             output.results.push(std::mem::take(&mut records));
                             output.count = done.rows_affected();
@@ -410,34 +352,6 @@ where
             Param::Text(text) => query.bind(text.as_str()),
             Param::Bytes(bytes) => query.bind(&bytes[..]),
         })
-}
-
-fn to_record<'a, R: Row>(
-    row: &'a R,
-    bytes: fn(&R, usize) -> sqlx::Result<Vec<u8>>,
-) -> sqlx::Result<Record>
-where
-    usize: sqlx::ColumnIndex<R>,
-    i64: sqlx::Decode<'a, R::Database>,
-{
-    let to_value = |column| -> sqlx::Result<Value> {
-        let raw = row.try_get_raw(column)?;
-        // MySQL's sums are decimals.
-        let is_integer = |name: &str| name.contains("INT") || name == "DECIMAL";
-        Ok(if raw.is_null() {
-            Value::Null
-        } else if is_integer(raw.type_info().name()) {
-            Value::Integer(row.try_get_unchecked(column)?)
-        } else {
-            let text = String::from_utf8(bytes(row, column)?);
-            text.map_or_else(|error| Value::Bytes(error.into_bytes()), Value::Text)
-        })
-    };
-    let mut values = Vec::with_capacity(row.len());
-    for column in 0..row.len() {
-        values.push(to_value(column)?);
-    }
-    Ok(Record(values))
 }
 
 #[cfg(test)]

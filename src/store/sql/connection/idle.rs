@@ -7,7 +7,7 @@ use std::{mem::take, time::Duration};
 
 use tokio::{sync::oneshot, time::sleep};
 
-use super::{driver::Record, handle::SqlHandle, pool::Poll};
+use super::{handle::SqlHandle, pool::Poll, record::Record};
 use crate::util::{lock::lock, task::spawn};
 
 /// How long a poll waits for others. Their timers are aligned, so this can be short.

@@ -19,7 +19,7 @@ use tokio::{
 
 use super::{
     connector::{CONNECT_TIMEOUT, Connector, PhysicalConnection, REQUEST_TIMEOUT},
-    driver::Record,
+    record::Record,
 };
 use crate::{
     error::{BoxError, ConnectionError, SqlFailure},

@@ -3,8 +3,9 @@
 use backon::Retryable;
 
 use super::{
-    driver::{NO_PARAMS, Params, Record},
+    driver::{NO_PARAMS, Params},
     handle::SqlHandle,
+    record::Record,
 };
 use crate::{
     error::{Error, Result, SqlFailure},
@@ -18,8 +19,10 @@ pub(crate) const MAX_RETRIES: usize = 4;
 pub(crate) async fn retry_conflicts<T, F: Future<Output = Result<T>>>(
     request: impl FnMut() -> F,
 ) -> Result<T> {
-    let retry = request.retry(retry_delays().take(MAX_RETRIES));
-    retry.when(|error| error.is_sql(SqlFailure::Conflict)).await
+    request
+        .retry(retry_delays().take(MAX_RETRIES))
+        .when(|error| error.is_sql(SqlFailure::Conflict))
+        .await
 }
 
 impl SqlHandle {
@@ -62,7 +65,7 @@ impl SqlHandle {
         let records = self
             .query("reading the time", META, &sql, NO_PARAMS)
             .await?;
-        Ok(records.first().map_or(0, |record| record.int(0)))
+        Ok(Record::single(records).int(0)?)
     }
 
     /// Fails if the configured schema is unusable, which PostgreSQL reports only as missing tables.

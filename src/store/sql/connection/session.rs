@@ -10,9 +10,10 @@ use tokio::time::timeout;
 
 use super::{
     connector::{REQUEST_TIMEOUT, timed_out},
-    driver::{NO_PARAMS, Output, Params, Record, Statement},
+    driver::{NO_PARAMS, Output, Params, Statement},
     handle::SqlHandle,
     pool::Checkout,
+    record::Record,
     settings::postgres_prelude,
 };
 use crate::{
@@ -93,7 +94,8 @@ impl Session {
     /// Runs a statement that cannot be part of a transaction, for as long as it takes. Our settings
     /// do not apply to it, so its names must be qualified.
     pub(crate) async fn run_alone(mut self, sql: &str) -> Result<()> {
-        (self.prelude, self.timeout) = (None, Duration::MAX);
+        self.prelude = None;
+        self.timeout = Duration::MAX;
         self.script(sql).await
     }
 
@@ -136,6 +138,8 @@ impl Session {
         Ok(())
     }
 
+    /// Sends `sql`, and decides from its outcome whether the connection may be reused.
+    ///
     /// Runs in its own task, so that a cancelled request keeps its permit for as long as it keeps
     /// the server busy.
     async fn request(&mut self, sql: &str, params: &Params) -> Result<Output> {
@@ -149,7 +153,9 @@ impl Session {
             Dialect::Postgres => NO_PARAMS.prepare(&params.inline(sql, self.dialect), self.dialect),
             Dialect::MySql | Dialect::Sqlite => params.prepare(sql, self.dialect),
         };
-        if let Some(prelude) = self.prelude.as_ref().filter(|_| !self.is_in_transaction) {
+        if let Some(prelude) = &self.prelude
+            && !self.is_in_transaction
+        {
             statement.sql = format!("{prelude}; {}", statement.sql);
         }
 
@@ -158,12 +164,14 @@ impl Session {
         let task = tokio::spawn(async move {
             checkout.is_reusable = false;
             let result = send(&mut checkout, statement, limit).await;
-            let failure = result.as_ref().err().map(SqlFailure::of_any);
-            checkout.is_reusable =
-                is_clean && failure.is_none_or(|it| it.is_some_and(SqlFailure::keeps_connection));
-            if let Some(Some(SqlFailure::ReadOnly | SqlFailure::Unreachable)) = failure {
+
+            let failure = result.as_ref().err().and_then(SqlFailure::of_any);
+            let is_intact = result.is_ok() || failure.is_some_and(SqlFailure::keeps_connection);
+            checkout.is_reusable = is_clean && is_intact;
+            if let Some(SqlFailure::ReadOnly | SqlFailure::Unreachable) = failure {
                 checkout.pool.retire_all();
             }
+
             (checkout, result)
         });
 
@@ -187,7 +195,8 @@ async fn send(
         files.verify()?;
     }
 
-    let result = timeout(limit, physical.connection().send(statement)).await;
-    Ok(result
-        .map_err(|_| timed_out(format!("no response within {}", format_duration(limit))))??)
+    let output = timeout(limit, physical.connection().send(statement))
+        .await
+        .map_err(|_| timed_out(format!("no response within {}", format_duration(limit))))??;
+    Ok(output)
 }

@@ -40,8 +40,11 @@ impl SqlHandle {
 
         for Renewal { stored, renewed } in self.renewals.load(file)?.into_values() {
             let mut params = Params::default();
-            let [old, new] = [stored, renewed].map(|body| params.bind(body));
-            let sql = format!("UPDATE {META} SET body = {new} WHERE body = {old}");
+            let sql = format!(
+                "UPDATE {META} SET body = {} WHERE body = {}",
+                params.bind(renewed),
+                params.bind(stored)
+            );
             session.update(&sql, &params).await?;
         }
 

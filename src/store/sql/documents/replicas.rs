@@ -37,21 +37,21 @@ impl SqlHandle {
             format!("SELECT {SERVER_ID} WHERE current_setting('synchronous_standby_names') <> ''");
         let servers = database.query(OPERATION, META, &sql, NO_PARAMS).await?;
         let output = request.await?;
-        let Some(server) = servers.first().map(|record| record.int(0)) else {
+        let Some(server) = servers.first() else {
             return Ok(output);
         };
 
+        let server = server.int(0)?;
         let name = rand::random::<u64>();
         let barrier = format!(
             "INSERT INTO {META} (kind, name, body) SELECT 'barrier', '{name}', '' \
              WHERE {SERVER_ID} = {server}; \
              DELETE FROM {META} WHERE kind = 'barrier' AND name = '{name}'"
         );
-        if database
+        let deleted = database
             .update(OPERATION, META, &barrier, NO_PARAMS)
-            .await?
-            == 0
-        {
+            .await?;
+        if deleted == 0 {
             let problem = "the server has restarted or failed over";
             return Err(Error::store(OPERATION, self.qualify(META), problem));
         }

@@ -11,7 +11,7 @@ use crate::{
     store::{
         feed::{Insert, InsertFeed, Position},
         sql::{
-            connection::driver::{NO_PARAMS, Record},
+            connection::{driver::NO_PARAMS, record::Record},
             inspect::summary::summarize,
             rows::{
                 codec::{Projection, column},
@@ -39,8 +39,8 @@ pub(crate) async fn start_early(table: &Table) -> Result<Tail> {
 async fn after_last(table: &Table, condition: &str) -> Result<Tail> {
     let select = select(table);
     let sql = format!("{select} WHERE {condition} ORDER BY id DESC LIMIT 1");
-    let last = table.fetch_one(OPERATION, &sql, NO_PARAMS).await?;
-    Ok(Tail::after(&last))
+    let records = table.fetch(OPERATION, &sql, NO_PARAMS).await?;
+    records.first().map_or(Ok(Tail::default()), Tail::after)
 }
 
 /// Returns the rows that have appeared since the last call, in id order. Cancel safe.
@@ -51,12 +51,12 @@ pub(crate) async fn poll(table: &Table, tail: &mut Tail) -> Result<Vec<Entry>> {
 
     let sql = tail.query(&select(table));
     let records = table.poll(OPERATION, &sql, NO_PARAMS).await?;
-    if let Some(is_seen) = tail.rewind_to(&records) {
+    if let Some(is_seen) = tail.rewind_to(&records)? {
         *tail = after_last(table, &is_seen).await?;
         return Ok(Vec::new());
     }
 
-    Ok(tail.advance(&records))
+    tail.advance(&records)
 }
 
 fn select(table: &Table) -> String {
@@ -95,7 +95,7 @@ impl InsertFeed for Feed {
         while let Some((table, rows)) = self.unread.last_mut() {
             if let Some(record) = self.buffer.pop_front() {
                 return Ok(Some(Insert {
-                    position: Position(record.count(column::ID)),
+                    position: Position(record.count(column::ID)?),
                     outbox: table.name.clone(),
                     summary: summarize(&record),
                     is_row: true,

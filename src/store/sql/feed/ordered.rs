@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{MAX_POLL_DELAY, MIN_POLL_DELAY, inserts};
 use crate::{
-    error::Result,
+    error::{Error, Result},
     model::{
         route::RouteId,
         row::{EventKind, RowRef, Stamp, now_millis},
@@ -30,7 +30,10 @@ use crate::{
         },
         id::stored_refs,
         sql::{
-            connection::driver::{NO_PARAMS, Params, Record},
+            connection::{
+                driver::{NO_PARAMS, Params},
+                record::Record,
+            },
             names::{META, REGISTRY, record_name},
             rows::{
                 codec::{self, Projection, STAMP, column},
@@ -38,7 +41,10 @@ use crate::{
                 table::Table,
                 tail::Tail,
             },
-            schema::columns::{NEW, UNSCHEDULED},
+            schema::columns::{
+                State::{self, New},
+                UNSCHEDULED,
+            },
             text::parse_document,
         },
         state,
@@ -83,11 +89,18 @@ impl SinkRows {
             table.quoted(),
         );
         let records = table.fetch(SNAPSHOT_OPERATION, &sql, NO_PARAMS).await?;
-        let rest = records.last().map(|last| (last.int(0), max_id));
-        let records = records.iter().filter(|it| !skips_new || it.int(2) != NEW);
-        let ids = records.filter_map(|record| record.event_id(1));
-        let ids = Vec::from_iter(ids.filter(|id| matches!(id, StoredId::Valid(_))));
-        Ok(rest.is_some().then_some((ids, rest)))
+        let Some(last) = records.last() else {
+            return Ok(None);
+        };
+
+        let is_new = |record: &Record| record.int(2).ok().and_then(State::from_number) == Some(New);
+        let ids = records
+            .iter()
+            .filter(|record| !(skips_new && is_new(record)))
+            .filter_map(|record| record.event_id(1))
+            .filter(|id| matches!(id, StoredId::Valid(_)))
+            .collect();
+        Ok(Some((ids, Some((last.int(0)?, max_id)))))
     }
 
     async fn filter_map<T>(
@@ -156,7 +169,9 @@ impl OrderedRows for SinkRows {
         let transaction = || async move {
             let mut session = table.begin().await?;
             let records = session.query(sql, params).await?;
-            let cursor = records.first().and_then(|it| parse_document(it.text(0)?));
+            let cursor = records
+                .first()
+                .and_then(|record| parse_document(record.text(0).ok()?));
             if cursor.is_none_or(|cursor| Phase::of(&cursor) != Phase::Snapshot) {
                 return Ok(None);
             }
@@ -182,14 +197,19 @@ impl OrderedRows for SinkRows {
     async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow> {
         let rows = stored_refs(std::slice::from_ref(row));
         let mut rows = self.table.read_rows(&rows, Projection::Full).await?;
-        Ok(match rows.pop() {
-            None => StoredRow::Deleted,
-            Some(it) if !state::was_routed_to(&codec::read_delivery(&it), routes) => {
+        let Some(record) = rows.pop() else {
+            return Ok(StoredRow::Deleted);
+        };
+
+        Ok(
+            if !state::was_routed_to(&codec::read_delivery(&record), routes) {
                 StoredRow::Unrouted
-            }
-            Some(it) if codec::is_published(&it) => StoredRow::Published,
-            Some(it) => StoredRow::Unfinished(self.table.decode(it)),
-        })
+            } else if codec::is_published(&record) {
+                StoredRow::Published
+            } else {
+                StoredRow::Unfinished(self.table.decode(record))
+            },
+        )
     }
 
     async fn find_existing(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
@@ -227,7 +247,7 @@ impl Feed<'_> {
     async fn poll_sparingly(&mut self) -> Result<Vec<Entry>> {
         let table = self.table;
         let drained_until = self.drained_until.take();
-        let Some(mark) = table.marked_state(NEW).await?.mark else {
+        let Some(mark) = table.marked_state(New).await?.mark else {
             self.tail = None;
             return self.poll().await;
         };
@@ -254,61 +274,93 @@ impl Feed<'_> {
         Ok(entries)
     }
 
-    /// Lists the lowest outstanding ids that were not returned yet.
-    ///
-    /// This must be one statement, or a row could be missed as it moves from new to routed.
+    /// Lists the lowest outstanding ids that were not returned yet, and sets the next delay.
     async fn poll(&mut self) -> Result<Vec<Entry>> {
-        let table = self.table;
         let started = Instant::now();
         // Each poll lists the returned rows again, so it covers several of the sink's batches.
         let limit = self.returned.len() + self.options.batch_size as usize * BATCHES_PER_POLL;
-        let mut params = Params::default();
-        let mut queries = vec![
-            table
-                .scan_unscheduled()
-                .select(&format!("id, size AS bytes, {STAMP} AS stamp"), limit),
-        ];
-        let [size, stamp] = ["size", STAMP].map(|column| table.lookup(column, "TRUE"));
-        let columns = format!("row_id, {size} AS bytes, {stamp} AS stamp");
-        let routes = self.options.routes.iter();
-        for route in routes.filter(|it| it.kind() == EventKind::Named) {
-            let sink = params.bind(&*route.sink);
-            let label = params.bind(&*route.label);
-            let scan = table
-                .scan_outstanding("TRUE")
-                .and(format!("sink = {sink} AND label = {label}"));
-            queries.push(scan.and_time("<=", UNSCHEDULED).select(&columns, limit));
-        }
-        let parts = queries
-            .iter()
-            .map(|query| format!("SELECT * FROM ({query}) part"));
-        let sql = Vec::from_iter(parts).join(" UNION ALL ");
-        let records = table
+        let (sql, params) = self.select_outstanding(limit);
+        let records = self
+            .table
             .poll("querying the rows of an ordered sink", &sql, &params)
             .await?;
-        table.record_activity(!records.is_empty());
-        let mut lowest = BTreeMap::from_iter(records.iter().map(|it| (it.int(0), it)));
+        self.table.record_activity(!records.is_empty());
+
+        let mut lowest = BTreeMap::new();
+        for record in &records {
+            lowest.insert(record.int(0)?, record);
+        }
         // The union is complete only up to its first `limit` ids.
         let end = lowest.keys().nth(limit - 1).copied().unwrap_or(i64::MAX);
+
+        // Forget the returned rows that are no longer outstanding, and do not repeat the others.
         self.returned.retain(|id, row| {
             let Some(record) = lowest.get(id) else {
                 return *id > end;
             };
+
             // After a truncation, the id belongs to a row that was not returned.
-            let stamp = Some(Stamp(record.int(2)));
-            row.as_ref().is_none_or(|it| it.stamp == stamp) && lowest.remove(id).is_some()
+            let stamp = record.int(2).ok().map(Stamp);
+            let is_same_row = row.as_ref().is_none_or(|row| row.stamp == stamp);
+            if is_same_row {
+                lowest.remove(id);
+            }
+            is_same_row
         });
         lowest.retain(|id, _| *id <= end);
-        self.delay = match lowest.len() {
+
+        self.delay = if lowest.is_empty() {
             // An old snapshot makes empty polls slow.
-            0 => (self.delay * 2)
+            (self.delay * 2)
                 .clamp(MIN_POLL_DELAY, MAX_POLL_DELAY)
-                .max(started.elapsed() * 2),
-            _ if end < i64::MAX => Duration::ZERO,
-            _ => MIN_POLL_DELAY,
+                .max(started.elapsed() * 2)
+        } else if end < i64::MAX {
+            Duration::ZERO
+        } else {
+            MIN_POLL_DELAY
         };
-        let entries = lowest.into_iter().map(|(id, record)| (id, record.int(1)));
-        Ok(entries.collect())
+
+        // A row without a valid size is still read, so that decoding reports it.
+        Ok(lowest
+            .into_iter()
+            .map(|(id, record)| (id, record.int(1).unwrap_or(0)))
+            .collect())
+    }
+
+    /// Returns a query for the id, size and stamp of the first `limit` new rows, and of as many
+    /// that are queued on each route.
+    ///
+    /// This must be one statement, or a row could be missed as it moves from new to routed.
+    fn select_outstanding(&self, limit: usize) -> (String, Params) {
+        let table = self.table;
+        let mut params = Params::default();
+
+        let columns = format!("id, size AS bytes, {STAMP} AS stamp");
+        let new = table.scan_unscheduled().select(&columns, limit);
+        let mut sql = format!("SELECT * FROM ({new}) part");
+
+        let columns = format!(
+            "row_id, {} AS bytes, {} AS stamp",
+            table.lookup("size", "TRUE"),
+            table.lookup(STAMP, "TRUE")
+        );
+        for route in self
+            .options
+            .routes
+            .iter()
+            .filter(|route| route.kind() == EventKind::Named)
+        {
+            let sink = params.bind(&*route.sink);
+            let label = params.bind(&*route.label);
+            let queued = table
+                .scan_outstanding("TRUE")
+                .and(format!("sink = {sink} AND label = {label}"))
+                .and_time("<=", UNSCHEDULED)
+                .select(&columns, limit);
+            sql += &format!(" UNION ALL SELECT * FROM ({queued}) part");
+        }
+
+        (sql, params)
     }
 
     /// Returns the next [passed rows](FeedEntry::passed_rows), if a scan is due or running.
@@ -326,7 +378,7 @@ impl Feed<'_> {
             let few = table.few_outstanding().await?;
             let remote = (self.options.remote_routes)()
                 .into_iter()
-                .map(|it| table.scan_route(&it.sink, &it.label))
+                .map(|route| table.scan_route(&route.sink, &route.label))
                 .map(|scan| match &few {
                     Some(rows) => scan.and_time("=", UNSCHEDULED).and(rows),
 
@@ -362,8 +414,8 @@ impl OrderedFeed for Feed<'_> {
 
         loop {
             if let Some(record) = self.buffer.pop_front() {
-                self.returned
-                    .insert(record.int(column::ID), codec::read_ref(&record));
+                let id = record.int(column::ID).map_err(Error::from)?;
+                self.returned.insert(id, codec::read_ref(&record));
                 // An operator may have discarded the row since it was listed.
                 entry.row =
                     is_queued(&record, &self.options.routes).then(|| self.table.decode(record));
@@ -385,7 +437,8 @@ impl OrderedFeed for Feed<'_> {
                 entry.passed_rows = self.passed_rows().await?;
                 return Ok(entry);
             };
-            (self.buffer, self.unread) = (rows.into(), Some(unread));
+            self.buffer = rows.into();
+            self.unread = Some(unread);
         }
     }
 }

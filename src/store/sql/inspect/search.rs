@@ -18,9 +18,13 @@ use crate::{
     store::{
         inspect::{Filter, SCAN_WINDOW, StateFilter},
         sql::{
-            connection::driver::Record,
-            rows::{codec::Projection, scan::Scan, table::Table},
-            schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
+            connection::record::Record,
+            rows::{
+                codec::Projection,
+                scan::{Place, Scan, entry},
+                table::Table,
+            },
+            schema::columns::State::{Dead, Finished, New, Partial},
         },
     },
 };
@@ -31,27 +35,28 @@ pub(super) struct Search<'a> {
     filter: Filter,
     scan: Scan,
     /// See [`Scan::between`]. The scan has no other bounds, because SQLite uses only one per side.
-    bounds: [Option<(i64, i64)>; 2],
+    after: Option<Place>,
+    before: Option<Place>,
 }
 
 impl Table {
     /// Returns the disjoint searches that cover the selected state and time range.
     pub(super) async fn searches(&self, filter: &Filter) -> Result<Vec<Search<'_>>> {
         let states: &[_] = match (filter.state(), &filter.sink) {
-            (StateFilter::Outstanding, _) => &[NEW, PARTIAL],
-            (StateFilter::Unreadable, _) => &[NEW, PARTIAL, DEAD],
-            (StateFilter::Scheduled, _) => &[NEW],
-            (StateFilter::Retrying, _) => &[PARTIAL],
+            (StateFilter::Outstanding, _) => &[New, Partial],
+            (StateFilter::Unreadable, _) => &[New, Partial, Dead],
+            (StateFilter::Scheduled, _) => &[New],
+            (StateFilter::Retrying, _) => &[Partial],
             (StateFilter::Dead, _) => &[],
-            (StateFilter::Delivered, None) => &[FINISHED],
-            (StateFilter::Delivered | StateFilter::Skipped, _) => &[PARTIAL, DEAD, FINISHED],
-            (StateFilter::All, _) => &[NEW, PARTIAL, DEAD, FINISHED],
+            (StateFilter::Delivered, None) => &[Finished],
+            (StateFilter::Delivered | StateFilter::Skipped, _) => &[Partial, Dead, Finished],
+            (StateFilter::All, _) => &[New, Partial, Dead, Finished],
         };
+
         let mut scans = Vec::new();
-        let mut since = filter.since;
         for &state in states {
-            if state == FINISHED
-                && let Some(key) = filter.key.as_deref().filter(|it| is_bindable(it))
+            if state == Finished
+                && let Some(key) = bindable_key(filter)
                 && let Some(index) = self.database.find_key_index(&self.name).await?
             {
                 scans.push(self.scan_history(&index, key));
@@ -59,23 +64,29 @@ impl Table {
                 scans.push(self.scan_state(state));
             }
         }
+
+        let mut since = filter.since;
         match filter.state() {
             StateFilter::Dead => scans.push(self.scan_dead(filter.sink.as_deref())),
             StateFilter::Skipped | StateFilter::All => scans.push(self.scan_undated()),
             StateFilter::Scheduled => since = since.max(Some(Date(now_millis() + 1))),
             _ => {}
         }
-        let mut bounds = [since, filter.until].map(|time| Some((time?.0, -i64::MAX)));
-        if filter.newest {
-            bounds.reverse();
-        }
+
+        let start_of = |time: Date| (time.0, -i64::MAX);
+        let (after, before) = if filter.newest {
+            (filter.until, since)
+        } else {
+            (since, filter.until)
+        };
         let search = |mut scan: Scan| {
             scan.is_descending = filter.newest;
             Search {
                 table: self,
                 filter: filter.clone(),
                 scan,
-                bounds,
+                after: after.map(start_of),
+                before: before.map(start_of),
             }
         };
         Ok(scans.into_iter().map(search).collect())
@@ -83,36 +94,47 @@ impl Table {
 }
 
 impl<'a> Search<'a> {
-    /// Returns the time and id of the entry that follows the next slice, if there is one.
-    pub(super) async fn find_slice_end(&self) -> Result<Option<(i64, i64)>> {
+    /// Returns the place of the entry that follows the next slice, if there is one.
+    pub(super) async fn find_slice_end(&self) -> Result<Option<Place>> {
         let dialect = self.table.dialect();
-        let rows = self.filter.window();
-        let rest = self.scan.between(dialect, self.bounds);
-        let sql = rest.select_nth(dialect, rows.unwrap_or(SCAN_WINDOW));
-        let entries = self.table.fetch("listing rows", &sql, &self.scan.params);
-        Ok(entries.await?.first().map(|it| (it.int(2), it.int(0))))
+        let sql = self
+            .scan
+            .between(dialect, self.after, self.before)
+            .select_nth(dialect, self.filter.window().unwrap_or(SCAN_WINDOW));
+        let entries = self
+            .table
+            .fetch("listing rows", &sql, &self.scan.params)
+            .await?;
+
+        entries
+            .first()
+            .map(|end| self.scan.place_of(end, entry::TIME, entry::ID))
+            .transpose()
     }
 
+    /// Returns the rows of each slice in turn, or only of the first if the filter has a window.
     pub(super) fn into_stream(self, projection: Projection) -> BoxStream<'a, Result<Record>> {
         let slices = try_unfold(Some(self), move |search| async move {
             let Some(mut search) = search else {
                 return Result::<_>::Ok(None);
             };
+
             let table = search.table;
             let end = search.find_slice_end().await?;
-            let [after, before] = search.bounds;
             let slice = search
                 .scan
-                .between(table.dialect(), [after, end.or(before)]);
-            let rows = table.read([search.narrow(slice)], projection);
-            let next = end.filter(|_| search.filter.window().is_none());
-            let rest = next.map(|(time, id)| {
-                search.filter.progress.add_slice();
-                let step = if search.filter.newest { -1 } else { 1 };
-                search.bounds[0] = Some((time, id.saturating_sub(step)));
-                search
-            });
-            Ok(Some((rows.into_stream(), rest)))
+                .between(table.dialect(), search.after, end.or(search.before));
+            let rows = table.read([search.narrow(slice)], projection).into_stream();
+
+            let (Some((time, id)), None) = (end, search.filter.window()) else {
+                return Ok(Some((rows, None)));
+            };
+
+            // The next slice starts with the entry that this one ends before.
+            search.filter.progress.add_slice();
+            let step = if search.filter.newest { -1 } else { 1 };
+            search.after = Some((time, id.saturating_sub(step)));
+            Ok(Some((rows, Some(search))))
         });
         slices.try_flatten().boxed()
     }
@@ -121,7 +143,7 @@ impl<'a> Search<'a> {
     fn narrow(&self, mut scan: Scan) -> Scan {
         let filter = &self.filter;
         let mut conditions = Vec::new();
-        if let Some(key) = filter.key.as_deref().filter(|it| is_bindable(it)) {
+        if let Some(key) = bindable_key(filter) {
             conditions.push(format!("msg_key = {}", scan.params.bind(key)));
         }
 
@@ -144,6 +166,10 @@ impl<'a> Search<'a> {
         };
         conditions.into_iter().map(on_row).fold(scan, Scan::and)
     }
+}
+
+fn bindable_key(filter: &Filter) -> Option<&str> {
+    filter.key.as_deref().filter(|key| is_bindable(key))
 }
 
 /// PostgreSQL rejects null characters.

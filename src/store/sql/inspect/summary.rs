@@ -12,7 +12,7 @@ use crate::{
         Fetched,
         inspect::{Diagnosis, RowDescription, RowMatch, RowSummary, state_problem},
         sql::{
-            connection::driver::Record,
+            connection::record::Record,
             rows::{
                 codec::{self, column},
                 table::Table,
@@ -27,19 +27,23 @@ pub(crate) fn summarize(record: &Record) -> RowSummary {
 
     RowSummary {
         id: codec::display_id(record),
-        lane: record.int_opt(column::LANE),
+        lane: record.int(column::LANE).ok(),
         is_published,
         pending: state.pending.map(Date),
         not_before: state.not_before,
         published_at: state.published_at,
-        outstanding: is_published.then(Vec::new).or(state.deliveries),
+        outstanding: if is_published {
+            Some(Vec::new())
+        } else {
+            state.deliveries
+        },
         dead: state.dead,
         skipped: state.skipped,
         reopened: state.reopened,
         evidence: codec::read_evidence(record),
-        name: record.text(column::NAME).map(str::to_owned),
-        key: record.text(column::KEY).map(str::to_owned),
-        seq: record.int_opt(column::SEQ),
+        name: record.text(column::NAME).ok().map(str::to_owned),
+        key: record.text(column::KEY).ok().map(str::to_owned),
+        seq: record.int(column::SEQ).ok(),
     }
     .with_abandoned()
 }
@@ -49,7 +53,7 @@ impl Table {
     pub(super) fn diagnose(&self, record: Record) -> (Fetched, Option<Diagnosis>) {
         let problem = state_problem(
             codec::is_published(&record),
-            record.int_opt(column::DONE_AT).is_some(),
+            record.int(column::DONE_AT).is_ok(),
             &codec::read_delivery(&record),
         );
 
@@ -66,19 +70,22 @@ impl Table {
         record: Record,
         needs_validation: bool,
     ) -> Option<RowMatch> {
-        Some(RowMatch {
+        let mut matched = RowMatch {
             component: component.to_owned(),
             outbox: self.name.clone(),
             row: summarize(&record),
-            bytes: record.count(column::SIZE),
+            bytes: record.count(column::SIZE).unwrap_or(0),
             stored: codec::stored_ref(&record)?,
             is_toa_managed: false,
             kind: EventKind::Named,
             has_sink: false,
-            problem: needs_validation
-                .then(|| Some(self.diagnose(record).1?.message))
-                .flatten(),
-        })
+            problem: None,
+        };
+
+        if needs_validation && let (_, Some(diagnosis)) = self.diagnose(record) {
+            matched.problem = Some(diagnosis.message);
+        }
+        Some(matched)
     }
 
     pub(super) fn to_description(&self, record: Record) -> RowDescription {
@@ -90,51 +97,48 @@ impl Table {
             summary,
             fetched,
             fields,
-            problem: diagnosis.map(|it| it.message),
+            problem: diagnosis.map(|diagnosis| diagnosis.message),
         }
     }
 
-    /// See [`RowDescription::fields`].
+    /// Returns the row in the shape of a MongoDB row. See [`RowDescription::fields`].
     fn to_fields(&self, mut record: Record) -> Value {
         let bytes = record.take_bytes(column::BYTES, self.dialect());
+        let text = |column| record.text(column).ok();
+        let json = |column| serde_json::from_str::<Value>(text(column)?).ok();
 
         let mut fields = doc! {
             "_id": codec::stored_id(&record).map(|id| id.to_bson()),
-            "lane": record.int(column::LANE),
+            "lane": record.int(column::LANE).ok(),
             "published": codec::is_published(&record),
-            "pending": record.int(column::PENDING),
+            "pending": record.int(column::PENDING).ok(),
         };
-        if let Some(seq) = record.int_opt(column::SEQ) {
-            fields.extend(doc! { "key": record.text(column::KEY), "seq": seq });
+        if let Ok(seq) = record.int(column::SEQ) {
+            fields.extend(doc! { "key": text(column::KEY), "seq": seq });
         }
-        for (field, column) in [
-            ("notBefore", column::NOT_BEFORE),
-            ("publishedAt", column::DONE_AT),
-        ] {
-            fields.extend(
-                record
-                    .int_opt(column)
-                    .map(|at| (field.into(), Date(at).into())),
-            );
+        if let Some(time) = codec::read_date(&record, column::NOT_BEFORE) {
+            fields.insert("notBefore", time);
+        }
+        if let Some(time) = codec::read_date(&record, column::DONE_AT) {
+            fields.insert("publishedAt", time);
         }
         fields.extend(Document::try_from(codec::read_delivery(&record)).unwrap_or_default());
 
         let mut fields = extended_json::relaxed(fields.into());
-        let json = |column| serde_json::from_str::<Value>(record.text(column)?).ok();
         if let Some(headers) = json(column::HEADERS) {
             fields["headers"] = headers;
         }
 
         let event = &mut fields["event"];
-        event["name"] = record.text(column::NAME).into();
-        if let Some(bytes) = bytes {
+        event["name"] = text(column::NAME).into();
+        if let Ok(Some(bytes)) = bytes {
             let subtype = BinarySubtype::Generic;
-            event["contentType"] = record.text(column::CONTENT_TYPE).into();
+            event["contentType"] = text(column::CONTENT_TYPE).into();
             event["payload"] = Bson::Binary(bson::Binary { subtype, bytes }).into_relaxed_extjson();
         } else if let Some(payload) = json(column::PAYLOAD) {
             event["payload"] = payload;
         }
-        event["key"] = record.text(column::KEY).into();
+        event["key"] = text(column::KEY).into();
 
         fields
     }

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use super::{
     codec::{self, Projection, column},
-    scan::Scan,
+    scan::{Scan, entry},
     table::Table,
 };
 use crate::{
@@ -21,9 +21,12 @@ use crate::{
         backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter, ranges_between},
         evidence::UnconfirmedRow,
         sql::{
-            connection::driver::{NO_PARAMS, Params, Record},
+            connection::{
+                driver::{NO_PARAMS, Params},
+                record::Record,
+            },
             dialect::Dialect,
-            schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
+            schema::columns::State::{Dead, Finished, New, Partial},
             text,
         },
     },
@@ -34,15 +37,28 @@ const OPERATION: &str = "reading backlog statistics";
 /// Finished rows are not counted beyond this.
 const MAX_FINISHED: u64 = 1_000_000;
 
+/// The time since which a row has been due, and its id.
+type DueSince = (i64, i64);
+
+/// An entry of [`Table::list_outstanding`].
+struct Outstanding {
+    row_id: i64,
+    /// `None` if the row's time is unreadable.
+    since: Option<i64>,
+    /// Set if an attempt has failed.
+    error: Option<Reason>,
+    label: String,
+}
+
 impl Table {
     /// Returns the scans that cover a class of rows. Those of deliveries can repeat a row.
     pub(crate) async fn scans(&self, kind: RowFilter<'_>) -> Result<Vec<Scan>> {
         let now = self.dialect().now();
         Ok(vec![match kind {
             RowFilter::New => self.marked_due().await?,
-            RowFilter::Scheduled => self.scan_state(NEW).and(format!("pending > {now}")),
-            RowFilter::Partial => self.marked_state(PARTIAL).await?,
-            RowFilter::Dead => self.marked_state(DEAD).await?,
+            RowFilter::Scheduled => self.scan_state(New).and(format!("pending > {now}")),
+            RowFilter::Partial => self.marked_state(Partial).await?,
+            RowFilter::Dead => self.marked_state(Dead).await?,
             RowFilter::DeadFor(sink) => self.marked(self.scan_dead(Some(sink))).await?,
             RowFilter::AnyDead => self.marked(self.scan_dead(None)).await?,
             RowFilter::OutstandingFor(sink) => {
@@ -82,10 +98,10 @@ impl Table {
                 "SELECT {column} FROM {range} AND {column} > {} ORDER BY {order} LIMIT 1",
                 params.bind(values.last().map_or(start, String::as_str)),
             );
-            match self.fetch_one(OPERATION, &sql, &params).await?.text(0) {
-                Some(value) => values.push(value.to_owned()),
-                None => return Ok(values),
-            }
+            let Some(next) = self.fetch(OPERATION, &sql, &params).await?.pop() else {
+                return Ok(values);
+            };
+            values.push(next.text(0)?.to_owned());
         }
     }
 
@@ -107,99 +123,193 @@ impl Table {
                 scan.select_entries(max - rows)
             );
             let totals = self.fetch_one(OPERATION, &sql, &scan.params).await?;
-            (rows, bytes) = (rows + totals.count(0), bytes + totals.count(1));
+            rows += totals.count(0)?;
+            // The sum of no rows is null.
+            bytes += totals.int_opt(1)?.map_or(0, i64::unsigned_abs);
         }
 
         Ok((rows, bytes))
     }
 
-    /// Returns the row id, due time, error, label and fault of the first `max` outstanding deliveries
-    /// of `sink`, among the labels that compare to `label` as `operator` says.
+    /// Returns the first `max` outstanding deliveries of `sink`, among the labels that compare to
+    /// `label` as `operator` says.
     async fn list_outstanding(
         &self,
         sink: &str,
         operator: &str,
         label: &str,
         max: u64,
-    ) -> Result<Vec<Record>> {
+    ) -> Result<Vec<Outstanding>> {
         let mut params = Params::default();
         let source = self.marked_deliveries("due").await?;
         // A replay has been due only since it was requested, however old its row is.
         let sql = format!(
             "SELECT row_id, CASE WHEN replays > 0 AND attempts = 0 THEN due ELSE {} END, \
-             CASE WHEN attempts > 0 THEN error END, label, fault FROM {source} WHERE due IS NOT NULL \
-             AND sink = {} AND label {operator} {} AND {} ORDER BY label, due, row_id LIMIT {}",
+             CASE WHEN attempts > 0 THEN error END, label, fault FROM {source} \
+             WHERE due IS NOT NULL AND sink = {} AND label {operator} {} AND {} \
+             ORDER BY label, due, row_id LIMIT {}",
             self.lookup("pending", "TRUE"),
             params.bind(sink),
             params.bind(label),
             self.is_live(),
             i64::try_from(max).unwrap_or(i64::MAX),
         );
-        self.fetch(OPERATION, &sql, &params).await
+        let records = self.fetch(OPERATION, &sql, &params).await?;
+
+        let read = |record: &Record| {
+            let fault = record.text_opt(4)?.and_then(Fault::parse);
+            Ok(Outstanding {
+                row_id: record.int(0)?,
+                since: record.int(1).ok(),
+                error: record
+                    .text(2)
+                    .ok()
+                    .map(|error| Reason::new(text::decode(error), fault)),
+                label: record.text(3)?.to_owned(),
+            })
+        };
+        records.iter().map(read).collect()
+    }
+
+    /// Returns up to `max` outstanding deliveries for each label of `sink`.
+    async fn list_each_label(&self, sink: &str, max: u64) -> Result<Vec<Outstanding>> {
+        let mut deliveries = Vec::new();
+        let mut operator = ">=";
+        let mut label = String::new();
+        loop {
+            let mut page = self.list_outstanding(sink, operator, &label, max).await?;
+            let Some(last) = page.last().filter(|_| page.len() as u64 >= max) else {
+                deliveries.extend(page);
+                return Ok(deliveries);
+            };
+
+            label = last.label.clone();
+            if page[0].label == label {
+                operator = ">";
+            } else {
+                // The last label was cut off, so read it again from its start.
+                page.retain(|delivery| delivery.label != label);
+                operator = ">=";
+            }
+            deliveries.extend(page);
+        }
+    }
+
+    /// Counts the rows that are outstanding on `sink`, and finds the oldest.
+    async fn sink_stats(&self, sink: &str, max: u64) -> Result<BacklogStats> {
+        let deliveries = self.list_each_label(sink, max).await?;
+        let failures = || {
+            deliveries
+                .iter()
+                .filter(|delivery| delivery.error.is_some())
+        };
+
+        // A row has a delivery for each of the sink's patterns that selects it.
+        let rows: HashSet<_> = deliveries.iter().map(|delivery| delivery.row_id).collect();
+        let failed: HashSet<_> = failures().map(|delivery| delivery.row_id).collect();
+        let error = failures()
+            .filter_map(|delivery| delivery.error.as_ref())
+            .max()
+            .cloned();
+        let oldest = deliveries
+            .iter()
+            .filter_map(|delivery| Some((delivery.since?, delivery.row_id)))
+            .min();
+
+        Ok(BacklogStats {
+            rows: max.min(rows.len() as u64),
+            failed: failed.len() as u64,
+            failed_truncated: !failed.is_empty() && rows.len() as u64 >= max,
+            error,
+            oldest: self.read_oldest(oldest).await?,
+            toa_rows: 0,
+        })
+    }
+
+    /// Looks up the `oldest` row. Returns `None` if there is none, or it was deleted meanwhile.
+    async fn read_oldest(&self, oldest: Option<DueSince>) -> Result<Option<OldestRow>> {
+        let Some((since, id)) = oldest else {
+            return Ok(None);
+        };
+
+        let sql = format!(
+            "SELECT event_id, {} FROM {} WHERE id = {id}",
+            self.dialect().now(),
+            self.quoted()
+        );
+        let Some(record) = self.fetch(OPERATION, &sql, NO_PARAMS).await?.pop() else {
+            return Ok(None);
+        };
+
+        let now = record.int(1)?;
+        Ok(record.event_id(0).map(|id| OldestRow {
+            row: id.to_string(),
+            since: Date(since),
+            age: now.saturating_sub(since),
+        }))
+    }
+
+    /// Adds the first `max` rows of `scan` to the unpublished ones in `backlog`.
+    async fn count_lanes(&self, scan: &Scan, max: u64, backlog: &mut LaneBacklog) -> Result<()> {
+        let sql = format!(
+            "SELECT lane, count(*), min(pending), {} FROM ({}) entries GROUP BY lane",
+            self.dialect().now(),
+            scan.select("lane, pending", max),
+        );
+        let groups = self
+            .fetch("counting unpublished rows", &sql, NO_PARAMS)
+            .await?;
+
+        // An unreadable row counts, but may have no lane or no age.
+        let mut total = 0;
+        for group in groups {
+            let rows = group.count(1)?;
+            total += rows;
+            if let Ok(lane) = group.int(0) {
+                *backlog.by_lane.entry(lane as u8).or_default() += rows;
+            }
+            if let Ok(since) = group.int(2) {
+                let age = group.int(3)?.saturating_sub(since);
+                backlog.oldest = backlog.oldest.max(Some(age));
+            }
+        }
+
+        backlog.unpublished += total;
+        if total >= max {
+            backlog.is_truncated = true;
+        }
+        Ok(())
     }
 }
 
 #[async_trait]
 impl Backlog for Table {
     async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
-        let mut stats = BacklogStats::default();
-        // The due times and ids of the rows that may be the oldest.
-        let mut candidates = Vec::new();
         if let RowFilter::OutstandingFor(sink) = kind {
-            let mut failed = HashSet::new();
-            let mut start = Some((">=", String::new()));
-            while let Some((operator, label)) = start.take() {
-                let mut records = self.list_outstanding(sink, operator, &label, max).await?;
-                let label_of = |record: &Record| record.text(3).unwrap_or_default().to_owned();
-                // Each label counts with up to `max` entries, so read one that was cut off again.
-                if let Some(last) = records.last().filter(|_| records.len() as u64 >= max) {
-                    let last = label_of(last);
-                    start = Some(if label_of(&records[0]) == last {
-                        (">", last)
-                    } else {
-                        records.retain(|it| it.text(3) != Some(&last));
-                        (">=", last)
-                    });
-                }
-                candidates.extend(records.iter().map(|it| (it.int(1), it.int(0))));
-                let failures = records.iter().filter(|it| it.text(2).is_some());
-                failed.extend(failures.map(|it| it.int(0)));
-                let errors = records
-                    .iter()
-                    .filter_map(|record| Some((record.text(2)?, record.text(4))));
-                let error = errors.max().map(|(error, fault)| {
-                    Reason::new(text::decode(error), fault.and_then(Fault::parse))
-                });
-                stats.error = stats.error.max(error);
-            }
-            let ids: HashSet<i64> = candidates.iter().map(|(_, id)| *id).collect();
-            stats.rows = max.min(ids.len() as u64);
-            stats.failed = failed.len() as u64;
-            stats.failed_truncated = stats.failed > 0 && stats.rows >= max;
-        } else {
-            let scans = self.scans(kind).await?;
-            stats.rows = self.measure(&scans, max).await?.0;
-            for scan in scans.iter().filter(|_| stats.rows > 0) {
-                let records = self
-                    .fetch(OPERATION, &scan.select_entries(1), &scan.params)
-                    .await?;
-                candidates.extend(records.iter().map(|it| (it.int(2), it.int(0))));
+            return self.sink_stats(sink, max).await;
+        }
+
+        let scans = self.scans(kind).await?;
+        let (rows, _) = self.measure(&scans, max).await?;
+        if rows == 0 {
+            return Ok(BacklogStats::default());
+        }
+
+        let mut firsts = Vec::new();
+        for scan in &scans {
+            let sql = scan.select_entries(1);
+            if let Some(first) = self.fetch(OPERATION, &sql, &scan.params).await?.pop()
+                && let Ok(since) = first.int(entry::TIME)
+            {
+                firsts.push((since, first.int(entry::ID)?));
             }
         }
-        if let Some((since, id)) = candidates.into_iter().min() {
-            let sql = format!(
-                "SELECT event_id, {} FROM {} WHERE id = {id}",
-                self.dialect().now(),
-                self.quoted()
-            );
-            let record = self.fetch_one(OPERATION, &sql, NO_PARAMS).await?;
-            stats.oldest = record.event_id(0).map(|id| OldestRow {
-                row: id.to_string(),
-                since: Date(since),
-                age: record.int(1).saturating_sub(since),
-            });
-        }
-        Ok(stats)
+
+        Ok(BacklogStats {
+            rows,
+            oldest: self.read_oldest(firsts.into_iter().min()).await?,
+            ..BacklogStats::default()
+        })
     }
 
     async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
@@ -226,26 +336,12 @@ impl Backlog for Table {
     async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
         let max = max.unwrap_or(u64::MAX);
         let mut backlog = LaneBacklog::default();
-        for scan in [self.marked_due().await?, self.marked_state(PARTIAL).await?] {
-            let sql = format!(
-                "SELECT lane, count(*), min(pending), {} FROM ({}) entries GROUP BY lane",
-                self.dialect().now(),
-                scan.select("lane, pending", max),
-            );
-            let before = backlog.unpublished;
-            for lane in self
-                .fetch("counting unpublished rows", &sql, NO_PARAMS)
-                .await?
-            {
-                backlog.unpublished += lane.count(1);
-                let age = lane.int(3).saturating_sub(lane.int(2));
-                backlog.oldest = backlog.oldest.max(Some(age));
-                *backlog.by_lane.entry(lane.int(0) as u8).or_default() += lane.count(1);
-            }
-            backlog.is_truncated |= backlog.unpublished - before >= max;
-        }
 
+        for scan in [self.marked_due().await?, self.marked_state(Partial).await?] {
+            self.count_lanes(&scan, max, &mut backlog).await?;
+        }
         backlog.due = backlog.unpublished;
+
         let scheduled = self.scans(RowFilter::Scheduled).await?;
         backlog.scheduled = self.measure(&scheduled, max).await?.0;
         backlog.scheduled_truncated = backlog.scheduled >= max;
@@ -256,11 +352,13 @@ impl Backlog for Table {
             dead.select("row_id", max)
         );
         let dead = self.fetch_one(OPERATION, &sql, &dead.params).await?;
-        (backlog.dead, backlog.dead_truncated) = (dead.count(0), dead.count(1) >= max);
+        backlog.dead = dead.count(0)?;
+        backlog.dead_truncated = dead.count(1)? >= max;
 
-        let finished = [self.marked_state(FINISHED).await?];
+        let finished = [self.marked_state(Finished).await?];
         let max = max.min(MAX_FINISHED);
-        backlog.finished = Some(self.measure(&finished, max).await?.0).filter(|rows| *rows < max);
+        let (rows, _) = self.measure(&finished, max).await?;
+        backlog.finished = (rows < max).then_some(rows);
 
         Ok(backlog)
     }
@@ -271,8 +369,10 @@ impl Backlog for Table {
         partitions: &[&str],
         max: u64,
     ) -> Result<Vec<(String, u64)>> {
-        let names =
-            HashMap::<_, _>::from_iter(partitions.iter().map(|&it| (text::encode_key(it), it)));
+        let names: HashMap<_, _> = partitions
+            .iter()
+            .map(|&name| (text::encode_key(name), name))
+            .collect();
         let mut params = Params::default();
         let sql = format!(
             "SELECT unroutable, count(DISTINCT row_id) FROM (SELECT unroutable, row_id FROM {} \
@@ -283,13 +383,17 @@ impl Backlog for Table {
             params.bind_all(names.keys()),
             self.is_live(),
         );
-        let groups = self
+
+        let mut counts = Vec::new();
+        for group in self
             .poll("counting dropped messages", &sql, &params)
-            .await?;
-        let groups = groups.iter();
-        Ok(groups
-            .filter_map(|it| Some(((*names.get(it.text(0)?)?).to_owned(), it.count(1))))
-            .collect())
+            .await?
+        {
+            if let Some(&name) = names.get(group.text(0)?) {
+                counts.push((name.to_owned(), group.count(1)?));
+            }
+        }
+        Ok(counts)
     }
 
     async fn find_unconfirmed(&self, since: Date, max: u64) -> Result<Vec<UnconfirmedRow>> {
@@ -303,7 +407,7 @@ impl Backlog for Table {
             && let Some(batch) = records.next().await?
         {
             rows.extend(batch.iter().map(|record| UnconfirmedRow {
-                name: record.text(column::NAME).map(str::to_owned),
+                name: record.text(column::NAME).ok().map(str::to_owned),
                 evidence: codec::read_evidence(record),
             }));
         }
@@ -323,7 +427,7 @@ impl Backlog for Table {
         let entries = scan.select("row_id", max);
         let sql = format!("SELECT count(DISTINCT row_id) FROM ({entries}) entries");
         let count = self.fetch_one(OPERATION, &sql, &scan.params).await?;
-        Ok(count.count(0))
+        Ok(count.count(0)?)
     }
 
     async fn unregistered_dead_sinks(&self, registered: &[&str], _: u64) -> Result<Vec<String>> {
@@ -349,8 +453,8 @@ impl Backlog for Table {
     async fn size(&self, limit: BacklogLimit) -> Result<u64> {
         let scans = [
             self.marked_due().await?,
-            self.marked_state(PARTIAL).await?,
-            self.marked_state(DEAD).await?,
+            self.marked_state(Partial).await?,
+            self.marked_state(Dead).await?,
         ];
 
         let (rows, bytes) = self.measure(&scans, limit.value()).await?;

@@ -1,4 +1,8 @@
 //! Decodes the records of an outbox table, and encodes their delivery state.
+//!
+//! Restored tables may lack their constraints and types, so any column can hold anything. Only
+//! [`decode`] rejects such a row. The other readers take an invalid value for an absent one, so
+//! that operators can still list and discard the row.
 
 use std::sync::Arc;
 
@@ -21,9 +25,12 @@ use crate::{
         evidence::{Evidence, FINISHED_ELSEWHERE_AT},
         fetched::{DIGEST_MISMATCH, DIGEST_MISSING, NOT_UTF8},
         sql::{
-            connection::driver::Record,
+            connection::record::Record,
             dialect::Dialect,
-            schema::columns::{DEAD, FINISHED, MAYBE_JSON, NEW, PARTIAL},
+            schema::columns::{
+                MAYBE_JSON,
+                State::{self, Dead, Finished, New, Partial},
+            },
             text::{self, parse_document},
         },
         state::{self, LISTS},
@@ -77,7 +84,7 @@ impl Projection {
     /// Like [`columns`](Self::columns), but omits the content of a row above `max_bytes`.
     pub(super) fn columns_within(self, dialect: Dialect, max_bytes: usize) -> String {
         let state = if self == Self::Inserted {
-            "0, NULL, NULL"
+            &format!("{New}, NULL, NULL")
         } else {
             "state, delivery, done_at"
         };
@@ -91,12 +98,10 @@ impl Projection {
             return summary;
         }
 
-        let [payload, headers, bytes] = [
-            dialect.cast("payload", "text"),
-            dialect.cast("headers", "text"),
-            dialect.select_bytes("payload_bytes"),
-        ]
-        .map(|value| format!("CASE WHEN size <= {max_bytes} THEN {value} END"));
+        let if_small = |value| format!("CASE WHEN size <= {max_bytes} THEN {value} END");
+        let payload = if_small(dialect.cast("payload", "text"));
+        let headers = if_small(dialect.cast("headers", "text"));
+        let bytes = if_small(dialect.select_bytes("payload_bytes"));
 
         format!(
             "{summary}, {payload}, {headers}, substr(digest, 1, 65), \
@@ -127,57 +132,68 @@ pub(crate) fn display_id(record: &Record) -> String {
     stored_id(record).map_or_else(|| "null".into(), |id| id.to_string())
 }
 
+/// Returns `None` if the row has no id or no stamp.
 pub(crate) fn stored_ref(record: &Record) -> Option<RowRef<StoredId>> {
     Some(RowRef {
         id: stored_id(record)?,
-        stamp: Some(Stamp(record.int(column::STAMP))),
+        stamp: Some(Stamp(record.int(column::STAMP).ok()?)),
     })
 }
 
-/// Returns `None` if the id is invalid.
+/// Like [`stored_ref`], but also returns `None` if the id is invalid.
 pub(crate) fn read_ref(record: &Record) -> Option<RowRef> {
+    let RowRef { id, stamp } = stored_ref(record)?;
     Some(RowRef {
-        id: stored_id(record)?.into_valid()?,
-        stamp: Some(Stamp(record.int(column::STAMP))),
+        id: id.into_valid()?,
+        stamp,
     })
 }
 
 pub(super) fn read_lane(record: &Record) -> Option<u8> {
-    let lane = u8::try_from(record.int(column::LANE)).ok();
-    lane.filter(|&lane| lane < LANES)
+    let lane = record.int(column::LANE).ok()?;
+    lane.try_into().ok().filter(|&lane| lane < LANES)
+}
+
+fn read_state(record: &Record) -> Option<State> {
+    State::from_number(record.int(column::STATE).ok()?)
+}
+
+pub(crate) fn read_date(record: &Record, column: usize) -> Option<Date> {
+    record.int(column).ok().map(Date)
 }
 
 /// Returns the position of a numbered row, even if it is invalid.
 fn read_sequence(record: &Record) -> Option<Sequence> {
     Some(Sequence {
-        number: record.int_opt(column::SEQ)?,
-        key: record.text(column::KEY)?.into(),
+        number: record.int(column::SEQ).ok()?,
+        key: record.text(column::KEY).ok()?.into(),
     })
 }
 
 /// Returns the [lists](state) in the `delivery` column. If it is unreadable there are none, so an
 /// unfinished row is outstanding on every route again.
 pub(crate) fn read_delivery(record: &Record) -> RawDocumentBuf {
-    let delivery = record
+    record
         .text(column::DELIVERY)
+        .ok()
         .and_then(parse_document)
-        .and_then(|it| RawDocumentBuf::try_from(&it).ok());
-    delivery.unwrap_or_default()
+        .and_then(|delivery| RawDocumentBuf::try_from(&delivery).ok())
+        .unwrap_or_default()
 }
 
 /// Decodes a record that has a payload, which becomes the row's without being copied.
 pub(crate) fn decode(mut record: Record, dialect: Dialect, require_digest: bool) -> Fetched {
-    let bytes = record.take_bytes(column::BYTES, dialect);
-    try_decode(&mut record, bytes, dialect, require_digest).map_err(|problem| {
-        let is_altered = problem == DIGEST_MISMATCH;
+    try_decode(&mut record, dialect, require_digest).map_err(|problem| {
+        let defect = if problem == DIGEST_MISMATCH {
+            Defect::Altered
+        } else {
+            Defect::Invalid
+        };
+
         Box::new(Malformed {
             id: display_id(&record),
             problem,
-            defect: if is_altered {
-                Defect::Altered
-            } else {
-                Defect::Invalid
-            },
+            defect,
             is_toa_managed: false,
             row: read_ref(&record),
             sequence: read_sequence(&record),
@@ -185,69 +201,52 @@ pub(crate) fn decode(mut record: Record, dialect: Dialect, require_digest: bool)
     })
 }
 
-/// Restored tables may lack their constraints, so this relies on none.
+/// Returns the row and its outstanding routes, or else the first problem that the record has.
 fn try_decode(
     record: &mut Record,
-    bytes: Option<Vec<u8>>,
     dialect: Dialect,
     require_digest: bool,
 ) -> Result<(Arc<Row>, RemainingRoutes), String> {
+    // This is the only column that need not be UTF-8.
+    let bytes = record.take_bytes(column::BYTES, dialect)?;
     if record.has_invalid_text() {
         return Err(NOT_UTF8.into());
     }
-    if record.count(column::SIZE) > MAX_BYTES as u64 {
+    if record.count(column::SIZE)? > MAX_BYTES as u64 {
         return Err("payload and headers are larger than 16 MiB".into());
     }
-    let json = record.take_text(column::PAYLOAD);
-    let [name, key, headers, content_type] = [
-        column::NAME,
-        column::KEY,
-        column::HEADERS,
-        column::CONTENT_TYPE,
-    ]
-    .map(|column| record.text(column));
-    let name = name.ok_or("name is null")?;
-    let verify = |content: &[&[u8]]| {
-        let stored = record.text(column::DIGEST)?;
-        Some(stored.eq_ignore_ascii_case(&digest(name, key, headers, content)))
-    };
-    let (is_intact, payload) = match (json, bytes, content_type) {
-        (Some(json), None, Some(MAYBE_JSON)) => (
-            verify(&[json.as_bytes()]),
-            Payload::json_or_text(json.into_bytes()),
-        ),
-        (Some(json), None, _) => (verify(&[json.as_bytes()]), Payload::json(json)?),
-        (None, Some(bytes), Some(MAYBE_JSON)) => (
-            verify(&[MAYBE_JSON.as_bytes(), &bytes]),
-            Payload::json_or_text(bytes),
-        ),
-        (None, Some(bytes), Some(content_type)) => (
-            verify(&[content_type.as_bytes(), &bytes]),
-            Payload::binary(content_type, bytes)?,
-        ),
-        (None, Some(_), None) => {
-            return Err("payload_bytes is set, but content_type is null".into());
-        }
-        (Some(_), Some(_), _) => return Err("both payload and payload_bytes are set".into()),
-        (None, None, _) => return Err("neither payload nor payload_bytes is set".into()),
-    };
-    match is_intact {
-        None if require_digest => return Err(DIGEST_MISSING.into()),
-        Some(false) => return Err(DIGEST_MISMATCH.into()),
-        None | Some(true) => {}
+
+    let json = record.take_text(column::PAYLOAD)?;
+    let name = record.text_opt(column::NAME)?.ok_or("name is null")?;
+    let key = record.text_opt(column::KEY)?;
+    let headers = record.text_opt(column::HEADERS)?;
+    let content_type = record.text_opt(column::CONTENT_TYPE)?;
+    let stored_digest = record.text_opt(column::DIGEST)?;
+
+    let (is_intact, payload) = decode_payload(json, bytes, content_type, |content| {
+        stored_digest
+            .is_none_or(|stored| stored.eq_ignore_ascii_case(&digest(name, key, headers, content)))
+    })?;
+    if require_digest && stored_digest.is_none() {
+        return Err(DIGEST_MISSING.into());
     }
-    let pending = record.int(column::PENDING);
-    let not_before = record.int_opt(column::NOT_BEFORE);
-    if not_before > Some(pending) {
+    if !is_intact {
+        return Err(DIGEST_MISMATCH.into());
+    }
+
+    let not_before = record.int_opt(column::NOT_BEFORE)?;
+    let pending = record.int(column::PENDING)?;
+    if not_before.is_some_and(|time| pending < time) {
         return Err("pending is earlier than notBefore".into());
     }
-    let sequence = match (record.int_opt(column::SEQ), read_sequence(record)) {
-        (None, _) => None,
-        (Some(..=0), _) => return Err("seq is not a positive integer".into()),
-        (_, Some(sequence)) if (1..=MAX_KEY_LEN).contains(&sequence.key.len()) => Some(sequence),
-        _ => return Err("key is not a string of 1 to 255 bytes".into()),
-    };
+
+    let sequence = decode_sequence(record)?;
+    read_state(record).ok_or("state is not an integer from 0 to 3")?;
+    record
+        .int(column::STAMP)
+        .or(Err("created_at is not an integer"))?;
     let RowRef { id, stamp } = read_ref(record).ok_or("event_id is not text")?;
+
     let mut row = Row {
         id,
         lane: read_lane(record).ok_or("lane is not an integer from 0 to 127")?,
@@ -261,39 +260,82 @@ fn try_decode(
     };
     row.event
         .restore_source(|headers, payload| copied::finish(headers, payload, dialect));
+
     let remaining = state::parse_remaining(&read_delivery(record))?;
     Ok((Arc::new(row), remaining))
 }
 
+/// Builds the payload from the columns `payload`, `payload_bytes` and `content_type`. Also returns
+/// what `verify` says of the content that the [`digest`] covers.
+fn decode_payload(
+    json: Option<String>,
+    bytes: Option<Vec<u8>>,
+    content_type: Option<&str>,
+    verify: impl Fn(&[&[u8]]) -> bool,
+) -> Result<(bool, Payload), String> {
+    match (json, bytes, content_type) {
+        (Some(json), None, Some(MAYBE_JSON)) => Ok((
+            verify(&[json.as_bytes()]),
+            Payload::json_or_text(json.into_bytes()),
+        )),
+        (Some(json), None, _) => Ok((verify(&[json.as_bytes()]), Payload::json(json)?)),
+        (None, Some(bytes), Some(MAYBE_JSON)) => Ok((
+            verify(&[MAYBE_JSON.as_bytes(), &bytes]),
+            Payload::json_or_text(bytes),
+        )),
+        (None, Some(bytes), Some(content_type)) => Ok((
+            verify(&[content_type.as_bytes(), &bytes]),
+            Payload::binary(content_type, bytes)?,
+        )),
+        (None, Some(_), None) => Err("payload_bytes is set, but content_type is null".into()),
+        (Some(_), Some(_), _) => Err("both payload and payload_bytes are set".into()),
+        (None, None, _) => Err("neither payload nor payload_bytes is set".into()),
+    }
+}
+
+/// Returns the position of the row among those of its key, if it is numbered.
+fn decode_sequence(record: &Record) -> Result<Option<Sequence>, String> {
+    let Some(number) = record.int_opt(column::SEQ)? else {
+        return Ok(None);
+    };
+    if number <= 0 {
+        return Err("seq is not a positive integer".into());
+    }
+
+    let sequence = read_sequence(record)
+        .filter(|sequence| (1..=MAX_KEY_LEN).contains(&sequence.key.len()))
+        .ok_or("key is not a string of 1 to 255 bytes")?;
+    Ok(Some(sequence))
+}
+
 /// Returns `true` if the `state` column says that nothing is outstanding.
 pub(crate) fn is_published(record: &Record) -> bool {
-    record.int(column::STATE) >= DEAD
+    read_state(record).is_some_and(State::is_published)
 }
 
 pub(crate) fn read_evidence(record: &Record) -> Evidence {
-    let time = record
-        .int_opt(column::DONE_AT)
-        .or(record.int_opt(column::PENDING))
-        .map(Date);
+    let time = read_date(record, column::DONE_AT).or(read_date(record, column::PENDING));
     Evidence::parse(&read_delivery(record), is_published(record), time)
 }
 
 pub(crate) fn parse_state(record: &Record) -> RowState {
-    let date = |it| record.int_opt(it).map(Date);
-
     let delivery = &read_delivery(record);
     let dead = state::parse_dead(delivery);
-    let published_at = date(column::DONE_AT);
+    let published_at = read_date(record, column::DONE_AT);
+    let is_published = match read_state(record) {
+        Some(Finished) => true,
+        // A row whose dead letters are unreadable is routed again, rather than finished.
+        Some(Dead) => published_at.is_some() || !dead.is_empty(),
+        Some(New | Partial) | None => false,
+    };
 
     RowState {
         kind: Some(EventKind::Named),
-        pending: Some(record.int(column::PENDING)),
-        not_before: date(column::NOT_BEFORE),
+        pending: record.int(column::PENDING).ok(),
+        not_before: read_date(record, column::NOT_BEFORE),
         is_toa_managed: false,
         has_malformed_dead: false,
-        // A row whose dead letters are unreadable is routed again, rather than finished.
-        is_published: record.int(column::STATE) == FINISHED
-            || is_published(record) && (published_at.is_some() || !dead.is_empty()),
+        is_published,
         deliveries: match state::parse_remaining(delivery) {
             Ok(RemainingRoutes::Only(deliveries)) => Some(deliveries),
             Ok(RemainingRoutes::All) | Err(_) => None,
@@ -308,15 +350,18 @@ pub(crate) fn parse_state(record: &Record) -> RowState {
 
 /// Returns `true` if the row has a `not_before` and is not routed yet.
 pub(crate) fn is_scheduled(record: &Record) -> bool {
-    record.int_opt(column::NOT_BEFORE).is_some()
+    record.int(column::NOT_BEFORE).is_ok()
         && !is_published(record)
         && read_delivery(record).get_array("deliveries").is_err()
 }
 
 /// Returns `true` if the row is new and not scheduled, or has a delivery that `selects` accepts.
 pub(crate) fn is_outstanding(record: &Record, selects: impl Fn(&PendingDelivery) -> bool) -> bool {
+    if is_published(record) {
+        return false;
+    }
+
     match state::parse_remaining(&read_delivery(record)) {
-        _ if is_published(record) => false,
         Ok(RemainingRoutes::Only(deliveries)) => deliveries.iter().any(selects),
         Ok(RemainingRoutes::All) | Err(_) => !is_scheduled(record),
     }
@@ -328,17 +373,16 @@ pub(super) fn encode_state(
     row: &RowState,
     before: &RowState,
     stored: Option<&str>,
-) -> (i64, String) {
+) -> (State, String) {
     let mut delivery = encode_delivery(row);
     let known = encode_delivery(before);
 
     for (field, value) in stored.and_then(parse_document).unwrap_or_default() {
-        match value {
-            Bson::Array(entries) if LISTS.contains(&&*field) => {
-                keep_unknown(&mut delivery, &known, &field, &entries);
-            }
-            _ if LISTS.contains(&&*field) || field == "routed" => {}
-            value => drop(delivery.insert(field, value)),
+        let is_list = LISTS.contains(&field.as_str());
+        if is_list && let Bson::Array(entries) = &value {
+            keep_unknown(&mut delivery, &known, &field, entries);
+        } else if !is_list && field != "routed" {
+            delivery.insert(field, value);
         }
     }
 
@@ -351,15 +395,14 @@ pub(super) fn encode_state(
     }
 
     let state = match (row.is_published, &row.deliveries, row.published_at) {
-        (false, None, _) => NEW,
-        (false, Some(_), _) => PARTIAL,
-        (true, _, None) => DEAD,
-        (true, _, Some(_)) => FINISHED,
+        (false, None, _) => New,
+        (false, Some(_), _) => Partial,
+        (true, _, None) => Dead,
+        (true, _, Some(_)) => Finished,
     };
-    (
-        state,
-        text::to_json(&Bson::from(delivery).into_relaxed_extjson()),
-    )
+    let json = text::to_json(&Bson::from(delivery).into_relaxed_extjson());
+
+    (state, json)
 }
 
 /// Copies the unknown fields of the `stored` entries that are still in `list`, and the skipped
@@ -377,18 +420,23 @@ fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &
         "reason",
         "partition",
     ];
-    let mut entries = delivery.get_array(list).cloned().unwrap_or_default();
 
+    let mut entries = delivery.get_array(list).cloned().unwrap_or_default();
     for old in stored.iter().filter_map(Bson::as_document) {
         let has_route = |entry: &Bson| {
-            let is_equal =
-                |field| entry.as_document().and_then(|it| it.get(field)) == old.get(field);
-            is_equal("sink") && is_equal("label")
+            ["sink", "label"].iter().all(|field| {
+                entry.as_document().and_then(|entry| entry.get(field)) == old.get(field)
+            })
         };
-        if let Some(Bson::Document(entry)) = entries.iter_mut().find(|it| has_route(it)) {
+
+        if let Some(Bson::Document(entry)) = entries.iter_mut().find(|entry| has_route(entry)) {
             let fields = old.clone().into_iter();
-            entry.extend(fields.filter(|(field, _)| !FIELDS.contains(&&**field)));
-        } else if list == "skipped" && !known.get_array(list).into_iter().flatten().any(has_route) {
+            entry.extend(fields.filter(|(field, _)| !FIELDS.contains(&field.as_str())));
+        } else if list == "skipped"
+            && !known
+                .get_array(list)
+                .is_ok_and(|known| known.iter().any(has_route))
+        {
             entries.push(old.into());
         }
     }
@@ -398,64 +446,135 @@ fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &
     }
 }
 
+/// Returns the content of the `delivery` column, without empty lists and default values.
 fn encode_delivery(row: &RowState) -> Document {
     let entry = |route: &RouteId, replays: u32, fields: Document| {
         let mut entry = doc! { "sink": &*route.sink, "label": &*route.label };
-        entry.extend((replays > 0).then(|| ("replays".to_owned(), replays.into())));
+        if replays > 0 {
+            entry.insert("replays", replays);
+        }
         entry.extend(fields.into_iter().filter(|(_, value)| *value != Bson::Null));
         entry
     };
 
-    let deliveries = row.deliveries.iter().flatten().map(|it| {
-        let attempts = Some(it.attempt.attempts).filter(|&attempts| attempts > 0);
+    let deliveries = row.deliveries.iter().flatten().map(|pending| {
         let fields = doc! {
-            "nextAttemptAt": it.next_attempt_at,
-            "attempts": attempts,
-            "error": it.error.as_deref(),
-            "fault": it.error.as_ref().and_then(Reason::fault_name),
+            "nextAttemptAt": pending.next_attempt_at,
+            "attempts": Some(pending.attempt.attempts).filter(|&attempts| attempts > 0),
+            "error": pending.error.as_deref(),
+            "fault": pending.error.as_ref().and_then(Reason::fault_name),
         };
-        entry(&it.route, it.attempt.replays, fields)
+        entry(&pending.route, pending.attempt.replays, fields)
     });
-
-    let dead = row.dead.iter().map(|it| {
+    let dead = row.dead.iter().map(|dead| {
         let fields = doc! {
-            "attempts": it.attempt.attempts,
-            "error": &*it.error,
-            "fault": it.error.fault_name(),
-            "at": it.at,
+            "attempts": dead.attempt.attempts,
+            "error": &*dead.error,
+            "fault": dead.error.fault_name(),
+            "at": dead.at,
         };
-        entry(&it.route, it.attempt.replays, fields)
+        entry(&dead.route, dead.attempt.replays, fields)
     });
-
-    let skipped = row.skipped.iter().map(|it| {
-        entry(
-            &it.route,
-            it.replays,
-            doc! { "reason": it.cause.as_str(), "partition": &it.partition, "at": it.at },
-        )
+    let skipped = row.skipped.iter().map(|skip| {
+        let fields =
+            doc! { "reason": skip.cause.as_str(), "partition": &skip.partition, "at": skip.at };
+        entry(&skip.route, skip.replays, fields)
     });
-
     let reopened = row
         .reopened
         .iter()
         .map(|(route, replays)| entry(route, *replays, doc! {}));
 
+    // In the order of `LISTS`.
     let lists: [Vec<_>; 4] = [
         deliveries.collect(),
         dead.collect(),
         skipped.collect(),
         reopened.collect(),
     ];
-    let lists = LISTS
-        .into_iter()
-        .zip(lists)
-        .filter(|(_, entries)| !entries.is_empty());
-    let mut delivery: Document = lists
-        .map(|(name, entries)| (name.to_owned(), entries.into()))
-        .collect();
+
+    let mut delivery = Document::new();
+    for (name, entries) in LISTS.into_iter().zip(lists) {
+        if !entries.is_empty() {
+            delivery.insert(name, entries);
+        }
+    }
 
     if let Some(routed) = &row.routed {
         delivery.insert("routed", routed);
     }
     delivery
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::sql::connection::record::Value::{self, Integer, Null, Text};
+
+    /// Returns the record of a valid new row, except that the column `name` has `value`.
+    fn record_with(name: &str, value: Value) -> Record {
+        let mut columns = [
+            ("id", Integer(1)),
+            ("event_id", Text("first".into())),
+            ("name", Text("boiled".into())),
+            ("msg_key", Null),
+            ("seq", Null),
+            ("lane", Integer(5)),
+            ("pending", Integer(1000)),
+            ("not_before", Null),
+            ("size", Integer(2)),
+            ("state", Integer(0)),
+            ("delivery", Null),
+            ("done_at", Null),
+            ("stamp", Integer(7)),
+            ("payload", Text("{}".into())),
+            ("headers", Null),
+            ("digest", Null),
+            ("content_type", Null),
+            ("payload_bytes", Null),
+        ];
+        columns
+            .iter_mut()
+            .find(|(column, _)| *column == name)
+            .unwrap()
+            .1 = value;
+
+        Record::from_columns(&columns)
+    }
+
+    #[test]
+    fn nullable_columns_may_be_null() {
+        let (row, _) = decode(record_with("not_before", Null), Dialect::Sqlite, false).unwrap();
+
+        assert_eq!((row.lane, row.pending, row.not_before), (5, 1000, None));
+    }
+
+    #[test]
+    fn mistyped_column_makes_its_row_unreadable() {
+        for (name, value) in [
+            ("name", Integer(1)),
+            ("msg_key", Integer(1)),
+            ("seq", Text("one".into())),
+            ("lane", Null),
+            ("pending", Null),
+            ("not_before", Text("tomorrow".into())),
+            ("size", Null),
+            ("state", Text("new".into())),
+            ("payload", Integer(1)),
+            ("headers", Integer(1)),
+            ("digest", Integer(1)),
+            ("payload_bytes", Integer(1)),
+        ] {
+            let record = record_with(name, value);
+            assert!(!parse_state(&record).is_published, "{name}");
+
+            let Err(malformed) = decode(record, Dialect::Sqlite, false) else {
+                panic!("{name} was accepted");
+            };
+
+            assert!(malformed.problem.contains(name), "{malformed}");
+            assert_eq!(malformed.id, "first");
+            assert!(malformed.row.is_some(), "{name}");
+        }
+    }
 }

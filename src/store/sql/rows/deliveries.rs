@@ -15,7 +15,7 @@ use std::{
 
 use super::{
     codec::{self, Projection, column},
-    scan::{HAS_ENTRIES, Rows},
+    scan::{Rows, has_entries},
     table::Table,
 };
 use crate::{
@@ -30,10 +30,15 @@ use crate::{
         id::stored_refs,
         sql::{
             connection::{
-                driver::{NO_PARAMS, Params, Record, list, or_null},
+                driver::{NO_PARAMS, Params, list, or_null},
+                record::{Record, integers},
                 session::Session,
             },
-            schema::columns::{DEAD, DELIVERY_COLUMNS, FINISHED, PARTIAL, UNSCHEDULED},
+            schema::columns::{
+                DELIVERY_COLUMNS,
+                State::{Dead, Finished, Partial},
+                UNSCHEDULED,
+            },
             text,
         },
     },
@@ -61,68 +66,83 @@ struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Returns the entries of the row in `record`, if its state is `row`.
+    /// Returns the entries of the row in `record`, if its state is `row`: one for each outstanding
+    /// delivery, dead letter and message that a partition has dropped.
     fn derive(record: &'a Record, row: &'a RowState) -> Vec<Self> {
-        let entry =
-            |route: &'a RouteId, attempt: Attempt, error: Option<&'a Reason>, due: Option<i64>| {
-                let is_in_sequence =
-                    due.is_some() && attempt.replays == 0 && row.not_before.is_none();
-                let sequence = record.text(column::KEY).zip(record.int_opt(column::SEQ));
-                let (key, seq) = sequence.filter(|_| is_in_sequence).unzip();
-                let dead = row.dead.iter().find(|dead| dead.route == *route);
-                Self {
-                    sink: &route.sink,
-                    label: &route.label,
-                    due,
-                    dead_at: dead.map(|it| it.at.0),
-                    replays: attempt.replays.into(),
-                    attempts: attempt.attempts.into(),
-                    error: error.map(|error| text::encode(error)),
-                    key,
-                    seq,
-                    unroutable: None,
-                    fault: error.and_then(Reason::fault_name),
-                }
-            };
-        let outstanding = row.deliveries.as_deref().unwrap_or_default();
-        // A route is both outstanding and dead if it was orphaned while the row was scheduled.
-        let dead = row
-            .dead
-            .iter()
-            .filter(|dead| outstanding.iter().all(|it| it.route != dead.route));
-        let outstanding = outstanding.iter().map(|it| {
-            let due = it.next_attempt_at.map_or(UNSCHEDULED, |at| at.max(0));
-            entry(&it.route, it.attempt, it.error.as_ref(), Some(due))
-        });
-        let dead = dead.map(|it| entry(&it.route, it.attempt, Some(&it.error), None));
-        let skipped = row
-            .skipped
-            .iter()
-            .filter(|it| !row.is_unfinished(&it.route));
-        let unroutable = skipped.filter(|it| it.partition.is_some()).map(|it| Self {
-            sink: &it.route.sink,
-            label: &it.route.label,
-            unroutable: it.partition.as_deref().map(text::encode_key),
+        let unfinished = |route: &'a RouteId, attempt: Attempt, error: Option<&'a Reason>| Self {
+            sink: &route.sink,
+            label: &route.label,
+            dead_at: row
+                .dead
+                .iter()
+                .find(|dead| dead.route == *route)
+                .map(|dead| dead.at.0),
+            replays: attempt.replays.into(),
+            attempts: attempt.attempts.into(),
+            error: error.map(|error| text::encode(error)),
+            fault: error.and_then(Reason::fault_name),
             ..Self::default()
-        });
-        outstanding.chain(dead).chain(unroutable).collect()
+        };
+        let mut entries = Vec::new();
+
+        let outstanding = row.deliveries.as_deref().unwrap_or_default();
+        for delivery in outstanding {
+            let mut entry = unfinished(&delivery.route, delivery.attempt, delivery.error.as_ref());
+            entry.due = Some(delivery.next_attempt_at.map_or(UNSCHEDULED, |at| at.max(0)));
+
+            // Replays and scheduled rows are outside the order of their key.
+            if delivery.attempt.replays == 0
+                && row.not_before.is_none()
+                && let Ok(key) = record.text(column::KEY)
+                && let Ok(seq) = record.int(column::SEQ)
+            {
+                entry.key = Some(key);
+                entry.seq = Some(seq);
+            }
+            entries.push(entry);
+        }
+
+        for dead in &row.dead {
+            // A route is both outstanding and dead if it was orphaned while the row was scheduled.
+            if outstanding
+                .iter()
+                .all(|delivery| delivery.route != dead.route)
+            {
+                entries.push(unfinished(&dead.route, dead.attempt, Some(&dead.error)));
+            }
+        }
+
+        for skip in &row.skipped {
+            if let Some(partition) = &skip.partition
+                && !row.is_unfinished(&skip.route)
+            {
+                entries.push(Self {
+                    sink: &skip.route.sink,
+                    label: &skip.route.label,
+                    unroutable: Some(text::encode_key(partition)),
+                    ..Self::default()
+                });
+            }
+        }
+
+        entries
     }
 
     /// Reads the [`DELIVERY_COLUMNS`].
-    fn read(record: &'a Record) -> Self {
-        Self {
-            sink: record.text(1).unwrap_or_default(),
-            label: record.text(2).unwrap_or_default(),
-            due: record.int_opt(3),
-            dead_at: record.int_opt(4),
-            replays: record.int(5),
-            attempts: record.int(6),
-            error: record.text(7).map(Cow::from),
-            key: record.text(8),
-            seq: record.int_opt(9),
-            unroutable: record.text(10).map(str::to_owned),
-            fault: record.text(11),
-        }
+    fn read(record: &'a Record) -> Result<Self> {
+        Ok(Self {
+            sink: record.text(1)?,
+            label: record.text(2)?,
+            due: record.int_opt(3)?,
+            dead_at: record.int_opt(4)?,
+            replays: record.int(5)?,
+            attempts: record.int(6)?,
+            error: record.text_opt(7)?.map(Cow::from),
+            key: record.text_opt(8)?,
+            seq: record.int_opt(9)?,
+            unroutable: record.text_opt(10)?.map(str::to_owned),
+            fault: record.text_opt(11)?,
+        })
     }
 
     fn to_sql(&self, row_id: i64, params: &mut Params) -> String {
@@ -155,15 +175,20 @@ impl Table {
         let sql = format!(
             "{} WHERE row_id IN ({})",
             self.dialect().delete_from(&table),
-            list(rows.iter().map(|(record, _)| record.int(column::ID)))
+            list(integers(
+                rows.iter().map(|(record, _)| *record),
+                column::ID
+            )?)
         );
         session.script(&sql).await?;
 
         let mut params = Params::default();
         let mut values = Vec::new();
         for (record, row) in rows {
-            let entries = Entry::derive(record, row).into_iter();
-            values.extend(entries.map(|it| it.to_sql(record.int(column::ID), &mut params)));
+            let id = record.int(column::ID)?;
+            for entry in Entry::derive(record, row) {
+                values.push(entry.to_sql(id, &mut params));
+            }
         }
 
         for values in values.chunks(INSERT_SIZE) {
@@ -181,18 +206,22 @@ impl Table {
     /// entries is outstanding, so they are searched only if `is_thorough`.
     pub(crate) async fn indexed_rows(&self, is_thorough: bool) -> Result<Rows> {
         let scans = if is_thorough {
-            let [partial, dead, finished] = [PARTIAL, DEAD, FINISHED].map(|it| self.scan_state(it));
-            let scheduled = self.scan_new().and("not_before IS NOT NULL");
-            vec![partial, dead, scheduled, finished]
+            vec![
+                self.scan_state(Partial),
+                self.scan_state(Dead),
+                self.scan_new().and("not_before IS NOT NULL"),
+                self.scan_state(Finished),
+            ]
         } else {
             vec![
-                self.marked_state(PARTIAL).await?,
-                self.marked_state(DEAD).await?,
+                self.marked_state(Partial).await?,
+                self.marked_state(Dead).await?,
             ]
         };
 
-        let rows = self.read(scans, Projection::Summary);
-        Ok(rows.matching(HAS_ENTRIES.into()))
+        Ok(self
+            .read(scans, Projection::Summary)
+            .matching(has_entries()))
     }
 
     /// Returns those of the next rows whose entries are missing or wrong, or `None` at the end.
@@ -201,38 +230,43 @@ impl Table {
             return Ok(None);
         };
 
-        let ids = list(records.iter().map(|it| it.int(column::ID)));
+        let ids = list(integers(&records, column::ID)?);
         let source = self.dialect().by_primary_key(&self.deliveries());
         let sql = format!("SELECT {DELIVERY_COLUMNS} FROM {source} WHERE row_id IN ({ids})");
         let entries = self.fetch(OPERATION, &sql, NO_PARAMS).await?;
+
         let mut stored = HashMap::<i64, BTreeSet<Entry<'_>>>::new();
-        for entry in &entries {
-            stored
-                .entry(entry.int(0))
-                .or_default()
-                .insert(Entry::read(entry));
-        }
-        let mut suspects = HashMap::new();
-        for record in &records {
-            let id = record.int(column::ID);
-            let row = codec::parse_state(record);
-            let expected = BTreeSet::from_iter(Entry::derive(record, &row));
-            // If the state is unreadable, only its entries keep the row outstanding.
-            if !expected.is_empty() && stored.get(&id) != Some(&expected) {
-                suspects.insert(id, record.text(column::DELIVERY));
+        for record in &entries {
+            // An unreadable entry counts as missing, so that it is repaired.
+            if let Ok(entry) = Entry::read(record) {
+                stored.entry(record.int(0)?).or_default().insert(entry);
             }
         }
+
+        // The delivery state of each row that differs from its entries, by id.
+        let mut suspects = HashMap::new();
+        for record in &records {
+            let id = record.int(column::ID)?;
+            let row = codec::parse_state(record);
+            let expected: BTreeSet<_> = Entry::derive(record, &row).into_iter().collect();
+            // If the state is unreadable, only its entries keep the row outstanding.
+            if !expected.is_empty() && stored.get(&id) != Some(&expected) {
+                suspects.insert(id, record.text(column::DELIVERY).ok());
+            }
+        }
+
         // Leave out the rows that changed between the two queries.
-        let entries: Vec<_> = suspects.keys().map(|id| (*id, 0)).collect();
-        let current = self
-            .read_entries(entries, Projection::Summary)
-            .next()
-            .await?;
-        let unchanged = current.iter().flatten().filter(|record| {
-            suspects.get(&record.int(column::ID)) == Some(&record.text(column::DELIVERY))
-        });
-        let unindexed = unchanged.filter_map(codec::read_ref);
-        Ok(Some(unindexed.collect()))
+        let mut current =
+            self.read_entries(suspects.keys().map(|id| (*id, 0)), Projection::Summary);
+        let mut unindexed = Vec::new();
+        for record in current.next().await?.unwrap_or_default() {
+            let delivery = record.text(column::DELIVERY).ok();
+            if suspects.get(&record.int(column::ID)?) == Some(&delivery) {
+                unindexed.extend(codec::read_ref(&record));
+            }
+        }
+
+        Ok(Some(unindexed))
     }
 
     /// Repairs the entries of `rows`, and returns the number of rows that needed it. Waits for
@@ -251,7 +285,7 @@ impl Table {
                 let records = self.lock_rows(&mut session, &unindexed).await?;
                 let rows: Vec<_> = records
                     .iter()
-                    .map(|it| (it, codec::parse_state(it)))
+                    .map(|record| (record, codec::parse_state(record)))
                     .collect();
                 self.write_index(&mut session, &rows).await?;
                 session.commit().await

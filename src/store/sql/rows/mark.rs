@@ -38,13 +38,15 @@ impl Mark {
     /// `(low, low_id)`, and ends with the time `high`.
     pub(super) fn spans(&self, after: Option<(i64, i64)>) -> String {
         let after = after.unwrap_or((i64::MIN, 0));
-        let spans = self
+        let spans: Vec<_> = self
             .stragglers
             .range(..self.floor)
-            .map(|&it| (it, it))
+            .map(|&time| (time, time))
             .chain([(self.floor, i64::MAX)])
-            .filter(|&(_, high)| high >= after.0);
-        let spans = Vec::from_iter(spans.map(|(low, high)| (after.max((low, i64::MIN)), high)));
+            .filter(|&(_, high)| high >= after.0)
+            .map(|(low, high)| (after.max((low, i64::MIN)), high))
+            .collect();
+
         format!(
             "unnest('{{{}}}'::bigint[], '{{{}}}'::bigint[], '{{{}}}'::bigint[]) \
              span (low, low_id, high)",

@@ -19,51 +19,19 @@ use crate::{
                 request::retry_conflicts,
             },
             dialect::Dialect,
-            schema::{columns::FINISHED, section::Section},
+            schema::{columns::State::Finished, section::Section},
         },
     },
     util::text::{at_least, counted, plural},
 };
 
 impl Table {
-    /// Each comparison stops after [`SCAN_TIMEOUT`].
+    /// Returns the differences between the rows and the index of deliveries, the usage, the key
+    /// counters and the generated columns. Each comparison stops after [`SCAN_TIMEOUT`].
     pub(crate) async fn derived_drift(&self) -> Result<Vec<Drift>> {
         let database = &self.database;
         let name = &self.name;
-        let deliveries = self.deliveries();
-        let mut drift = Vec::new();
-
-        let mut rows = self.indexed_rows(true).await?;
-        let mut count = 0;
-        let started = Instant::now();
-        while started.elapsed() < SCAN_TIMEOUT
-            && let Some(unindexed) = self.next_unindexed(&mut rows).await?
-        {
-            count += unindexed.len();
-        }
-        if count > 0 {
-            let rows = plural(at_least(count, started.elapsed() >= SCAN_TIMEOUT), "row");
-            let message = format!(
-                "{deliveries} has missing or wrong entries for {rows}, whose deliveries \
-                 are neither sent nor counted"
-            );
-            drift.push(Drift::repairable(DriftKind::Broken, message, name));
-        }
-
-        let mut after = Some(i64::MIN);
-        let mut count = 0;
-        let started = Instant::now();
-        while started.elapsed() < SCAN_TIMEOUT
-            && let Some(stale) = self.next_stale(&mut after).await?
-        {
-            count += stale.len();
-        }
-        if count > 0 {
-            let count = at_least(count, started.elapsed() >= SCAN_TIMEOUT);
-            let rows = counted(count, "row that is", "rows that are");
-            let message = format!("{deliveries} has entries for {rows} gone, which are ignored");
-            drift.push(Drift::repairable(DriftKind::Stale, message, name));
-        }
+        let mut drift = self.index_drift().await?;
 
         if self.has_wrong_usage().await? {
             let message = format!(
@@ -95,6 +63,47 @@ impl Table {
         Ok(drift)
     }
 
+    /// Reports the missing, wrong and stale entries in the index of deliveries.
+    async fn index_drift(&self) -> Result<Vec<Drift>> {
+        let deliveries = self.deliveries();
+        let mut drift = Vec::new();
+
+        let mut rows = self.indexed_rows(true).await?;
+        let mut count = 0;
+        let started = Instant::now();
+        while started.elapsed() < SCAN_TIMEOUT
+            && let Some(unindexed) = self.next_unindexed(&mut rows).await?
+        {
+            count += unindexed.len();
+        }
+        if count > 0 {
+            let rows = plural(at_least(count, started.elapsed() >= SCAN_TIMEOUT), "row");
+            let message = format!(
+                "{deliveries} has missing or wrong entries for {rows}, whose deliveries \
+                 are neither sent nor counted"
+            );
+            drift.push(Drift::repairable(DriftKind::Broken, message, &self.name));
+        }
+
+        let mut after = Some(i64::MIN);
+        let mut count = 0;
+        let started = Instant::now();
+        while started.elapsed() < SCAN_TIMEOUT
+            && let Some(stale) = self.next_stale(&mut after).await?
+        {
+            count += stale.len();
+        }
+        if count > 0 {
+            let count = at_least(count, started.elapsed() >= SCAN_TIMEOUT);
+            let rows = counted(count, "row that is", "rows that are");
+            let message = format!("{deliveries} has entries for {rows} gone, which are ignored");
+            drift.push(Drift::repairable(DriftKind::Stale, message, &self.name));
+        }
+
+        Ok(drift)
+    }
+
+    /// Deletes stale entries, repairs the others, recounts the usage and raises the key counters.
     pub(crate) async fn rebuild(&self) -> Result<()> {
         let database = &self.database;
         let name = &self.name;
@@ -143,9 +152,18 @@ impl Table {
         );
         let records = self.fetch(OPERATION, &sql, NO_PARAMS).await?;
 
-        *after = records.get(BATCH_SIZE as usize - 1).map(|last| last.int(0));
-        let stale = records.iter().filter(|it| it.int_opt(1).is_none());
-        Ok(Some(stale.map(|it| it.int(0)).collect()))
+        *after = None;
+        if let Some(last) = records.get(BATCH_SIZE as usize - 1) {
+            *after = Some(last.int(0)?);
+        }
+
+        let mut stale = BTreeSet::new();
+        for record in &records {
+            if record.int_opt(1)?.is_none() {
+                stale.insert(record.int(0)?);
+            }
+        }
+        Ok(Some(stale))
     }
 
     async fn has_wrong_usage(&self) -> Result<bool> {
@@ -156,13 +174,15 @@ impl Table {
         let sql = format!(
             "SELECT (SELECT bytes FROM {}_usage) \
              IS NOT coalesce(sum(size), 0) FROM {} \
-             WHERE state < {FINISHED}",
+             WHERE state < {Finished}",
             self.name,
             self.quoted(),
         );
 
-        let differs = self.fetch_one("measuring the rows", &sql, NO_PARAMS);
-        Ok(differs.await?.int(0) != 0)
+        let differs = self
+            .fetch_one("measuring the rows", &sql, NO_PARAMS)
+            .await?;
+        Ok(differs.flag(0)?)
     }
 
     /// Returns a column that has lost its expression, as in a copy by `CREATE TABLE ... AS`.

@@ -21,19 +21,38 @@ use crate::{
     store::{
         BATCH_SIZE, Fetched, ReadLimit, RowBatch, RowClass, RowCursor,
         sql::{
-            connection::driver::{NO_PARAMS, Params, Record, list},
+            connection::{
+                driver::{NO_PARAMS, Params, list},
+                record::Record,
+            },
             dialect::Dialect,
-            schema::columns::{FINISHED, NEW, PARTIAL},
+            schema::columns::{
+                State::{self, Finished, New, Partial},
+                unconfirmed_condition,
+            },
         },
     },
 };
 
-/// The condition that a row has entries. A finished one does only if a message was dropped.
-pub(super) const HAS_ENTRIES: &str =
-    "delivery IS NOT NULL AND (state + 0 < 3 OR delivery LIKE '%partition%')";
+/// Returns the condition that a row has entries. A finished one does only if a message was dropped.
+pub(super) fn has_entries() -> String {
+    format!("delivery IS NOT NULL AND (state + 0 < {Finished} OR delivery LIKE '%partition%')")
+}
 
 /// A row's id and size.
 pub(crate) type Entry = (i64, i64);
+
+/// A place in an index: a time and a row id.
+pub(crate) type Place = (i64, i64);
+
+/// The positions in [`Scan::select_entries`].
+pub(crate) mod entry {
+    pub(crate) const ID: usize = 0;
+    pub(crate) const SIZE: usize = 1;
+    pub(crate) const TIME: usize = 2;
+    /// The index of its scan, if several are listed in one statement.
+    pub(super) const SCAN: usize = 3;
+}
 
 /// A range of an index whose last columns are a time and the row id.
 #[derive(Clone)]
@@ -45,13 +64,25 @@ pub(crate) struct Scan {
     /// An expression for the row's size. It is null for an entry that is to be skipped.
     size: String,
     pub(crate) is_descending: bool,
-    /// The time and id after which [`Rows`] starts or continues.
-    after: Option<(i64, i64)>,
+    /// Where [`Rows`] starts or continues, exclusively.
+    after: Option<Place>,
     /// Restricts an ascending scan to the times that had live entries.
     pub(crate) mark: Option<Mark>,
 }
 
 impl Scan {
+    fn new(source: String, order: (&'static str, &'static str), size: String) -> Self {
+        Self {
+            source,
+            params: Params::default(),
+            order,
+            size,
+            is_descending: false,
+            after: None,
+            mark: None,
+        }
+    }
+
     pub(crate) fn and(mut self, condition: impl AsRef<str>) -> Self {
         self.source = format!("{} AND {}", self.source, condition.as_ref());
         self
@@ -76,16 +107,40 @@ impl Scan {
         }
     }
 
-    /// Keeps the entries strictly between two pairs of a time and an id, in the scan's direction.
+    /// Keeps the entries strictly between two places, in the scan's direction.
     pub(crate) fn between(
         &self,
         dialect: Dialect,
-        [after, before]: [Option<(i64, i64)>; 2],
+        after: Option<Place>,
+        before: Option<Place>,
     ) -> Self {
+        let scan = Self {
+            after,
+            ..self.clone()
+        };
         let operator = if self.is_descending { '>' } else { '<' };
-        let is_earlier = before.map(|it| dialect.compare(self.order, operator, it));
-        let scan = is_earlier.into_iter().fold(self.clone(), Self::and);
-        Self { after, ..scan }
+
+        match before {
+            Some(place) => scan.and(dialect.compare(self.order, operator, place)),
+            None => scan,
+        }
+    }
+
+    /// Returns the place of a listed entry, given the positions of its time and its id.
+    pub(crate) fn place_of(&self, record: &Record, time: usize, id: usize) -> Result<Place> {
+        // A SQLite table that is not `STRICT` can hold a fractional time. Such a row is unreadable,
+        // and the scan must get past it.
+        if let Ok(text) = record.text(time)
+            && let Ok(time) = text.parse::<f64>()
+        {
+            return Ok(if self.is_descending {
+                (time.floor() as i64, i64::MAX)
+            } else {
+                (time.ceil() as i64, -i64::MAX)
+            });
+        }
+
+        Ok((record.int(time)?, record.int(id)?))
     }
 
     /// Returns a query for the entry at `offset`. It has no size, which the index does not store.
@@ -95,13 +150,14 @@ impl Scan {
     }
 
     pub(crate) fn with_mark(self, mark: Option<Mark>) -> Self {
-        let mark = mark.filter(|it| it.is_needed);
+        let mark = mark.filter(|mark| mark.is_needed);
         Self { mark, ..self }
     }
 
     /// Returns a query for the first `limit` entries.
     pub(crate) fn select(&self, columns: &str, limit: impl TryInto<i64>) -> String {
-        let ((time, id), limit) = (self.order, limit.try_into().unwrap_or(i64::MAX));
+        let (time, id) = self.order;
+        let limit = limit.try_into().unwrap_or(i64::MAX);
         let direction = if self.is_descending { " DESC" } else { "" };
         let select = format!("SELECT {columns} FROM {}", self.source);
         let order = format!("ORDER BY {time}{direction}, {id}{direction} LIMIT {limit}");
@@ -125,11 +181,12 @@ impl Scan {
     /// Leaves out the entries up to `after`, unless the spans of a mark do that.
     pub(super) fn resumed(&self, dialect: Dialect) -> Self {
         let operator = if self.is_descending { '<' } else { '>' };
-        let is_later = self
-            .after
-            .filter(|_| self.mark.is_none())
-            .map(|it| dialect.compare(self.order, operator, it));
-        is_later.into_iter().fold(self.clone(), Self::and)
+        match (self.after, &self.mark) {
+            (Some(place), None) => self
+                .clone()
+                .and(dialect.compare(self.order, operator, place)),
+            _ => self.clone(),
+        }
     }
 
     /// Returns a query for the id, size and time of the first `limit` entries.
@@ -142,28 +199,22 @@ impl Scan {
 
 impl Table {
     fn scan_index(&self, index: &str, condition: &str, time: &'static str) -> Scan {
-        Scan {
-            source: format!(
-                "{} WHERE {condition}",
-                self.dialect().indexed(&self.name, index)
-            ),
-            params: Params::default(),
-            order: (time, "id"),
-            size: "size".into(),
-            after: None,
-            mark: None,
-            is_descending: false,
-        }
+        let table = self.dialect().indexed(&self.name, index);
+        Scan::new(
+            format!("{table} WHERE {condition}"),
+            (time, "id"),
+            "size".into(),
+        )
     }
 
     /// Scans the rows in one state: finished rows by `done_at`, and the others by `pending`.
-    pub(crate) fn scan_state(&self, state: i64) -> Scan {
-        if state == FINISHED {
-            let condition = format!("state = {FINISHED} AND done_at IS NOT NULL");
+    pub(crate) fn scan_state(&self, state: State) -> Scan {
+        if state == Finished {
+            let condition = format!("state = {Finished} AND done_at IS NOT NULL");
             self.scan_index("done", &condition, "done_at")
         } else {
             // SQLite uses a partial index only if the query repeats its condition.
-            let condition = format!("state < {FINISHED} AND state = {state}");
+            let condition = format!("state < {Finished} AND state = {state}");
             self.scan_index("due", &condition, "pending")
         }
     }
@@ -171,16 +222,16 @@ impl Table {
     /// Scans the finished rows of `key` by `done_at`, through the optional `index`.
     pub(crate) fn scan_history(&self, index: &str, key: &str) -> Scan {
         let table = self.dialect().hint(&self.name, index);
-        let mut scan = self.scan_state(FINISHED);
+        let mut scan = self.scan_state(Finished);
         // The addition keeps PostgreSQL from choosing the index of all finished rows.
-        scan.source = format!("{table} WHERE state + 0 = {FINISHED} AND done_at IS NOT NULL");
+        scan.source = format!("{table} WHERE state + 0 = {Finished} AND done_at IS NOT NULL");
         scan.and_equals("msg_key", key)
     }
 
     /// Scans the rows that someone else has finished, by `done_at`.
     pub(super) fn scan_unconfirmed(&self) -> Scan {
-        match self.dialect().unconfirmed() {
-            Some(condition) => self.scan_index("unconfirmed", condition, "done_at"),
+        match unconfirmed_condition(self.dialect()) {
+            Some(condition) => self.scan_index("unconfirmed", &condition, "done_at"),
             None => self.scan_index("unconfirmed", "TRUE", "unconfirmed_at"),
         }
     }
@@ -197,7 +248,7 @@ impl Table {
 
     /// Scans the new rows by `not_before`.
     pub(crate) fn scan_new(&self) -> Scan {
-        self.scan_index("new", &format!("state = {NEW}"), "not_before")
+        self.scan_index("new", &format!("state = {New}"), "not_before")
     }
 
     /// Scans the new rows that are not scheduled, by id.
@@ -211,21 +262,14 @@ impl Table {
     }
 
     fn scan_deliveries(&self, index: &str, time: &'static str, row_condition: &str) -> Scan {
-        let source = self.dialect().indexed(&self.deliveries(), index);
-        Scan {
-            source: format!("{source} WHERE {time} IS NOT NULL AND {}", self.is_live()),
-            params: Params::default(),
-            order: (time, "row_id"),
-            size: self.lookup("size", row_condition),
-            after: None,
-            mark: None,
-            is_descending: false,
-        }
+        let table = self.dialect().indexed(&self.deliveries(), index);
+        let source = format!("{table} WHERE {time} IS NOT NULL AND {}", self.is_live());
+        Scan::new(source, (time, "row_id"), self.lookup("size", row_condition))
     }
 
     /// Scans the outstanding deliveries by `due`. The caller must add a sink and a label.
     pub(crate) fn scan_outstanding(&self, row_condition: &str) -> Scan {
-        let condition = format!("state + 0 = {PARTIAL} AND {row_condition}");
+        let condition = format!("state + 0 = {Partial} AND {row_condition}");
         self.scan_deliveries("due", "due", &condition)
     }
 
@@ -277,7 +321,7 @@ impl Table {
             RowClass::Unrouted => {
                 // Not by `pending`, which is in the future for a new row if the clock was set back.
                 let is_due = format!("coalesce(not_before, 0) <= {}", self.dialect().now());
-                self.scan_state(NEW).and(is_due)
+                self.scan_state(New).and(is_due)
             }
             RowClass::OutstandingOn(route) => self.scan_route(&route.sink, &route.label),
             RowClass::DeadBefore(sink, before) => {
@@ -302,7 +346,7 @@ impl Table {
 
     /// Returns the condition that an entry is not stale.
     pub(crate) fn is_live(&self) -> String {
-        format!("{} IS NOT NULL", self.lookup("state", HAS_ENTRIES))
+        format!("{} IS NOT NULL", self.lookup("state", &has_entries()))
     }
 }
 
@@ -361,101 +405,131 @@ impl Rows {
 
     /// Returns the next rows, or `None` at the end. May return no rows.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Record>>> {
-        // Only the next batch may use these, because later ones must be more recent.
+        // The rows that were read with their page. Those that this batch leaves are read again,
+        // because a later batch must be more recent.
         let mut by_id = HashMap::new();
         while self.listed.is_empty() {
             if self.scans.is_empty() {
                 return Ok(None);
-            } else if self.is_inline {
+            }
+            if self.is_inline {
                 by_id = self.read_page().await?;
             } else {
                 self.list_page().await?;
             }
         }
 
+        let ids = self.take_batch();
+        let unread: Vec<_> = ids.iter().filter(|id| !by_id.contains_key(id)).collect();
+        if !unread.is_empty() {
+            let dialect = self.table.dialect();
+            let sql = format!(
+                "SELECT {} FROM {} WHERE id IN ({}) AND {}",
+                self.projection.columns(dialect),
+                dialect.by_primary_key(&self.table.name),
+                list(unread),
+                self.condition,
+            );
+            for record in self.table.fetch("reading rows", &sql, NO_PARAMS).await? {
+                by_id.insert(record.int(column::ID)?, record);
+            }
+        }
+
+        let records = ids.iter().filter_map(|id| by_id.remove(id));
+        Ok(Some(records.filter(&self.predicate).collect()))
+    }
+
+    /// Removes as many listed rows as fit the limit, but at least one, and returns their ids.
+    fn take_batch(&mut self) -> Vec<i64> {
         let mut bytes = 0;
-        let fitting = self
+        let count = self
             .listed
             .iter()
             .take(self.limit.rows as usize)
             .take_while(|(_, size)| {
                 bytes += size.unsigned_abs();
                 bytes <= self.limit.bytes as u64 || self.projection == Projection::Summary
-            });
-        let count = fitting.count().max(1);
-        let ids: Vec<_> = self.listed.drain(..count).map(|(id, _)| id).collect();
-        let unread: Vec<_> = ids.iter().filter(|id| !by_id.contains_key(id)).collect();
-        if !unread.is_empty() {
-            let table = &self.table;
-            let dialect = self.table.dialect();
-            let sql = format!(
-                "SELECT {} FROM {} WHERE id IN ({}) AND {}",
-                self.projection.columns(dialect),
-                dialect.by_primary_key(&table.name),
-                list(unread),
-                self.condition,
-            );
-            let records = table.fetch("reading rows", &sql, NO_PARAMS).await?;
-            by_id.extend(records.into_iter().map(|it| (it.int(column::ID), it)));
-        }
-        let records = ids.iter().filter_map(|id| by_id.remove(id));
-        Ok(Some(records.filter(&self.predicate).collect()))
+            })
+            .count();
+
+        self.listed
+            .drain(..count.max(1))
+            .map(|(id, _)| id)
+            .collect()
     }
 
     /// Lists the next entries, and returns those of their rows that are small, by id.
     async fn read_page(&mut self) -> Result<HashMap<i64, Record>> {
+        let mut small = HashMap::new();
         let Some(mut scan) = self.scans.pop_front() else {
-            return Ok(HashMap::new());
+            return Ok(small);
         };
-        let (dialect, ReadLimit { rows, bytes }) = (self.table.dialect(), self.limit);
+
+        let dialect = self.table.dialect();
+        let limit = self.limit.rows as usize;
         // Rows differ in size, so each may have twice its share.
-        let max_bytes = 2 * bytes / rows as usize;
+        let max_bytes = 2 * self.limit.bytes / limit;
         let columns = self.projection.columns_within(dialect, max_bytes);
-        let sql = scan.resumed(dialect).select(&columns, rows);
+        let sql = scan.resumed(dialect).select(&columns, limit);
         let records = self.table.fetch("reading rows", &sql, &scan.params).await?;
-        if let Some(last) = records.get(rows as usize - 1) {
-            scan.after = Some((last.int(column::PENDING), last.int(column::ID)));
+
+        if let Some(last) = records.get(limit - 1) {
+            scan.after = Some(scan.place_of(last, column::PENDING, column::ID)?);
             self.scans.push_front(scan);
         }
-        let entry = |it: &Record| Some((it.int(column::ID), it.int_opt(column::SIZE)?));
-        self.listed.extend(records.iter().filter_map(entry));
-        let records = records.into_iter();
-        let small = records.filter(|it| it.count(column::SIZE) <= max_bytes as u64);
-        Ok(small.map(|it| (it.int(column::ID), it)).collect())
+
+        for record in records {
+            let id = record.int(column::ID)?;
+            if let Ok(size) = record.int(column::SIZE) {
+                self.listed.push_back((id, size));
+                if size.unsigned_abs() <= max_bytes as u64 {
+                    small.insert(id, record);
+                }
+            }
+        }
+
+        Ok(small)
     }
 
-    /// Lists the next entries. There must be a scan left.
+    /// Lists the next page of the first scan, or of all if they run side by side. A scan whose page
+    /// is full is queued again. There must be a scan left.
     async fn list_page(&mut self) -> Result<()> {
-        let count = self.shared_params.as_ref().map_or(1, |_| self.scans.len());
+        let count = if self.shared_params.is_some() {
+            self.scans.len()
+        } else {
+            1
+        };
         let scans: Vec<_> = self.scans.drain(..count).collect();
         let limit = (BATCH_SIZE as usize).div_ceil(count);
-        let page = |scan: &Scan| scan.select_page(self.table.dialect(), limit);
-        let sql = if let [scan] = &scans[..] {
-            page(scan)
-        } else {
-            let pages = scans
-                .iter()
-                .map(page)
-                .enumerate()
-                .map(|(index, it)| format!("SELECT part.*, {index} FROM ({it}) part"));
-            Vec::from_iter(pages).join(" UNION ALL ")
-        };
+
+        let sql = select_pages(&scans, self.table.dialect(), limit);
         let params = self.shared_params.as_ref().unwrap_or(&scans[0].params);
         let mut records = self.table.poll("listing rows", &sql, params).await?;
         if count > 1 {
-            records.sort_by_key(|it| (it.int(2), it.int(0)));
+            records
+                .sort_by_key(|record| (record.int(entry::TIME).ok(), record.int(entry::ID).ok()));
         }
-        let entries = records.iter();
-        self.listed
-            .extend(entries.filter_map(|it| Some((it.int(0), it.int_opt(1)?))));
-        for (index, mut scan) in scans.into_iter().enumerate() {
-            // A single page has no index column, which reads as 0.
-            let mut page = records.iter().filter(|it| it.count(3) == index as u64);
-            if let Some(last) = page.nth(limit - 1) {
-                scan.after = Some((last.int(2), last.int(0)));
+
+        let mut pages = vec![Vec::new(); count];
+        for record in &records {
+            let index = if count > 1 {
+                record.count(entry::SCAN)?
+            } else {
+                0
+            };
+            pages[index as usize].push(record);
+            if let Ok(size) = record.int(entry::SIZE) {
+                self.listed.push_back((record.int(entry::ID)?, size));
+            }
+        }
+
+        for (mut scan, page) in scans.into_iter().zip(pages) {
+            if let Some(last) = page.get(limit - 1) {
+                scan.after = Some(scan.place_of(last, entry::TIME, entry::ID)?);
                 self.scans.push_front(scan);
             }
         }
+
         Ok(())
     }
 
@@ -466,6 +540,23 @@ impl Rows {
         });
         batches.try_flatten().boxed()
     }
+}
+
+/// Returns one query for the next `limit` [entries](entry) of each of `scans`.
+fn select_pages(scans: &[Scan], dialect: Dialect, limit: usize) -> String {
+    if let [scan] = scans {
+        return scan.select_page(dialect, limit);
+    }
+
+    let pages: Vec<_> = scans
+        .iter()
+        .enumerate()
+        .map(|(index, scan)| {
+            let page = scan.select_page(dialect, limit);
+            format!("SELECT part.*, {index} FROM ({page}) part")
+        })
+        .collect();
+    pages.join(" UNION ALL ")
 }
 
 #[async_trait]
@@ -484,7 +575,11 @@ struct Batch {
 
 impl RowBatch for Batch {
     fn rows(&mut self) -> Box<dyn Iterator<Item = Fetched> + Send + '_> {
-        Box::new(self.records.drain(..).map(|it| self.table.decode(it)))
+        Box::new(
+            self.records
+                .drain(..)
+                .map(|record| self.table.decode(record)),
+        )
     }
 
     fn len(&self) -> usize {
@@ -492,9 +587,10 @@ impl RowBatch for Batch {
     }
 
     fn size(&self) -> usize {
-        let sizes = self.records.iter().map(|it| it.count(column::SIZE));
         // The content of an oversized row is not read.
-        sizes
+        self.records
+            .iter()
+            .filter_map(|record| record.count(column::SIZE).ok())
             .filter(|&size| size <= codec::MAX_BYTES as u64)
             .sum::<u64>() as usize
     }

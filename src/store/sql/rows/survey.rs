@@ -4,7 +4,7 @@
 //! mark, or from the start once that has expired. The more dead entries it passes then, the later
 //! the new mark expires, so such scans take a bounded share of the time.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -14,9 +14,12 @@ use crate::{
     store::{
         BATCH_SIZE,
         sql::{
-            connection::driver::{NO_PARAMS, list},
+            connection::{
+                driver::{NO_PARAMS, list},
+                record::integers,
+            },
             dialect::Dialect,
-            schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
+            schema::columns::State::{self, Dead, Finished, New, Partial},
         },
     },
     util::lock::lock,
@@ -46,35 +49,35 @@ impl Table {
 
     /// Like [`marked`](Self::marked), for a range that new rows enter at their `pending` time.
     pub(crate) async fn marked_routed(&self, range: Scan) -> Result<Scan> {
-        let new = self.survey(&self.scan_state(NEW), None).await?;
+        let new = self.survey(&self.scan_state(New), None).await?;
         let mark = self.survey(&range, new).await?;
         Ok(range.with_mark(mark))
     }
 
-    pub(crate) async fn marked_state(&self, state: i64) -> Result<Scan> {
+    pub(crate) async fn marked_state(&self, state: State) -> Result<Scan> {
         match state {
-            PARTIAL | DEAD => self.marked_routed(self.scan_state(state)).await,
-            _ => self.marked(self.scan_state(state)).await,
+            Partial | Dead => self.marked_routed(self.scan_state(state)).await,
+            New | Finished => self.marked(self.scan_state(state)).await,
         }
     }
 
     /// Scans the new rows that are due when each query runs.
     pub(crate) async fn marked_due(&self) -> Result<Scan> {
         let is_due = format!("pending <= {}", self.dialect().now());
-        Ok(self.marked_state(NEW).await?.and(is_due))
+        Ok(self.marked_state(New).await?.and(is_due))
     }
 
     /// Returns a condition for the deliveries of the partly delivered rows, if those are a few
     /// among many dead entries. This stands in for a mark where deliveries are not read by time.
     pub(crate) async fn few_outstanding(&self) -> Result<Option<String>> {
-        let partial = self.marked_state(PARTIAL).await?;
+        let partial = self.marked_state(Partial).await?;
         if partial.mark.is_none() {
             return Ok(None);
         }
 
         let sql = partial.select("id", BATCH_SIZE);
         let rows = self.poll(OPERATION, &sql, NO_PARAMS).await?;
-        let ids = list(rows.iter().map(|it| it.int(0)));
+        let ids = list(integers(&rows, 0)?);
         Ok((rows.len() < BATCH_SIZE as usize).then(|| format!("row_id IN ({ids})")))
     }
 
@@ -95,12 +98,12 @@ impl Table {
             return Ok(false);
         }
 
-        let finished = self.marked_state(FINISHED).await?.mark;
-        let Some(mark) = finished.filter(|it| it.stragglers.is_empty()) else {
+        let finished = self.marked_state(Finished).await?.mark;
+        let Some(mark) = finished.filter(|mark| mark.stragglers.is_empty()) else {
             return Ok(false);
         };
 
-        let recent = [NEW, PARTIAL, FINISHED].map(|state| {
+        let recent = [New, Partial, Finished].map(|state| {
             let scan = self
                 .scan_state(state)
                 .and_time(">=", mark.floor)
@@ -121,17 +124,18 @@ impl Table {
         let key = range.params.inline(&range.source, self.dialect());
         let slot = lock(&self.marks).entry(key).or_default().clone();
         let mut slot = slot.lock().await;
+
         let is_current = |mark: &Mark| {
-            mark.surveyed_at.elapsed()
-                < if mark.is_needed {
-                    INTERVAL
-                } else {
-                    UNNEEDED_INTERVAL
-                }
+            let interval = if mark.is_needed {
+                INTERVAL
+            } else {
+                UNNEEDED_INTERVAL
+            };
+            mark.surveyed_at.elapsed() < interval
         };
 
         if !slot.as_ref().is_some_and(is_current) {
-            let previous = slot.clone().filter(|it| Instant::now() < it.expires_at);
+            let previous = slot.clone().filter(|mark| Instant::now() < mark.expires_at);
             let mut mark = self.read_mark(range.clone().with_mark(previous)).await?;
             if let Some(inflow) = inflow {
                 mark.floor = mark.floor.min(inflow.floor);
@@ -143,6 +147,8 @@ impl Table {
         Ok(slot.clone())
     }
 
+    /// Lists the first live entries of `range`, and counts the entries that the server has passed
+    /// to find them. Returns the mark that follows from both.
     async fn read_mark(&self, range: Scan) -> Result<Mark> {
         let (time, id) = range.order;
         let table = if id == "id" {
@@ -172,7 +178,11 @@ impl Table {
         );
         let records = self.poll(OPERATION, &sql, &range.params).await?;
 
-        let values: Vec<_> = records.iter().map(|it| it.int(0)).collect();
+        let mut values = Vec::new();
+        for record in &records {
+            // The counter is null for a table without indexes.
+            values.push(record.int_opt(0)?.unwrap_or(0));
+        }
         let [horizon, before, times @ .., after] = &values[..] else {
             unreachable!("three parts of the query return one row each");
         };
@@ -181,12 +191,12 @@ impl Table {
         let now = Instant::now();
         Ok(Mark {
             floor: *times.get(limit - 1).unwrap_or(horizon),
-            stragglers: BTreeSet::from_iter(times.iter().copied()),
+            stragglers: times.iter().copied().collect(),
             is_needed: range.mark.is_some() || passed >= MIN_ENTRIES,
             surveyed_at: now,
             expires_at: range
                 .mark
-                .map_or(now + LIFETIME_PER_ENTRY * passed, |it| it.expires_at),
+                .map_or(now + LIFETIME_PER_ENTRY * passed, |mark| mark.expires_at),
         })
     }
 }

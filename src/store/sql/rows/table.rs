@@ -20,8 +20,9 @@ use crate::{
         BATCH_SIZE, Fetched, StoreOptions, StoredId,
         sql::{
             connection::{
-                driver::{NO_PARAMS, Params, Record, list},
+                driver::{NO_PARAMS, Params, list},
                 handle::SqlHandle,
+                record::Record,
             },
             dialect::Dialect,
             schema::indexes::Hints,
@@ -92,15 +93,14 @@ impl Table {
         })
     }
 
-    /// Returns the only record, or one in which every column is null.
+    /// Runs a query that always returns one record, such as an aggregate.
     pub(crate) async fn fetch_one(
         &self,
         operation: &'static str,
         sql: &str,
         params: &Params,
     ) -> Result<Record> {
-        let mut records = self.fetch(operation, sql, params).await?;
-        Ok(records.pop().unwrap_or_default())
+        self.fetch(operation, sql, params).await.map(Record::single)
     }
 
     /// Like [`fetch`](Self::fetch), for a recurring query whose result is small and usually empty.
@@ -133,13 +133,17 @@ impl Table {
     }
 
     pub(super) fn is_quiet(&self) -> bool {
-        lock(&self.quiet_since).is_some_and(|it| it.elapsed() >= QUIET_AFTER)
+        lock(&self.quiet_since).is_some_and(|since| since.elapsed() >= QUIET_AFTER)
     }
 
     /// Records whether a successful poll for new rows has found any.
     pub(crate) fn record_activity(&self, has_new_rows: bool) {
         let mut since = lock(&self.quiet_since);
-        *since = (!has_new_rows).then(|| since.unwrap_or_else(Instant::now));
+        if has_new_rows {
+            *since = None;
+        } else {
+            since.get_or_insert_with(Instant::now);
+        }
     }
 
     /// Looks up the names of the indexes, unless they are known or the database takes no hints.
@@ -163,9 +167,12 @@ impl Table {
 
     /// Like [`resolve_hints`](Self::resolve_hints), but sends no request.
     pub(super) fn apply_hints(&self, sql: &str) -> String {
-        let hints = lock(&self.hints);
-        let replace = |sql: String, (default, real): &(String, String)| sql.replace(default, real);
-        hints.iter().flatten().fold(sql.to_owned(), replace)
+        lock(&self.hints)
+            .iter()
+            .flatten()
+            .fold(sql.to_owned(), |sql, (default, real)| {
+                sql.replace(default, real)
+            })
     }
 
     /// Makes the next request look the names up again. Call this after one has failed.
@@ -173,11 +180,17 @@ impl Table {
         *lock(&self.hints) = None;
     }
 
-    /// Returns 0 for an empty table.
+    /// Returns 0 for an empty table. So it does for a foreign table with other ids than integers,
+    /// because the check of the schema explains that better.
     pub(crate) async fn max_id(&self) -> Result<i64> {
         let sql = format!("SELECT id FROM {} ORDER BY id DESC LIMIT 1", self.quoted());
-        let last = self.fetch_one("reading the highest id", &sql, NO_PARAMS);
-        Ok(last.await?.int(0))
+        let records = self
+            .fetch("reading the highest id", &sql, NO_PARAMS)
+            .await?;
+        Ok(records
+            .first()
+            .and_then(|last| last.int(0).ok())
+            .unwrap_or(0))
     }
 
     /// Returns a query for `rows`, which uses the index on `event_id`.
@@ -223,9 +236,6 @@ pub(super) fn is_one_of(
     params: &mut Params,
 ) -> String {
     let ids: BTreeSet<_> = rows.iter().filter_map(|row| as_text(&row.id)).collect();
-    let stamps = rows.iter().filter_map(|row| Some(row.stamp?.0));
-    let unstamped = rows.iter().filter(|row| row.stamp.is_none());
-    let unstamped: BTreeSet<_> = unstamped.filter_map(|row| as_text(&row.id)).collect();
     let opaque = rows.iter().filter_map(|row| match &row.id {
         StoredId::Opaque(bytes) => Some(bytes),
         _ => None,
@@ -234,6 +244,11 @@ pub(super) fn is_one_of(
     let values = bound.chain(opaque.map(|bytes| dialect.invalid_text(bytes)));
     let has_id = format!("event_id IN ({})", list(values));
 
+    let unstamped: BTreeSet<_> = rows
+        .iter()
+        .filter(|row| row.stamp.is_none())
+        .filter_map(|row| as_text(&row.id))
+        .collect();
     if unstamped == ids {
         return has_id;
     }
@@ -241,7 +256,7 @@ pub(super) fn is_one_of(
     // Separate lists are as exact as a list of pairs, which not every planner can hash.
     format!(
         "{has_id} AND ({STAMP} IN ({}) OR event_id IN ({}))",
-        list(stamps),
+        list(rows.iter().filter_map(|row| Some(row.stamp?.0))),
         params.bind_all(unstamped),
     )
 }

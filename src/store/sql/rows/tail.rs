@@ -7,7 +7,18 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::store::sql::connection::driver::{Record, list};
+use crate::{
+    error::Result,
+    store::sql::connection::{
+        driver::list,
+        record::{Record, integers},
+    },
+};
+
+// The columns of every record here.
+const ID: usize = 0;
+const SIZE: usize = 1;
+const CREATED_AT: usize = 2;
 
 pub(crate) const PAGE_SIZE: usize = 5000;
 
@@ -26,13 +37,13 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    /// Starts after `last`. Like every record here, it has `id`, `size` and `created_at`.
-    pub(crate) fn after(last: &Record) -> Self {
-        Self {
-            max_id: last.int(0),
-            created_at: last.int(2),
+    /// Starts after `last`.
+    pub(crate) fn after(last: &Record) -> Result<Self> {
+        Ok(Self {
+            max_id: last.int(ID)?,
+            created_at: last.int(CREATED_AT).unwrap_or(0),
             ..Self::default()
-        }
+        })
     }
 
     /// Extends `select` to a query for the rows that have appeared since the last one.
@@ -55,25 +66,37 @@ impl Tail {
     }
 
     /// If `records` show that ids went back, returns the condition for the rows that were seen.
-    pub(crate) fn rewind_to(&self, records: &[Record]) -> Option<String> {
-        let max_id = self.max_id;
-        let created_at = self.created_at;
-        let mut ids = records.iter().map(|it| it.int(0));
-        ids.any(|id| id <= max_id && !self.gaps.contains_key(&id))
-            .then(|| format!("id <= {max_id} AND created_at <= {created_at}"))
+    pub(crate) fn rewind_to(&self, records: &[Record]) -> Result<Option<String>> {
+        let Self {
+            max_id,
+            created_at,
+            gaps,
+        } = self;
+        let went_back = integers(records, ID)?
+            .iter()
+            .any(|id| id <= max_id && !gaps.contains_key(id));
+
+        Ok(went_back.then(|| format!("id <= {max_id} AND created_at <= {created_at}")))
     }
 
     /// Moves past `records`, and returns their ids and sizes in id order.
-    pub(crate) fn advance(&mut self, records: &[Record]) -> Vec<(i64, i64)> {
-        let entries = BTreeMap::from_iter(records.iter().map(|it| (it.int(0), it.int(1))));
-        entries.keys().for_each(|&id| self.observe(id));
-        let times = records.iter().map(|it| it.int(2));
-        self.created_at = times.fold(self.created_at, i64::max);
-        Vec::from_iter(entries)
+    pub(crate) fn advance(&mut self, records: &[Record]) -> Result<Vec<(i64, i64)>> {
+        // A row with an invalid size or time is still followed, so that decoding reports it.
+        let mut sizes = BTreeMap::new();
+        for record in records {
+            sizes.insert(record.int(ID)?, record.int(SIZE).unwrap_or(0));
+            self.created_at = self.created_at.max(record.int(CREATED_AT).unwrap_or(0));
+        }
+
+        for &id in sizes.keys() {
+            self.observe(id);
+        }
+        Ok(sizes.into_iter().collect())
     }
 
     fn observe(&mut self, id: i64) {
         self.gaps.remove(&id);
+
         let skipped = (self.max_id.saturating_add(1)..id).rev().take(MAX_GAPS);
         self.gaps.extend(skipped.map(|id| (id, Instant::now())));
         while self.gaps.len() > MAX_GAPS {

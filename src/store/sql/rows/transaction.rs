@@ -11,7 +11,7 @@ use crate::{
     store::{
         StoredId,
         sql::{
-            connection::{driver::Record, request::retry_conflicts, session::Session},
+            connection::{record::Record, request::retry_conflicts, session::Session},
             dialect::Dialect,
         },
     },

@@ -21,11 +21,12 @@ use crate::{
         id::stored_refs,
         sql::{
             connection::{
-                driver::{NO_PARAMS, Params, Record, list, or_null},
+                driver::{NO_PARAMS, Params, list, or_null},
+                record::Record,
                 session::Session,
             },
             dialect::Dialect,
-            schema::columns::{FINISHED, NEW},
+            schema::columns::State::{self, Finished, New},
         },
     },
     util::clock::millis,
@@ -37,10 +38,17 @@ const WRITE_BYTES: usize = 2 << 20;
 /// A row's `id` and stamp. A table that is partitioned by time cannot enforce that `id` is unique.
 type Key = (i64, i64);
 
-/// The new `state`, `delivery` and `done_at` of a row.
-type Columns = (i64, String, Option<i64>);
+/// The new values of a row's columns.
+struct Change {
+    key: Key,
+    state: State,
+    delivery: String,
+    done_at: Option<i64>,
+}
 
 /// Returns an expression for the value of the current row. `values` is sorted by key and not empty.
+///
+/// Adjacent rows with equal values form a *run*, which needs only one branch.
 fn select_value<T: Copy + PartialEq>(
     values: impl Iterator<Item = (Key, T)>,
     mut to_sql: impl FnMut(T) -> String,
@@ -72,10 +80,12 @@ fn search(runs: &[(String, String)]) -> String {
     }
 
     let (earlier, later) = runs.split_at(runs.len() / 2);
-    let is_earlier = &later[0].0;
-    let earlier = search(earlier);
-    let later = search(later);
-    format!("CASE WHEN {is_earlier} THEN {earlier} ELSE {later} END")
+    let (is_earlier, _) = &later[0];
+    format!(
+        "CASE WHEN {is_earlier} THEN {} ELSE {} END",
+        search(earlier),
+        search(later)
+    )
 }
 
 impl Table {
@@ -102,14 +112,20 @@ impl Table {
         let mut rows = Vec::new();
         let mut transitions = HashMap::new();
         for group in groups {
-            let updates = &group.updates;
-            let transition = Transition::Complete { registry, updates };
+            let transition = Transition::Complete {
+                registry,
+                updates: &group.updates,
+            };
             for row in &group.rows {
                 transitions.insert(row.id.to_string(), transition);
             }
             rows.extend(stored_refs(&group.rows));
         }
-        let select = |record: &Record| transitions.get(record.text(column::EVENT_ID)?).copied();
+        let select = |record: &Record| {
+            transitions
+                .get(record.text(column::EVENT_ID).ok()?)
+                .copied()
+        };
 
         let mut session = self.begin().await?;
         let matched = self.rewrite(&mut session, &rows, select).await?;
@@ -132,8 +148,8 @@ impl Table {
         let now = self.dialect().now();
         let touch = self.touch();
         let sql = format!(
-            "UPDATE {} SET state = {FINISHED}, done_at = {now}, delivery = {}{touch} \
-             WHERE {} AND state + 0 = {NEW} AND delivery IS NULL \
+            "UPDATE {} SET state = {Finished}, done_at = {now}, delivery = {}{touch} \
+             WHERE {} AND state + 0 = {New} AND delivery IS NULL \
              AND coalesce(not_before, 0) <= {now} AND {now} < {}",
             self.dialect().indexed(&self.name, "by_event"),
             params.bind(serde_json::json!({ "routed": registry.fingerprints() }).to_string()),
@@ -159,7 +175,8 @@ impl Table {
         self.rewrite(session, rows, |_| Some(*transition)).await
     }
 
-    /// Applies to each of `rows` the transition that `select` returns for it.
+    /// Applies to each of `rows` the transition that `select` returns for it. Returns the number of
+    /// rows that their transition has matched, whether or not it changed them.
     async fn rewrite<'a>(
         &self,
         session: &mut Session,
@@ -168,55 +185,63 @@ impl Table {
     ) -> Result<u64> {
         let records = self.lock_rows(session, rows).await?;
         // Read after the locks are held, so that a long wait makes the registry snapshot stale.
-        let now = session
-            .query(&format!("SELECT {}", self.dialect().now()), NO_PARAMS)
-            .await?;
-        let now = Date(now.first().map_or(0, |record| record.int(0)));
+        let sql = format!("SELECT {}", self.dialect().now());
+        let now = Date(Record::single(session.query(&sql, NO_PARAMS).await?).int(0)?);
+
         let mut matched = 0;
-        let mut changed = Vec::new();
-        let mut columns = Vec::new();
+        let mut changes = Vec::new();
+        let mut changed_rows = Vec::new();
         for record in &records {
             let before = codec::parse_state(record);
-            let Some(after) = select(record).and_then(|it| it.apply(&before, now)) else {
+            let Some(after) = select(record).and_then(|transition| transition.apply(&before, now))
+            else {
                 continue;
             };
             matched += 1;
-            if after != before {
-                let stored = record.text(column::DELIVERY);
-                let (state, delivery) = codec::encode_state(&after, &before, stored);
-                let key = (record.int(column::ID), record.int(column::STAMP));
-                columns.push((key, (state, delivery, after.published_at.map(|at| at.0))));
-                changed.push((record, after));
+            if after == before {
+                continue;
             }
+
+            let stored = record.text(column::DELIVERY).ok();
+            let (state, delivery) = codec::encode_state(&after, &before, stored);
+            changes.push(Change {
+                key: (record.int(column::ID)?, record.int(column::STAMP)?),
+                state,
+                delivery,
+                done_at: after.published_at.map(|at| at.0),
+            });
+            changed_rows.push((record, after));
         }
-        let sizes = columns.iter().map(|(_, (_, delivery, _))| delivery.len());
-        if let Some(largest) = sizes.max() {
-            columns.sort_unstable_by_key(|(key, _)| *key);
-            for rows in columns.chunks(WRITE_BYTES.div_ceil(largest.max(1))) {
-                self.write_rows(session, rows).await?;
+
+        if let Some(largest) = changes.iter().map(|change| change.delivery.len()).max() {
+            changes.sort_unstable_by_key(|change| change.key);
+            for chunk in changes.chunks(WRITE_BYTES.div_ceil(largest.max(1))) {
+                self.write_rows(session, chunk).await?;
             }
-            self.write_index(session, &changed).await?;
+            self.write_index(session, &changed_rows).await?;
         }
+
         Ok(matched)
     }
 
     /// Updates `rows`, which are sorted by key.
-    async fn write_rows(&self, session: &mut Session, rows: &[(Key, Columns)]) -> Result<()> {
+    async fn write_rows(&self, session: &mut Session, rows: &[Change]) -> Result<()> {
         let mut params = Params::default();
-        let states = rows.iter().map(|(key, it)| (*key, it.0));
-        let deliveries = rows.iter().map(|(key, it)| (*key, &it.1));
-        let done_at = rows.iter().map(|(key, it)| (*key, it.2));
+        let states = rows.iter().map(|row| (row.key, row.state));
+        let deliveries = rows.iter().map(|row| (row.key, &row.delivery));
+        let done_at = rows.iter().map(|row| (row.key, row.done_at));
         let sql = format!(
             "UPDATE {} SET state = {}, delivery = {}, done_at = {}{} \
              WHERE id IN ({}) AND {STAMP} IN ({})",
             self.dialect().by_primary_key(&self.name),
-            select_value(states, |it| it.to_string()),
-            select_value(deliveries, |it| params.bind(it)),
+            select_value(states, |state| state.to_string()),
+            select_value(deliveries, |delivery| params.bind(delivery)),
             select_value(done_at, or_null),
             self.touch(),
-            list(rows.iter().map(|((id, _), _)| id)),
-            list(rows.iter().map(|((_, stamp), _)| stamp)),
+            list(rows.iter().map(|row| row.key.0)),
+            list(rows.iter().map(|row| row.key.1)),
         );
+
         // The rows are locked, so only a trigger or a rule can have left one out.
         if session.update(&sql, &params).await? < rows.len() as u64 {
             return Err(Error::store(OPERATION, self.name(), IgnoredUpdate));

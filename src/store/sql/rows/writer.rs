@@ -15,7 +15,7 @@ use crate::{
         connection::driver::{Connection, NO_PARAMS, Params, list, or_null},
         dialect::Dialect,
         names::TableName,
-        schema::columns::NEW,
+        schema::columns::State::New,
     },
     util::clock::millis,
 };
@@ -62,10 +62,10 @@ impl NewRow {
 
     /// Fails if a database would reject the row, or the relay could not read it.
     pub(crate) fn validate(&self) -> Result<(), String> {
-        if [&self.id, &self.name]
-            .into_iter()
-            .chain(&self.key)
-            .any(|it| it.contains('\0'))
+        let key = self.key.as_deref().unwrap_or_default();
+        if [&self.id, &self.name, key]
+            .iter()
+            .any(|text| text.contains('\0'))
         {
             return Err("its id, name or key contains a null character".into());
         }
@@ -100,17 +100,14 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(dialect: Dialect, name: &TableName) -> Self {
-        let parts: Vec<_> = name
-            .schema
-            .as_deref()
-            .into_iter()
-            .chain([&*name.table])
-            .collect();
         Self {
             dialect,
             table: dialect.qualify(name.schema.as_deref(), &name.table),
             event_index: dialect.quote(&format!("{}_by_event", name.table)),
-            name: parts.join("."),
+            name: match &name.schema {
+                Some(schema) => format!("{schema}.{}", name.table),
+                None => name.table.clone(),
+            },
         }
     }
 
@@ -220,10 +217,10 @@ impl Writer {
         }
     }
 
+    /// Inserts `row`, and reports a duplicate id without aborting the transaction.
     async fn insert_row(&self, connection: &mut dyn Connection, row: &NewRow) -> Result<Inserted> {
         let key = row.key.as_deref();
         let headers = row.headers.as_deref();
-        let mut params = Params::binary();
         let (payload, content): (Option<&str>, &[&[u8]]) = match &row.payload {
             NewPayload::Json(json) => (Some(json), &[json.as_bytes()]),
             NewPayload::Binary { content_type, data } => (None, &[content_type.as_bytes(), data]),
@@ -232,6 +229,8 @@ impl Writer {
             .has_digest
             .then(|| codec::digest(&row.name, key, headers, content));
 
+        let mut params = Params::binary();
+        params.is_cached = row.not_before.is_none() && self.may_cache(connection);
         let mut text = |value: Option<&str>| {
             or_null(value.map(|value| self.dialect.decode(&params.bind(value))))
         };
@@ -244,7 +243,6 @@ impl Writer {
             or_null(row.not_before),
             text(digest.as_deref()),
         ];
-        params.is_cached = row.not_before.is_none() && self.may_cache(connection);
 
         let mut columns =
             "event_id, name, payload, headers, msg_key, not_before, digest".to_owned();
@@ -291,10 +289,11 @@ impl Writer {
             self.dialect.equals("message_key", &params.bind(key))
         );
 
-        let records = connection.query(&sql, &params).await;
-        Ok(!records
-            .map_err(|error| Error::store("reading a record", &self.name, error))?
-            .is_empty())
+        let records = connection
+            .query(&sql, &params)
+            .await
+            .map_err(|error| Error::store("reading a record", &self.name, error))?;
+        Ok(!records.is_empty())
     }
 
     /// Inserts a row, unless its first column is a duplicate. Waits for a concurrent duplicate.
@@ -364,20 +363,26 @@ impl Writer {
         let mut records = connection.query(&sql, &params).await.map_err(to_error)?;
         // MySQL's snapshot may predate the row or its cancellation. Lock only in these cases,
         // because locking a missing row blocks other inserts.
-        let is_scheduled = records.first().is_some_and(|it| it.int_opt(3).is_some());
+        let is_scheduled = records.first().is_some_and(|stored| stored.int(3).is_ok());
         if self.dialect == Dialect::MySql && (is_duplicate || is_scheduled) {
             let sql = format!("{sql} LOCK IN SHARE MODE");
             records = connection.query(&sql, &params).await.map_err(to_error)?;
         }
 
-        let is_same = |stored: &str| match &row.payload {
-            NewPayload::Json(json) => is_same_json(stored, json),
-            NewPayload::Binary { content_type, .. } => stored == content_type,
+        let Some(stored) = records.first() else {
+            return Ok(None);
         };
-        Ok(records.first().map(|it| {
-            (it.text(0), it.text(1)) == (Some(&*row.name), row.key.as_deref())
-                && it.text(2).is_some_and(is_same)
-        }))
+
+        // An unreadable value differs from every valid one.
+        let is_same_content = stored.text(2).is_ok_and(|content| match &row.payload {
+            NewPayload::Json(json) => is_same_json(content, json),
+            NewPayload::Binary { content_type, .. } => content == content_type,
+        });
+        let is_same_name = stored.text(0).is_ok_and(|name| name == row.name);
+        let is_same_key = stored
+            .text_opt(1)
+            .is_ok_and(|key| key == row.key.as_deref());
+        Ok(Some(is_same_name && is_same_key && is_same_content))
     }
 
     /// Deletes the row `id` if it is scheduled for later. Returns `true` if it did.
@@ -392,7 +397,7 @@ impl Writer {
         let table = &self.table;
         let now = self.dialect.now();
         let mut params = Params::binary();
-        let is_early = format!("state + 0 = {NEW} AND not_before > {now}");
+        let is_early = format!("state + 0 = {New} AND not_before > {now}");
         let mut key = self.dialect.equals("event_id", &params.bind(id));
 
         if self.dialect == Dialect::MySql {
@@ -406,7 +411,7 @@ impl Writer {
             let Some(record) = found.first() else {
                 return Ok(false);
             };
-            key = format!("id = {}", record.int(0));
+            key = format!("id = {}", record.int(0)?);
         }
 
         let sql = format!("DELETE FROM {table} WHERE {key} AND {is_early}");

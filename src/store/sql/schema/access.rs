@@ -5,7 +5,7 @@ use crate::{
     store::{
         check::Writers,
         sql::{
-            connection::{driver::NO_PARAMS, handle::SqlHandle},
+            connection::{driver::NO_PARAMS, handle::SqlHandle, record::Record},
             dialect::Dialect,
             names::META,
         },
@@ -15,55 +15,62 @@ use crate::{
 /// Roles that stand for anyone on the internet: everyone, and those of Supabase and PostgREST.
 const PUBLIC_ROLES: [&str; 5] = ["PUBLIC", "anon", "authenticated", "anonymous", "web_anon"];
 
+/// Returns a query for the roles that can write to any of `tables`, or only for `PUBLIC` if all can.
+fn postgres_writers(tables: &str) -> String {
+    // These functions follow role memberships, and accept `public` as a role.
+    format!(
+        "WITH writers AS (SELECT role FROM (SELECT rolname FROM pg_roles \
+         WHERE NOT rolsuper AND rolname !~ '^pg_' UNION SELECT 'public') roles (role) \
+         WHERE EXISTS (SELECT FROM pg_class WHERE relname IN {tables} \
+         AND relnamespace = to_regnamespace(quote_ident(current_schema())) \
+         AND has_schema_privilege(role, relnamespace, 'USAGE') \
+         AND (has_any_column_privilege(role, oid, 'INSERT, UPDATE') \
+         OR has_table_privilege(role, oid, 'DELETE, TRUNCATE')))) \
+         SELECT CASE role WHEN 'public' THEN 'PUBLIC' ELSE role::text END FROM writers \
+         WHERE role = 'public' OR 'public' NOT IN (SELECT role FROM writers)"
+    )
+}
+
+/// Returns a query for the accounts that can write to any of `tables`, by a grant at any level.
+fn mysql_writers(tables: &str) -> String {
+    let of_table = format!("table_schema = database() AND table_name IN {tables}");
+    let levels = [
+        ("user", "TRUE"),
+        ("schema", "database() LIKE table_schema"),
+        ("table", &of_table),
+        ("column", &of_table),
+    ];
+
+    let queries = levels.map(|(level, condition)| {
+        format!(
+            "SELECT CAST(grantee AS binary) FROM information_schema.{level}_privileges \
+             WHERE privilege_type IN ('INSERT', 'UPDATE', 'DELETE') AND {condition}"
+        )
+    });
+    queries.join(" UNION ")
+}
+
 impl SqlHandle {
     /// Returns `None` on SQLite, where the permissions of the file decide.
     pub(crate) async fn list_writers(&self, outbox: &str) -> Result<Option<Writers>> {
         let tables = format!("('{outbox}', '{outbox}_deliveries', '{META}')");
-        let (sql, scope) = match self.dialect {
-            // These functions follow role memberships, and accept `public` as a role.
-            Dialect::Postgres => (
-                format!(
-                    "WITH writers AS (SELECT role FROM (SELECT rolname FROM pg_roles \
-                     WHERE NOT rolsuper AND rolname !~ '^pg_' UNION SELECT 'public') roles (role) \
-                     WHERE EXISTS (SELECT FROM pg_class WHERE relname IN {tables} \
-                     AND relnamespace = to_regnamespace(quote_ident(current_schema())) \
-                     AND has_schema_privilege(role, relnamespace, 'USAGE') \
-                     AND (has_any_column_privilege(role, oid, 'INSERT, UPDATE') \
-                     OR has_table_privilege(role, oid, 'DELETE, TRUNCATE')))) \
-                     SELECT CASE role WHEN 'public' THEN 'PUBLIC' ELSE role::text END FROM writers \
-                     WHERE role = 'public' OR 'public' NOT IN (SELECT role FROM writers)"
-                ),
-                "superusers",
-            ),
-            Dialect::MySql => {
-                let of_table = format!("table_schema = database() AND table_name IN {tables}");
-                let levels = [
-                    ("user", "TRUE"),
-                    ("schema", "database() LIKE table_schema"),
-                    ("table", &of_table),
-                    ("column", &of_table),
-                ];
-                let queries = levels.map(|(level, condition)| {
-                    format!(
-                        "SELECT CAST(grantee AS binary) FROM information_schema.{level}_privileges \
-                         WHERE privilege_type IN ('INSERT', 'UPDATE', 'DELETE') AND {condition}"
-                    )
-                });
-                (
-                    queries.join(" UNION "),
-                    "accounts that this user cannot see",
-                )
-            }
+        let (sql, unlisted) = match self.dialect {
+            Dialect::Postgres => (postgres_writers(&tables), "superusers"),
+            Dialect::MySql => (mysql_writers(&tables), "accounts that this user cannot see"),
             Dialect::Sqlite => return Ok(None),
         };
+
         let mut names = self.catalog(NO_PARAMS, &sql).await?;
         names.sort();
+
+        // MySQL's anonymous accounts have an empty name.
         let mut public = names.clone();
-        public.retain(|name| PUBLIC_ROLES.contains(&&**name) || name.starts_with("''@"));
+        public.retain(|name| PUBLIC_ROLES.contains(&name.as_str()) || name.starts_with("''@"));
+
         Ok(Some(Writers {
             names,
             public,
-            unlisted: scope,
+            unlisted,
         }))
     }
 
@@ -76,17 +83,16 @@ impl SqlHandle {
         inserts: bool,
     ) -> Result<()> {
         let quoted = self.dialect.quote(table);
-        let mut statements = vec![
-            format!("EXPLAIN UPDATE {quoted} SET {column} = {column} WHERE 1 = 0"),
-            format!("EXPLAIN DELETE FROM {quoted} WHERE 1 = 0"),
-        ];
-        statements.extend(
-            inserts.then(|| {
-                format!("EXPLAIN INSERT INTO {quoted} SELECT * FROM {quoted} WHERE 1 = 0")
-            }),
+        let mut sql = format!(
+            "EXPLAIN UPDATE {quoted} SET {column} = {column} WHERE 1 = 0; \
+             EXPLAIN DELETE FROM {quoted} WHERE 1 = 0"
         );
+        if inserts {
+            sql += &format!("; EXPLAIN INSERT INTO {quoted} SELECT * FROM {quoted} WHERE 1 = 0");
+        }
+
         let mut session = self.session("checking privileges", table).await?;
-        match session.script(&statements.join("; ")).await {
+        match session.script(&sql).await {
             Err(error) if error.is_unauthorized() => Err(error),
             _ => Ok(()),
         }
@@ -97,11 +103,11 @@ impl SqlHandle {
         let operation = "checking that the database accepts writes";
         if self.dialect != Dialect::Sqlite {
             let sql = format!("SELECT {}", self.dialect.is_read_only());
-            let server = self.query(operation, META, &sql, NO_PARAMS).await?;
-            return match server.first() {
-                Some(server) if server.int(0) != 0 => Err(self.read_only_error(operation)),
-                _ => Ok(()),
-            };
+            let records = self.query(operation, META, &sql, NO_PARAMS).await?;
+            if Record::single(records).flag(0)? {
+                return Err(self.read_only_error(operation));
+            }
+            return Ok(());
         }
 
         // This takes the write lock, but commits nothing.

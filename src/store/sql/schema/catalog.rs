@@ -14,6 +14,8 @@ use crate::{
 };
 
 impl SqlHandle {
+    /// Returns the texts in the first column. Leaves out nulls, and names that are not UTF-8: those
+    /// belong to the application's own objects, which must not fail our checks.
     pub(crate) async fn catalog(&self, params: &Params, sql: &str) -> Result<Vec<String>> {
         let records = self.query("reading the catalog", "*", sql, params).await?;
         if records.is_empty() {
@@ -22,16 +24,22 @@ impl SqlHandle {
 
         Ok(records
             .iter()
-            .filter_map(|it| Some(it.text(0)?.to_owned()))
+            .filter_map(|record| Some(record.text(0).ok()?.to_owned()))
             .collect())
     }
 
     pub(crate) async fn table_names(&self) -> Result<Vec<String>> {
-        self.catalog(NO_PARAMS, match self.dialect {
-            Dialect::Postgres => "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema()",
-            Dialect::MySql => "SELECT table_name FROM information_schema.tables WHERE table_schema = database() AND table_type = 'BASE TABLE'",
+        let sql = match self.dialect {
+            Dialect::Postgres => {
+                "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema()"
+            }
+            Dialect::MySql => {
+                "SELECT table_name FROM information_schema.tables \
+                 WHERE table_schema = database() AND table_type = 'BASE TABLE'"
+            }
             Dialect::Sqlite => "SELECT name FROM sqlite_master WHERE type = 'table'",
-        }).await
+        };
+        self.catalog(NO_PARAMS, sql).await
     }
 
     /// Returns those of `columns` that `table` lacks, or `None` if there is no such table.
@@ -57,18 +65,20 @@ impl SqlHandle {
         if existing.is_empty() {
             // MySQL's catalog hides the tables that the user has no privilege on.
             let sql = format!("SELECT 1 FROM {} WHERE 1 = 0", self.dialect.quote(table));
-            return match self
+            let result = self
                 .query("checking the columns", table, &sql, NO_PARAMS)
-                .await
-            {
+                .await;
+            return match result {
                 Err(error) if !error.is_sql(SqlFailure::MissingTable) => Err(error),
                 _ => Ok(None),
             };
         }
-        let missing = columns
+
+        let missing: Vec<_> = columns
             .split(", ")
-            .filter(|column| existing.iter().all(|it| it != column));
-        Ok(Some(Vec::from_iter(missing).join(", ")))
+            .filter(|column| existing.iter().all(|name| name != column))
+            .collect();
+        Ok(Some(missing.join(", ")))
     }
 
     /// Returns the options that select the other schemas with outboxes. Best effort.
@@ -90,9 +100,10 @@ impl SqlHandle {
 
     /// Returns a remedy for a missing table, to be appended to an error, or an empty string.
     pub(crate) async fn suggest_schema(&self) -> String {
-        match self.other_schemas().await.join(" or ") {
-            options if options.is_empty() => options,
-            options => format!("; for the outboxes of another schema, pass {options}"),
+        let options = self.other_schemas().await.join(" or ");
+        if options.is_empty() {
+            return String::new();
         }
+        format!("; for the outboxes of another schema, pass {options}")
     }
 }

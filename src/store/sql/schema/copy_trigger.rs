@@ -14,8 +14,9 @@ use crate::{
         copy_trigger::{CopyTrigger, CopyTriggers, Identifier, Installed, SourceTable},
         sql::{
             connection::{
-                driver::{NO_PARAMS, Params},
+                driver::{NO_PARAMS, Params, list},
                 handle::SqlHandle,
+                record::Record,
                 request::retry_conflicts,
             },
             dialect::Dialect,
@@ -31,9 +32,11 @@ pub(crate) use self::script::Script;
 
 #[async_trait]
 impl CopyTriggers for SqlHandle {
+    /// Fails unless the source has every column that `trigger` names, with a usable type, and the
+    /// condition of `--unsent` is valid.
     async fn check_source(&self, trigger: &CopyTrigger) -> Result<()> {
         let source = &trigger.source;
-        let script = self.script(&trigger.source)?;
+        let script = self.script(source)?;
         let existing = self.source_columns(&script).await?;
         if existing.is_empty() {
             return Err(self.unsupported(format!(
@@ -42,18 +45,26 @@ impl CopyTriggers for SqlHandle {
                  a dot, as in --from '\"cap.published\"'"
             )));
         }
+
         let find = |column: &Identifier| self.find_column(&existing, column);
-        let names = Vec::from_iter(existing.iter().map(|(name, _)| &**name)).join(", ");
-        let mut missing = BTreeSet::from_iter(trigger.columns());
-        missing.retain(|column| find(column).is_none());
+        let names = list(existing.iter().map(|(name, _)| name));
+        let missing: BTreeSet<_> = trigger
+            .columns()
+            .into_iter()
+            .filter(|column| find(column).is_none())
+            .collect();
         if !missing.is_empty() {
             return Err(self.unsupported(format!(
                 "table {source} lacks the columns {}; it has {names}; map each field with --column, \
                  such as `--column type=event_type`, or `--column aggregatetype=none` to omit it",
-                Vec::from_iter(missing.iter().map(|it| it.as_str())).join(", "),
+                list(missing.iter().map(|column| column.as_str())),
             )));
         }
-        if let Some(column) = trigger.order_by.iter().find(|it| find(it).is_none()) {
+        if let Some(column) = trigger
+            .order_by
+            .iter()
+            .find(|column| find(column).is_none())
+        {
             return Err(self.unsupported(format!(
                 "table {source} lacks the column {column} of --order-by; it has {names}"
             )));
@@ -131,7 +142,7 @@ impl SqlHandle {
 
         let sources: Vec<_> = records
             .iter()
-            .filter_map(|it| it.text(0)?.parse().ok())
+            .filter_map(|record| record.text(0).ok()?.parse().ok())
             .collect();
 
         let mut detached = Vec::new();
@@ -146,8 +157,8 @@ impl SqlHandle {
     fn script<'a>(&'a self, source: &'a SourceTable) -> Result<Script<'a>> {
         let mut schema = self.schema.as_deref();
         if self.dialect == Dialect::MySql && source.schema.is_some() {
-            let checked = Identifier::new(&self.name);
-            checked.map_err(|expected| Error::setting("database", "name", &self.name, expected))?;
+            Identifier::new(&self.name)
+                .map_err(|expected| Error::setting("database", "name", &self.name, expected))?;
             schema = Some(&self.name);
         }
 
@@ -156,7 +167,8 @@ impl SqlHandle {
             schema,
             source,
         };
-        script.check_schema().map(|()| script)
+        script.check_schema()?;
+        Ok(script)
     }
 
     /// Returns the type of `column`, given the result of [`source_columns`](Self::source_columns).
@@ -255,10 +267,13 @@ impl SqlHandle {
         let records = self
             .query("reading the catalog", table, &sql, NO_PARAMS)
             .await?;
-        let columns = records.iter().map(|it| (it.text(0), it.text(1)));
-        Ok(columns
-            .filter_map(|(name, kind)| Some((name?.to_owned(), kind?.to_owned())))
-            .collect())
+        let read = |record: &Record| {
+            Some((
+                record.text(0).ok()?.to_owned(),
+                record.text(1).ok()?.to_owned(),
+            ))
+        };
+        Ok(records.iter().filter_map(read).collect())
     }
 
     async fn has_copy_trigger(&self, script: &Script<'_>) -> Result<bool> {
@@ -274,10 +289,10 @@ impl SqlHandle {
         // MySQL's catalog hides triggers from a user without `TRIGGER`, but its errors do not.
         let sql = format!("SHOW CREATE TRIGGER {}", script.quoted_trigger());
         let table = script.source.table.as_str();
-        match self
+        let result = self
             .query("finding the trigger", table, &sql, NO_PARAMS)
-            .await
-        {
+            .await;
+        match result {
             // It belongs to another table.
             Ok(_) => Ok(false),
             Err(error) if error.is_unauthorized() => Ok(true),
@@ -287,6 +302,7 @@ impl SqlHandle {
         }
     }
 
+    /// Runs `statements` in one DDL transaction, and explains a lock conflict or a timeout.
     async fn run(
         &self,
         operation: &'static str,

@@ -5,12 +5,12 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use super::columns::FINISHED;
+use super::columns::State::Finished;
 use crate::{
     error::Result,
     store::sql::{
         connection::{
-            driver::{NO_PARAMS, Params},
+            driver::{NO_PARAMS, Params, list},
             handle::SqlHandle,
             session::Session,
         },
@@ -25,11 +25,12 @@ impl SqlHandle {
     /// Returns `true` if new counters would let events overtake rows that this user can see.
     pub(super) async fn has_numbered_backlog(&self, table: &str) -> Result<bool> {
         let quoted = self.dialect.quote(table);
-        let sql = format!("SELECT 1 FROM {quoted} WHERE state < {FINISHED} AND seq > 0 LIMIT 1");
-        match self
+        let sql = format!("SELECT 1 FROM {quoted} WHERE state < {Finished} AND seq > 0 LIMIT 1");
+
+        let result = self
             .query("finding numbered rows", table, &sql, NO_PARAMS)
-            .await
-        {
+            .await;
+        match result {
             Err(error) if error.is_unauthorized() => Ok(false),
             result => Ok(!result?.is_empty()),
         }
@@ -47,17 +48,19 @@ impl SqlHandle {
 
         let mut before = Some(i64::MAX);
         while let Some(behind) = self.next_behind(session, table, &mut before).await? {
+            if behind.is_empty() {
+                continue;
+            }
+
             let mut params = Params::default();
             let values = behind
                 .into_iter()
                 .map(|(key, (seq, lane))| format!("({}, {seq}, {lane})", params.bind(key)));
-            let values = Vec::from_iter(values).join(", ");
-            if !values.is_empty() {
-                let sql = format!(
-                    "INSERT INTO {table}_keys (msg_key, seq, lane) VALUES {values} {conflict}"
-                );
-                session.update(&sql, &params).await?;
-            }
+            let sql = format!(
+                "INSERT INTO {table}_keys (msg_key, seq, lane) VALUES {} {conflict}",
+                list(values)
+            );
+            session.update(&sql, &params).await?;
         }
 
         Ok(())
@@ -97,14 +100,27 @@ impl SqlHandle {
             self.dialect.quote(table),
         );
         let records = session.query(&sql, NO_PARAMS).await?;
-        *before = records.get(PAGE_SIZE - 1).map(|last| last.int(0));
+
+        *before = None;
+        if let Some(last) = records.get(PAGE_SIZE - 1) {
+            *before = Some(last.int(0)?);
+        }
+
         let mut behind = BTreeMap::new();
-        for record in records.iter().filter(|it| it.int(2) > it.int(4)) {
-            if let Some(key) = record.text(1) {
+        for record in &records {
+            // A key has no counter until its first row is numbered.
+            let counter = record.int_opt(4)?.unwrap_or(0);
+            if let Ok(key) = record.text(1)
+                && let Ok(seq) = record.int(2)
+                && seq > counter
+            {
+                // If the row's own lane is unreadable, any will do.
+                let lane = record.int(3).unwrap_or(0);
                 let latest = behind.entry(key.to_owned()).or_default();
-                *latest = (record.int(2), record.int(3)).max(*latest);
+                *latest = (seq, lane).max(*latest);
             }
         }
+
         Ok(Some(behind))
     }
 }

@@ -91,10 +91,12 @@ async fn merge_registry(session: &mut Session) -> Result<()> {
     );
     let records = session.query(&sql, NO_PARAMS).await?;
 
-    for copies in records.chunk_by(|a, b| a.text(0) == b.text(0)) {
+    for copies in records.chunk_by(|a, b| a.text(0).ok() == b.text(0).ok()) {
         // The last row comes first. It is the one that relays have been reading and updating.
-        let documents = copies.iter().filter_map(|it| parse_document(it.text(1)?));
-        let (Some(name), Some(merged)) = (copies[0].text(0), documents.reduce(merge_copies)) else {
+        let documents = copies
+            .iter()
+            .filter_map(|copy| parse_document(copy.text(1).ok()?));
+        let Some(merged) = documents.reduce(merge_copies) else {
             continue;
         };
 
@@ -102,7 +104,7 @@ async fn merge_registry(session: &mut Session) -> Result<()> {
         let sql = format!(
             "UPDATE {META} SET body = {} WHERE kind = '{REGISTRY}' AND name = {}",
             params.bind(Bson::from(merged).into_canonical_extjson().to_string()),
-            params.bind(name),
+            params.bind(copies[0].text(0)?),
         );
         session.update(&sql, &params).await?;
     }

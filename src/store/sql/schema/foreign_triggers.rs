@@ -9,6 +9,7 @@ use crate::{
         sql::{
             connection::{driver::NO_PARAMS, handle::SqlHandle},
             dialect::Dialect,
+            schema::columns::State::Finished,
         },
     },
 };
@@ -42,7 +43,10 @@ impl SqlHandle {
             Drift::new(
                 DriftKind::Unmanaged,
                 format!("{object} is not part of the outbox's schema, and could lose events"),
-                "make sure that it skips no insert or update, and deletes only rows with state = 3",
+                format!(
+                    "make sure that it skips no insert or update, and deletes only rows with \
+                     state = {Finished}"
+                ),
             )
         });
         Ok(warnings.collect())

@@ -5,16 +5,14 @@ use crate::{
     store::{
         Hazard,
         sql::{
-            connection::{
-                driver::{NO_PARAMS, Record},
-                handle::SqlHandle,
-            },
+            connection::{driver::NO_PARAMS, handle::SqlHandle, record::Record},
             dialect::Dialect,
         },
     },
 };
 
 impl SqlHandle {
+    /// Finds unlogged tables, storage engines without transactions, and cascading foreign keys.
     pub(crate) async fn find_hazards(&self, name: &str) -> Result<Vec<Hazard>> {
         // Each query returns the kind of a hazard and the name of its object.
         let sql = match self.dialect {
@@ -40,17 +38,19 @@ impl SqlHandle {
                  WHERE on_delete = 'CASCADE' AND seq = 0"
             ),
         };
-        let query = self.query("reading the catalog", name, &sql, NO_PARAMS);
-        let records = query.await?;
-        let hazards = records
+
+        let records = self
+            .query("reading the catalog", name, &sql, NO_PARAMS)
+            .await?;
+        Ok(records
             .iter()
-            .filter_map(|it| self.describe_hazard(name, it));
-        Ok(hazards.collect())
+            .filter_map(|record| self.describe_hazard(name, record))
+            .collect())
     }
 
     fn describe_hazard(&self, table: &str, record: &Record) -> Option<Hazard> {
-        let object = record.text(1)?;
-        let (cause, remedy) = match record.text(0)? {
+        let object = record.text(1).ok()?;
+        let (cause, remedy) = match record.text(0).ok()? {
             "unlogged" => (
                 format!("table {object} is unlogged, so a crash or failover deletes its rows"),
                 format!("run: ALTER TABLE {} SET LOGGED", self.dialect.quote(object)),

@@ -2,13 +2,21 @@
 //!
 //! Names prove nothing: a renamed table keeps those of its indexes, and a copy gets new ones.
 
-use super::{duplicates, section::Section};
+use super::{
+    columns::{
+        State::{Finished, New},
+        unconfirmed_condition,
+    },
+    duplicates,
+    section::Section,
+};
 use crate::{
     error::Result,
     store::sql::{
         connection::{
             driver::{NO_PARAMS, Params},
             handle::SqlHandle,
+            record::Record,
             session::Session,
         },
         dialect::Dialect,
@@ -30,27 +38,29 @@ struct Index {
     name: &'static str,
     columns: &'static str,
     /// The condition of a partial index, or empty.
-    condition: &'static str,
+    condition: String,
 }
 
 const PRIMARY_KEY: &str = "pkey";
 const EVENT_KEY: &str = "by_event";
 
 impl Index {
+    /// Returns the indexes of `section`. Those of each table start with its primary key.
     fn required(section: Section, dialect: Dialect) -> Vec<Self> {
         let is_mysql = dialect == Dialect::MySql;
-        let index = |table, name, columns, condition| Self {
+        let index = |table, name, columns, condition: &str| Self {
             table,
             name,
             columns,
             // MySQL has no partial indexes.
-            condition: if is_mysql { "" } else { condition },
+            condition: if is_mysql { "" } else { condition }.to_owned(),
         };
         let (new, by_key) = if is_mysql {
             ("state, not_before, id", "state, msg_key, seq")
         } else {
             ("not_before, id", "msg_key, seq")
         };
+
         let deliveries = |name, columns, condition| index("_deliveries", name, columns, condition);
         match section {
             Section::Meta => vec![index("", PRIMARY_KEY, "kind, name", "")],
@@ -59,12 +69,17 @@ impl Index {
             Section::Outbox => vec![
                 index("", PRIMARY_KEY, "id", ""),
                 index("", EVENT_KEY, "event_id", ""),
-                index("", "due", "state, pending, id", "state < 3"),
-                index("", "new", new, "state = 0"),
-                index("", "by_key", by_key, "state = 0 AND seq > 0"),
-                index("", "done", "done_at, id", "state = 3"),
-                match dialect.unconfirmed() {
-                    Some(condition) => index("", "unconfirmed", "done_at, id", condition),
+                index(
+                    "",
+                    "due",
+                    "state, pending, id",
+                    &format!("state < {Finished}"),
+                ),
+                index("", "new", new, &format!("state = {New}")),
+                index("", "by_key", by_key, &format!("state = {New} AND seq > 0")),
+                index("", "done", "done_at, id", &format!("state = {Finished}")),
+                match unconfirmed_condition(dialect) {
+                    Some(condition) => index("", "unconfirmed", "done_at, id", &condition),
                     None => index("", "unconfirmed", "unconfirmed_at, id", ""),
                 },
                 deliveries(PRIMARY_KEY, "row_id, sink, label", ""),
@@ -88,9 +103,9 @@ impl Index {
             name: "history",
             columns: "msg_key, done_at, id",
             condition: match dialect {
-                Dialect::MySql => "",
+                Dialect::MySql => String::new(),
                 Dialect::Postgres | Dialect::Sqlite => {
-                    "msg_key IS NOT NULL AND done_at IS NOT NULL"
+                    "msg_key IS NOT NULL AND done_at IS NOT NULL".into()
                 }
             },
         }
@@ -110,14 +125,14 @@ impl Index {
         let needs_primary = dialect == Dialect::MySql && self.name == PRIMARY_KEY;
 
         (existing.columns == columns || is_widened)
-            && existing.condition == normalize(self.condition)
+            && existing.condition == normalize(&self.condition)
             && existing.is_unique == self.is_unique()
             && (!needs_primary || existing.name == "PRIMARY")
     }
 
     /// Returns what follows the table's name in the definition.
     fn definition(&self) -> String {
-        match self.condition {
+        match self.condition.as_str() {
             "" => format!("({})", self.columns),
             condition => format!("({}) WHERE {condition}", self.columns),
         }
@@ -134,6 +149,26 @@ struct Existing {
 }
 
 impl Existing {
+    /// Reads a record of [`SqlHandle::indexes`]. Returns `None` for an index that is not a B-tree,
+    /// or whose names are not UTF-8.
+    fn read(record: &Record) -> Option<Self> {
+        let definition = record.text(2).unwrap_or_default().to_lowercase();
+        let condition: String = definition
+            .split(|c: char| c.is_whitespace() || "()".contains(c))
+            .skip_while(|word| *word != "where")
+            .skip(1)
+            .collect();
+
+        Some(Self {
+            name: record.text(0).ok()?.to_owned(),
+            columns: normalize(record.text(1).ok()?),
+            condition: normalize(&condition),
+            is_unique: record.text(3).is_ok(),
+            // Only PostgreSQL returns this column.
+            is_partitioned: record.text(4).is_ok(),
+        })
+    }
+
     /// Returns `false` if the name would need escaping in a hint.
     fn has_plain_name(&self) -> bool {
         !self.name.contains(['"', '`', '$'])
@@ -153,8 +188,9 @@ pub(super) fn without_indexes(ddl: &str) -> String {
         starts("CREATE INDEX") || starts("CREATE UNIQUE INDEX")
     };
 
-    let statements = ddl.split_inclusive(";\n");
-    statements.filter(|it| !creates_index(it)).collect()
+    ddl.split_inclusive(";\n")
+        .filter(|statement| !creates_index(statement))
+        .collect()
 }
 
 /// Returns the statement with which a migration tool indexes the finished rows by key.
@@ -172,6 +208,7 @@ pub(super) fn key_index_ddl(dialect: Dialect, schema: Option<&str>, table: &str)
 }
 
 impl SqlHandle {
+    /// Returns the usable indexes of `table`, from the catalog.
     async fn indexes(&self, session: &mut Session, table: &str) -> Result<Vec<Existing>> {
         let mut params = Params::default();
         let table = params.bind(table);
@@ -204,20 +241,9 @@ impl SqlHandle {
                  FROM pragma_table_info({table}) WHERE pk > 0 HAVING count(*) = 1"
             ),
         };
+
         let records = session.query(&sql, &params).await?;
-        let indexes = records.iter().filter_map(|record| {
-            let definition = record.text(2).unwrap_or_default().to_lowercase();
-            let words = definition.split(|c: char| c.is_whitespace() || "()".contains(c));
-            let condition = words.skip_while(|word| *word != "where").skip(1);
-            Some(Existing {
-                name: record.text(0)?.to_owned(),
-                columns: normalize(record.text(1)?),
-                condition: normalize(&condition.collect::<String>()),
-                is_unique: record.text(3).is_some(),
-                is_partitioned: record.text(4).is_some(),
-            })
-        });
-        Ok(indexes.collect())
+        Ok(records.iter().filter_map(Existing::read).collect())
     }
 
     /// Pairs each index that the section needs with an existing one, if there is any.
@@ -235,10 +261,11 @@ impl SqlHandle {
                 let table = format!("{table}{}", index.table);
                 existing = self.indexes(session, &table).await?;
             }
+
             let position = existing
                 .iter()
-                .position(|it| index.is_met_by(it, self.dialect));
-            matches.push((index, position.map(|it| existing.remove(it))));
+                .position(|candidate| index.is_met_by(candidate, self.dialect));
+            matches.push((index, position.map(|position| existing.remove(position))));
         }
 
         Ok(matches)
@@ -281,7 +308,7 @@ impl SqlHandle {
             index.name == EVENT_KEY
                 && existing
                     .as_ref()
-                    .is_some_and(|it| it.columns != index.columns)
+                    .is_some_and(|existing| existing.columns != index.columns)
         }))
     }
 
@@ -320,9 +347,13 @@ impl SqlHandle {
 
     async fn match_key_index(&self, session: &mut Session, table: &str) -> Result<Option<String>> {
         let index = Index::history(self.dialect);
-        let mut existing = self.indexes(session, table).await?.into_iter();
-        let found = existing.find(|it| index.is_met_by(it, self.dialect) && it.has_plain_name());
-        Ok(found.map(|it| it.name))
+        let existing = self.indexes(session, table).await?;
+        Ok(existing
+            .into_iter()
+            .find(|candidate| {
+                index.is_met_by(candidate, self.dialect) && candidate.has_plain_name()
+            })
+            .map(|found| found.name))
     }
 
     pub(crate) async fn create_key_index(&self, table: &str) -> Result<()> {
@@ -371,22 +402,22 @@ impl SqlHandle {
 
         let start = || self.session(CREATE_KEY_INDEX, table);
         for record in self.query(OPERATION, table, &sql, &params).await? {
-            let leaf = record.text(0).unwrap_or(table);
-            if let Some(pid) = record.text(3) {
+            let leaf = record.text(0)?;
+            if let Some(pid) = record.text_opt(3)? {
                 return Err(self.unsupported(format!(
                     "server process {pid} is still building an index on {leaf}; wait for it, or \
                      end it with `SELECT pg_cancel_backend({pid})`, then run this command again"
                 )));
             }
 
-            if let Some(invalid) = record.text(1) {
+            if let Some(invalid) = record.text_opt(1)? {
                 let sql = format!("DROP INDEX CONCURRENTLY IF EXISTS {invalid}");
                 start().await?.run_alone(&sql).await?;
             }
 
             let mut session = start().await?;
             if self.match_key_index(&mut session, leaf).await?.is_none() {
-                let name = match record.text(2) {
+                let name = match record.text_opt(2)? {
                     Some(oid) => format!("{table}_{suffix}_{oid}"),
                     None => self.free_name(&mut session, table, suffix).await?,
                 };
@@ -428,6 +459,7 @@ impl SqlHandle {
         Ok(())
     }
 
+    /// Returns `<table>_<suffix>`, with a number if that name is taken.
     async fn free_name(&self, session: &mut Session, table: &str, suffix: &str) -> Result<String> {
         let sql = match self.dialect {
             Dialect::Postgres => "SELECT relname::text FROM pg_class \
@@ -443,7 +475,10 @@ impl SqlHandle {
 
         let mut name = format!("{table}_{suffix}");
         let mut number = 1;
-        while taken.iter().any(|it| it.text(0) == Some(&name)) {
+        while taken
+            .iter()
+            .any(|record| record.text(0).is_ok_and(|taken| taken == name))
+        {
             number += 1;
             name = format!("{table}_{suffix}_{number}");
         }

@@ -7,7 +7,7 @@ use super::section::Section;
 use crate::{
     error::Result,
     store::sql::{
-        connection::{driver::NO_PARAMS, handle::SqlHandle, session::Session},
+        connection::{driver::NO_PARAMS, handle::SqlHandle, record::Record, session::Session},
         dialect::Dialect,
     },
 };
@@ -38,7 +38,8 @@ impl SqlHandle {
             .query("reading the catalog", "*", sql, NO_PARAMS)
             .await?;
         let renamed = indexes.iter().filter_map(|index| {
-            let (table, (former, _)) = (index.text(0)?, index.text(1)?.rsplit_once("_by_event")?);
+            let table = index.text(0).ok()?;
+            let (former, _) = index.text(1).ok()?.rsplit_once("_by_event")?;
             (table != former).then(|| (table.to_owned(), former.to_owned()))
         });
         Ok(renamed.collect())
@@ -66,6 +67,7 @@ impl SqlHandle {
         Ok(())
     }
 
+    /// Finds the foreign keys and triggers of `section` that tie `table` to another outbox.
     async fn stale_links(
         &self,
         session: &mut Session,
@@ -108,34 +110,47 @@ impl SqlHandle {
             // MySQL's triggers keep working, and `require_trigger_names` protects their names.
             _ => return Ok(Vec::new()),
         };
+
         let records = session.query(&sql, NO_PARAMS).await?;
+        Ok(records
+            .iter()
+            .filter_map(|record| self.describe_link(section, table, record))
+            .collect())
+    }
+
+    /// Turns a record of [`stale_links`](Self::stale_links) into a problem and its repair. Returns
+    /// `None` for a name that we would not have chosen.
+    fn describe_link(&self, section: Section, table: &str, record: &Record) -> Option<StaleLink> {
+        let name = record
+            .text(0)
+            .ok()
+            .filter(|name| !name.contains(['"', '`']))?;
+        let other = record.text(1).ok()?;
+
+        let object = self.dialect.quote(name);
         let quoted = self.dialect.quote(table);
+        let alter = format!("ALTER TABLE {table}_deliveries");
         let add_key =
             format!("ADD FOREIGN KEY (row_id) REFERENCES {quoted} (id) ON DELETE CASCADE");
-        let stale_links = records.iter().filter_map(|record| {
-            let name = record.text(0).filter(|name| !name.contains(['"', '`']))?;
-            let object = self.dialect.quote(name);
-            let other = record.text(1)?;
-            let alter = format!("ALTER TABLE {table}_deliveries");
-            // The entries of the other table are not validated. Rebuilding deletes them.
-            let (kind, repair) = match (self.dialect, section) {
-                (Dialect::Sqlite, _) => ("trigger", format!("DROP TRIGGER {object}")),
-                (_, Section::Keys) => ("trigger", format!("DROP TRIGGER {object} ON {quoted}")),
-                (Dialect::Postgres, _) => (
-                    "foreign key",
-                    format!("{alter} DROP CONSTRAINT {object}, {add_key} NOT VALID"),
+
+        // The entries of the other table are not validated. Rebuilding deletes them.
+        let (kind, repair) = match (self.dialect, section) {
+            (Dialect::Sqlite, _) => ("trigger", format!("DROP TRIGGER {object}")),
+            (_, Section::Keys) => ("trigger", format!("DROP TRIGGER {object} ON {quoted}")),
+            (Dialect::Postgres, _) => (
+                "foreign key",
+                format!("{alter} DROP CONSTRAINT {object}, {add_key} NOT VALID"),
+            ),
+            (Dialect::MySql, _) => (
+                "foreign key",
+                format!(
+                    "SET SESSION foreign_key_checks = 0; {alter} DROP FOREIGN KEY {object}; \
+                     {alter} {add_key}"
                 ),
-                (Dialect::MySql, _) => (
-                    "foreign key",
-                    format!(
-                        "SET SESSION foreign_key_checks = 0; {alter} DROP FOREIGN KEY {object}; \
-                         {alter} {add_key}"
-                    ),
-                ),
-            };
-            let problem = format!("{kind} {name} is left from the renaming of table {other}");
-            Some(StaleLink { problem, repair })
-        });
-        Ok(stale_links.collect())
+            ),
+        };
+
+        let problem = format!("{kind} {name} is left from the renaming of table {other}");
+        Some(StaleLink { problem, repair })
     }
 }
