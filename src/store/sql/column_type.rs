@@ -52,6 +52,7 @@ impl ColumnType {
         let (modifier, end) = rest.split_once(')').unwrap_or_default();
         let size = modifier.parse().ok();
         let precision = size.or(Some(MAX_PRECISION));
+
         match &*format!("{start}{end}") {
             "json" if dialect == Dialect::MySql => Self::Json,
             "text" | "tinytext" | "mediumtext" | "longtext" | "character varying" | "varchar"
@@ -139,6 +140,7 @@ impl ColumnType {
             },
             Self::Time(precision) => in_unit(time_micros(text)?, precision, text),
         };
+
         Some(text.into())
     }
 }
@@ -151,12 +153,14 @@ fn java_decimal(text: &str) -> Option<String> {
     if !digits.bytes().all(|it| it.is_ascii_digit()) {
         return None;
     }
+
     let digits = without_zeros(&digits);
     let exponent = (fraction.len() + 1).saturating_sub(digits.len());
     let join = |whole: &str, fraction: &str| match fraction {
         "" => format!("{sign}{whole}"),
         _ => format!("{sign}{whole}.{fraction}"),
     };
+
     if exponent <= 6 {
         return Some(join(without_zeros(whole), fraction));
     }
@@ -175,6 +179,7 @@ fn java_float(number: f64) -> Option<String> {
     if number == 0.0 || (1e-3..1e7).contains(&number.abs()) {
         return Some(format!("{number:?}"));
     }
+
     let text = format!("{number:e}");
     let (mantissa, exponent) = text.split_once('e')?;
     let fraction = if mantissa.contains('.') { "" } else { ".0" };
@@ -193,6 +198,7 @@ fn iso_instant(text: &str, precision: usize) -> Option<String> {
     let (year, rest) = split_year(text)?;
     let (day, time) = rest.strip_suffix("+00")?.split_once(' ')?;
     let (time, fraction) = time.split_once('.').unwrap_or((time, ""));
+
     let year = match year {
         0..=9999 => format!("{year:04}"),
         _ => format!("{year:+05}"),
@@ -216,12 +222,14 @@ fn unix_micros(text: &str) -> Option<i64> {
     let (year, rest) = split_year(text)?;
     let (date, time) = rest.split_once(' ').unwrap_or((rest, "00:00:00"));
     let (month, day) = date.split_once('-')?;
+
     let date = DateTime::builder()
         .year(year)
         .month(month.parse().ok()?)
         .day(day.parse().ok()?)
         .build()
         .ok()?;
+
     let micros = date.timestamp_millis().checked_mul(1000)?;
     micros.checked_add(time_micros(time)?)
 }
@@ -231,10 +239,12 @@ fn time_micros(text: &str) -> Option<i64> {
     let (time, fraction) = text.split_once('.').unwrap_or((text, ""));
     let (hours, rest) = time.trim_start_matches('-').split_once(':')?;
     let (minutes, seconds) = rest.split_once(':')?;
+
     let number = |digits: &str| digits.parse::<u32>().ok().map(i64::from);
     let seconds = (number(hours)? * 60 + number(minutes)?) * 60 + number(seconds)?;
     let fraction = number(&format!("{fraction:0<MAX_PRECISION$}"))?;
     let micros = seconds.checked_mul(1_000_000)?.checked_add(fraction)?;
+
     Some(if text.starts_with('-') {
         -micros
     } else {

@@ -48,6 +48,7 @@ impl TableName {
             );
             return Err(Error::setting("table", "name", mask_uris(name), expected));
         }
+
         Ok(Self {
             schema: schema.map(str::to_owned),
             table: table.to_owned(),

@@ -17,6 +17,7 @@ pub(super) fn to_json(value: &Value) -> String {
     if json.is_ascii() {
         return json;
     }
+
     let mut ascii = String::with_capacity(json.len());
     for unit in json.encode_utf16() {
         match u8::try_from(unit) {
@@ -72,6 +73,7 @@ mod tests {
             assert!(stored.is_ascii() && !stored.contains('\0'), "{stored}");
             assert_eq!(decode(&stored), text);
         }
+
         assert_eq!(encode("a \"b\""), "a \"b\"");
         assert_eq!(encode_key(&"я".repeat(256)).len(), MAX_KEY_LEN);
     }

@@ -56,6 +56,7 @@ pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlHandle, Con
             open_hosts::<sqlx::Sqlite>(vec![file], options)
         }
     };
+
     database.map_err(ConnectError::Failed)
 }
 
@@ -63,6 +64,7 @@ fn open_hosts<DB: Driver>(hosts: Vec<Options<DB>>, options: &ConnectOptions) -> 
     let (name, path) = hosts.first().map(DB::locate).unwrap_or_default();
     let to_host = |host: Options<DB>| driver::host::<DB>(move || host.clone());
     let hosts = hosts.iter().cloned().map(to_host).collect();
+
     let connector = Connector::new(DB::DIALECT, hosts, path);
     let pool = Pool::new(connector, options.max_connections);
     SqlHandle::new(pool, name.as_deref(), options.schema.as_deref())
@@ -82,6 +84,7 @@ impl SqlHandle {
         let key = ptr::from_ref(pool.options()).addr();
         let options = pool.connect_options();
         let (name, path) = DB::locate(&options);
+
         let mut pools = lock(&POOLS);
         pools.retain(|(_, own)| own.strong_count() > 0);
         let mut matches = pools.iter().filter(|(other, _)| *other == key);
@@ -94,6 +97,7 @@ impl SqlHandle {
             pools.push((key, Arc::downgrade(&own)));
             own
         });
+
         own.grow(max_connections);
         Self::new(own, name.as_deref(), schema)
     }

@@ -115,6 +115,7 @@ impl Pool {
                 next_attempt_at: Instant::now(),
             }),
         });
+
         spawn(close_idle(Arc::downgrade(&pool)));
         pool
     }
@@ -144,15 +145,18 @@ impl Pool {
         let Ok(Ok(permits)) = timeout(REQUEST_TIMEOUT, self.acquire(priority, table)).await else {
             return Err(ConnectionError::Busy.into());
         };
+
         let pooled = loop {
             if let Some(pooled) = self.reuse(priority).await {
                 break pooled;
             }
+
             let error = match self.connect().await {
                 Ok(pooled) => break pooled,
                 Err(error) => error,
             };
             lock(&self.state).next_attempt_at = Instant::now() + RETRY_DELAY;
+
             // If the server allows fewer connections than the budget, share those that it does.
             let limit = match SqlFailure::of_any(&error) {
                 _ if self.has_connections() => REQUEST_TIMEOUT,
@@ -163,6 +167,7 @@ impl Pool {
                 return Err(error);
             }
         };
+
         Ok(Checkout {
             pool: self.clone(),
             pooled: Some(pooled),
@@ -177,6 +182,7 @@ impl Pool {
             let share = self.share(table).acquire_owned().await?;
             return Ok((shared.await?, Some(share)));
         }
+
         tokio::select! {
             biased;
             permit = self.reserved.clone().acquire_owned() => Ok((permit?, None)),
@@ -217,6 +223,7 @@ impl Pool {
             if pooled.used_at.elapsed() < PING_AFTER {
                 return Some(pooled);
             }
+
             match timeout(CONNECT_TIMEOUT, pooled.physical.connection().ping()).await {
                 Ok(Ok(())) => return Some(pooled),
                 Ok(Err(_)) => {}
@@ -235,6 +242,7 @@ impl Pool {
             if !self.has_connections() && state.next_attempt_at <= now {
                 return None;
             }
+
             state.waiters.retain(|waiter| !waiter.is_closed());
             match priority {
                 Priority::High => state.waiters.push_front(sender),
@@ -242,6 +250,7 @@ impl Pool {
             }
             state.next_attempt_at.max(now + GROW_DELAY)
         };
+
         timeout_at(deadline, receiver).await.ok()?.ok()
     }
 
@@ -253,6 +262,7 @@ impl Pool {
         if is_old || pooled.opened_at < state.retired_at {
             return;
         }
+
         pooled.used_at = Instant::now();
         while let Some(waiter) = state.waiters.pop_front() {
             match waiter.send(pooled) {
@@ -268,6 +278,7 @@ async fn close_idle(pool: Weak<Pool>) {
     loop {
         sleep(PING_AFTER).await;
         let Some(pool) = pool.upgrade() else { return };
+
         let idle = &mut lock(&pool.state).idle;
         idle.retain(|pooled| pooled.used_at.elapsed() < IDLE_TIMEOUT);
     }

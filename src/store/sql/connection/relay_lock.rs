@@ -41,6 +41,7 @@ impl SqlHandle {
     /// Waits up to `timeout`, because the previous relay may still be shutting down.
     pub(crate) async fn lock(&self, file: &DatabaseFile, timeout: Duration) -> Result<FileLock> {
         let path = self.lock_path(file)?;
+
         let started = Instant::now();
         let mut result = FileLock::try_acquire(&path);
         if matches!(result, Err(TryLockError::WouldBlock)) {
@@ -50,6 +51,7 @@ impl SqlHandle {
             sleep(RETRY_DELAY).await;
             result = FileLock::try_acquire(&path);
         }
+
         match result {
             Ok(lock) => Ok(lock),
             Err(TryLockError::Error(source)) => Err(Error::File { path, source }),

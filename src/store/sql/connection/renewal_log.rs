@@ -62,6 +62,7 @@ impl RenewalLog {
         if let Some(own) = &*lock(&self.0) {
             return Ok(own.clone());
         }
+
         // Without a database, reading the table gives the better error.
         let Ok(path) = file.sibling(SUFFIX) else {
             return Ok(Renewals::default());
@@ -92,6 +93,7 @@ impl RenewalLog {
         let mut own = lock(&self.0);
         let renewals = own.get_or_insert_default();
         renewals.0.insert(format!("{kind}/{name}"), renewal);
+
         let to_error = |path: PathBuf| move |source| Error::File { path, source };
         let path = file.sibling(SUFFIX).map_err(to_error(file.path.clone()))?;
         replace(&path, &file.path, renewals).map_err(to_error(path))
@@ -102,12 +104,14 @@ impl RenewalLog {
 fn replace(path: &Path, database: &Path, renewals: &Renewals) -> io::Result<()> {
     let metadata = fs::metadata(database)?;
     let draft = path.with_extension("new");
+
     // Another user may own the directory, so never follow a link. The draft is usually absent.
     let _ = fs::remove_file(&draft);
     let mut file = fs::File::create_new(&draft)?;
     file.set_permissions(metadata.permissions())?;
     // Only root may do this, and only root needs to.
     let _ = fchown(&file, Some(metadata.uid()), Some(metadata.gid()));
+
     file.write_all(&serde_json::to_vec(renewals)?)?;
     fs::rename(draft, path)
 }

@@ -51,6 +51,7 @@ fn split_scheme(url: &str) -> Option<(Dialect, bool, &str)> {
     if scheme == "file" && rest.starts_with('/') {
         return Some((Dialect::Sqlite, false, rest));
     }
+
     let (product, driver) = scheme.split_once('+').unwrap_or((scheme, ""));
     // `srv` changes the meaning of the host.
     let dialect = Dialect::from_name(product).filter(|_| driver != "srv")?;
@@ -61,6 +62,7 @@ fn split_scheme(url: &str) -> Option<(Dialect, bool, &str)> {
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 fn split_hosts(scheme: &str, rest: &str) -> Result<Vec<String>, &'static str> {
     let rest = rest.strip_prefix("//").ok_or(INVALID_URL)?;
+
     // After a path, an `@` belongs to a parameter, as in Azure's `?user=me@server`.
     let address = rest
         .split_once('?')
@@ -69,6 +71,7 @@ fn split_hosts(scheme: &str, rest: &str) -> Result<Vec<String>, &'static str> {
         .unwrap_or(rest);
     let (userinfo, rest) = rest.split_at(address.rfind('@').map_or(0, |at| at + 1));
     let (hosts, tail) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+
     // With an unescaped `/`, `?` or `#`, part of a password would pass for the database name. So
     // would a parameter that lacks its `?`.
     let (path, _) = tail.split_once('?').unwrap_or((tail, ""));
@@ -76,6 +79,7 @@ fn split_hosts(scheme: &str, rest: &str) -> Result<Vec<String>, &'static str> {
     if userinfo.contains(['/', '?', '#']) || path.contains('=') || has_gap {
         return Err(INVALID_URL);
     }
+
     let to_url = |host| format!("{scheme}://{userinfo}{host}{tail}");
     Ok(hosts.split(',').map(to_url).collect())
 }

@@ -23,6 +23,7 @@ pub(super) fn finish(
     let Bson::Document(notes) = headers.remove(COPY_NOTES)? else {
         return None;
     };
+
     let parse = |kind: &Bson| Some(ColumnType::parse(kind.as_str()?, dialect));
     let convert = |value: &Bson, kind: &Bson| {
         let converted = || parse(kind)?.convert(value.as_str()?);
@@ -32,11 +33,13 @@ pub(super) fn finish(
         [first, kind] => Some((first, kind)),
         _ => None,
     };
+
     let mut record = SourceRecord::default();
     let key = pair("key").and_then(|(name, kind)| {
         let name = name.as_str()?;
         Some((name, convert(headers.get(name)?, kind)))
     });
+
     for (name, kind) in notes.get_document("types").into_iter().flatten() {
         match headers.get_mut(name) {
             Some(Bson::Null) => record.null_headers.push(name.clone()),
@@ -44,18 +47,22 @@ pub(super) fn finish(
             None => {}
         }
     }
+
     if let Some((name, key)) = key {
         headers.insert(name, key.clone());
         record.key = Some(key);
     }
+
     if let Some((value, kind)) = pair("headers") {
         merge(headers, convert(value, kind));
     }
+
     record.content_type = headers.iter().find_map(|(name, value)| {
         let value = value.as_str().filter(|_| is_content_type(name));
         value.map(str::to_owned)
     });
     record.null_headers.retain(|name| !is_content_type(name));
+
     if let Payload::Binary { data, .. } = payload
         && notes.get("payload").and_then(parse) == Some(ColumnType::Json)
         && str::from_utf8(data).is_ok_and(|text| json::validate(text).is_ok())
@@ -64,6 +71,7 @@ pub(super) fn finish(
         json::minify(&mut bytes);
         *data = to_shared(bytes);
     }
+
     Some(record)
 }
 
@@ -74,6 +82,7 @@ fn merge(headers: &mut Document, column: Bson) {
         Bson::Binary(binary) => &binary.bytes,
         _ => return,
     };
+
     let is_complete = match json::parse(text) {
         Ok(RawBson::Document(members)) => members.iter().fold(true, |is_complete, member| {
             let member = member
@@ -86,6 +95,7 @@ fn merge(headers: &mut Document, column: Bson) {
         Ok(other) => other == RawBson::Null,
         Err(_) => text.trim_ascii().is_empty(),
     };
+
     if !is_complete {
         headers.insert(UNMAPPED_HEADERS, column);
     }
@@ -99,6 +109,7 @@ fn add(headers: &mut Document, name: &str, value: Bson) -> bool {
     } else {
         headers.get(name)
     };
+
     match existing {
         Some(existing) => *existing == value,
         None if name.is_empty() || is_reserved(name) => false,

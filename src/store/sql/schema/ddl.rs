@@ -36,6 +36,7 @@ pub(crate) fn statements(
     for name in schema.iter().chain(&inbox_schema) {
         TableName::check_schema(name, dialect)?;
     }
+
     let mut parts = Vec::new();
     for migration in options.migrations {
         let ddl = |section: Section, table| section.ddl(migration, dialect, schema, table);
@@ -44,20 +45,24 @@ pub(crate) fn statements(
             migration.version, migration.summary
         ));
         parts.extend(ddl(Section::Meta, META));
+
         for table in &tables {
             parts.extend(ddl(Section::Outbox, table));
             parts.extend(ddl(Section::Keys, table).filter(|_| options.ordered));
             let manifest = render("manifest", migration, dialect, schema, table);
             parts.extend(manifest.map(|sql| fill_manifest(&sql, migration, table, options)));
         }
+
         if let Some(inbox) = &inbox {
             let schema = inbox_schema.or(schema);
             parts.extend(Section::Inbox.ddl(migration, dialect, schema, &inbox.table));
         }
     }
+
     if options.key_index {
         parts.extend(tables.iter().map(|it| key_index_ddl(dialect, schema, it)));
     }
+
     Ok(split(&parts.join("\n")))
 }
 
@@ -81,11 +86,13 @@ pub(crate) fn split(script: &str) -> Vec<String> {
         if line.trim_start().starts_with("--") {
             continue;
         }
+
         if line.starts_with("DO $") || line.ends_with("AS $$") || line.ends_with("BEGIN") {
             is_in_block = true;
         } else if line.starts_with("END") {
             is_in_block = false;
         }
+
         if !is_in_block && line.ends_with(';') {
             statements.push(lines.join("\n"));
             lines.clear();
@@ -109,10 +116,12 @@ fn fill_manifest(
     if let Some(name) = options.name {
         defaults["name"] = name.into();
     }
+
     let overrides = match options.retention {
         Some(retention) => json!({ "adopted": true, "retention": retention.to_string() }),
         None => json!({}),
     };
+
     sql.replace("{record}", &record_name(&outbox_id(table)))
         .replace("{defaults}", &defaults.to_string())
         .replace("{overrides}", &overrides.to_string())

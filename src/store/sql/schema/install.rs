@@ -64,6 +64,7 @@ impl SqlHandle {
         if is_missing {
             return Ok(Presence::Missing);
         }
+
         if section == Section::Keys {
             match self.numbering(table).await? {
                 Numbering::Absent => {
@@ -74,12 +75,14 @@ impl SqlHandle {
                 Numbering::Unverified | Numbering::Working => {}
             }
         }
+
         // SQLite's triggers may still work, and `check` compares their results with the rows.
         if self.dialect != Dialect::Sqlite
             && let Some(stale_link) = self.find_stale_links(section, table).await?.pop()
         {
             return Ok(Presence::Broken(stale_link.problem));
         }
+
         Ok(match self.missing_index(section, table).await? {
             Some(problem) => Presence::Broken(problem),
             None => Presence::Complete,
@@ -100,6 +103,7 @@ impl SqlHandle {
             self.create(section, table).await?;
             presence = self.presence(section, table).await?;
         }
+
         let problem = match presence {
             Presence::Complete => return Ok(()),
             Presence::Missing if section == Section::Meta => {
@@ -152,6 +156,7 @@ impl SqlHandle {
         if self.dialect != Dialect::Postgres {
             return Ok(false);
         }
+
         let mut params = Params::default();
         let sql = format!(
             "SELECT tgname::text FROM pg_trigger WHERE tgrelid = to_regclass({}) \
@@ -195,6 +200,7 @@ impl SqlHandle {
             session.mark_altered();
         }
         session.begin().await?;
+
         // Inserts queue behind DDL that waits for an open transaction, so it must give up soon.
         match self.dialect {
             Dialect::Postgres => {
@@ -207,6 +213,7 @@ impl SqlHandle {
             Dialect::MySql => session.script("SET SESSION lock_wait_timeout = 1").await?,
             Dialect::Sqlite => {}
         }
+
         Ok(session)
     }
 
@@ -217,6 +224,7 @@ impl SqlHandle {
         // open.
         let has_numbers =
             creates && section == Section::Keys && self.has_numbered_backlog(table).await?;
+
         let mut session = self.ddl_session("creating the schema", table).await?;
         let has_definer = (self.dialect, section) == (Dialect::MySql, Section::Keys);
         if self.dialect == Dialect::MySql && matches!(section, Section::Outbox | Section::Keys) {
@@ -225,6 +233,7 @@ impl SqlHandle {
             let lock = format!("DO get_lock({name}, {DDL_LOCK_SECONDS})");
             session.script(&lock).await?;
         }
+
         if has_definer {
             // The script replaces the triggers, so of concurrent callers only the first runs it.
             // Of the other connections, only the reserved one is sure to become free.
@@ -236,11 +245,13 @@ impl SqlHandle {
             // MariaDB's triggers cannot use their definer's roles, so the script must not either.
             session.script("/*M! SET ROLE NONE */").await?;
         }
+
         // The counters must continue from the rows before a trigger uses them.
         if has_numbers && let Some((create_table, _)) = ddl.split_once(";\n") {
             session.script(create_table).await?;
             self.raise_counters(&mut session, table).await?;
         }
+
         self.remove_stale_links(&mut session, section, table)
             .await?;
         match section {
@@ -249,8 +260,10 @@ impl SqlHandle {
         }
         self.remove_stale_links(&mut session, section, table)
             .await?;
+
         self.create_indexes(&mut session, section, table).await?;
         session.commit().await?;
+
         if has_definer && let Some(definer) = self.definer(table).await? {
             tracing::info!(
                 table,
@@ -266,6 +279,7 @@ impl SqlHandle {
         if self.dialect != Dialect::Sqlite {
             return Ok(());
         }
+
         // This statement ignores the busy timeout.
         let sql = "PRAGMA journal_mode = WAL";
         let request = || self.query("enabling WAL mode", "*", sql, NO_PARAMS);

@@ -40,6 +40,7 @@ impl SqlHandle {
                 )),
             };
         }
+
         // Its function refuses to work for a table with another name.
         if self.dialect == Dialect::Postgres
             && let Some(stale_link) = self.find_stale_links(Section::Keys, table).await?.pop()
@@ -49,12 +50,14 @@ impl SqlHandle {
         if !has_number {
             return Ok(Numbering::Absent);
         }
+
         let counters = format!("{table}_keys");
         if self.missing_columns(&counters, "seq").await?.is_none() {
             return Ok(Numbering::Broken(format!(
                 "the trigger that numbers keys needs the missing table {counters}"
             )));
         }
+
         if self.dialect == Dialect::Postgres {
             return self.inspect_function(table).await;
         }
@@ -77,10 +80,12 @@ impl SqlHandle {
                 "SELECT name FROM sqlite_master WHERE type = 'trigger' AND tbl_name = '{table}'"
             ),
         };
+
         let is_listed = self.catalog(NO_PARAMS, &sql).await?.contains(&name);
         if is_listed || self.dialect != Dialect::MySql {
             return Ok(is_listed);
         }
+
         // MySQL's catalog hides triggers from a user without `TRIGGER`, but its errors do not.
         let mut session = self.session("finding the triggers", table).await?;
         match session.script(&format!("SHOW CREATE TRIGGER {name}")).await {
@@ -101,12 +106,14 @@ impl SqlHandle {
         // Never committed.
         let mut session = self.session("testing the triggers", table).await?;
         session.begin().await?;
+
         // This runs no trigger, so it tells the user's privileges from those of the definer.
         let no_rows = format!("{insert} SELECT '' LIMIT 0");
         let result = session.script(&no_rows).await;
         if result.is_err_and(|error| error.is_unauthorized()) {
             return Ok(Numbering::Unverified);
         }
+
         let Err(error) = session.script(&format!("{insert} VALUES (NULL)")).await else {
             return Ok(Numbering::Working);
         };
@@ -143,6 +150,7 @@ impl SqlHandle {
              WHERE tgrelid = to_regclass({outbox}) AND tgname = {trigger} \
              AND counters.oid = to_regclass({counters})"
         );
+
         let problem = self.catalog(&params, &sql).await?.pop();
         Ok(problem.map_or(Numbering::Working, Numbering::Broken))
     }
@@ -155,6 +163,7 @@ impl SqlHandle {
         if self.dialect != Dialect::MySql {
             return Ok(None);
         }
+
         let sql = format!(
             "SELECT CAST(definer AS binary) FROM information_schema.triggers \
              WHERE trigger_schema = database() AND trigger_name = '{table}_number'"

@@ -17,6 +17,7 @@ impl SqlHandle {
         if self.dialect != Dialect::Postgres {
             return Ok(drift);
         }
+
         let tables = [
             (outbox.to_owned(), "state"),
             (format!("{outbox}_deliveries"), "due"),
@@ -29,6 +30,7 @@ impl SqlHandle {
             let sql = format!(
                 "EXPLAIN UPDATE {quoted} SET {column} = {column}; EXPLAIN DELETE FROM {quoted}"
             );
+
             let mut session = self.session("checking publications", &table).await?;
             // Other checks report missing tables and privileges.
             let result = session.script(&sql).await;
@@ -46,6 +48,7 @@ impl SqlHandle {
                 });
             }
         }
+
         Ok(drift)
     }
 }

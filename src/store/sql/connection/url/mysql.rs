@@ -99,6 +99,7 @@ pub(super) fn parse(url: &str, is_mariadb: bool) -> Result<MySqlConnectOptions, 
     if has("ssl-cert") != has("ssl-key") {
         return Err("set `ssl-cert` and `ssl-key` together; the server's CA is `ssl-ca`".into());
     }
+
     let must_verify = has("ssl-ca")
         || is_on("verifyServerCertificate")
         || (is_mariadb && is_on("useSSL") && !has("ssl-mode"));

@@ -111,11 +111,13 @@ const VARIABLES: [(&str, &str); 14] = [
 /// Returns the options, and the schema if the URL names one.
 pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), String> {
     let mut query = Query::parse(url, RULES)?;
+
     // As in JDBC, `sslmode` overrides the other two.
     if query.get("sslfactory").is_some() && query.get("sslmode").is_none() {
         query.add("sslmode", "require", RULES)?;
     }
     query.rename("ssl", "sslmode");
+
     // In Prisma, `sslcert` is the server's CA.
     if query.get("sslkey").is_none() && read_variable("PGSSLKEY").is_none() {
         query.rename("sslcert", "sslrootcert");
@@ -128,6 +130,7 @@ pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), Str
             added.map_err(|problem| format!("{variable} is set, and its {problem}"))?;
         }
     }
+
     if query.get("host").is_some_and(|host| host.contains(',')) {
         return Err("list several hosts as postgres://user@one:5432,two:5432/database".into());
     }
@@ -146,11 +149,13 @@ pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), Str
     if cert.is_some() != file("sslkey", "PGSSLKEY").is_some() {
         return Err("set `sslcert` and `sslkey` together; the server's CA is `sslrootcert`".into());
     }
+
     let must_verify = ca.is_some() || query.is("sslaccept", "strict");
     let needs_tls = must_verify || cert.is_some() || query.is("ssl", "verify-full");
     if needs_tls && is_optional && query.get("sslmode").is_some() {
         return Err("TLS is configured, but not required; write sslmode=verify-full".into());
     }
+
     if ca.as_deref() == Some("system") {
         options = options.ssl_root_cert_from_pem(Vec::new());
     }

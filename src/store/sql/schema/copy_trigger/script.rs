@@ -110,6 +110,7 @@ impl Script<'_> {
     pub(super) fn is_working(&self) -> String {
         let name = self.trigger_name();
         let table = literal(self.source.table.as_str());
+
         match self.dialect {
             // Unlike `to_regclass`, this needs no privilege on the schema.
             Dialect::Postgres => format!(
@@ -192,6 +193,7 @@ impl Script<'_> {
     /// Splits the section before it fills it in, because a condition may contain anything.
     fn render(&self, section: &str, values: &[(&str, &str)]) -> Result<Vec<String>> {
         self.check_schema()?;
+
         let template = match self.dialect {
             Dialect::Postgres => include_str!("postgres.sql"),
             Dialect::MySql => include_str!("mysql.sql"),
@@ -214,6 +216,7 @@ impl Script<'_> {
             let pairs = common.iter().chain(values);
             pairs.fold(statement, |text, (name, value)| text.replace(name, value))
         };
+
         let statements = split(template.unwrap_or_default());
         Ok(statements.into_iter().map(fill).collect())
     }

@@ -27,6 +27,7 @@ pub(super) fn postgres_types(trigger: &CopyTrigger) -> String {
         "NULL".into()
     };
     let names: Vec<_> = trigger.columns().into_iter().map(name).collect();
+
     format!(
         "ARRAY(SELECT (SELECT {POSTGRES_TYPE} FROM pg_attribute \
          WHERE attrelid = field_table AND attname = wanted) \
@@ -38,9 +39,11 @@ pub(super) fn postgres_types(trigger: &CopyTrigger) -> String {
 /// Fails if the column of `--not-before` cannot hold a time, or if MySQL lacks its type.
 pub(super) fn check_not_before(trigger: &CopyTrigger, dialect: Dialect) -> Result<()> {
     use ColumnType::*;
+
     let Some(column) = &trigger.not_before else {
         return Ok(());
     };
+
     let expected = match (trigger.type_of(column), dialect) {
         (None, Dialect::MySql) => format!(
             "the trigger must know whether the column has a time zone; add `{}=datetime`, or its \
@@ -58,6 +61,7 @@ pub(super) fn check_not_before(trigger: &CopyTrigger, dialect: Dialect) -> Resul
             ),
         },
     };
+
     let column = column.to_string();
     Err(Error::setting("--not-before", "argument", column, expected))
 }

@@ -53,6 +53,7 @@ pub(super) fn postgres_fields(trigger: &CopyTrigger) -> String {
         let kind = format!("pg_catalog.pg_typeof(coalesce({column}, NULL))");
         // Not a cast: the source's owner can define one, and it would run as the trigger's owner.
         let text = format!("pg_catalog.concat({column})");
+
         texts.push(format!(
             "CASE WHEN pg_catalog.num_nulls({column}) = 1 THEN NULL \
              WHEN {kind} = 'boolean'::regtype THEN ({text} = 't')::text \
@@ -60,6 +61,7 @@ pub(super) fn postgres_fields(trigger: &CopyTrigger) -> String {
         ));
         flags.push(format!("{kind} = 'bytea'::regtype"));
     }
+
     format!("ARRAY[{}], ARRAY[{}]", texts.join(", "), flags.join(", "))
 }
 
@@ -91,6 +93,7 @@ impl Values<'_> {
         let Some(column) = &self.trigger.not_before else {
             return "NULL".into();
         };
+
         let text = self.text(column);
         format!(
             "CASE WHEN {text} ~ '^[0-9.]+(e[+][0-9]+)?$' THEN {} \
@@ -104,8 +107,10 @@ impl Values<'_> {
         let Some(column) = &self.trigger.not_before else {
             return "NULL".into();
         };
+
         let value = self.value(column);
         let now = format!("({} + {DUE_TOLERANCE})", self.dialect.now());
+
         let due = match (self.dialect, self.known_type(column)) {
             (Dialect::Postgres, _) => "due".into(),
             (Dialect::MySql, Some(ColumnType::Instant(_))) => {
@@ -129,6 +134,7 @@ impl Values<'_> {
                 );
             }
         };
+
         format!("nullif(least(greatest(ceil({due}), {now}), {MAX_TIME}), {now})")
     }
 
@@ -137,6 +143,7 @@ impl Values<'_> {
         let Some(column) = &self.trigger.name else {
             return format!("'{DEFAULT_NAME}'");
         };
+
         let name = format!("substr({}, 1, {MAX_NAME_LEN})", self.label(column));
         let forbidden = not_in_name(self.dialect);
         let name = match self.dialect {
@@ -151,6 +158,7 @@ impl Values<'_> {
                  FROM cleaned WHERE rest <> '') SELECT name FROM cleaned WHERE rest = '')"
             ),
         };
+
         format!("coalesce(nullif({name}, ''), '{DEFAULT_NAME}')")
     }
 
@@ -159,6 +167,7 @@ impl Values<'_> {
         let Some(column) = &self.trigger.key else {
             return "NULL".into();
         };
+
         let key = self.label(column);
         let bytes = self.utf8(&key);
         let substitute = match self.dialect {
@@ -167,6 +176,7 @@ impl Values<'_> {
             // It has no hash function. A character has up to 4 bytes.
             Dialect::Sqlite => format!("substr({key}, 1, 31) || substr({key}, -31)"),
         };
+
         format!(
             "CASE WHEN length({bytes}) > {MAX_KEY_LEN} THEN {substitute} \
              WHEN length({bytes}) > 0 THEN {key} END"
@@ -186,6 +196,7 @@ impl Values<'_> {
         if self.known_type(column) != Some(ColumnType::Instant(None)) {
             return self.label(column);
         }
+
         // The text of MySQL's `timestamp` is in the writer's time zone. The check keeps inserts
         // working after the type of the column has changed.
         let value = self.value(column);
@@ -202,6 +213,7 @@ impl Values<'_> {
         let sent = trigger.headers.iter().filter(|it| it.is_in_record);
         let types = sent.map(|it| (it.name.as_str(), self.type_name(&it.column)));
         let mut notes = vec![("types", self.object(types))];
+
         let pair = |first: String, column| {
             let function = self.json_function("array");
             let kind = self.type_name(column);
@@ -216,6 +228,7 @@ impl Values<'_> {
         if self.known_type(&trigger.payload) == Some(ColumnType::Json) {
             notes.push(("payload", self.type_name(&trigger.payload)));
         }
+
         self.object(notes.into_iter())
     }
 
@@ -239,10 +252,12 @@ impl Values<'_> {
             Dialect::MySql => self.trigger.type_of(column).map_or("NULL".into(), literal),
             Dialect::Sqlite => "NULL".into(),
         };
+
         // MySQL takes a bit for binary.
         if self.known_type(column) == Some(ColumnType::Boolean) {
             return name;
         }
+
         let is_binary = self.is_binary(column);
         format!("CASE WHEN {is_binary} THEN '{BINARY}' ELSE {name} END")
     }
@@ -290,6 +305,7 @@ impl Values<'_> {
             is_json = format!("{is_empty} OR {is_json}");
             json = format!("CASE WHEN {is_empty} THEN 'null' ELSE {json} END");
         }
+
         let raw = match self.dialect {
             Dialect::Postgres => format!("{text}::bytea"),
             Dialect::MySql => format!("CAST({value} AS binary)"),
@@ -340,9 +356,11 @@ impl Values<'_> {
         };
         let string = self.dialect.cast(&format!("{function}({text})"), "text");
         let string = format!("coalesce({string}, 'null')");
+
         let Some(schema) = schema else {
             return string;
         };
+
         let parts = [
             &format!(r#"'{{"schema":{schema},"payload":'"#),
             &string,
@@ -393,11 +411,13 @@ impl Values<'_> {
     fn label(&self, column: &Identifier) -> String {
         let value = self.value(column);
         let text = self.text(column);
+
         let hex = match self.dialect {
             Dialect::Postgres => format!("encode({text}::bytea, 'hex')"),
             Dialect::MySql => format!("CONVERT(lower(hex({value})) USING utf8mb4)"),
             Dialect::Sqlite => format!("lower(hex({value}))"),
         };
+
         let uuid = match self.dialect {
             Dialect::Postgres => format!("{hex}::uuid::text"),
             Dialect::MySql => [9, 14, 19, 24].iter().fold(hex.clone(), |text, position| {
@@ -407,6 +427,7 @@ impl Values<'_> {
                 .map(|range| format!("substr({hex}, {range})"))
                 .join(" || '-' || "),
         };
+
         format!(
             "CASE WHEN {value} IS NULL OR NOT ({}) THEN {text} WHEN length({hex}) = 32 THEN {uuid} \
              ELSE {hex} END",

@@ -68,6 +68,7 @@ mod tests {
         let entry =
             |route, since, renewed| doc! { "route": route, "since": at(since), "at": at(renewed) };
         let tombstone = |route| doc! { "route": route, "at": at(7) };
+
         let kept = doc! {
             "since": at(5),
             "routes": [entry("s/a", 5, 6)],
@@ -78,6 +79,7 @@ mod tests {
             "routes": [entry("s/a", 1, 9), entry("s/b", 1, 2)],
             "kind": "http",
         };
+
         let expected = doc! {
             "since": at(1),
             "routes": [entry("s/a", 1, 9), entry("s/b", 1, 2)],
