@@ -14,11 +14,14 @@ pub(super) const BINARY: &str = "binary";
 /// The digits of a microsecond.
 const MAX_PRECISION: usize = 6;
 
+const MICROS_PER_DAY: i64 = 86_400_000_000;
+
 /// The longest `char` that is padded. Any writer can name a type, so this bounds how a row grows.
 const MAX_PADDING: usize = 255;
 
 /// Debezium's `infinity` and `-infinity`, in microseconds.
-const INFINITIES: [i64; 2] = [9_223_372_036_825_200_000, -9_223_372_036_832_400_000];
+const INFINITY: i64 = 9_223_372_036_825_200_000;
+const NEG_INFINITY: i64 = -9_223_372_036_832_400_000;
 
 /// The digits after the seconds. `None` for as many as the text has, which on MySQL is all of them.
 type Precision = Option<usize>;
@@ -59,13 +62,15 @@ impl ColumnType {
             | "char" | "\"char\"" | "uuid" | "enum" | "set" | "json" | "jsonb" | "xml" | "inet"
             | "cidr" | "macaddr" | "int4range" | "int8range" => Self::Text,
             name if name.rsplit('.').next() == Some("citext") => Self::Text,
-            "character" if size > Some(MAX_PADDING) => Self::Unmatched("it padded with spaces"),
+            "character" if size.is_some_and(|len| len > MAX_PADDING) => {
+                Self::Unmatched("it padded with spaces")
+            }
             "character" => Self::Padded(size.unwrap_or(1)),
             BINARY | "bytea" | "varbinary" | "tinyblob" | "blob" | "mediumblob" | "longblob" => {
                 Self::Binary
             }
             "boolean" => Self::Boolean,
-            "bit" if size.is_none_or(|it| it == 1) => Self::Boolean,
+            "bit" if size.is_none_or(|bits| bits == 1) => Self::Boolean,
             "tinyint" | "smallint" | "mediumint" | "int" | "integer" | "bigint" | "oid"
             | "year" => Self::Integer,
             "numeric" if modifier.is_empty() => Self::Unmatched("a structure"),
@@ -122,13 +127,13 @@ impl ColumnType {
             // Java has no unsigned integers.
             Self::Integer => text.parse::<u64>().ok()?.cast_signed().to_string(),
             Self::Decimal => java_decimal(text)?,
-            Self::Float => java_float(text.parse().ok().filter(|it: &f64| it.is_finite())?)?,
+            Self::Float => java_float(text.parse().ok()?)?,
             Self::Instant(None) => unix_instant(text)?,
             Self::Instant(Some(precision)) => iso_instant(text, precision)?,
             Self::DateTime(precision) => {
                 let micros = match text {
-                    "infinity" => INFINITIES[0],
-                    "-infinity" => INFINITIES[1],
+                    "infinity" => INFINITY,
+                    "-infinity" => NEG_INFINITY,
                     _ => unix_micros(text)?,
                 };
                 in_unit(micros, precision, text)
@@ -136,7 +141,7 @@ impl ColumnType {
             Self::Date => match text {
                 "infinity" => "-2147472692".into(),
                 "-infinity" => "-2147472691".into(),
-                _ => (unix_micros(text)? / 86_400_000_000).to_string(),
+                _ => (unix_micros(text)? / MICROS_PER_DAY).to_string(),
             },
             Self::Time(precision) => in_unit(time_micros(text)?, precision, text),
         };
@@ -147,10 +152,11 @@ impl ColumnType {
 
 /// Formats like Java's `BigDecimal`, which uses an exponent below 0.000001.
 fn java_decimal(text: &str) -> Option<String> {
-    let (sign, magnitude) = text.split_at(usize::from(text.starts_with('-')));
+    let sign = if text.starts_with('-') { "-" } else { "" };
+    let magnitude = &text[sign.len()..];
     let (whole, fraction) = magnitude.split_once('.').unwrap_or((magnitude, ""));
     let digits = format!("{whole}{fraction}");
-    if !digits.bytes().all(|it| it.is_ascii_digit()) {
+    if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
 
@@ -176,6 +182,9 @@ fn without_zeros(digits: &str) -> &str {
 
 /// Formats like Java's `Double`, which always has a fraction.
 fn java_float(number: f64) -> Option<String> {
+    if !number.is_finite() {
+        return None;
+    }
     if number == 0.0 || (1e-3..1e7).contains(&number.abs()) {
         return Some(format!("{number:?}"));
     }
@@ -213,8 +222,10 @@ fn iso_instant(text: &str, precision: usize) -> Option<String> {
 fn split_year(text: &str) -> Option<(i32, &str)> {
     let (year, rest) = text.split_once('-')?;
     let year: i32 = year.parse().ok()?;
-    let before_christ = rest.strip_suffix(" BC").map(|rest| (1 - year, rest));
-    Some(before_christ.unwrap_or((year, rest)))
+    Some(match rest.strip_suffix(" BC") {
+        Some(rest) => (1 - year, rest),
+        None => (year, rest),
+    })
 }
 
 /// Reads a date with an optional time as UTC.
@@ -254,7 +265,10 @@ fn time_micros(text: &str) -> Option<i64> {
 
 /// Uses milliseconds if the column has no more precision than that.
 fn in_unit(micros: i64, precision: Precision, text: &str) -> String {
-    let digits = || text.split_once('.').map_or(0, |it| it.1.len());
+    let digits = || {
+        text.split_once('.')
+            .map_or(0, |(_, fraction)| fraction.len())
+    };
     match precision.unwrap_or_else(digits) {
         ..=3 => (micros / 1000).to_string(),
         _ => micros.to_string(),

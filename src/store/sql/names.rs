@@ -37,10 +37,12 @@ pub(crate) struct TableName {
 
 impl TableName {
     pub(crate) fn parse(name: &str) -> Result<Self> {
-        let (schema, table) = name
-            .split_once('.')
-            .map_or((None, name), |it| (Some(it.0), it.1));
-        let is_valid_schema = schema.is_none_or(|it| is_identifier(it, MAX_NAME_LEN));
+        let (schema, table) = match name.split_once('.') {
+            Some((schema, table)) => (Some(schema), table),
+            None => (None, name),
+        };
+
+        let is_valid_schema = schema.is_none_or(|schema| is_identifier(schema, MAX_NAME_LEN));
         if !is_valid_schema || !is_identifier(table, MAX_TABLE_LEN) || table == META {
             let expected = format!(
                 "expected TABLE or SCHEMA.TABLE, of a-z, 0-9 and _ and not starting with a digit; \
@@ -56,11 +58,14 @@ impl TableName {
     }
 
     pub(crate) fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
-        let expected = match dialect {
-            Dialect::Sqlite => "SQLite has no schemas; use an unqualified table name",
-            _ if is_identifier(name, MAX_NAME_LEN) => return Ok(()),
-            _ => "expected up to 63 of a-z, 0-9 and _, not starting with a digit",
+        let expected = if dialect == Dialect::Sqlite {
+            "SQLite has no schemas; use an unqualified table name"
+        } else if !is_identifier(name, MAX_NAME_LEN) {
+            "expected up to 63 of a-z, 0-9 and _, not starting with a digit"
+        } else {
+            return Ok(());
         };
+
         Err(Error::setting("schema", "name", mask_uris(name), expected))
     }
 }

@@ -39,10 +39,13 @@ pub(super) fn encode(text: &str) -> Cow<'_, str> {
 
 /// Reverses [`encode`].
 pub(super) fn decode(stored: &str) -> String {
-    let decoded = stored
-        .starts_with('"')
-        .then(|| serde_json::from_str(stored).ok());
-    decoded.flatten().unwrap_or_else(|| stored.to_owned())
+    if stored.starts_with('"')
+        && let Ok(text) = serde_json::from_str(stored)
+    {
+        text
+    } else {
+        stored.to_owned()
+    }
 }
 
 /// Like [`encode`], for an indexed column. Truncates the result, so it is only for comparisons.
@@ -51,7 +54,8 @@ pub(super) fn encode_key(text: &str) -> String {
 }
 
 pub(super) fn parse_document(json: &str) -> Option<Document> {
-    Document::try_from(serde_json::from_str::<serde_json::Map<_, _>>(json).ok()?).ok()
+    let object: serde_json::Map<_, _> = serde_json::from_str(json).ok()?;
+    object.try_into().ok()
 }
 
 #[cfg(test)]

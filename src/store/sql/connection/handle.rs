@@ -31,15 +31,19 @@ impl SqlHandle {
     /// Sends no request. `name` is that of the database that `pool` connects to.
     pub(crate) fn new(pool: Arc<Pool>, name: Option<&str>, schema: Option<&str>) -> Result<Self> {
         let dialect = pool.connector.dialect;
-        schema
-            .map(|name| TableName::check_schema(name, dialect))
-            .transpose()?;
+        if let Some(schema) = schema {
+            TableName::check_schema(schema, dialect)?;
+        }
+
         // A schema of MySQL is a database.
-        let name = schema.filter(|_| dialect == Dialect::MySql).or(name);
-        let missing = || Error::setting("database", "not set", "", "name it in the URL");
+        let name = schema
+            .filter(|_| dialect == Dialect::MySql)
+            .or(name)
+            .ok_or_else(|| Error::setting("database", "not set", "", "name it in the URL"))?;
+
         Ok(Self {
             dialect,
-            name: name.ok_or_else(missing)?.to_owned(),
+            name: name.to_owned(),
             schema: schema.map(str::to_owned),
             pool,
             priority: Priority::Normal,
@@ -71,8 +75,8 @@ impl SqlHandle {
     }
 
     pub(crate) fn named_schema(&self) -> Option<&str> {
-        let schema = self.current_schema();
-        schema.filter(|name| self.dialect == Dialect::Postgres && *name != "public")
+        self.current_schema()
+            .filter(|name| self.dialect == Dialect::Postgres && *name != "public")
     }
 
     pub(crate) fn unsupported(&self, problem: impl Into<String>) -> Error {

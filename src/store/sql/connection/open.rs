@@ -7,8 +7,7 @@ use std::{
 
 use super::{
     connector::Connector,
-    driver,
-    driver::{Driver, Options},
+    driver::{self, Driver, Options},
     handle::SqlHandle,
     pool::Pool,
     url::Target,
@@ -46,14 +45,13 @@ pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlHandle, Con
         }
         #[cfg(feature = "sqlite")]
         Target::Sqlite {
-            options: file,
+            options: mut file,
             has_mode,
         } => {
-            let mut file = *file;
             if !has_mode {
-                file = file.create_if_missing(options.may_create);
+                *file = file.create_if_missing(options.may_create);
             }
-            open_hosts::<sqlx::Sqlite>(vec![file], options)
+            open_hosts::<sqlx::Sqlite>(vec![*file], options)
         }
     };
 
@@ -87,9 +85,11 @@ impl SqlHandle {
 
         let mut pools = lock(&POOLS);
         pools.retain(|(_, own)| own.strong_count() > 0);
-        let mut matches = pools.iter().filter(|(other, _)| *other == key);
-        let own = matches.find_map(|(_, own)| own.upgrade());
-        let own = own.unwrap_or_else(|| {
+        let existing = pools
+            .iter()
+            .filter(|(other, _)| *other == key)
+            .find_map(|(_, own)| own.upgrade());
+        let own = existing.unwrap_or_else(|| {
             let pool = pool.clone();
             let host = driver::host::<DB>(move || Arc::unwrap_or_clone(pool.connect_options()));
             let connector = Connector::new(DB::DIALECT, vec![host], path);

@@ -158,10 +158,12 @@ impl Pool {
             lock(&self.state).next_attempt_at = Instant::now() + RETRY_DELAY;
 
             // If the server allows fewer connections than the budget, share those that it does.
-            let limit = match SqlFailure::of_any(&error) {
-                _ if self.has_connections() => REQUEST_TIMEOUT,
-                Some(SqlFailure::TooManyConnections) => CONNECT_TIMEOUT,
-                _ => Duration::ZERO,
+            let limit = if self.has_connections() {
+                REQUEST_TIMEOUT
+            } else if SqlFailure::of_any(&error) == Some(SqlFailure::TooManyConnections) {
+                CONNECT_TIMEOUT
+            } else {
+                Duration::ZERO
             };
             if started.elapsed() >= limit {
                 return Err(error);
@@ -190,6 +192,8 @@ impl Pool {
         }
     }
 
+    /// Returns the semaphore that limits the requests to `table`. It leaves out the reserved permit,
+    /// and one for the other tables.
     fn share(&self, table: String) -> Arc<Semaphore> {
         let mut state = lock(&self.state);
         let size = state.max_connections.saturating_sub(2).max(1);
@@ -232,10 +236,12 @@ impl Pool {
         }
     }
 
+    /// Takes an idle connection, or waits for a busy one until another may be opened.
     async fn take(&self, priority: Priority) -> Option<Pooled> {
         let (sender, receiver) = oneshot::channel();
         let deadline = {
-            let (mut state, now) = (lock(&self.state), Instant::now());
+            let mut state = lock(&self.state);
+            let now = Instant::now();
             if let Some(pooled) = state.idle.pop() {
                 return Some(pooled);
             }
@@ -254,6 +260,7 @@ impl Pool {
         timeout_at(deadline, receiver).await.ok()?.ok()
     }
 
+    /// Hands `pooled` to the first waiter or keeps it idle, unless it is due to be replaced.
     fn release(&self, mut pooled: Pooled) {
         let mut state = lock(&self.state);
         // Closing the last connection to a SQLite file would lock it for a checkpoint.
@@ -279,21 +286,23 @@ async fn close_idle(pool: Weak<Pool>) {
         sleep(PING_AFTER).await;
         let Some(pool) = pool.upgrade() else { return };
 
-        let idle = &mut lock(&pool.state).idle;
-        idle.retain(|pooled| pooled.used_at.elapsed() < IDLE_TIMEOUT);
+        lock(&pool.state)
+            .idle
+            .retain(|pooled| pooled.used_at.elapsed() < IDLE_TIMEOUT);
     }
 }
 
 impl Checkout {
     pub(super) fn physical(&mut self) -> &mut PhysicalConnection {
-        let pooled = self.pooled.as_mut();
-        &mut pooled.expect("taken only on drop").physical
+        &mut self.pooled.as_mut().expect("taken only on drop").physical
     }
 }
 
 impl Drop for Checkout {
     fn drop(&mut self) {
-        if let Some(pooled) = self.pooled.take().filter(|_| self.is_reusable) {
+        if let Some(pooled) = self.pooled.take()
+            && self.is_reusable
+        {
             self.pool.release(pooled);
         }
     }

@@ -45,7 +45,11 @@ impl SqlHandle {
         let started = Instant::now();
         let mut result = FileLock::try_acquire(&path);
         if matches!(result, Err(TryLockError::WouldBlock)) {
-            tracing::info!(lock = %path.display(), timeout = format_duration(timeout), "waiting for another relay to stop");
+            tracing::info!(
+                lock = %path.display(),
+                timeout = format_duration(timeout),
+                "waiting for another relay to stop"
+            );
         }
         while matches!(result, Err(TryLockError::WouldBlock)) && started.elapsed() < timeout {
             sleep(RETRY_DELAY).await;

@@ -40,11 +40,10 @@ pub(crate) struct Renewal {
 impl Renewals {
     /// Returns the current body of a row, given the `stored` one.
     pub(crate) fn apply<'a>(&'a self, kind: &str, name: &str, stored: &'a str) -> &'a str {
-        let renewal = self
-            .0
-            .get(&format!("{kind}/{name}"))
-            .filter(|it| it.stored == stored);
-        renewal.map_or(stored, |it| &it.renewed)
+        match self.0.get(&format!("{kind}/{name}")) {
+            Some(renewal) if renewal.stored == stored => &renewal.renewed,
+            _ => stored,
+        }
     }
 
     pub(crate) fn into_values(self) -> impl Iterator<Item = Renewal> {

@@ -6,6 +6,7 @@
 //! The server's timeouts are shorter than [ours](super::connector::REQUEST_TIMEOUT), because
 //! closing a socket does not end a waiting statement.
 
+use super::driver::{list, postgres_literal};
 use crate::store::sql::dialect::Dialect;
 
 const STATEMENT_SECONDS: u32 = 25;
@@ -53,8 +54,10 @@ pub(super) fn greeting(dialect: Dialect) -> String {
 
 /// Returns the statements that start each of our transactions on PostgreSQL.
 pub(super) fn postgres_prelude(schema: Option<&str>, defaults: PostgresDefaults) -> String {
-    let [statement, lock] = [STATEMENT_SECONDS, LOCK_SECONDS].map(|seconds| format!("{seconds}s"));
+    let statement_timeout = format!("{STATEMENT_SECONDS}s");
+    let lock_timeout = format!("{LOCK_SECONDS}s");
     let search_path = schema.map(|name| Dialect::Postgres.quote(name));
+
     let mut settings = vec![
         // An outbox goes from empty to large faster than its statistics, so plans must not depend
         // on them.
@@ -70,11 +73,14 @@ pub(super) fn postgres_prelude(schema: Option<&str>, defaults: PostgresDefaults)
         ("row_security", "off"),
         // Frees the locks of a frozen relay.
         ("idle_in_transaction_session_timeout", "10s"),
-        ("statement_timeout", &statement),
-        ("lock_timeout", &lock),
+        ("statement_timeout", &statement_timeout),
+        ("lock_timeout", &lock_timeout),
     ];
-    // A single schema, or an outbox could be paired with the registry of another.
-    settings.extend(search_path.as_deref().map(|path| ("search_path", path)));
+
+    if let Some(path) = &search_path {
+        // A single schema, or an outbox could be paired with the registry of another.
+        settings.push(("search_path", path));
+    }
     if defaults.is_sql_ascii {
         // Invalid text then fails only its row.
         settings.push(("client_encoding", "SQL_ASCII"));
@@ -82,12 +88,12 @@ pub(super) fn postgres_prelude(schema: Option<&str>, defaults: PostgresDefaults)
     if defaults.is_asynchronous {
         settings.push(("synchronous_commit", "local"));
     }
-    let calls = settings.iter().map(|(name, value)| {
-        let value = super::driver::postgres_literal(value);
-        format!("set_config('{name}', {value}, true)")
-    });
+
+    let calls = settings
+        .iter()
+        .map(|(name, value)| format!("set_config('{name}', {}, true)", postgres_literal(value)));
     format!(
         "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {}",
-        Vec::from_iter(calls).join(", ")
+        list(calls)
     )
 }

@@ -64,11 +64,10 @@ fn split_hosts(scheme: &str, rest: &str) -> Result<Vec<String>, &'static str> {
     let rest = rest.strip_prefix("//").ok_or(INVALID_URL)?;
 
     // After a path, an `@` belongs to a parameter, as in Azure's `?user=me@server`.
-    let address = rest
-        .split_once('?')
-        .map(|(address, _)| address)
-        .filter(|it| it.contains('/'))
-        .unwrap_or(rest);
+    let address = match rest.split_once('?') {
+        Some((address, _)) if address.contains('/') => address,
+        _ => rest,
+    };
     let (userinfo, rest) = rest.split_at(address.rfind('@').map_or(0, |at| at + 1));
     let (hosts, tail) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
 
@@ -89,6 +88,7 @@ impl Target {
         Self::try_parse(url).map_err(ConnectError::InvalidUrl)
     }
 
+    /// Parses `url` by the rules of its dialect. The error never quotes the URL.
     fn try_parse(url: &str) -> Result<Self, String> {
         match split_scheme(url) {
             Some((Dialect::Sqlite, true, rest)) if !rest.starts_with("////") => {
@@ -105,9 +105,9 @@ impl Target {
                 let mut hosts = Vec::new();
                 let mut schema = None;
                 for url in split_hosts("postgres", rest)? {
-                    let options;
-                    (options, schema) = postgres::parse(&url)?;
+                    let (options, named_schema) = postgres::parse(&url)?;
                     hosts.push(options);
+                    schema = named_schema;
                 }
                 Ok(Self::Postgres { hosts, schema })
             }

@@ -3,7 +3,7 @@
 //! The trigger runs in the application's insert, and must not fail. So it only stores text, with
 //! [notes](COPY_NOTES) on what that text is, and everything that needs parsing happens here.
 
-use bson::{Bson, Document, RawBson};
+use bson::{Bson, Document, RawBson, RawDocument};
 
 use crate::{
     model::{
@@ -25,21 +25,25 @@ pub(super) fn finish(
     };
 
     let parse = |kind: &Bson| Some(ColumnType::parse(kind.as_str()?, dialect));
+    // A value that does not fit its type stays as it is.
     let convert = |value: &Bson, kind: &Bson| {
-        let converted = || parse(kind)?.convert(value.as_str()?);
-        converted().unwrap_or_else(|| value.clone())
+        value
+            .as_str()
+            .and_then(|text| parse(kind)?.convert(text))
+            .unwrap_or_else(|| value.clone())
     };
     let pair = |name| match &notes.get_array(name).ok()?[..] {
         [first, kind] => Some((first, kind)),
         _ => None,
     };
 
-    let mut record = SourceRecord::default();
+    // The key's header may also be among the `types`, and must be converted only once.
     let key = pair("key").and_then(|(name, kind)| {
         let name = name.as_str()?;
         Some((name, convert(headers.get(name)?, kind)))
     });
 
+    let mut record = SourceRecord::default();
     for (name, kind) in notes.get_document("types").into_iter().flatten() {
         match headers.get_mut(name) {
             Some(Bson::Null) => record.null_headers.push(name.clone()),
@@ -57,12 +61,14 @@ pub(super) fn finish(
         merge(headers, convert(value, kind));
     }
 
-    record.content_type = headers.iter().find_map(|(name, value)| {
-        let value = value.as_str().filter(|_| is_content_type(name));
-        value.map(str::to_owned)
-    });
+    record.content_type = headers
+        .iter()
+        .filter(|(name, _)| is_content_type(name))
+        .find_map(|(_, value)| value.as_str())
+        .map(str::to_owned);
     record.null_headers.retain(|name| !is_content_type(name));
 
+    // MySQL prints JSON with spaces, which Debezium leaves out.
     if let Payload::Binary { data, .. } = payload
         && notes.get("payload").and_then(parse) == Some(ColumnType::Json)
         && str::from_utf8(data).is_ok_and(|text| json::validate(text).is_ok())
@@ -84,12 +90,7 @@ fn merge(headers: &mut Document, column: Bson) {
     };
 
     let is_complete = match json::parse(text) {
-        Ok(RawBson::Document(members)) => members.iter().fold(true, |is_complete, member| {
-            let member = member
-                .ok()
-                .and_then(|(name, value)| Some((name, value.try_into().ok()?)));
-            member.is_some_and(|(name, value)| add(headers, name.as_str(), value)) && is_complete
-        }),
+        Ok(RawBson::Document(members)) => add_all(headers, &members),
         // PHP encodes an empty map as a list.
         Ok(RawBson::Array(values)) => values.is_empty(),
         Ok(other) => other == RawBson::Null,
@@ -101,11 +102,29 @@ fn merge(headers: &mut Document, column: Bson) {
     }
 }
 
+/// Adds every member that can be added. Returns `false` if any cannot.
+fn add_all(headers: &mut Document, members: &RawDocument) -> bool {
+    let mut is_complete = true;
+    for member in members {
+        let is_added = member.is_ok_and(|(name, value)| {
+            value
+                .try_into()
+                .is_ok_and(|value| add(headers, name.as_str(), value))
+        });
+        if !is_added {
+            is_complete = false;
+        }
+    }
+    is_complete
+}
+
 /// Returns `false` if the name is reserved, or has another value.
 fn add(headers: &mut Document, name: &str, value: Bson) -> bool {
     let existing = if is_content_type(name) {
-        let mut types = headers.iter().filter(|(name, _)| is_content_type(name));
-        types.find_map(|(_, value)| Some(value).filter(|it| **it != Bson::Null))
+        headers
+            .iter()
+            .find(|(name, value)| is_content_type(name) && **value != Bson::Null)
+            .map(|(_, value)| value)
     } else {
         headers.get(name)
     };

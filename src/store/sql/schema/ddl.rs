@@ -32,7 +32,7 @@ pub(crate) fn statements(
         .inbox
         .map(|name| parse_inbox(name, &tables))
         .transpose()?;
-    let inbox_schema = inbox.as_ref().and_then(|it| it.schema.as_deref());
+    let inbox_schema = inbox.as_ref().and_then(|inbox| inbox.schema.as_deref());
     for name in schema.iter().chain(&inbox_schema) {
         TableName::check_schema(name, dialect)?;
     }
@@ -48,7 +48,9 @@ pub(crate) fn statements(
 
         for table in &tables {
             parts.extend(ddl(Section::Outbox, table));
-            parts.extend(ddl(Section::Keys, table).filter(|_| options.ordered));
+            if options.ordered {
+                parts.extend(ddl(Section::Keys, table));
+            }
             let manifest = render("manifest", migration, dialect, schema, table);
             parts.extend(manifest.map(|sql| fill_manifest(&sql, migration, table, options)));
         }
@@ -60,7 +62,11 @@ pub(crate) fn statements(
     }
 
     if options.key_index {
-        parts.extend(tables.iter().map(|it| key_index_ddl(dialect, schema, it)));
+        parts.extend(
+            tables
+                .iter()
+                .map(|table| key_index_ddl(dialect, schema, table)),
+        );
     }
 
     Ok(split(&parts.join("\n")))

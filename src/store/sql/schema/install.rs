@@ -39,6 +39,8 @@ pub(crate) enum Presence {
 }
 
 impl SqlHandle {
+    /// Returns whether the section's tables, triggers and indexes exist, or the first problem.
+    ///
     /// Fails if the name of one of the section's tables is taken by a table that is not ours.
     pub(crate) async fn presence(&self, section: Section, table: &str) -> Result<Presence> {
         let mut is_missing = false;
@@ -71,7 +73,10 @@ impl SqlHandle {
                     return Ok(Presence::Broken("no trigger numbers its keys".into()));
                 }
                 Numbering::Broken(problem) => return Ok(Presence::Broken(problem)),
-                _ if is_hidden => return Ok(Presence::Complete),
+                // The catalog does not show this user the index of the counters.
+                Numbering::Unverified | Numbering::Working if is_hidden => {
+                    return Ok(Presence::Complete);
+                }
                 Numbering::Unverified | Numbering::Working => {}
             }
         }
@@ -120,12 +125,12 @@ impl SqlHandle {
             Section::Outbox => CliCommand::init(table),
             Section::Meta | Section::Inbox => CliCommand::new("init"),
         };
-        let mut restored = "";
-        let mut elsewhere = String::new();
-        if section == Section::Meta {
-            restored = " (for a moved outbox, with the `--name` and `--retention` that it had)";
-            elsewhere = self.suggest_schema().await;
-        }
+        let (restored, elsewhere) = if section == Section::Meta {
+            let restored = " (for a moved outbox, with the `--name` and `--retention` that it had)";
+            (restored, self.suggest_schema().await)
+        } else {
+            ("", String::new())
+        };
         Err(self.unsupported(format!(
             "{problem}; run `{init}`{restored}, or add `--print` to see the DDL{elsewhere}"
         )))
@@ -147,8 +152,10 @@ impl SqlHandle {
     /// Returns `true` if the outbox is ready for a writer, who may have no access to other tables.
     pub(crate) async fn accepts_rows(&self, table: &str, is_ordered: bool) -> Result<bool> {
         let missing = self.missing_columns(table, OUTBOX_COLUMNS).await?;
-        Ok(missing.is_some_and(|missing| missing.is_empty())
-            && (!is_ordered || self.presence(Section::Keys, table).await? == Presence::Complete))
+        if missing.as_deref() != Some("") {
+            return Ok(false);
+        }
+        Ok(!is_ordered || self.presence(Section::Keys, table).await? == Presence::Complete)
     }
 
     /// Returns `true` if a PostgreSQL outbox has lost the trigger that validates inserts.
@@ -226,7 +233,6 @@ impl SqlHandle {
             creates && section == Section::Keys && self.has_numbered_backlog(table).await?;
 
         let mut session = self.ddl_session("creating the schema", table).await?;
-        let has_definer = (self.dialect, section) == (Dialect::MySql, Section::Keys);
         if self.dialect == Dialect::MySql && matches!(section, Section::Outbox | Section::Keys) {
             // These scripts check and change the schema in separate statements.
             let name = format!("sha2(concat(database(), '.{table}'), 256)");
@@ -234,6 +240,7 @@ impl SqlHandle {
             session.script(&lock).await?;
         }
 
+        let has_definer = self.dialect == Dialect::MySql && section == Section::Keys;
         if has_definer {
             // The script replaces the triggers, so of concurrent callers only the first runs it.
             // Of the other connections, only the reserved one is sure to become free.

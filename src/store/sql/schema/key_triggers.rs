@@ -26,19 +26,24 @@ pub(crate) enum Numbering {
 }
 
 impl SqlHandle {
+    /// Finds out whether the triggers that number the rows of `table` work.
+    ///
     /// Needs no privilege on the counters, changes nothing and blocks no writer.
     pub(crate) async fn numbering(&self, table: &str) -> Result<Numbering> {
         let has_number = self.has_trigger(table, "number").await?;
+
+        // MySQL has two triggers, and a guard that exists only while they are being installed.
         if self.dialect == Dialect::MySql {
             let has_count = self.has_trigger(table, "count").await?;
             let has_guard = self.has_trigger(table, "guard").await?;
-            return match (has_count, has_number, has_guard) {
-                (false, false, false) => Ok(Numbering::Absent),
-                (true, true, false) => self.probe_triggers(table).await,
-                _ => Ok(Numbering::Broken(
-                    "only some of the triggers that number keys are installed".into(),
-                )),
-            };
+            if has_guard || has_count != has_number {
+                let problem = "only some of the triggers that number keys are installed";
+                return Ok(Numbering::Broken(problem.into()));
+            }
+            if !has_number {
+                return Ok(Numbering::Absent);
+            }
+            return self.probe_triggers(table).await;
         }
 
         // Its function refuses to work for a table with another name.
@@ -64,6 +69,7 @@ impl SqlHandle {
         Ok(Numbering::Working)
     }
 
+    /// Returns `true` if `table` has the trigger `<table>_<suffix>`.
     async fn has_trigger(&self, table: &str, suffix: &str) -> Result<bool> {
         let name = format!("{table}_{suffix}");
         let sql = match self.dialect {
@@ -128,11 +134,14 @@ impl SqlHandle {
         }
     }
 
-    /// Reads PostgreSQL's catalog, which is open to every user.
+    /// Checks the trigger, its function and its definer in PostgreSQL's catalog, which is open to
+    /// every user.
     async fn inspect_function(&self, table: &str) -> Result<Numbering> {
         let mut params = Params::default();
-        let [outbox, trigger, counters] =
-            ["", "_number", "_keys"].map(|suffix| params.bind(format!("{table}{suffix}")));
+        let outbox = params.bind(table);
+        let trigger = params.bind(format!("{table}_number"));
+        let counters = params.bind(format!("{table}_keys"));
+
         let sql = format!(
             "SELECT CASE \
              WHEN tgenabled NOT IN ('O', 'A') THEN format('trigger %s is disabled', tgname) \

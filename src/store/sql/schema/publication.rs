@@ -12,6 +12,7 @@ use crate::{
 };
 
 impl SqlHandle {
+    /// Reports each table of `outbox` whose rows the server refuses to update or delete.
     pub(crate) async fn publication_drift(&self, outbox: &str) -> Result<Vec<Drift>> {
         let mut drift = Vec::new();
         if self.dialect != Dialect::Postgres {

@@ -68,13 +68,16 @@ pub(super) fn render(
         Dialect::MySql => mysql,
         Dialect::Sqlite => sqlite,
     };
-    let mut sections = template.split("-- section: ");
-    let section = sections.find_map(|it| it.strip_prefix(title))?.trim();
-    let sql = section
+
+    let sql = template
+        .split("-- section: ")
+        .find_map(|section| section.strip_prefix(title))?
+        .trim()
         .replace("{schema}", &dialect.schema_prefix(schema))
         .replace("{not_in_name}", &not_in_name(dialect))
-        .replace("{table}", table);
-    Some(sql.replace("{now}", dialect.now()))
+        .replace("{table}", table)
+        .replace("{now}", dialect.now());
+    Some(sql)
 }
 
 /// Returns an expression for the characters that an event name must not contain: on SQLite a text
@@ -84,9 +87,12 @@ pub(super) fn not_in_name(dialect: Dialect) -> String {
     match dialect {
         // Its `[:space:]` depends on the locale. `SQL_ASCII` takes each byte for a character.
         Dialect::Postgres => {
-            let class = |limit| {
-                let codes = codes.clone().filter(|code| *code < limit);
-                String::from_iter(codes.map(|code| format!(r"\\u{code:04x}")))
+            let class = |limit| -> String {
+                codes
+                    .clone()
+                    .filter(|code| *code < limit)
+                    .map(|code| format!(r"\\u{code:04x}"))
+                    .collect()
             };
             format!(
                 "(CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN E'[{}]' ELSE E'[{}]' END)",

@@ -75,7 +75,8 @@ const RULES: &Rules = &[
     ),
 ];
 
-/// With `is_mariadb`, `useSSL` also verifies the server, as in MariaDB's JDBC driver.
+/// Returns the options for one host. With `is_mariadb`, `useSSL` also verifies the server, as in
+/// MariaDB's JDBC driver.
 pub(super) fn parse(url: &str, is_mariadb: bool) -> Result<MySqlConnectOptions, String> {
     let mut query = Query::parse(url, RULES)?;
     // In Prisma, `sslcert` is the server's CA.
@@ -94,10 +95,20 @@ pub(super) fn parse(url: &str, is_mariadb: bool) -> Result<MySqlConnectOptions, 
         options = options.password(&password);
     }
 
+    let mode = tls_mode(&query, options.get_ssl_mode(), is_mariadb)?;
+    Ok(options.ssl_mode(mode))
+}
+
+/// Raises `mode` to what the other TLS parameters imply. Fails if the URL contradicts itself.
+fn tls_mode(
+    query: &Query<'_>,
+    mode: MySqlSslMode,
+    is_mariadb: bool,
+) -> Result<MySqlSslMode, &'static str> {
     let has = |name| query.get(name).is_some();
     let is_on = |name| query.is(name, "true");
     if has("ssl-cert") != has("ssl-key") {
-        return Err("set `ssl-cert` and `ssl-key` together; the server's CA is `ssl-ca`".into());
+        return Err("set `ssl-cert` and `ssl-key` together; the server's CA is `ssl-ca`");
     }
 
     let must_verify = has("ssl-ca")
@@ -108,14 +119,15 @@ pub(super) fn parse(url: &str, is_mariadb: bool) -> Result<MySqlConnectOptions, 
         || has("tls-sni-servername")
         || is_on("useSSL")
         || is_on("requireSSL");
-    let mode = match options.get_ssl_mode() {
-        MySqlSslMode::Disabled | MySqlSslMode::Preferred if needs_tls && has("ssl-mode") => {
-            let problem = "TLS is configured, but not required; write ssl-mode=VERIFY_IDENTITY";
-            return Err(problem.into());
-        }
-        _ if must_verify => MySqlSslMode::VerifyIdentity,
-        MySqlSslMode::Preferred if needs_tls => MySqlSslMode::Required,
-        mode => mode,
-    };
-    Ok(options.ssl_mode(mode))
+    let is_optional = matches!(mode, MySqlSslMode::Disabled | MySqlSslMode::Preferred);
+
+    if needs_tls && is_optional && has("ssl-mode") {
+        Err("TLS is configured, but not required; write ssl-mode=VERIFY_IDENTITY")
+    } else if must_verify {
+        Ok(MySqlSslMode::VerifyIdentity)
+    } else if needs_tls && matches!(mode, MySqlSslMode::Preferred) {
+        Ok(MySqlSslMode::Required)
+    } else {
+        Ok(mode)
+    }
 }

@@ -125,46 +125,60 @@ pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), Str
 
     let has_own_mode = query.get("sslmode").is_some();
     for (variable, name) in VARIABLES {
-        if let Some(value) = read_variable(variable).filter(|_| query.get(name).is_none()) {
-            let added = query.add(name, &value, RULES);
-            added.map_err(|problem| format!("{variable} is set, and its {problem}"))?;
+        if query.get(name).is_none()
+            && let Some(value) = read_variable(variable)
+        {
+            query
+                .add(name, &value, RULES)
+                .map_err(|problem| format!("{variable} is set, and its {problem}"))?;
         }
     }
 
     if query.get("host").is_some_and(|host| host.contains(',')) {
         return Err("list several hosts as postgres://user@one:5432,two:5432/database".into());
     }
-    let schema = query.get("schema").map(String::from);
-    let mut options: PgConnectOptions = parse_options(&query)?;
 
+    let options = require_tls(parse_options(&query)?, &query, has_own_mode)?;
+    Ok((options, query.get("schema").map(String::from)))
+}
+
+/// Raises the TLS mode to what the certificates and the other parameters imply. Fails if they
+/// contradict the mode. `has_own_mode` is `true` if the URL sets it, rather than a variable.
+fn require_tls(
+    mut options: PgConnectOptions,
+    query: &Query<'_>,
+    has_own_mode: bool,
+) -> Result<PgConnectOptions, &'static str> {
     let mode = options.get_ssl_mode();
     let is_optional = matches!(mode, PgSslMode::Disable | PgSslMode::Prefer);
+
     // A URL that does not require TLS overrides the certificates of the environment.
+    let ignores_variables = has_own_mode && is_optional;
     let file = |name, variable| {
-        let inherited = read_variable(variable).filter(|_| !(has_own_mode && is_optional));
+        let inherited = read_variable(variable).filter(|_| !ignores_variables);
         query.get(name).map(String::from).or(inherited)
     };
     let ca = file("sslrootcert", "PGSSLROOTCERT");
     let cert = file("sslcert", "PGSSLCERT");
     if cert.is_some() != file("sslkey", "PGSSLKEY").is_some() {
-        return Err("set `sslcert` and `sslkey` together; the server's CA is `sslrootcert`".into());
+        return Err("set `sslcert` and `sslkey` together; the server's CA is `sslrootcert`");
     }
 
     let must_verify = ca.is_some() || query.is("sslaccept", "strict");
     let needs_tls = must_verify || cert.is_some() || query.is("ssl", "verify-full");
     if needs_tls && is_optional && query.get("sslmode").is_some() {
-        return Err("TLS is configured, but not required; write sslmode=verify-full".into());
+        return Err("TLS is configured, but not required; write sslmode=verify-full");
     }
 
     if ca.as_deref() == Some("system") {
         options = options.ssl_root_cert_from_pem(Vec::new());
     }
-    let mode = match mode {
-        _ if must_verify => PgSslMode::VerifyFull,
-        PgSslMode::Prefer if needs_tls => PgSslMode::Require,
-        mode => mode,
-    };
-    Ok((options.ssl_mode(mode), schema))
+    if must_verify {
+        options = options.ssl_mode(PgSslMode::VerifyFull);
+    } else if needs_tls && matches!(mode, PgSslMode::Prefer) {
+        options = options.ssl_mode(PgSslMode::Require);
+    }
+    Ok(options)
 }
 
 fn read_variable(name: &str) -> Option<String> {

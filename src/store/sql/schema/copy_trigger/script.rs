@@ -9,7 +9,7 @@ use crate::{
     model::canonical,
     store::{
         copy_trigger::{CopyTrigger, Identifier, SourceTable},
-        sql::{dialect::Dialect, names::META, schema::ddl::split},
+        sql::{connection::driver::list, dialect::Dialect, names::META, schema::ddl::split},
     },
 };
 
@@ -32,25 +32,16 @@ pub(crate) struct Script<'a> {
 }
 
 impl Script<'_> {
+    /// Returns the statements that create the trigger, record the source in `outbox_meta`, and copy
+    /// its unsent rows unless that was done for the same condition.
     pub(crate) fn install(&self, trigger: &CopyTrigger, outbox: &str) -> Result<Vec<String>> {
         let dialect = self.dialect;
         check_not_before(trigger, dialect)?;
-        let source = self.quoted_source();
-        let values = |row| Values {
-            dialect,
-            trigger,
-            row,
-        };
-        let separator = match dialect {
-            Dialect::Postgres => ",\n                ",
-            Dialect::MySql | Dialect::Sqlite => ",\n    ",
-        };
-        // An unqualified name means the schema of the trigger, and survives a restore elsewhere.
-        let trigger_schema = self.schema.filter(|it| Some(*it) != self.source_schema());
         if dialect == Dialect::MySql && self.schema.is_none() && self.source.schema.is_some() {
             let expected = "the trigger must know the database of the outbox too; pass --schema";
             return Err(self.invalid(expected));
         }
+
         let record = self.record_name();
         let is_copy_record = format!("kind = '{COPIED}' AND name = {record}");
         let mut records = format!("('{SOURCE}', {record}, '{outbox}')");
@@ -63,10 +54,27 @@ impl Script<'_> {
                 "NOT EXISTS (SELECT 1 FROM {meta} WHERE {is_copy_record} AND body = '{digest}')"
             );
         }
+
+        let source = self.quoted_source();
+        let values = |row| Values {
+            dialect,
+            trigger,
+            row,
+        };
+        let separator = match dialect {
+            Dialect::Postgres => ",\n                ",
+            Dialect::MySql | Dialect::Sqlite => ",\n    ",
+        };
         let order_by = match &trigger.order_by[..] {
             [] => String::new(),
-            columns => format!("ORDER BY {}", self.list(columns)),
+            columns => {
+                let quoted = columns.iter().map(|column| dialect.quote(column.as_str()));
+                format!("ORDER BY {}", list(quoted))
+            }
         };
+        // An unqualified name means the schema of the trigger, and survives a restore elsewhere.
+        let trigger_schema = self.schema.filter(|_| self.schema != self.source_schema());
+
         self.render(
             "install",
             &[
@@ -137,8 +145,11 @@ impl Script<'_> {
     }
 
     pub(super) fn source_schema(&self) -> Option<&str> {
-        let own = self.source.schema.as_ref();
-        own.map(Identifier::as_str).or(self.schema)
+        self.source
+            .schema
+            .as_ref()
+            .map(Identifier::as_str)
+            .or(self.schema)
     }
 
     pub(super) fn quoted_source(&self) -> String {
@@ -181,15 +192,12 @@ impl Script<'_> {
         }
     }
 
-    fn list(&self, columns: &[Identifier]) -> String {
-        let quoted = columns.iter().map(|it| self.dialect.quote(it.as_str()));
-        Vec::from_iter(quoted).join(", ")
-    }
-
     fn invalid(&self, expected: &str) -> Error {
         Error::setting("--from", "argument", self.source.to_string(), expected)
     }
 
+    /// Returns the statements of a `section` of the dialect's template, with `values` filled in.
+    ///
     /// Splits the section before it fills it in, because a condition may contain anything.
     fn render(&self, section: &str, values: &[(&str, &str)]) -> Result<Vec<String>> {
         self.check_schema()?;
@@ -199,8 +207,10 @@ impl Script<'_> {
             Dialect::MySql => include_str!("mysql.sql"),
             Dialect::Sqlite => include_str!("sqlite.sql"),
         };
-        let mut sections = template.split("-- section: ");
-        let template = sections.find_map(|it| it.strip_prefix(section));
+        let template = template
+            .split("-- section: ")
+            .find_map(|part| part.strip_prefix(section));
+
         let prefix = self.dialect.schema_prefix(self.source_schema());
         let common = [
             ("'{source}'", &*literal(&self.quoted_source())),
@@ -213,8 +223,10 @@ impl Script<'_> {
             ("{function}", &self.quoted_trigger()),
         ];
         let fill = |statement: String| {
-            let pairs = common.iter().chain(values);
-            pairs.fold(statement, |text, (name, value)| text.replace(name, value))
+            common
+                .iter()
+                .chain(values)
+                .fold(statement, |text, (name, value)| text.replace(name, value))
         };
 
         let statements = split(template.unwrap_or_default());

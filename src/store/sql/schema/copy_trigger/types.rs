@@ -20,11 +20,15 @@ pub(super) const POSTGRES_TYPE: &str = "(WITH RECURSIVE chain(id, modifier) AS \
 /// Returns the value of PostgreSQL's variable `field_types`, with only the types that are noted.
 pub(super) fn postgres_types(trigger: &CopyTrigger) -> String {
     let name = |column: &Identifier| {
-        let mut headers = trigger.headers.iter().filter(|it| it.column == *column);
-        if headers.any(|it| it.is_in_record || it.is_key) {
-            return literal(column.as_str());
+        let is_noted = trigger
+            .headers
+            .iter()
+            .any(|header| header.column == *column && (header.is_in_record || header.is_key));
+        if is_noted {
+            literal(column.as_str())
+        } else {
+            "NULL".into()
         }
-        "NULL".into()
     };
     let names: Vec<_> = trigger.columns().into_iter().map(name).collect();
 
@@ -71,19 +75,16 @@ pub(super) fn warnings(trigger: &CopyTrigger, dialect: Dialect) -> Vec<String> {
     if dialect == Dialect::Sqlite {
         return Vec::new();
     }
+
     let mut warnings = Vec::new();
     let mut check = |column: &Identifier, problem: &dyn Fn(ColumnType) -> Option<String>| {
         let name = trigger.type_of(column).unwrap_or_default();
-        let problem = problem(ColumnType::parse(name, dialect));
-        warnings.extend(problem.map(|it| format!("column {column} has the type {name}, {it}")));
+        if let Some(problem) = problem(ColumnType::parse(name, dialect)) {
+            warnings.push(format!("column {column} has the type {name}, {problem}"));
+        }
     };
-    let unmatched = |part: &str, theirs: &str| {
-        format!(
-            "so {part} is sent as the database prints it, whereas Debezium sends {theirs}; if \
-             consumers depend on that, map a generated text column with the value they expect"
-        )
-    };
-    for header in trigger.headers.iter().filter(|it| it.is_in_record) {
+
+    for header in trigger.headers.iter().filter(|header| header.is_in_record) {
         check(&header.column, &|kind| match kind {
             ColumnType::Unmatched(theirs) => {
                 Some(unmatched(&format!("the header {}", header.name), theirs))
@@ -91,56 +92,77 @@ pub(super) fn warnings(trigger: &CopyTrigger, dialect: Dialect) -> Vec<String> {
             _ => None,
         });
     }
+
     let is_quoted = matches!(trigger.format, PayloadFormat::Quoted { .. });
     if let Some(key) = &trigger.key {
-        check(key, &|kind| match kind {
-            ColumnType::Unmatched(theirs) => {
-                Some(unmatched("the key, which selects the partition,", theirs))
-            }
-            ColumnType::Decimal if is_quoted => Some(
-                "which JsonConverter sends in base64; if that is the key converter, keys change \
-                 partition unless you map a generated column with those bytes"
-                    .into(),
-            ),
-            _ if is_quoted && !kind.is_json_string() => Some(
-                "which JsonConverter does not quote; omit quote() from message_key, or keys \
-                 change partition"
-                    .into(),
-            ),
-            _ => None,
-        });
+        check(key, &|kind| key_problem(kind, is_quoted));
     }
-    check(&trigger.payload, &|kind| match kind {
-        ColumnType::Binary if is_quoted => Some(
+    check(&trigger.payload, &|kind| {
+        payload_problem(kind, is_quoted, trigger.is_empty_null)
+    });
+
+    warnings
+}
+
+fn key_problem(kind: ColumnType, is_quoted: bool) -> Option<String> {
+    let problem = if let ColumnType::Unmatched(theirs) = kind {
+        &unmatched("the key, which selects the partition,", theirs)
+    } else if !is_quoted || kind.is_json_string() {
+        return None;
+    } else if kind == ColumnType::Decimal {
+        "which JsonConverter sends in base64; if that is the key converter, keys change partition \
+         unless you map a generated column with those bytes"
+    } else {
+        "which JsonConverter does not quote; omit quote() from message_key, or keys change \
+         partition"
+    };
+    Some(problem.into())
+}
+
+fn payload_problem(kind: ColumnType, is_quoted: bool, is_empty_null: bool) -> Option<String> {
+    let problem = match kind {
+        ColumnType::Binary if is_quoted => {
             "so payloads are sent as bytes, whereas JsonConverter sends base64; if consumers \
              depend on that, map a generated text column"
-                .into(),
-        ),
-        ColumnType::Binary if trigger.is_empty_null => Some(
+        }
+        ColumnType::Binary if is_empty_null => {
             "so, as in Debezium, --empty-as-null leaves an empty payload as it is; write NULL for \
              a tombstone"
-                .into(),
-        ),
-        ColumnType::Json if is_quoted => Some(
+        }
+        ColumnType::Json if is_quoted => {
             "so the quoted JSON has spaces after commas and colons, whereas Debezium sends none; \
              consumers must parse it rather than compare it"
-                .into(),
-        ),
-        ColumnType::Text | ColumnType::Json | ColumnType::Binary => None,
-        _ => Some(unmatched(
-            "the payload",
-            "what its converter makes of that type",
-        )),
-    });
-    warnings
+        }
+        ColumnType::Text | ColumnType::Json | ColumnType::Binary => return None,
+        _ => &unmatched("the payload", "what its converter makes of that type"),
+    };
+    Some(problem.into())
+}
+
+/// Says that Debezium sends `theirs` for a `part` of the message.
+fn unmatched(part: &str, theirs: &str) -> String {
+    format!(
+        "so {part} is sent as the database prints it, whereas Debezium sends {theirs}; if \
+         consumers depend on that, map a generated text column with the value they expect"
+    )
 }
 
 /// Warns of each column in the record that is among the nullable ones with `defaults`.
 pub(super) fn default_warnings(trigger: &CopyTrigger, defaults: &[String]) -> Vec<String> {
-    let headers = trigger.headers.iter().filter(|it| it.is_in_record);
-    let columns = headers.map(|it| &it.column).chain(&trigger.key);
-    let columns = Vec::from_iter(columns.chain([&trigger.payload]).map(Identifier::as_str));
-    let is_sent = |name: &&String| columns.iter().any(|it| it.eq_ignore_ascii_case(name));
+    let columns: Vec<_> = trigger
+        .headers
+        .iter()
+        .filter(|header| header.is_in_record)
+        .map(|header| &header.column)
+        .chain(&trigger.key)
+        .chain([&trigger.payload])
+        .collect();
+
+    let is_sent = |name: &&String| {
+        columns
+            .iter()
+            .any(|column| column.as_str().eq_ignore_ascii_case(name))
+    };
     let warn = |name| {
         format!(
             "column {name} has a default and may be null, so an explicit NULL is sent as null, \

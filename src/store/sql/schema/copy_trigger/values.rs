@@ -10,6 +10,7 @@ use crate::{
         copy_trigger::{CopyTrigger, Identifier, PayloadFormat},
         sql::{
             column_type::{BINARY, ColumnType},
+            connection::driver::list,
             dialect::Dialect,
             schema::{
                 columns::{COPY_NOTES, MAYBE_JSON},
@@ -102,7 +103,9 @@ impl Values<'_> {
         )
     }
 
-    /// A row that is already due is not scheduled, because it would then bypass ordering.
+    /// Returns the row's `not_before`, which is clamped to the range of valid times.
+    ///
+    /// A row that is already due gets null, because a scheduled row would bypass ordering.
     fn not_before(&self) -> String {
         let Some(column) = &self.trigger.not_before else {
             return "NULL".into();
@@ -188,7 +191,7 @@ impl Values<'_> {
             .trigger
             .headers
             .iter()
-            .map(|it| (it.name.as_str(), self.header(&it.column)));
+            .map(|header| (header.name.as_str(), self.header(&header.column)));
         self.object(headers.chain([(COPY_NOTES, self.notes())]))
     }
 
@@ -210,8 +213,11 @@ impl Values<'_> {
     /// Returns the value of [`COPY_NOTES`].
     fn notes(&self) -> String {
         let trigger = self.trigger;
-        let sent = trigger.headers.iter().filter(|it| it.is_in_record);
-        let types = sent.map(|it| (it.name.as_str(), self.type_name(&it.column)));
+        let types = trigger
+            .headers
+            .iter()
+            .filter(|header| header.is_in_record)
+            .map(|header| (header.name.as_str(), self.type_name(&header.column)));
         let mut notes = vec![("types", self.object(types))];
 
         let pair = |first: String, column| {
@@ -219,7 +225,7 @@ impl Values<'_> {
             let kind = self.type_name(column);
             format!("{function}({first}, {kind})")
         };
-        if let Some(key) = trigger.headers.iter().find(|it| it.is_key) {
+        if let Some(key) = trigger.headers.iter().find(|header| header.is_key) {
             notes.push(("key", pair(literal(key.name.as_str()), &key.column)));
         }
         if let Some(column) = &trigger.headers_from {
@@ -234,7 +240,7 @@ impl Values<'_> {
 
     fn object<'n>(&self, members: impl Iterator<Item = (&'n str, String)>) -> String {
         let members = members.map(|(name, value)| format!("{}, {value}", literal(name)));
-        let members = Vec::from_iter(members).join(", ");
+        let members = members.collect::<Vec<_>>().join(", ");
         format!("{}({members})", self.json_function("object"))
     }
 
@@ -264,21 +270,25 @@ impl Values<'_> {
 
     /// Only MySQL's triggers depend on the types that they were installed for.
     fn known_type(&self, column: &Identifier) -> Option<ColumnType> {
-        let name = self
-            .trigger
-            .type_of(column)
-            .filter(|_| self.dialect == Dialect::MySql)?;
-        Some(ColumnType::parse(name, self.dialect))
+        if self.dialect != Dialect::MySql {
+            return None;
+        }
+        Some(ColumnType::parse(
+            self.trigger.type_of(column)?,
+            self.dialect,
+        ))
     }
 
-    /// Returns `payload`, `content_type` and `payload_bytes`.
+    /// Returns `payload`, `content_type` and `payload_bytes`. Exactly one of the first and the last
+    /// is set, and a null value becomes the JSON `null`.
     fn content(&self) -> [String; 3] {
         let column = &self.trigger.payload;
         let value = self.value(column);
         let text = self.text(column);
         let is_binary = self.is_binary(column);
+
         // The condition for a payload that goes into `payload`, its JSON, and the content type.
-        let (is_json, json, content_type) = match &self.trigger.format {
+        let (is_json, mut json, content_type) = match &self.trigger.format {
             PayloadFormat::Detect => (
                 format!(
                     "CASE WHEN {is_binary} THEN false ELSE {} END",
@@ -296,8 +306,8 @@ impl Values<'_> {
                 format!("CASE WHEN {is_binary} THEN '{OCTET_STREAM}' END"),
             ),
         };
+
         let mut is_json = format!("{value} IS NULL OR {is_json}");
-        let mut json = json;
         if self.trigger.is_empty_null {
             let is_blank = self.is_blank(&text);
             let is_empty =
@@ -330,10 +340,7 @@ impl Values<'_> {
                 let pattern = hex::encode(r"[^\x00-\x20]");
                 format!("{text} NOT REGEXP CONVERT(x'{pattern}' USING utf8mb4)")
             }
-            Dialect::Sqlite => {
-                let codes = Vec::from_iter((1..=b' ').map(|it| it.to_string()));
-                format!("ltrim({text}, char({})) = ''", codes.join(", "))
-            }
+            Dialect::Sqlite => format!("ltrim({text}, char({})) = ''", list(1..=b' ')),
         }
     }
 
@@ -349,6 +356,7 @@ impl Values<'_> {
         }
     }
 
+    /// Returns `text` as a JSON string, inside Kafka Connect's envelope if there is a `schema`.
     fn quote(&self, text: &str, schema: Option<&str>) -> String {
         let function = match self.dialect {
             Dialect::Postgres => "to_json",
@@ -383,7 +391,9 @@ impl Values<'_> {
 
     /// Starts at 1.
     fn position(&self, column: &Identifier) -> usize {
-        self.trigger.columns().partition_point(|it| *it <= column)
+        self.trigger
+            .columns()
+            .partition_point(|other| *other <= column)
     }
 
     fn is_binary(&self, column: &Identifier) -> String {

@@ -11,6 +11,8 @@ pub(super) fn merge_copies(mut kept: Document, mut other: Document) -> Document 
     kept
 }
 
+/// Fills in what `kept` lacks, and merges lists. Of two times, a start takes the earlier and any
+/// other the later.
 fn merge_fields(kept: &mut Document, other: Document) {
     for (field, value) in other {
         let is_start = matches!(&*field, "since" | "activeAt");
@@ -29,7 +31,8 @@ fn merge_fields(kept: &mut Document, other: Document) {
 }
 
 fn merge_entry(entries: &mut Vec<Bson>, entry: Bson) {
-    let is_same = |own: &Bson| *own == entry || route(own).is_some() && route(own) == route(&entry);
+    let is_same =
+        |own: &Bson| *own == entry || (route(own).is_some() && route(own) == route(&entry));
     match (entries.iter().position(is_same), entry) {
         (None, entry) => entries.push(entry),
         (Some(index), Bson::Document(entry)) => {
@@ -43,12 +46,14 @@ fn merge_entry(entries: &mut Vec<Bson>, entry: Bson) {
 
 /// Removes the tombstones of the routes that are in effect in `other`.
 fn drop_tombstones(sink: &mut Document, other: &Document) {
-    let lists = |field: &str, entry: &Bson| {
-        let mut entries = other.get_array(field).into_iter().flatten();
-        entries.any(|it| route(it) == route(entry))
+    let lists = |field: &str, tombstone: &Bson| {
+        other
+            .get_array(field)
+            .is_ok_and(|entries| entries.iter().any(|entry| route(entry) == route(tombstone)))
     };
+
     if let Ok(tombstones) = sink.get_array_mut("removed") {
-        tombstones.retain(|it| !lists("routes", it) || lists("removed", it));
+        tombstones.retain(|tombstone| !lists("routes", tombstone) || lists("removed", tombstone));
     }
 }
 
