@@ -193,12 +193,14 @@ pub(crate) fn describe(error: &DriverError) -> String {
     if let ServerSelection { message, .. } = error.kind.as_ref() {
         return topology::diagnose(message).unwrap_or_else(|| topology::summarize(message));
     }
+
     // The details of a failed validation are long, and quote the document.
     if let Write(WriteError(failure)) = error.kind.as_ref()
         && is_bad_document(error)
     {
         return format!("{} (code {})", failure.message, failure.code);
     }
+
     let custom = error.get_custom::<String>().cloned();
     let mut text = custom.unwrap_or_else(|| omit_arguments(error.kind.to_string()));
     if is_unauthorized(error) {
@@ -215,6 +217,7 @@ fn omit_arguments(text: String) -> String {
         let name = command.split(':').next().unwrap_or_default();
         return format!("{denial} to execute command {name}");
     }
+
     if let Some((prefix, query)) = text.split_once("error processing query")
         && let Some((_, cause)) = query.rsplit_once(":: caused by :: ")
     {
@@ -243,6 +246,7 @@ mod tests {
         );
         assert!(disabled.is_refused() && !disabled.is_outage());
         assert!(failure(136, "CollectionScan died").is_outage());
+
         let denied = failure(
             8000,
             "user is not allowed to do action [collMod] on [shop.a]",

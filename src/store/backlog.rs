@@ -186,12 +186,14 @@ mod tests {
             }),
             ..BacklogStats::default()
         };
+
         let mut stats = BacklogStats::default();
         [50, 20, 70]
             .map(single_row)
             .into_iter()
             .for_each(|other| stats.merge(other));
         stats.merge(BacklogStats::default());
+
         assert_eq!((stats.rows, stats.age()), (3, Duration::from_millis(80)));
         assert_eq!(single_row(200).age(), Duration::ZERO, "not due yet");
     }

@@ -66,6 +66,7 @@ async fn open(url: &str, options: &ConnectOptions) -> Result<DatabaseRef, Connec
     if dialect(url).is_some() {
         return Ok(Arc::new(sql::connection::open::open(url, options)?));
     }
+
     if options.schema.is_some() {
         let problem = "MongoDB has no schemas; unset `schema`";
         return Err(ConnectError::InvalidUrl(problem.into()));
@@ -90,6 +91,7 @@ pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(),
         }
         return Ok(());
     }
+
     if !url.starts_with(MONGODB) {
         return Err(ConnectError::InvalidUrl(UNKNOWN_SCHEME.into()));
     }

@@ -42,6 +42,7 @@ impl Identifier {
             let (name, rest) = text.split_at(text.find(|c| !is_plain(c)).unwrap_or(text.len()));
             return Ok((Self::new(name).map_err(|_| EXPECTED_NAME)?, rest));
         };
+
         let mut parts = Vec::new();
         let mut rest = text;
         while let Some(quoted) = rest.strip_prefix(quote) {
@@ -148,6 +149,7 @@ impl CopyTrigger {
         let optional = [&self.name, &self.key, &self.headers_from, &self.not_before];
         columns.extend(optional.into_iter().flatten());
         columns.push(&self.payload);
+
         columns.sort();
         columns.dedup();
         columns

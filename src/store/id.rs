@@ -104,9 +104,11 @@ pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
     use serde_json::Value;
 
     let mut values = vec![Bson::from(text)];
+
     // The CLI prints control characters as JSON escapes.
     let unescaped = serde_json::from_str::<String>(&format!("\"{}\"", text.replace('"', "\\\"")));
     values.extend(unescaped.ok().filter(|it| it != text).map(Bson::String));
+
     if let Ok(uuid) = uuid::Uuid::try_parse(text) {
         values.push(bson::Uuid::from_bytes(*uuid.as_bytes()).into());
         values.push(uuid.to_string().into());
@@ -115,6 +117,7 @@ pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
     if let Ok(id) = bson::oid::ObjectId::parse_str(text) {
         values.push(id.into());
     }
+
     if let Ok(number) = text.parse::<i64>() {
         values.push(number.into());
     } else if let Ok(value @ (Value::Object(_) | Value::Number(_) | Value::Bool(_))) =

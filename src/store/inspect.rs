@@ -139,6 +139,7 @@ impl RowSummary {
         let Some(name) = &self.name else {
             return self.serialize(serializer);
         };
+
         let mut row = json!(self);
         for list in ["outstanding", "dead", "skipped"] {
             for entry in row[list].as_array_mut().into_iter().flatten() {
@@ -184,6 +185,7 @@ impl RowSummary {
         let Some(outstanding) = &self.outstanding else {
             return RouteState::Unattempted;
         };
+
         let delivery = outstanding.iter().find(|delivery| delivery.route == *route);
         let skipped = self.skipped.iter().find(|skipped| skipped.route == *route);
         match (delivery, skipped) {

@@ -63,6 +63,7 @@ fn list_servers(dump: &str) -> String {
         };
         Some(format!("{address}: {state}"))
     };
+
     let servers: Vec<_> = dump
         .split("Address: ")
         .skip(1)

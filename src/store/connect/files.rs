@@ -46,6 +46,7 @@ impl Credentials {
             .as_deref()
             .and_then(read_url)
             .unwrap_or_else(|| url.to_owned());
+
         let with_contents = |path: PathBuf| {
             let contents = path.is_file().then(|| fs::read(&path).ok()).flatten();
             (path, contents)
@@ -97,6 +98,7 @@ pub(super) async fn follow(
             Err(ConnectError::NoDatabase { remedy }) => format!("no database is named; {remedy}"),
             Err(ConnectError::Failed(error)) => error.to_string(),
         };
+
         log_throttle.log_similar(&reason, |count| {
             tracing::warn!(
                 reason,

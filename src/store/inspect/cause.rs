@@ -48,11 +48,13 @@ pub(crate) fn of(error: &str) -> String {
         // The last word may be the start of an id.
         rest = rest.trim_end_matches(|c| is_word_char(c) || c == ELLIPSIS);
     }
+
     let mut cause = String::new();
     let mut previous = "";
     while let Some(start) = rest.find(is_word_char) {
         let (gap, text) = rest.split_at(start);
         cause.push_str(gap);
+
         let word = first_word(text);
         let value_len = delimited_value(&cause, previous, gap, text);
         if value_len.is_some() || is_value(word) && !is_code(previous, gap, text) {
@@ -62,6 +64,7 @@ pub(crate) fn of(error: &str) -> String {
         }
         (previous, rest) = text.split_at(value_len.unwrap_or(word.len()));
     }
+
     cause.push_str(rest);
     cause.extend(is_truncated.then_some(ELLIPSIS));
     cause
@@ -76,6 +79,7 @@ pub(crate) fn brief(error: &str) -> String {
     let (head, body) = rest.split_once(RESPONSE_MARKER).unwrap_or((rest, ""));
     let status = head.split(';').next().unwrap_or(head);
     let body = body.trim();
+
     // The body may be truncated or contain wildcards, so only the one string is parsed.
     let field = |name: &&str| {
         let (_, value) = body.split_once(&format!("\"{name}\":"))?;
@@ -126,6 +130,7 @@ fn delimited_value(cause: &str, previous: &str, gap: &str, text: &str) -> Option
     if is_assigned && is_id_field(previous) {
         return until(|c| " \\\"',;&<)]}".contains(c));
     }
+
     // Rust and CEL quote values like this. A response is as likely to quote the name of a field.
     let is_quoted = [" \"", "(\""].contains(&gap) && cause.matches('"').count() % 2 == 1;
     if is_quoted && !cause.contains(RESPONSE_MARKER) {
@@ -155,6 +160,7 @@ fn is_code(previous: &str, gap: &str, text: &str) -> bool {
             .parse()
             .is_ok_and(|status: u16| (400..600).contains(&status));
     }
+
     let name = previous.to_ascii_lowercase().replace(['_', '-'], "");
     // In `"error": "17 is unknown"`, the number only starts a sentence.
     let is_whole = gap == " " || !text[word.len()..].starts_with(' ');

@@ -54,9 +54,11 @@ impl FailureStats {
         self.fault = self.fault.or(other.fault);
         self.deliveries += other.deliveries;
         self.was_attempted |= other.was_attempted;
+
         let room = MAX_LABELS.saturating_sub(self.labels.len());
         let added = Vec::from_iter(other.labels.difference(&self.labels).take(room).cloned());
         self.labels.extend(added);
+
         self.since = self.since.into_iter().chain(other.since).min();
         self.last = self.last.max(other.last);
         let attempts = self.next_attempt.into_iter().chain(other.next_attempt);
@@ -75,6 +77,7 @@ pub(crate) fn merge_by_cause<T>(
     merge: impl Fn(&mut T, &T),
 ) {
     groups.sort_by(|a, b| stats(a).sort_key().cmp(&stats(b).sort_key()));
+
     groups.dedup_by(|next, group| {
         let ours = stats(group);
         let theirs = stats(next);
@@ -85,6 +88,7 @@ pub(crate) fn merge_by_cause<T>(
         }
         is_same
     });
+
     groups.sort_by_key(|group| Reverse(stats(group).deliveries));
 }
 

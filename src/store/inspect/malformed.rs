@@ -7,8 +7,10 @@ use bson::RawDocument;
 use crate::store::{Defect, Fetched, row_problem, state};
 
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The scan stops after this many rows, so the counts are then lower bounds.
 pub(crate) const MAX_UNREADABLE: u64 = 1000;
+
 const MAX_EXAMPLES: usize = 3;
 
 /// How many rows of each class a [sample](ScanDepth::Sample) consists of.
@@ -109,6 +111,7 @@ pub(crate) fn state_problem(
              the row is never delivered or deleted",
         );
     }
+
     let is_empty = delivery
         .get_array("deliveries")
         .is_ok_and(|it| it.is_empty());

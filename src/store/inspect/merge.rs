@@ -46,6 +46,7 @@ impl<'a, T> MergedStream<'a, T> {
         let Some(source) = first.filter(|_| self.remaining > 0) else {
             return Ok(None);
         };
+
         self.remaining -= 1;
         // Finding one more item can take a search of the whole history.
         if self.remaining == 0 {

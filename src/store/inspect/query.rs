@@ -204,6 +204,7 @@ impl RowMatch {
             .collect();
         for &KnownRoute { route, since } in &carriers {
             let Some(since) = *since else { continue };
+
             // All patterns of a sink share one message, so an earlier one may have taken it on.
             let skip_cause = |route| self.row.evidence.skip_cause(route, since);
             let was_taken_on = self.kind == EventKind::Named
@@ -278,6 +279,7 @@ impl Filter {
     pub(crate) fn select(&self, matched: RowMatch, routes: &[KnownRoute]) -> Option<RowMatch> {
         let matched = matched.with_routes(routes);
         let row = &matched.row;
+
         // `publishedAt` may remain after an operator resets `published` by hand.
         let time = row
             .published_at
@@ -285,6 +287,7 @@ impl Filter {
             .or(row.pending);
         let is_in_range = self.since.is_none_or(|since| time >= Some(since))
             && self.until.is_none_or(|until| time < Some(until));
+
         let mut partitions = row.skipped.iter().map(|it| &it.partition);
         // The time range of dead letters applies to each entry instead.
         let is_selected = (is_in_range || self.state() == StateFilter::Dead)
@@ -297,12 +300,14 @@ impl Filter {
     /// Returns `true` if a selected delivery of the row is in the selected state.
     fn has_state(&self, matched: &RowMatch, routes: &[KnownRoute]) -> bool {
         let row = &matched.row;
+
         // New and delivered rows do not list their routes.
         let mut implied = routes
             .iter()
             .filter(|known| matched.had_route(known) && self.matches(row, &known.route, None))
             .map(|known| &known.route);
         let is_implied = !self.restricts_routes() || implied.clone().next().is_some();
+
         let mut unfinished = row
             .unfinished()
             .filter(|(_, route, error)| self.matches(row, route, *error));
@@ -310,6 +315,7 @@ impl Filter {
             .skipped
             .iter()
             .filter(|it| self.matches_skipped(row, it));
+
         match self.state() {
             StateFilter::Outstanding if row.outstanding.is_none() => {
                 is_implied && row.scheduled_for().is_none()

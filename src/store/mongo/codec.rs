@@ -45,6 +45,7 @@ pub(crate) fn read_evidence(raw: &RawDocument) -> Evidence {
     let published_at = raw.get_datetime("publishedAt").ok().map(Date::from);
     let time = published_at.or(get_i64(raw, "pending").map(Date));
     let is_published = raw.get_bool("published").unwrap_or(false);
+
     let mut evidence = Evidence::parse(raw, is_published, time);
     // A takeover leaves the rows that Toa has finished to Toa.
     evidence.is_toa_managed = is_toa_managed(raw, false);
@@ -56,6 +57,7 @@ pub(crate) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "
 pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     let digest = canonical::digest(&canonical::encode_event(&row.event.decoded())?);
     let mut raw = encode(row)?;
+
     let digest = bson::Binary {
         subtype: BinarySubtype::Generic,
         bytes: digest.to_vec(),
@@ -71,6 +73,7 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     raw.append(cstr!("lane"), i32::from(row.lane));
     raw.append(cstr!("published"), false);
     raw.append(cstr!("pending"), row.pending);
+
     if let Some(sequence) = &row.sequence {
         raw.append(cstr!("key"), &*sequence.key);
         raw.append(cstr!("seq"), sequence.number);
@@ -82,6 +85,7 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     if !headers.is_empty() {
         raw.append(cstr!("headers"), RawDocumentBuf::try_from(headers)?);
     }
+
     raw.append(cstr!("event"), &*row.event.fields());
     Ok(raw)
 }
@@ -102,6 +106,7 @@ pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
             sequence: read_sequence(raw),
         })
     };
+
     let invalid = |problem: &str| malformed(Defect::Invalid, problem);
     let pending = get_i64(raw, "pending").ok_or_else(|| invalid("pending is not a number"))?;
     let not_before = decode_not_before(raw, pending).map_err(invalid)?;
@@ -119,6 +124,7 @@ pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
         is_toa_managed,
         trail: read_trail(raw),
     };
+
     let problem = match raw.get("digest") {
         Ok(None | Some(RawBsonRef::Null)) if options.require_digest => {
             return Err(invalid(DIGEST_MISSING));
@@ -130,6 +136,7 @@ pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
     if let Some(problem) = problem {
         return Err(malformed(Defect::Altered, problem));
     }
+
     let remaining = state::parse_remaining(raw).map_err(invalid)?;
     Ok((Arc::new(row), remaining))
 }
@@ -217,11 +224,13 @@ pub(crate) fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'s
     if matches!(raw.get("seq"), Ok(None | Some(RawBsonRef::Null))) {
         return Ok(None);
     }
+
     let number = get_i64(raw, "seq").filter(|&number| number > 0);
     let key = raw
         .get_str("key")
         .ok()
         .filter(|key| (1..=MAX_KEY_LEN).contains(&key.len()));
+
     Ok(Some(Sequence {
         number: number.ok_or("seq is not a positive integer")?,
         key: key.ok_or("key is not a string of 1 to 255 bytes")?.into(),
@@ -305,7 +314,9 @@ mod tests {
                 ..Change::changed(doc! { "a": 1 }, doc! { "a": 2 })
             }),
         };
+
         assert_eq!(decode(&encode(&row).unwrap()).unwrap(), row);
+
         let named = Row {
             event: EventData::Named(NamedEvent {
                 content_type: None,
@@ -357,12 +368,15 @@ mod tests {
         let key = "k".into();
         let number = 2;
         assert_eq!(numbered.sequence, Some(Sequence { key, number }));
+
         let date = bson::DateTime::from_millis(5);
         let scheduled = row_with_all(doc! { "key": "k", "seq": 2, "notBefore": date }).unwrap();
         assert_eq!(scheduled.not_before, Some(5));
         assert_eq!(scheduled.sequence, None);
+
         let plain = row_with_all(doc! { "key": 7, "seq": null, "notBefore": null }).unwrap();
         assert!(plain.sequence.is_none() && plain.not_before.is_none());
+
         for row in [numbered, scheduled, plain] {
             assert_eq!(decode(&encode(&row).unwrap()).unwrap(), row);
         }
@@ -417,6 +431,7 @@ mod tests {
                 "event.origin",
             ),
         ];
+
         for (document, field) in malformed {
             let text = decode_doc(document.clone()).unwrap_err();
             assert!(
@@ -424,6 +439,7 @@ mod tests {
                 "{document}: {text}"
             );
         }
+
         assert!(decode_doc(row(7)).unwrap_err().starts_with("row 7"));
     }
 
@@ -443,14 +459,17 @@ mod tests {
                 ..Change::changed(doc! { "a": 1, "b": 1 }, doc! { "a": 2 })
             }),
         };
+
         let signed = encode_with_digest(&row).unwrap();
         assert_eq!(decode(&signed).unwrap(), row);
+
         let signed = Document::try_from(signed).unwrap();
         let altered = |change: fn(&mut Document)| {
             let mut altered = signed.clone();
             change(&mut altered);
             decode_doc(altered)
         };
+
         let swap = |row: &mut Document| {
             let event = row.get_document_mut("event").unwrap();
             event.insert("origin", doc! { "b": 1, "a": 1 });
@@ -459,6 +478,7 @@ mod tests {
             altered(swap).is_ok(),
             "field order must not affect the digest"
         );
+
         let edit = |row: &mut Document| {
             let event = row.get_document_mut("event").unwrap();
             event.insert("state", doc! { "a": 3 });
@@ -468,6 +488,7 @@ mod tests {
             text.starts_with("row x") && text.contains("digest"),
             "{text}"
         );
+
         for digest in [
             Bson::from("text"),
             1.into(),

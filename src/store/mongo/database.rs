@@ -56,6 +56,7 @@ impl Database for MongoDatabase {
         } else {
             NewRows::Stream(Arc::new(self.clone()))
         };
+
         Capabilities {
             kind: crate::store::MONGODB,
             has_entities: true,
@@ -115,6 +116,7 @@ impl Database for MongoDatabase {
                 Error::unsupported(self.name(), problem),
             )];
         }
+
         let mut failures = Vec::new();
         if !hello.supports_transactions() {
             let reason = "supports neither transactions nor change streams";
@@ -130,6 +132,7 @@ impl Database for MongoDatabase {
                 Error::unsupported(self.name(), problem),
             ));
         }
+
         let mut privileges = vec![documents::check_access(&self.database()).await];
         if role != RelayRole::Embedded && self.is_sharded() {
             privileges.push(sharding::check_access(&self.database()).await);
@@ -153,6 +156,7 @@ impl Database for MongoDatabase {
         if other.name() != self.name() {
             return Err(ConnectError::other_database());
         }
+
         // A refused certificate looks like an outage, so only a success counts.
         other.probe().await.map_err(ConnectError::Failed)?;
         self.adopt(&other);
@@ -177,6 +181,7 @@ impl Database for MongoDatabase {
                            (one member is enough)";
             return Err(Error::unsupported(self.name(), problem));
         }
+
         let stream = InsertStream::open_all(self, outboxes, with_payload).await?;
         Ok(Box::new(stream))
     }
@@ -187,6 +192,7 @@ impl Database for MongoDatabase {
         let sent = now_millis();
         let hello = Hello::fetch(&self.database()).await?;
         let skew = ClockSkew::estimate(sent, hello.local_time().unwrap_or(sent), now_millis());
+
         let description = if hello.is_mongos() {
             "connected to a sharded cluster"
         } else if hello.supports_transactions() {

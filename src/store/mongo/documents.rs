@@ -84,11 +84,13 @@ impl MongoDatabase {
                 result => result.map(|_| true),
             };
         }
+
         // Matches nothing, so an existing document causes a duplicate key error.
         let filter = doc! { "_id": id, "$nor": [{ "_id": { "$exists": true } }] };
         let abort = doc! { "$toInt": "$_id" };
         let document = doc! { "$cond": [is_in_time(deadline), { "$literal": new }, abort] };
         let update = vec![doc! { "$replaceWith": document }];
+
         let request = collection
             .find_one_and_update(filter, update)
             .upsert(true)
@@ -113,6 +115,7 @@ impl MongoDatabase {
             .projection(projection)
             .read_concern(ReadConcern::majority());
         let documents = fetch_all(&sinks, operation, query).await?;
+
         let now = match documents.last().and_then(query_time) {
             Some(now) => now,
             None => self.fetch_time(operation).await?,
@@ -171,6 +174,7 @@ impl Documents for MongoDatabase {
         let reply = timed(&collection, operation, query)
             .await?
             .unwrap_or_default();
+
         let now = match query_time(&reply) {
             Some(now) => now,
             None => self.fetch_time(operation).await?,
@@ -199,6 +203,7 @@ impl Documents for MongoDatabase {
                 .max_time(WRITE_TIMEOUT);
             return Ok(timed(&collection, operation, request).await?.is_none());
         };
+
         let is_current = doc! { "$eq": ["$$ROOT", { "$literal": old }] };
         filter.insert("$expr", doc! { "$and": [is_current, is_in_time(deadline)] });
         let matched = if let Some(new) = new {
@@ -233,6 +238,7 @@ impl Documents for MongoDatabase {
             timed(&minutes, "creating the TTL index", request)
         };
         self.stats_index.get_or_try_init(create_index).await?;
+
         let id = doc! { "instance": instance, "sink": &entry.sink, "minute": entry.minute };
         let update = doc! { "$max": {
             "at": DateTime::from_millis(entry.minute),

@@ -54,6 +54,7 @@ impl Inspector for MongoStore {
         let collection = &self.rows();
         let query = collection.find(has_id(ids));
         let rows = fetch_all(collection, "reading rows by id", query).await?;
+
         let describe = |raw: RawDocumentBuf| RowDescription {
             summary: summarize(&raw),
             fetched: self.decode(&raw),
@@ -75,6 +76,7 @@ impl Inspector for MongoStore {
         if self.read_toa_outbox().await?.is_some() {
             return Ok(vec![EventKind::Change, EventKind::Named]);
         }
+
         let collection = &self.rows();
         let mut kinds = Vec::new();
         for direction in [-1, 1] {
@@ -111,6 +113,7 @@ impl Inspector for MongoStore {
             doc! { "$sort": { "_id": 1 } },
             doc! { "$limit": 20 },
         ];
+
         let query = self.run_pipeline(RowFilter::Partial, &stages, Some(SCAN_TIMEOUT));
         let operation = "scanning for unregistered routes";
         let groups = match timed(&self.rows(), operation, query).await {
@@ -118,6 +121,7 @@ impl Inspector for MongoStore {
             Err(error) if error.has_code(MAX_TIME_EXPIRED) => Vec::new(),
             result => result?,
         };
+
         let route = |group: &RawDocumentBuf| {
             let rows = codec::get_i64(group, "rows")?.unsigned_abs();
             Some((RouteId::parse(group.get_str("_id").ok()?)?, rows))

@@ -96,6 +96,7 @@ impl Store for MongoStore {
             .map(|time| doc! { "nextAttemptAt": time });
         let due = others.chain([doc! { "nextAttemptAt": { "$lte": now } }]);
         delivery.insert("$or", due.collect::<Vec<_>>());
+
         let filter = doc! {
             "published": false,
             "lane": lane_filter(lanes),
@@ -158,12 +159,14 @@ impl Store for MongoStore {
     ) -> Result<Box<dyn RowCursor>> {
         let collection = &self.rows();
         let keys = doc! { "$in": Vec::from_iter(keys.iter().map(|key| &**key)) };
+
         // Each clause is a complete index range, so that the server merges them without sorting.
         let mut new = self.exclude_toa_managed(is_sequenced(keys, after));
         let mut routed = new.clone();
         new.insert("deliveries.sink", bson::Bson::Null);
         routed.insert("deliveries", has_delivery(sink, labels));
         let filter = doc! { "$or": [new, routed] };
+
         let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
             let rows = collection
                 .find(filter.clone())
@@ -186,6 +189,7 @@ impl Store for MongoStore {
         let collection = &self.rows();
         let mut filter = self.exclude_toa_managed(is_sequenced(doc! { "$gt": after }, 0));
         filter.insert("deliveries", has_delivery(sink, labels));
+
         let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
             let rows = collection
                 .find(filter.clone())
@@ -195,6 +199,7 @@ impl Store for MongoStore {
             rows.projection(doc! { "_id": 0, "key": 1, "seq": 1, "lane": 1 })
         });
         let rows = fetch_all(collection, "scanning for waiting keys", query).await?;
+
         let key_of =
             |row: &RawDocument| Some((codec::read_sequence(row)?, codec::decode_lane(row)));
         let mut keys: Vec<_> = rows.iter().filter_map(|row| key_of(row)).collect();
@@ -211,6 +216,7 @@ impl MongoStore {
             Some(interceptor) => interceptor(update).await,
             None => update,
         };
+
         let operation = "updating delivery state";
         let modifications = bson::serialize_to_bson(&update.update)
             .map_err(|error| self.error(operation, error.into()))?;

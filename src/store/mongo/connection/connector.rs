@@ -47,6 +47,7 @@ pub(crate) async fn connect(
             .server_selection_timeout
             .get_or_insert(CONNECT_TIMEOUT);
     }
+
     let name = options.database.as_deref();
     let database = open(client_options.clone(), name)?;
     let mut streams = database.clone();
@@ -55,6 +56,7 @@ pub(crate) async fn connect(
         client_options.max_pool_size = Some(u32::MAX);
         streams = open(client_options, name)?;
     }
+
     Ok(MongoDatabase::with_streams(&database, &streams))
 }
 

@@ -45,6 +45,7 @@ pub(super) fn provide_tokens(credential: &mut Credential) {
     let Some(resource) = property("TOKEN_RESOURCE").map(str::to_owned) else {
         return;
     };
+
     credential.mechanism_properties = None;
     credential.oidc_callback = Callback::machine(move |_| {
         let identity = identity.clone();
@@ -81,6 +82,7 @@ impl Identity {
                 query.extend(client_id.as_deref().map(|id| ("client_id", id)));
                 let url = Url::parse(&origin)?.join("/metadata/identity/oauth2/token")?;
                 let body = get(url, &query, ("Metadata", "true")).await?;
+
                 // The parser's error could quote the token.
                 let token = serde_json::from_str::<AzureToken>(&body);
                 Ok(token.or(Err("the reply has no access_token"))?.access_token)
@@ -106,6 +108,7 @@ async fn get(
     header: (&str, &str),
 ) -> Result<String, BoxError> {
     url.query_pairs_mut().extend_pairs(query);
+
     // The services speak plain HTTP, but reqwest panics without a provider for TLS.
     let tls = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
         .with_safe_default_protocol_versions()?
@@ -116,6 +119,7 @@ async fn get(
         .no_proxy()
         .timeout(TIMEOUT)
         .build()?;
+
     let response = client.get(url).header(header.0, header.1).send().await?;
     Ok(response.error_for_status()?.text().await?)
 }

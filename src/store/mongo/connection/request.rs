@@ -75,6 +75,7 @@ pub(crate) async fn upsert(
             .return_document(ReturnDocument::After);
         timed(collection, operation, request)
     };
+
     match attempt().await {
         // A concurrent upsert inserted the document first.
         Err(error) if error.is_duplicate() => attempt().await,

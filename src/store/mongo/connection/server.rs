@@ -16,6 +16,7 @@ impl Hello {
         let operation = "detecting the server topology";
         let to_error = |error| Error::store(operation, database.name(), error);
         let hello = hello.map_err(to_error)?;
+
         // An uninitiated replica set member has no `setName`, so it looks like a standalone server.
         if hello.get_bool("isreplicaset").unwrap_or(false) {
             let message = "the replica set is not initialized; if it is new, run rs.initiate()";

@@ -93,6 +93,7 @@ const RULES: &Rules = &[
 pub(super) fn parse(url: &str) -> Result<ConnectionString, String> {
     let parsed = select_options(url)
         .and_then(|url| ConnectionString::parse(url).map_err(|error| error.kind.to_string()));
+
     // Errors about the part before the options may quote the password.
     let (base, _) = url.split_once('?').unwrap_or((url, ""));
     match parsed {
@@ -124,6 +125,7 @@ fn select_options(url: &str) -> Result<String, String> {
                        host names that the server's certificate lists";
         return Err(problem.into());
     }
+
     // In PyMongo, it turns TLS on.
     if query.get("tlsAllowInvalidHostnames").is_some() && query.get("tls").is_none() {
         query.add("tls", "true", RULES)?;

@@ -122,6 +122,7 @@ fn create_command(collection: &str, group: &str, document: &protocol::GroupState
         doc! { "$set": { "protocol": PROTOCOL_VERSION, "epoch": { "$literal": document.remove("epoch") } } },
         doc! { "$set": { "members": members } },
     ];
+
     let filter = doc! { "_id": group, "protocol": { "$exists": false } };
     doc! {
         "update": collection,
@@ -276,6 +277,7 @@ mod tests {
             },
             Request::Leave { id, nonce },
         ];
+
         for write in writes {
             let command = command("outbox_members", "g", &write, SECOND);
             let query = command.get_document("query").unwrap();
@@ -365,16 +367,19 @@ mod tests {
         let mut reply = doc! { "ok": 1, "value": group().encode() };
         let written = parse_response(&heartbeat, &reply).unwrap();
         assert_eq!(written, Response::Written(group()));
+
         reply.insert("writeConcernError", doc! { "code": 64 });
         assert!(matches!(
             parse_response(&heartbeat, &reply),
             Err(RequestError::Unacknowledged(_))
         ));
+
         let unmatched = doc! { "ok": 1, "value": null };
         assert_eq!(
             parse_response(&heartbeat, &unmatched).unwrap(),
             Response::Unmatched
         );
+
         let invalid = doc! { "ok": 1, "value": { "protocol": 1, "epoch": 5 } };
         assert!(matches!(
             parse_response(&heartbeat, &invalid),

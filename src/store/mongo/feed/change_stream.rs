@@ -99,6 +99,7 @@ impl InsertStream {
             Some(token) => rows.watch().resume_after(token),
             None => rows.watch().start_at_operation_time(start),
         };
+
         let mut fields =
             doc! { "_id": 1, "lane": 1, "pending": 1, "notBefore": 1, "deliveries": 1 };
         fields.extend(toa::projection());
@@ -124,6 +125,7 @@ impl InsertStream {
             // The server refuses every other level.
             .read_concern(ReadConcern::majority())
             .selection_criteria(primary());
+
         let result = tokio::time::timeout(READ_TIMEOUT, request).await;
         let stream = result.unwrap_or_else(|_| Err(timeout_error()));
         let stream = stream.map_err(|error| {
@@ -152,6 +154,7 @@ impl InsertStream {
         if let Some(pacer) = &mut self.pacer {
             pacer.record(matches!(next, Ok(Ok(Some(_)))));
         }
+
         match next.unwrap_or_else(|_| Err(timeout_error())) {
             Ok(None) if !self.stream.is_alive() => {
                 self.is_closed = true;
@@ -182,6 +185,7 @@ impl ChangeStream for InsertStream {
     fn cluster_time(&self) -> Option<Timestamp> {
         let token = self.resume_token()?;
         let data = token.as_document()?.get_str("_data").ok()?;
+
         // `_data` is hex: the timestamp type byte 0x82, then 4 bytes each of time and increment.
         let hex = data.strip_prefix("82")?;
         Some(Timestamp {
@@ -284,6 +288,7 @@ async fn read_clock(database: &Database) -> Result<(Timestamp, Hello)> {
     let to_error = |error| Error::store("reading the cluster time", database.name(), error);
     let result = tokio::time::timeout(READ_TIMEOUT, Hello::fetch(database)).await;
     let hello = result.map_err(|_| to_error(timeout_error()))??;
+
     let missing_time = || DriverError::custom("the reply has no operationTime".to_owned());
     let time = hello.operation_time();
     Ok((time.ok_or_else(|| to_error(missing_time()))?, hello))

@@ -45,6 +45,7 @@ impl CommitLog for MongoDatabase {
             .projection(doc! { "_id": 1 })
             .read_concern(ReadConcern::majority());
         let rows = fetch_all(&self.registry(), "reading the highest row id", query).await?;
+
         Ok(rows
             .iter()
             .find_map(|row| Some(codec::stored_id(row)?.to_bson())))
@@ -59,6 +60,7 @@ impl CommitLog for MongoDatabase {
         let outbox =
             MongoStore::open(self.clone(), outbox.outbox()).with_options(outbox.options().clone());
         let store = SinkRows::new(&outbox, sink);
+
         let mut first = None;
         let mut scan = store.scan_outstanding(routes, i64::MAX);
         while let Some(rows) = scan.next_batch(codec::read_ref).await? {
@@ -109,6 +111,7 @@ impl CommitLog for MongoDatabase {
         let cursors = &self.registry();
         let [id, epoch, version] = ["_id", "epoch", "version"].map(|it| cursor.get(it).cloned());
         let filter = &doc! { "_id": id, "epoch": epoch, "version": { "$lt": version } };
+
         let transaction = || async move {
             let mut session = cursors.client().start_session().await?;
             start_transaction(&mut session).await?;
@@ -117,11 +120,13 @@ impl CommitLog for MongoDatabase {
                 session.abort_transaction().await?;
                 return Ok(false);
             }
+
             let request = cursors.update_one(doc! { "_id": pause_id }, doc! { "$set": fields });
             request.upsert(true).session(&mut session).await?;
             session.commit_transaction().await?;
             Ok(true)
         };
+
         // The sink's other outboxes usually lose their history at the same time.
         retry_transient(|| timed(cursors, SAVE_OPERATION, transaction())).await
     }

@@ -85,9 +85,11 @@ impl OrderedRows for SinkRows {
         let collection = &self.outbox.rows();
         let id = cursor_id(&self.outbox.collection, &self.sink);
         let cursor = doc! { "_id": id, "phase": Phase::Snapshot.as_str() };
+
         let transaction = async {
             let mut session = cursors.client().start_session().await?;
             start_transaction(&mut session).await?;
+
             // Writing to the cursor makes this transaction conflict with a concurrent phase change.
             let update = doc! { "$inc": { "snapshotBatches": 1_i64 } };
             let lock = cursors.update_one(cursor, update);
@@ -95,6 +97,7 @@ impl OrderedRows for SinkRows {
                 session.abort_transaction().await?;
                 return Ok(None);
             }
+
             let RowUpdate { filter, update } = RowUpdate::new(rows, transition)
                 .exclude_toa_managed(self.outbox.options.takes_over);
             let request = collection.update_many(filter, update);
@@ -120,6 +123,7 @@ impl OrderedRows for SinkRows {
         };
         let collection = &self.outbox.rows();
         filter.extend(is_one_of(&stored_refs(rows)));
+
         let query = collection
             .find(self.outbox.exclude_toa_managed(filter))
             .read_concern(ReadConcern::majority())
@@ -136,6 +140,7 @@ impl OrderedRows for SinkRows {
             .find_one(is_one_of(&stored_refs(std::slice::from_ref(row))))
             .read_concern(ReadConcern::local());
         let raw = timed(&self.cursors(), READ_OPERATION, query).await?;
+
         Ok(match raw {
             None => StoredRow::Deleted,
             Some(raw) if self.outbox.is_toa_managed(&raw) => {
@@ -154,6 +159,7 @@ impl OrderedRows for SinkRows {
         projection.insert("skipped", 1);
         let query = collection.find(filter).projection(projection);
         let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;
+
         let parse =
             |raw: &RawDocumentBuf| Some((codec::read_ref(raw)?, state::discarded(raw, &self.sink)));
         Ok(rows.iter().filter_map(parse).collect())
@@ -180,6 +186,7 @@ impl OrderedFeed for Feed<'_> {
         if self.start.phase != Phase::Backlog || !self.advance_backlog().await? {
             return self.next_in_stream().await;
         }
+
         Ok(FeedEntry {
             phase: Phase::Backlog,
             row: self
@@ -206,6 +213,7 @@ impl Feed<'_> {
                 self.backlog.insert(query.await?)
             }
         };
+
         let start_ms = i64::from(self.start.time.time) * 1000;
         while self.store.advance(rows).await? {
             let raw = rows.current();
@@ -223,6 +231,7 @@ impl Feed<'_> {
             }
             return Ok(true);
         }
+
         (self.backlog, self.start.phase) = (None, Phase::Stream);
         Ok(false)
     }
@@ -292,6 +301,7 @@ impl Feed<'_> {
             // The id is unsupported, so this only reports the row as malformed.
             return Some(outbox.decode(inserted));
         };
+
         let stored = stored.filter(|_| !self.dedup.is_duplicate(&row))?;
         let with_routes =
             |(row, current)| (row, state::parse_remaining(inserted).unwrap_or(current));
@@ -348,6 +358,7 @@ mod tests {
             let mut dedup = new_dedup();
             rows.map(|row| dedup.is_duplicate(row))
         };
+
         assert_eq!(duplicates([&a, &b, &c, &d]), [true, true, true, false]);
         assert_eq!(duplicates([&b, &a, &c, &d]), [true, false, false, false]);
         assert_eq!(duplicates([&a, &d, &b, &c]), [true, false, false, false]);

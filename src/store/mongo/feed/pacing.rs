@@ -30,6 +30,7 @@ impl Pacer {
         if self.delay.is_zero() {
             return;
         }
+
         sleep(self.delay).await;
         let slot = {
             let (mut last, now) = (lock(&LAST_SLOT), Instant::now());

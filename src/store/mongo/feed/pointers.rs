@@ -68,6 +68,7 @@ impl<'a> PointerStream<'a> {
         // Boxed, so that the future for each row stays small.
         let result = Box::pin(InsertStream::resume_outbox(outbox, start.time, token)).await;
         let stream = result.map_err(|error| classify(error, false))?;
+
         let ((sender, unread), mut reader) = (mpsc::channel(MAX_ROWS), JoinSet::new());
         reader.spawn(read(stream, sender));
         Ok(Self {
@@ -123,6 +124,7 @@ impl<'a> PointerStream<'a> {
         if ids.is_empty() {
             return Ok(());
         }
+
         let collection = &self.outbox.rows();
         let read_at = now_millis();
         let query = collection
@@ -130,6 +132,7 @@ impl<'a> PointerStream<'a> {
             .batch_size(MAX_ROWS as u32 + 1)
             .read_concern(ReadConcern::local());
         let rows = fetch_all(collection, "reading the rows of an ordered sink", query).await?;
+
         let by_id =
             |raw: RawDocumentBuf| codec::read_ref(&raw).map(|it| (it.id.clone(), (it, raw)));
         let mut rows: HashMap<RowId, _> = rows.into_iter().filter_map(by_id).collect();
@@ -144,6 +147,7 @@ impl<'a> PointerStream<'a> {
                 missing += 1;
             }
         }
+
         if missing > 0 {
             tracing::info!(
                 table = self.outbox.namespace(),
@@ -165,6 +169,7 @@ async fn read(mut stream: InsertStream, pointers: mpsc::Sender<Pointer>) -> Resu
             Some(event) => (event.document().and(event.resume_token()), None),
             None => (stream.resume_token(), stream.cluster_time()),
         };
+
         let pointer = Pointer {
             event,
             token,

@@ -77,6 +77,7 @@ impl SinkRows {
             let stale = doc! { "$and": [expiring, is_stale] };
             return self.scan_ids(vec![(stale, doc! { "publishedAt": 1 })]);
         };
+
         // Start with the rows closest to expiry. The second scan covers all others, including rows
         // that are published in the meantime.
         let published = (doc! { "published": true }, doc! { "publishedAt": 1 });
@@ -108,6 +109,7 @@ impl SinkRows {
         if let Some(max_id) = &start.max_id {
             filter.insert("$expr", doc! { "$lte": ["$_id", { "$literal": max_id }] });
         }
+
         let mut query = collection
             .find(filter)
             .sort(doc! { "_id": 1 })
@@ -117,6 +119,7 @@ impl SinkRows {
         if let Some(row) = &start.row {
             query = query.min(doc! { "_id": row });
         }
+
         let operation = "querying the backlog of an ordered sink";
         timed_with(SCAN_TIMEOUT, &self.cursors(), operation, query).await
     }
@@ -135,6 +138,7 @@ impl SinkRows {
             doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 }, "pending": is_due },
             doc! { "lane": 1, "pending": 1 },
         );
+
         // Lets the server use Toa's index of the unpublished rows, once Toa has dropped ours.
         let any_lane = doc! { "$gte": Bson::MinKey };
         let explicit = (
@@ -175,6 +179,7 @@ impl IdScan<'_> {
                     return Ok(Some(ids));
                 }
             }
+
             let Some((filter, sort)) = self.queries.next() else {
                 return Ok(None);
             };

@@ -25,6 +25,7 @@ impl MongoStore {
         if (self.read_toa_outbox().await?).is_some_and(|it| !it.has_our_indexes) {
             return Ok(Vec::new());
         }
+
         let query = async {
             let mut failures = Vec::new();
             for (kind, field) in [
@@ -89,6 +90,7 @@ impl FailureStats {
             });
         let next_attempt = codec::get_i64(group, "next").filter(|&at| at != PARKED);
         let get_date = |field| group.get_datetime(field).ok().map(Date::from);
+
         Some(Self {
             sink: sink.to_owned(),
             error: error.to_string(),

@@ -45,6 +45,7 @@ impl MongoStore {
         let collection = &self.rows();
         let mut rows = has_key(key);
         rows.insert("published", true);
+
         let count = collection
             .count_documents(rows.clone())
             .hint(Hint::Name(HISTORY_INDEX.into()));
@@ -68,6 +69,7 @@ impl MongoStore {
             (1, "$lte", "$gt")
         };
         let progress = filter.progress.clone();
+
         try_unfold(Some(rows.clone()), move |rest| {
             let rows = rows.clone();
             let progress = progress.clone();
@@ -77,6 +79,7 @@ impl MongoStore {
                 let Some(end) = end.await? else {
                     return Ok(Some((rest, None)));
                 };
+
                 progress.add_slice();
                 let slice = doc! { "$and": [rest], "publishedAt": { within: end } };
                 let rest = doc! { "$and": [rows], "publishedAt": { beyond: end } };

@@ -45,6 +45,7 @@ fn hiding_problem(raw: &RawDocument) -> Option<&'static str> {
     let Ok(is_published) = raw.get_bool("published") else {
         return Some("published is not a boolean, so the row is never polled");
     };
+
     let is_fractional = raw.get_f64("lane").is_ok_and(|lane| lane.fract() != 0.0);
     state_problem(is_published, raw.get_datetime("publishedAt").is_ok(), raw)
         .or(is_fractional.then_some("lane is not an integer, so the row is never polled"))
@@ -203,6 +204,7 @@ mod tests {
         };
         let row = doc! { "_id": "x", "lane": 1, "published": false, "pending": 1, "event": { "state": {} } };
         assert_eq!(problem(&row), None);
+
         for (field, value) in [
             ("published", Bson::Null),
             ("published", true.into()),

@@ -115,6 +115,7 @@ impl Filter {
         if self.sink.is_none() && self.labels.is_empty() {
             return Some(doc! {});
         }
+
         let branches: Vec<_> = routes
             .iter()
             .filter_map(|it| self.carries(&it.route))
@@ -146,6 +147,7 @@ impl Filter {
         if self.labels.is_empty() {
             return doc! { list: { "$elemMatch": entry } };
         }
+
         let mut named = entry.clone();
         named.insert("label", doc! { "$regex": format!(r"^\Q{NAMED_PREFIX}") });
         entry.insert("label", doc! { "$in": &self.labels });
@@ -163,6 +165,7 @@ impl Filter {
                 _ => doc! {},
             };
         };
+
         // Of a cause, the server can match only the text that its errors start with.
         match cause::literal_prefix(reason).map(|it| it.replace(r"\E", r"\E\\E\Q")) {
             Some(prefix) => doc! { "error": { "$regex": format!(r"^\Q{prefix}\E") } },
@@ -210,6 +213,7 @@ impl Filter {
                 let routes = routes.iter().filter(|it| *it.route.sink == **sink);
                 doc! { "$in": Vec::from_iter(routes.map(|it| it.route.fingerprint())) }
             });
+
         let mut condition =
             doc! { "$or": [{ "routed": routed }, { "reopened": { "$type": "array" } }] };
         if !self.allows_skipped && !self.restricts_routes() {
@@ -226,6 +230,7 @@ impl Filter {
         // Listing every lane lets the server merge the index ranges in `pending` order.
         let mut base = RowFilter::New.filter();
         base.insert("lane", doc! { "$in": Vec::from_iter(0..i32::from(LANES)) });
+
         let now = now_millis();
         let is_scheduled = doc! { "notBefore": { "$gt": DateTime::from_millis(now) } };
         let residual = match self.state() {
@@ -318,6 +323,7 @@ impl Filter {
         if self.ids.is_empty() || scans.is_empty() {
             return scans;
         }
+
         // Named rows take one lookup by `_id`. Without further conditions it also finds rows that
         // are too malformed for any scan.
         let is_any = self.state() == StateFilter::All && self.since.or(self.until).is_none();
@@ -371,6 +377,7 @@ impl Filter {
             raw.get_array("skipped").is_ok()
                 && is_broken("skipped", state::parse_skipped(raw).len())
         };
+
         let reason = self.reason.as_deref();
         reason.and_then(cause::literal_prefix).is_none()
             && match self.state() {
@@ -406,10 +413,12 @@ impl Filter {
             order.insert("_id", 1);
         }
         let sort = is_sortable.then(|| doc! { "$sort": order });
+
         let mut stages = vec![doc! { "$match": self.index_range(scan) }];
         stages.extend(sort.clone().filter(|_| scan.is_sorted));
         stages.extend(self.window_of(scan).map(|rows| doc! { "$limit": rows }));
         stages.push(doc! { "$match": &scan.residual });
+
         if let Some(lane) = self.lane {
             stages.push(doc! { "$match": { "lane": i32::from(lane) } });
         }
@@ -422,6 +431,7 @@ impl Filter {
         if let Some(condition) = &self.condition {
             stages.push(doc! { "$match": condition });
         }
+
         if !self.needs_validation() {
             stages.push(doc! { "$set": {
                 "_bytes": { "$bsonSize": "$$ROOT" },
@@ -490,6 +500,7 @@ impl Matches<'_> {
                 self.cursor = store.open_query(filter, &self.scan, None).await?;
                 continue;
             };
+
             let matched = store.to_match(component, &raw, filter.needs_validation());
             let id = (matched.row.id.clone(), matched.stored.stamp);
             if let Some(remaining) = &mut self.remaining {
@@ -498,6 +509,7 @@ impl Matches<'_> {
             } else if self.seen.contains(&id) {
                 continue;
             }
+
             if filter.reads_broken_list(&raw) {
                 return Ok(Some(matched.with_routes(routes)));
             }
@@ -518,6 +530,7 @@ impl MongoStore {
                 .is_ok_and(|event| event.get_document("state").is_ok())
         });
         let diagnosis = needs_validation.then(|| self.diagnose(raw)).flatten();
+
         RowMatch {
             component: component.to_owned(),
             outbox: self.collection.to_string(),
@@ -550,11 +563,13 @@ impl MongoStore {
             filter: filter.clone(),
             routes: routes.to_vec(),
         });
+
         let open = |scan: Scan| async move {
             let query = query.clone();
             if scan.index != TTL_INDEX || !filter.is_selective() || filter.window().is_some() {
                 return self.open_matches(query, scan).await;
             }
+
             let slices = self.slices(filter.index_range(&scan), filter);
             let open = move |base| {
                 self.open_matches(
@@ -568,6 +583,7 @@ impl MongoStore {
             let rows = slices.and_then(open).try_flatten();
             Ok(rows.boxed())
         };
+
         let scans = self.plan_scans(filter, routes).await?;
         try_join_all(scans.into_iter().map(open)).await
     }
@@ -623,6 +639,7 @@ impl MongoStore {
             .batch_size(BATCH_SIZE)
             .max_time(filter.timeout)
             .build();
+
         let mut stages = filter.pipeline(scan);
         stages.extend(limit.map(|limit| doc! { "$limit": i64::from(limit) }));
         let cursor = self.aggregate(&stages, scan.index, options);
@@ -640,6 +657,7 @@ impl MongoStore {
             let Some(window) = filter.window_of(&scan) else {
                 continue;
             };
+
             let mut stages = vec![doc! { "$match": filter.index_range(&scan) }];
             if scan.is_sorted {
                 stages.push(doc! { "$sort": filter.time_order(&scan) });
@@ -649,6 +667,7 @@ impl MongoStore {
                 doc! { "$limit": 1 },
                 doc! { "$project": { "_id": 0, scan.time_field: 1 } },
             ]);
+
             let cursor = self.aggregate(&stages, scan.index, options.clone());
             let mut cursor = timed(&self.rows(), "querying rows", cursor).await?;
             let next = timed(&self.rows(), "reading rows", cursor.try_next()).await?;

@@ -45,10 +45,12 @@ pub(crate) fn summarize(raw: &RawDocument) -> RowSummary {
     let number = |field: &str| codec::get_i64(raw, field);
     let date = |field: &str| raw.get_datetime(field).ok().map(Date::from);
     let is_published = raw.get_bool("published").unwrap_or(false);
+
     let event = raw.get_document("event").ok();
     let event_key = || EVENT_KEY_PATHS.iter().find_map(|it| display_at(event?, it));
     // A query that projects the state away computes `_eventKey` first.
     let key = display_at(raw, "key").or_else(|| display_at(raw, "_eventKey"));
+
     RowSummary {
         id: display_id(raw),
         lane: number("lane"),

@@ -103,6 +103,7 @@ impl Backlog for MongoStore {
             let group = stats_group(kind, &self.is_toa_managed_expr());
             let totals = self.aggregate_totals(kind, max, group, None).await?;
             let mut stats = read_stats(&totals, max);
+
             let now = get_i64(&totals, "now");
             if stats.rows >= max && matches!(kind, RowFilter::New) {
                 let oldest = stats.oldest.into_iter().chain(self.find_oldest(now).await?);
@@ -118,6 +119,7 @@ impl Backlog for MongoStore {
         let collection = &self.rows();
         let operation = "reading the first row of each lane";
         let filter = &timed(collection, operation, self.current_filter(kind)).await?;
+
         let find_first = |lane: u8| {
             with_hint(Some(kind.index()), move |hint| {
                 let mut filter = filter.clone();
@@ -129,6 +131,7 @@ impl Backlog for MongoStore {
                 collection.find_one(filter).with_options(options)
             })
         };
+
         let lanes = stream::iter(0..LANES).map(find_first);
         let query = lanes.buffered(LANE_CONCURRENCY).try_collect();
         let rows: Vec<Option<RawDocumentBuf>> = timed(collection, operation, query).await?;
@@ -214,6 +217,7 @@ impl Backlog for MongoStore {
             Some(end) => doc! { "sink": { "$gt": start, "$lt": end } },
             None => doc! { "sink": { "$gt": start } },
         }));
+
         let stages = [
             doc! { "$match": { "dead": { "$exists": true, "$elemMatch": { "$or": ranges } } } },
             limit_stage(max),
@@ -221,6 +225,7 @@ impl Backlog for MongoStore {
             doc! { "$group": { "_id": "$dead.sink" } },
             doc! { "$match": { "_id": { "$nin": registered } } },
         ];
+
         let query = self.aggregate(&stages, ddl::DEAD_INDEX, Default::default());
         let groups = fetch_all(&self.rows(), "counting dead letters", query).await?;
         let names = groups.iter().filter_map(|it| it.get_str("_id").ok());
@@ -243,6 +248,7 @@ impl Backlog for MongoStore {
             doc! { "$unwind": "$names" },
             doc! { "$group": { "_id": "$names", "rows": { "$sum": 1_i64 } } },
         ];
+
         let query = self.aggregate(&stages, ddl::DROPPED_INDEX, Default::default());
         let groups = fetch_all(&self.rows(), "counting dropped messages", query).await?;
         let count =
@@ -255,6 +261,7 @@ impl Backlog for MongoStore {
         let is_recent = doc! { "$not": { "$lt": since } };
         let times = doc! { FINISHED_ELSEWHERE_AT: &is_recent, "publishedAt": &is_recent };
         let filter = ddl::finished_elsewhere(&times);
+
         let is_change = has_type("$event.state", "object");
         let mut fields = doc! {
             "_id": 0, "published": 1, "publishedAt": 1, "pending": 1, "routed": 1,
@@ -262,6 +269,7 @@ impl Backlog for MongoStore {
         };
         fields.extend(LISTS.map(|list| (list.to_owned(), Bson::from(1))));
         fields.extend(toa::projection());
+
         let stages = [
             doc! { "$match": filter },
             limit_stage(max),
@@ -269,6 +277,7 @@ impl Backlog for MongoStore {
         ];
         let query = self.aggregate(&stages, ddl::UNCONFIRMED_INDEX, Default::default());
         let rows = fetch_all(&self.rows(), "finding unconfirmed rows", query).await?;
+
         let parse = |raw: &RawDocumentBuf| UnconfirmedRow {
             name: raw.get_str("name").ok().map(str::to_owned),
             evidence: codec::read_evidence(raw),
@@ -292,6 +301,7 @@ impl Backlog for MongoStore {
             doc! { "$project": { "pending": { "$min": [pending_expr(), published_at] } } },
             doc! { "$group": stats_group(RowFilter::New, &doc! { "$literal": false }) },
         ];
+
         let query = self.aggregate(&stages, ddl::ID_INDEX, Default::default());
         let groups = fetch_all(&self.rows(), "counting the rows of Toa", query).await?;
         Ok(groups
@@ -325,6 +335,7 @@ impl MongoStore {
         if !matches!(kind, RowFilter::New | RowFilter::Scheduled) {
             return Ok(filter);
         }
+
         // Unlike `$$NOW`, a literal gives index bounds that include rows with an invalid `pending`.
         let hello = self.database().run_command(doc! { "hello": 1 }).await?;
         let now = hello
@@ -332,6 +343,7 @@ impl MongoStore {
             .map_or_else(|_| now_millis(), |now| now.timestamp_millis());
         let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon())) };
         let after_now = doc! { "$gt": DateTime::from_millis(now) };
+
         filter.extend(match kind {
             RowFilter::Scheduled => doc! {
                 "pending": { "$gt": now },
@@ -350,6 +362,7 @@ impl MongoStore {
         // Listing every lane lets the server merge the index ranges in `pending` order.
         let lanes: Vec<i32> = (0..i32::from(LANES)).collect();
         filter.extend(doc! { "lane": { "$in": lanes }, "pending": { "$gte": f64::NEG_INFINITY } });
+
         let options = FindOneOptions::builder()
             .hint(Hint::Name(RowFilter::New.index().into()))
             .sort(doc! { "pending": 1 })
@@ -372,6 +385,7 @@ impl MongoStore {
         if rows < SAMPLE_SIZE || bytes >= max {
             return Ok(bytes);
         }
+
         let avg_bytes = (bytes / rows).max(1);
         let rows = self.count(kind, max / avg_bytes + 1).await?;
         Ok(rows.saturating_mul(avg_bytes))
@@ -460,6 +474,7 @@ fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
             "failure": { "$max": { "$max": map_array(failed, failure) } },
         });
     }
+
     let due_at = doc! { "$cond": [is_toa_managed, NEVER, due_at] };
     group.insert(
         "first",

@@ -69,6 +69,7 @@ impl MongoStore {
     ) -> Result<Box<dyn RowCursor>> {
         let collection = &self.rows();
         let name = self.index_name(index);
+
         let is_unhinted = AtomicBool::new(false);
         let query = with_hint(Some(name.as_str()), |hint| {
             is_unhinted.fetch_or(hint.is_none(), Ordering::Relaxed);
@@ -79,6 +80,7 @@ impl MongoStore {
             rows.read_concern(ReadConcern::majority()).batch()
         });
         let cursor = timed(collection, "querying due rows", query).await?;
+
         if is_unhinted.into_inner() {
             self.resolve_index(index).await;
         }
@@ -99,9 +101,11 @@ impl MongoStore {
             lock(&self.index_names).insert(index.to_owned(), name);
             return;
         }
+
         if self.has_toa_schema(&existing).await.unwrap_or(false) {
             return;
         }
+
         lock(&self.log_throttle).log(index, |count| {
             let collection = self.namespace();
             tracing::warn!(

@@ -86,6 +86,7 @@ impl MongoStore {
         if self.options.takes_over {
             return Ok(Some(false));
         }
+
         let rows = &self.rows();
         let query = rows.find_one(doc! {}).sort(doc! { "_id": -1 });
         let row = timed(
@@ -108,6 +109,7 @@ impl MongoStore {
         if self.is_newest_toa_managed().await? != Some(true) {
             return Ok(None);
         }
+
         let indexes = timed(&self.rows(), "listing indexes", self.visible_indexes()).await?;
         let expiries = drift::ttl_indexes(&indexes).map(|(_, expiry)| expiry);
         Ok(Some(ToaOutbox {

@@ -57,6 +57,7 @@ impl RowUpdate {
         if !matches!(transition, Transition::DiscardRow(_)) {
             filter = exclude_early(filter);
         }
+
         // The callers of these do not bisect, so one full row would fail the others every time.
         if let Transition::Complete { updates: [], .. }
         | Transition::DeadLetterAbandoned { .. }
@@ -68,6 +69,7 @@ impl RowUpdate {
         {
             filter = exclude_full(filter);
         }
+
         Self {
             filter,
             update: to_update(transition),
@@ -209,6 +211,7 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             }
         }
         Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.read_at) },
+
         Transition::Reassign { from, .. } => doc! { "deliveries": has_entry(from) },
         Transition::Cancel { route, read_at } => {
             doc! { "deliveries": has_entry(route), "$expr": is_fresh(read_at) }
@@ -227,6 +230,7 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             let unscheduled = doc! { "nextAttemptAt": null };
             doc! { "published": false, "deliveries": has_entry_with(route, unscheduled) }
         }
+
         // Matches on `at`, so a delivery that was replayed and dead-lettered again does not match.
         Transition::Replay(dead) | Transition::Discard(dead) => {
             doc! { "dead": has_entry_with(&dead.route, doc! { "at": dead.at }), "$or": is_routed() }
@@ -467,6 +471,7 @@ fn add_route(route: &RouteId) -> Document {
     let is_in = |list: &str| doc! { "$in": [route_key(route), entry_keys(list)] };
     let is_other_kind = doc! { "$ne": [is_named(), route.kind() == EventKind::Named] };
     let is_unchanged = doc! { "$or": [is_other_kind, is_in("$deliveries"), is_in("$dead")] };
+
     let entry = route_entry(route, doc! {});
     let append = |list: &str| doc! { "$concatArrays": [list, [&entry]] };
     let was_reopened = doc! { "$or": [&is_unchanged, is_in("$reopened")] };
@@ -494,6 +499,7 @@ fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
             "reopened": { "$cond": [is_recorded, "$reopened", append("$reopened", key)] },
         }
     };
+
     let is_same = doc! { "$and": [matches_sink(&from.sink), is_pattern("$$this.label")] };
     let mut removals =
         doc! { "dead": without("$dead", &is_same), "skipped": without("$skipped", &is_same) };
@@ -511,6 +517,7 @@ fn reopen(route: &RouteId) -> Document {
     let count = doc! { "$convert": {
         "input": { "$max": counts }, "to": "long", "onError": 0_i64, "onNull": 0_i64,
     } };
+
     let reopened = route_entry(route, doc! { "replays": { "$add": [count, 1_i64] } });
     let mut delivery = reopened.clone();
     delivery.insert("nextAttemptAt", server_now());
@@ -538,6 +545,7 @@ fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) ->
     entry.extend(fields);
     let source = format!("${from}");
     let matching = filter_array(&source, condition);
+
     let is_replaced = doc! { "$in": [entry_key(), "$$keys"] };
     let target = doc! { "$let": {
         "vars": { "keys": entry_keys(&matching) },
@@ -564,9 +572,11 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
         fields.insert(list, array_or_empty(&format!("${list}")));
     }
     fields.insert(FINISHED_ELSEWHERE_AT, finished_elsewhere_at());
+
     let Some(registry) = registry else {
         return fields;
     };
+
     let all_routes: Vec<Document> = registry.routes.iter().map(new_entry).collect();
     let routes_for = |kind: EventKind| {
         let routes = registry
@@ -575,6 +585,7 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
             .filter(|route| route.route.kind() == kind);
         routes.map(new_entry).collect::<Vec<_>>()
     };
+
     let deliveries = doc! { "$switch": {
         "branches": [
             { "case": { "$isArray": "$deliveries" }, "then": "$deliveries" },
@@ -585,6 +596,7 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
         // A malformed row may turn out to be of either kind once it is repaired.
         "default": all_routes,
     } };
+
     let is_routed = doc! { "$or": ["$published", { "$isArray": "$deliveries" }] };
     fields.extend(doc! {
         "deliveries": deliveries,
@@ -611,6 +623,7 @@ fn finalize() -> [Document; 2] {
         let value = doc! { "$cond": [{ "$eq": [&field, []] }, "$$REMOVE", &field] };
         (list.to_owned(), Bson::from(value))
     };
+
     [
         doc! {
             "published": { "$eq": ["$deliveries", []] },
@@ -686,6 +699,7 @@ fn new_entry(registered: &RegisteredRoute) -> Document {
     let pending = doc! { "$convert": {
         "input": "$pending", "to": "long", "onError": server_now(), "onNull": server_now(),
     } };
+
     let due = if registered.is_remote {
         doc! { "$min": [pending, server_now()] }
     } else {
@@ -697,6 +711,7 @@ fn new_entry(registered: &RegisteredRoute) -> Document {
     } else {
         due
     };
+
     route_entry(&registered.route, doc! { "nextAttemptAt": due })
 }
 

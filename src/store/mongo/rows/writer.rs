@@ -58,6 +58,7 @@ impl MongoStore {
             Error::store("incrementing a key counter", collection, error)
         };
         let counter = request.await.map_err(to_error)?;
+
         let fields = counter.and_then(|counter| {
             let number = codec::get_i64(&counter, "seq").filter(|&number| number > 0)?;
             Some((number, codec::decode_lane(&counter)?))
@@ -104,6 +105,7 @@ impl MongoStore {
         let collection = &self.rows();
         let mut filter = update::is_one_of(&stored_refs(std::slice::from_ref(row)));
         filter.extend(RowFilter::New.filter());
+
         for delay in REPLICATION_DELAYS {
             if delay > 0 {
                 tokio::time::sleep(Duration::from_millis(delay)).await;
@@ -137,6 +139,7 @@ impl MongoStore {
             Err(error) if error.is_refused() => None,
             Err(error) => return Err(error),
         };
+
         let lifetime = seconds.map_or(DEFAULT_LIFETIME, Duration::from_secs);
         Ok(lifetime + (lifetime / 2).min(MAX_ABORT_INTERVAL))
     }
@@ -155,6 +158,7 @@ impl MongoStore {
             "notBefore": { "$type": "date" },
             "$expr": { "$gt": ["$notBefore", { "$add": ["$$NOW", millis(margin)] }] },
         };
+
         let request = collection.delete_one(self.exclude_toa_managed(filter));
         let result = request
             .session(session)

@@ -28,9 +28,11 @@ pub(crate) async fn check(database: &Database, collection: &str, write: WriteKin
         ),
         WriteKind::Remove => ("checking privileges find, remove", doc! { "remove": true }),
     };
+
     let mut command = doc! { "findAndModify": collection, "query": { "_id": "probe" } };
     command.extend(options);
     let explain = database.run_command(doc! { "explain": command, "verbosity": "queryPlanner" });
+
     let collection = database.collection::<Document>(collection);
     match timed(&collection, operation, explain).await {
         Err(error) if error.is_unauthorized() => Err(error),

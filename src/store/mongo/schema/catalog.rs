@@ -75,6 +75,7 @@ pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
         .unwrap_or_default();
     names.retain(|name| name != database.name() && !SYSTEM_DATABASES.contains(&name.as_str()));
     names.truncate(MAX_DATABASES);
+
     let sampled: Vec<_> = stream::iter(names)
         .map(async |name| {
             let other = database.client().database(&name);
@@ -121,6 +122,7 @@ pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Opt
                       another name";
         return Ok(Some(reason.into()));
     }
+
     match sample_contents(database, name).await? {
         SampledContents::Foreign(missing) if !collections.iter().any(is_initialized) => {
             Ok(Some(SampledContents::describe_foreign(&missing)))
@@ -147,6 +149,7 @@ pub(crate) async fn sample_contents(database: &Database, name: &str) -> Result<S
     for field in REQUIRED_FIELDS {
         types.insert(field, doc! { "$type": format!("${field}") });
     }
+
     let mut contents = SampledContents::Empty;
     for order in [1, -1] {
         let sample = collection

@@ -72,12 +72,14 @@ impl MongoStore {
         let Some(mut rows) = self.numbered_rows().await? else {
             return Ok(None);
         };
+
         while started.elapsed() < SCAN_TIMEOUT
             && let Some(behind) = self.next_behind(&mut rows).await?
         {
             if behind.is_empty() {
                 continue;
             }
+
             // Without any counter, the writers may have numbered the rows in their own way.
             let any = timed(&counters, OPERATION, counters.find_one(doc! {})).await?;
             let kind = any.map_or(DriftKind::Stale, |_| DriftKind::Broken);
@@ -95,6 +97,7 @@ impl MongoStore {
         let Some(mut rows) = self.numbered_rows().await? else {
             return Ok(());
         };
+
         let counters = &majority_collection(&self.database(), self.counters().name());
         while let Some(behind) = self.next_behind(&mut rows).await? {
             let raise = |(key, (seq, lane)): (Arc<str>, (i64, u8))| {
@@ -125,6 +128,7 @@ impl MongoStore {
             Err(error) if error.is_unauthorized() => return Ok(None),
             result => result?.is_some(),
         };
+
         let rows = || {
             let rows = collection.find(doc! {}).sort(doc! { "_id": -1 });
             rows.projection(doc! { "key": 1, "seq": 1, "lane": 1 })
@@ -151,6 +155,7 @@ impl MongoStore {
         let page = rows.take(BATCH_SIZE as usize).try_collect::<Vec<_>>();
         let page = timed(&self.rows(), OPERATION, page).await?;
         let mut behind = latest(&page);
+
         let counters = self.counters();
         // Counters only rise, so reading them after the rows needs no snapshot.
         let keys: Vec<_> = behind.keys().map(|key| &**key).collect();
@@ -164,6 +169,7 @@ impl MongoStore {
                 behind.remove(key);
             }
         }
+
         Ok((!page.is_empty()).then_some(behind))
     }
 }

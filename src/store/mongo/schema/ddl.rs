@@ -48,6 +48,7 @@ pub(super) fn query_indexes() -> [IndexModel; 6] {
             .partial_filter_expression(filter);
         index(keys, options.build())
     };
+
     let new_rows = doc! { "published": false, "deliveries": null };
     let partial_rows = doc! { "published": false, "deliveries": { "$exists": true } };
     [
@@ -138,6 +139,7 @@ fn named_event() -> Document {
     // Only bytes have a content type.
     let content_type =
         doc! { "bsonType": ["string", "null"], "pattern": r"^(?=.*/)[ -~]{1,255}\z" };
+
     doc! {
         "required": ["name"],
         "properties": {
@@ -159,6 +161,7 @@ pub(super) fn validator() -> Document {
     lane.extend(doc! { "minimum": 0, "maximum": i32::from(LANES) - 1, "multipleOf": 1 });
     let mut pending = number;
     pending.extend(doc! { "minimum": i64::MIN, "maximum": i64::MAX });
+
     let string = doc! { "bsonType": "string" };
     let route = doc! {
         "bsonType": "object",
@@ -166,6 +169,7 @@ pub(super) fn validator() -> Document {
         "properties": { "sink": string.clone(), "label": string },
     };
     let routes = doc! { "bsonType": "array", "minItems": 1, "items": route };
+
     let schema = doc! {
         "bsonType": "object",
         "required": REQUIRED_FIELDS,
@@ -187,6 +191,7 @@ pub(super) fn validator() -> Document {
             "headers": { "bsonType": ["object", "null"] },
         },
     };
+
     let delivered = doc! { "published": true, "publishedAt": { "$type": "date" } };
     let dead = doc! { "dead": { "$exists": true } };
     doc! {

@@ -159,6 +159,7 @@ impl MongoStore {
         let (Some(collection), indexes) = query.await.map_err(to_error)? else {
             return Ok(vec![SchemaDrift::Collection]);
         };
+
         let mut drift: Vec<_> = index_drift(&indexes)
             .chain(ttl_drift(&indexes, retention))
             .collect();
@@ -166,6 +167,7 @@ impl MongoStore {
         if collection.options.contains_key("collation") {
             drift.push(SchemaDrift::Collation);
         }
+
         if self.has_toa_schema(&indexes).await? {
             // Ordered sinks need nothing of ours, and Toa's TTL index is as it should be.
             drift.retain(|it| matches!(it, SchemaDrift::IndexConflict(_) | SchemaDrift::Collation));
@@ -235,6 +237,7 @@ fn is_equivalent(index: &IndexModel, expected: &IndexModel) -> bool {
     let is_ascending =
         |kind: &Bson| matches!(kind, Bson::Int32(1) | Bson::Int64(1) | Bson::Double(1.0));
     let options = index.options.clone().unwrap_or_default();
+
     index.keys.keys().eq(expected.keys.keys())
         && index.keys.values().all(is_ascending)
         && filter(index) == filter(expected)
@@ -264,6 +267,7 @@ pub(super) fn ttl_drift(indexes: &[IndexModel], retention: Option<Retention>) ->
             drift.push(SchemaDrift::ForeignTtl { name, expiry });
         }
     }
+
     let has_managed = actual != Retention::Forever;
     if let Some(expected) = retention
         && expected != actual
@@ -335,6 +339,7 @@ mod tests {
                 retention_drift(For(DAY), expected)
             );
         }
+
         let plain = [foreign_index(None)];
         assert_eq!(ttl_drift(&plain, Some(Forever)), []);
         let missing = retention_drift(Forever, For(HOUR));

@@ -20,6 +20,7 @@ impl MongoStore {
         let collection = self.collection_info();
         let collection = unless_refused(timed(rows, "listing collections", collection).await)?;
         let indexes = unless_refused(timed(rows, "listing indexes", self.indexes()).await)?;
+
         let mut hazards = Vec::from_iter(collection.and_then(|it| of_options(&it.options, name)));
         hazards.extend(indexes.iter().filter_map(|index| of_index(index, name)));
         Ok(hazards)
@@ -47,6 +48,7 @@ fn of_options(options: &Document, collection: &str) -> Option<Hazard> {
             ),
         });
     }
+
     // Clustered and time series collections have this option.
     let seconds = options.get("expireAfterSeconds")?;
     Some(Hazard {
@@ -66,6 +68,7 @@ fn of_index(index: &IndexModel, collection: &str) -> Option<Hazard> {
     let name = options.name.as_ref()?;
     let expiry = format_duration(options.expire_after?);
     let field = index.keys.keys().next()?;
+
     let filter = options.partial_filter_expression.as_ref();
     let condition = filter.and_then(|filter| filter.get_document("publishedAt").ok());
     let is_finished =
@@ -74,6 +77,7 @@ fn of_index(index: &IndexModel, collection: &str) -> Option<Hazard> {
     if field == "publishedAt" || field == "_id" || condition.is_some_and(is_finished) {
         return None;
     }
+
     Some(Hazard {
         cause: format!(
             "the TTL index {name} can delete undelivered rows {expiry} after their {field}"

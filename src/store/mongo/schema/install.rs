@@ -22,6 +22,7 @@ impl MongoStore {
             return Err(self.unsupported(problem));
         }
         self.check_index_conflicts().await?;
+
         match self.install_validator().await {
             Err(error) if error.is_refused() => tracing::warn!(
                 table = self.namespace(),
@@ -30,6 +31,7 @@ impl MongoStore {
             ),
             result => result?,
         }
+
         let result = self.create_missing_indexes().await;
         result.map_err(|error| self.error("initializing the outbox collection", error))
     }
@@ -38,10 +40,12 @@ impl MongoStore {
         if !may_migrate {
             return self.check_index_conflicts().await;
         }
+
         let result = self.create_missing_indexes().await;
         if result.is_err() {
             self.check_index_conflicts().await?;
         }
+
         let operation = "creating the outbox collection and its indexes";
         match result.map_err(|error| self.error(operation, error)) {
             Err(error) if error.is_refused() => {
@@ -90,12 +94,14 @@ impl MongoStore {
         if missing.is_empty() {
             return Ok(());
         }
+
         // The default quorum waits for all voting members, even unreachable ones. A standalone
         // server rejects the option.
         let hello = Hello::fetch(&self.database()).await;
         let is_replicated = hello.is_ok_and(|hello| hello.supports_transactions());
         let quorum = is_replicated.then_some(CommitQuorum::Majority);
         let options = CreateIndexOptions::builder().commit_quorum(quorum).build();
+
         // Creating an index creates its collection.
         let request = collection.create_indexes(missing).with_options(options);
         request.await.map(drop)

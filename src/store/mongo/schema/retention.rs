@@ -39,6 +39,7 @@ impl MongoStore {
         {
             return Ok(FinishedRows::Expiring(retention));
         }
+
         let query = with_hint(None, |hint| {
             let query = collection
                 .find_one(doc! { "published": true })
@@ -61,6 +62,7 @@ impl MongoStore {
         if self.read_toa_outbox().await?.is_some() {
             return Ok(());
         }
+
         let result = match self.try_update_ttl_index(retention).await {
             // Another process concurrently created the index with a different retention.
             Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {
@@ -77,6 +79,7 @@ impl MongoStore {
         if indexes.is_empty() {
             return Ok(());
         }
+
         for drift in drift::ttl_drift(&indexes, Some(retention)) {
             let SchemaDrift::Retention { actual, expected } = drift else {
                 continue;

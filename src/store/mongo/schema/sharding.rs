@@ -65,11 +65,13 @@ impl MongoStore {
         if let Some(sink) = ordered_sink {
             return Err(self.order_error("cannot be sharded", sink));
         }
+
         let key = doc! { "_id": "hashed" };
         // The server creates this index itself only in an empty collection.
         let index = mongodb::IndexModel::builder().keys(key.clone()).build();
         let result = self.rows().create_index(index).await;
         result.map_err(|error| self.error("creating the shard key index", error))?;
+
         let admin = database.client().database("admin");
         let command = doc! { "shardCollection": self.namespace(), "key": key };
         let result = admin.run_command(command).await;
@@ -104,6 +106,7 @@ impl MongoStore {
         if !self.has_ambiguous_ids.load(Relaxed) {
             return Ok(key);
         }
+
         Err(self.unsupported(format!(
             "found a shard key other than _id on {}, so two rows can share an _id and one would be \
              lost; stop the relays, give such rows new ids, reshard by _id, then restart",

@@ -38,6 +38,7 @@ impl MongoStore {
         let database = self.database();
         let name = &*self.collection;
         let to_error = |error| self.error("installing the validator", error);
+
         // Unlike `collMod`, this needs only the role `readWrite`.
         if self.collection_info().await.map_err(to_error)?.is_none() {
             let create = database.create_collection(name).validator(ddl::validator());
@@ -46,10 +47,12 @@ impl MongoStore {
                 result => return result.map_err(to_error),
             }
         }
+
         let info = self.collection_info().await.map_err(to_error)?;
         if info.is_some_and(|it| it.validator().is_some() || it.is_validation_off()) {
             return Ok(());
         }
+
         let command =
             doc! { "collMod": name, "validator": ddl::validator(), "validationLevel": "moderate" };
         let result = database.run_command(command).await;
@@ -64,11 +67,13 @@ impl MongoStore {
             Some(validator) if *validator == ddl::validator() => return Ok(Vec::new()),
             Some(validator) => validator,
         };
+
         let operation = "trying the collection's validator";
         let rejected = match timed(&self.rows(), operation, self.rejected_states(validator)).await {
             Err(error) if error.is_refused() => None,
             result => result?,
         };
+
         let is_tried = rejected.is_some();
         let obstruction = rejected
             .filter(|it| !it.is_empty())
@@ -91,12 +96,14 @@ impl MongoStore {
                 doc! { "$limit": 1 },
             ]
         };
+
         let mut facets = doc! { "new": [{ "$count": "rows" }] };
         for (state, fields) in &states {
             let mut stages = accepted(fields);
             stages.push(doc! { "$count": "rows" });
             facets.insert(*state, stages);
         }
+
         let mut stages = vec![doc! { "$unset": ddl::relay_fields() }];
         stages.extend(accepted(&doc! { "published": false }));
         stages.push(doc! { "$facet": facets });
@@ -115,6 +122,7 @@ impl MongoStore {
                 self.database().aggregate(stages).await?
             };
             let counts = results.try_next().await?.unwrap_or_default();
+
             let is_accepted = |state: &str| counts.get_array(state).is_ok_and(|it| !it.is_empty());
             if is_accepted("new") {
                 let names = states.iter().map(|(state, _)| *state);
@@ -137,6 +145,7 @@ fn states() -> [(&'static str, Document); 5] {
     );
     let dead = list(doc! { "attempts": 1_i64, "error": "failed", "fault": "row", "at": now });
     let skipped = list(doc! { "reason": SkipCause::Discarded.as_str(), "at": now });
+
     let mut states = [
         ("delivered", doc! { "published": true, "publishedAt": now }),
         ("retrying", doc! { "deliveries": &retry }),
@@ -167,6 +176,7 @@ fn made_up_rows() -> Vec<Document> {
         doc! { "name": "placed", "payload": 1 },
         doc! { "state": { "_id": 1 } },
     ];
+
     let mut rows = Vec::new();
     for id in &ids {
         let row = |event| doc! { "_id": id, "lane": 0, "pending": now_millis(), "event": event };

@@ -108,6 +108,7 @@ impl Generator {
         } else {
             "soon".into()
         };
+
         let mut row = doc! {
             "_id": id as i64, "pending": pending, "event": self.pick(&events), "published": false,
         };
@@ -117,6 +118,7 @@ impl Generator {
         if self.chance(0.25) {
             return row;
         }
+
         row.insert("published", self.chance(0.4));
         let deliveries = self.entries(0.3, |this| match this.rng.random_range(0..3) {
             0 => doc! {},
@@ -131,17 +133,20 @@ impl Generator {
             doc! { "reason": this.pick(&SkipCause::ALL).as_str(), "at": this.past() }
         });
         let reopened = self.entries(0.15, |_| doc! {});
+
         for (list, entries) in LISTS.into_iter().zip([deliveries, dead, skipped, reopened]) {
             if !entries.is_empty() && self.chance(0.7) {
                 row.insert(list, entries);
             }
         }
+
         if self.chance(0.5) {
             row.insert("routed", self.registry().fingerprints());
         }
         if self.chance(0.5) {
             row.insert("publishedAt", self.past());
         }
+
         match self.rng.random_range(0..20) {
             0 => row.insert("dead", false),
             1 => row.insert("deliveries", Bson::Null),
@@ -234,6 +239,7 @@ fn parse(raw: &RawDocument) -> RowState {
         routed: parse_routed(raw),
         published_at: date("publishedAt"),
     };
+
     let parsed = [state.dead.len(), state.skipped.len(), state.reopened.len()];
     for (list, parsed) in LISTS[1..].iter().zip(parsed) {
         let stored = raw
@@ -259,6 +265,7 @@ fn normalize(mut row: RowState, now: i64) -> RowState {
         .chain(row.skipped.iter_mut().map(|skipped| &mut skipped.at.0))
         .chain(row.published_at.iter_mut().map(|at| &mut at.0))
         .for_each(round);
+
     if let Some(deliveries) = &mut row.deliveries {
         deliveries.sort_by_key(|entry| entry.route.clone());
     }
@@ -287,6 +294,7 @@ async fn transitions_match_their_definition() {
     let client = shared_mongo().await.client().await;
     let store = MongoStore::new(&client.database(&unique("transitions")), "pots_outbox");
     let mut effective = HashSet::new();
+
     for seed in 0..SEEDS {
         let rng = StdRng::seed_from_u64(seed);
         let now = now_millis();
@@ -296,6 +304,7 @@ async fn transitions_match_their_definition() {
         store.rows().delete_many(doc! {}).await.unwrap();
         store.rows().insert_many(rows).await.unwrap();
         let mut rows = load(&store).await;
+
         for _ in 0..STEPS {
             let registry = &random.registry();
             let route = &random.route();
@@ -303,6 +312,7 @@ async fn transitions_match_their_definition() {
             let dead = &random.dead_letter(&rows);
             let updates = routes.iter().map(|route| (route.clone(), random.update()));
             let updates = &Vec::from_iter(updates);
+
             let variants: [Transition<'_>; VARIANTS] = [
                 Transition::Publish { registry },
                 Transition::Complete { registry, updates },
@@ -335,6 +345,7 @@ async fn transitions_match_their_definition() {
                     to: routes,
                 },
             ];
+
             // `Complete` has the most cases.
             let variant = if random.chance(0.2) {
                 1
@@ -365,6 +376,7 @@ async fn transitions_match_their_definition() {
                     assert_eq!(after, before, "{context}");
                     continue;
                 };
+
                 expected_matches += 1;
                 assert_eq!(
                     normalize(after.clone(), now),
