@@ -9,7 +9,8 @@ use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
 
 #[cfg(feature = "mongodb")]
 pub(crate) use mongo::{
-    DUPLICATE_KEY, MAX_TIME_EXPIRED, NAMESPACE_EXISTS, NAMESPACE_NOT_FOUND, code,
+    BAD_HINT, CONVERSION_FAILURE, DUPLICATE_KEY, INDEX_NOT_FOUND, INDEX_OPTIONS_CONFLICT,
+    MAX_TIME_EXPIRED, NAMESPACE_EXISTS, NAMESPACE_NOT_FOUND, NO_QUERY_EXECUTION_PLANS, code,
     describe as describe_driver, is_refused, is_unauthorized, topology,
 };
 #[cfg(feature = "sql")]

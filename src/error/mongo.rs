@@ -1,59 +1,17 @@
 //! Classifies and describes the errors of the MongoDB driver.
 
+mod codes;
 pub(crate) mod topology;
 
-use mongodb::error::Error as DriverError;
+use mongodb::error::{
+    Error as DriverError, ErrorKind, TRANSIENT_TRANSACTION_ERROR, WriteFailure::WriteError,
+};
 
 use super::Error;
-
-const UNAUTHORIZED: i32 = 13;
-pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;
-pub(crate) const NAMESPACE_EXISTS: i32 = 48;
-pub(crate) const DUPLICATE_KEY: i32 = 11000;
-pub(crate) const MAX_TIME_EXPIRED: i32 = 50;
-
-/// `ChangeStreamHistoryLost`, `OplogQueryMinTsMissing`, `ChangeStreamFatalError`,
-/// `InvalidResumeToken`, `FailedToParse`, two resume token decoding errors, `BSONObjectTooLarge`.
-const HISTORY_LOST_CODES: [i32; 8] = [286, 326, 280, 260, 9, 40649, 50811, 10334];
-
-/// Atlas uses this code for whatever its proxy refuses, including a missing privilege.
-const ATLAS_ERROR: i32 = 8000;
-
-/// The codes by which a server refuses a request until it is set up differently.
-const REFUSAL_CODES: [i32; 17] = [
-    UNAUTHORIZED,
-    ATLAS_ERROR,
-    59,    // CommandNotFound
-    67,    // CannotCreateIndex
-    72,    // InvalidOptions
-    85,    // IndexOptionsConflict
-    86,    // IndexKeySpecsConflict
-    115,   // CommandNotSupported
-    168,   // InvalidPipelineOperator
-    197,   // InvalidIndexSpecificationOption
-    238,   // NotImplemented
-    291,   // NoQueryExecutionPlans, as with `notablescan`
-    303,   // Amazon DocumentDB's "feature not supported"
-    322,   // APIVersionError
-    323,   // APIStrictError
-    40324, // An unknown pipeline stage
-    40573, // A change stream without a replica set
-];
+pub(crate) use codes::*;
 
 /// Amazon DocumentDB reports disabled change streams with the code of a transient error.
 const STREAMS_DISABLED: &str = "modifyChangeStreams has not been run";
-
-/// `CommandNotSupportedOnView`. A view is no outbox, so this is not a refusal to work around.
-const IS_VIEW: i32 = 166;
-
-const VALIDATION_FAILURE: i32 = 121;
-
-/// `DocumentValidationFailure`, and three codes for an oversized document.
-const BAD_DOCUMENT_CODES: [i32; 4] = [VALIDATION_FAILURE, 10334, 17419, 17420];
-
-/// `BadValue`, `FailedToParse`, `TypeMismatch`, `PathNotViable`, `ConflictingUpdateOperators`,
-/// `DollarPrefixedFieldName`, `ImmutableField`, `DuplicateKey`.
-const BAD_UPDATE_CODES: [i32; 8] = [2, 9, 14, 28, 40, 52, 66, DUPLICATE_KEY];
 
 impl Error {
     /// Reports a feature that needs a replica set. `reason` continues "a standalone server ...".
@@ -87,25 +45,22 @@ impl Error {
 
     /// Returns `true` if a change stream cannot resume from its position.
     pub(crate) fn is_history_lost(&self) -> bool {
-        self.mongo_source().is_some_and(|source| {
-            code(source).is_some_and(|code| HISTORY_LOST_CODES.contains(&code))
-        })
+        self.mongo_source()
+            .and_then(code)
+            .is_some_and(|code| HISTORY_LOST_CODES.contains(&code))
     }
 
     pub(crate) fn has_code(&self, expected: i32) -> bool {
-        self.mongo_source()
-            .is_some_and(|source| code(source) == Some(expected))
+        self.mongo_source().and_then(code) == Some(expected)
     }
 
     /// Returns `true` if the whole transaction can be retried.
     pub(crate) fn is_transient(&self) -> bool {
-        use mongodb::error::TRANSIENT_TRANSACTION_ERROR as LABEL;
-        match self {
-            Self::Driver(source) => source.contains_label(LABEL),
-            _ => self
-                .mongo_source()
-                .is_some_and(|it| it.contains_label(LABEL)),
-        }
+        let source = match self {
+            Self::Driver(source) => Some(&**source),
+            _ => self.mongo_source(),
+        };
+        source.is_some_and(|source| source.contains_label(TRANSIENT_TRANSACTION_ERROR))
     }
 }
 
@@ -118,23 +73,22 @@ impl From<DriverError> for Error {
 /// Returns the code of a command error.
 pub(crate) fn code(error: &DriverError) -> Option<i32> {
     match error.kind.as_ref() {
-        mongodb::error::ErrorKind::Command(failure) => Some(failure.code),
+        ErrorKind::Command(failure) => Some(failure.code),
         _ => None,
     }
 }
 
 /// Returns the code of a per-document write error, which does not fail the command itself.
 fn write_code(error: &DriverError) -> Option<i32> {
-    use mongodb::error::{ErrorKind::Write, WriteFailure::WriteError};
     match error.kind.as_ref() {
-        Write(WriteError(failure)) => Some(failure.code),
+        ErrorKind::Write(WriteError(failure)) => Some(failure.code),
         _ => None,
     }
 }
 
 fn message(error: &DriverError) -> &str {
     match error.kind.as_ref() {
-        mongodb::error::ErrorKind::Command(failure) => &failure.message,
+        ErrorKind::Command(failure) => &failure.message,
         _ => "",
     }
 }
@@ -153,26 +107,25 @@ pub(crate) fn is_refused(error: &DriverError) -> bool {
         || message(error).contains(STREAMS_DISABLED)
 }
 
+/// Returns `true` if the same request would fail again.
 pub(super) fn is_permanent(error: &DriverError) -> bool {
-    use mongodb::error::ErrorKind::{Authentication, Bson, InvalidArgument};
-    match error.kind.as_ref() {
-        Authentication { .. } | Bson(_) | InvalidArgument { .. } => true,
-        // `findAndModify` reports write errors as command errors.
-        _ => {
-            write_code(error).is_some()
-                || is_refused(error)
-                || code(error).is_some_and(|code| {
-                    code == IS_VIEW
-                        || BAD_UPDATE_CODES.contains(&code)
-                        || BAD_DOCUMENT_CODES.contains(&code)
-                })
-        }
-    }
+    let is_invalid = matches!(
+        *error.kind,
+        ErrorKind::Authentication { .. } | ErrorKind::Bson(_) | ErrorKind::InvalidArgument { .. }
+    );
+    // `findAndModify` reports write errors as command errors. A view is no outbox, so its code is
+    // not a refusal to work around.
+    let is_rejected = code(error).is_some_and(|code| {
+        code == COMMAND_NOT_SUPPORTED_ON_VIEW
+            || BAD_UPDATE_CODES.contains(&code)
+            || BAD_DOCUMENT_CODES.contains(&code)
+    });
+
+    is_invalid || is_rejected || write_code(error).is_some() || is_refused(error)
 }
 
 pub(super) fn is_outage(error: &DriverError) -> bool {
-    use mongodb::error::ErrorKind::InvalidTlsConfig;
-    !is_permanent(error) && !matches!(*error.kind, InvalidTlsConfig { .. })
+    !is_permanent(error) && !matches!(*error.kind, ErrorKind::InvalidTlsConfig { .. })
 }
 
 pub(super) fn is_bad_document(error: &DriverError) -> bool {
@@ -180,22 +133,18 @@ pub(super) fn is_bad_document(error: &DriverError) -> bool {
 }
 
 pub(super) fn is_too_large(error: &DriverError) -> bool {
-    is_bad_document(error) && write_code(error) != Some(VALIDATION_FAILURE)
+    is_bad_document(error) && write_code(error) != Some(DOCUMENT_VALIDATION_FAILURE)
 }
 
 /// Describes a driver error without the raw server reply, which its `Display` includes, and without
 /// the arguments of the command, which can hold rows or a validator.
 pub(crate) fn describe(error: &DriverError) -> String {
-    use mongodb::error::{
-        ErrorKind::{ServerSelection, Write},
-        WriteFailure::WriteError,
-    };
-    if let ServerSelection { message, .. } = error.kind.as_ref() {
+    if let ErrorKind::ServerSelection { message, .. } = error.kind.as_ref() {
         return topology::diagnose(message).unwrap_or_else(|| topology::summarize(message));
     }
 
     // The details of a failed validation are long, and quote the document.
-    if let Write(WriteError(failure)) = error.kind.as_ref()
+    if let ErrorKind::Write(WriteError(failure)) = error.kind.as_ref()
         && is_bad_document(error)
     {
         return format!("{} (code {})", failure.message, failure.code);
@@ -232,8 +181,7 @@ mod tests {
 
     fn failure(code: i32, message: &str) -> Error {
         let reply = bson::doc! { "code": code, "errmsg": message };
-        let kind =
-            mongodb::error::ErrorKind::Command(bson::deserialize_from_document(reply).unwrap());
+        let kind = ErrorKind::Command(bson::deserialize_from_document(reply).unwrap());
         Error::store("watching", "shop", DriverError::from(kind))
     }
 

@@ -188,10 +188,9 @@ mod tests {
         };
 
         let mut stats = BacklogStats::default();
-        [50, 20, 70]
-            .map(single_row)
-            .into_iter()
-            .for_each(|other| stats.merge(other));
+        for since in [50, 20, 70] {
+            stats.merge(single_row(since));
+        }
         stats.merge(BacklogStats::default());
 
         assert_eq!((stats.rows, stats.age()), (3, Duration::from_millis(80)));

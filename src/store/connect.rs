@@ -83,6 +83,7 @@ async fn open(url: &str, options: &ConnectOptions) -> Result<DatabaseRef, Connec
 pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(), ConnectError> {
     #[cfg(feature = "sql")]
     if dialect(url).is_some() {
+        // The URL's schema becomes the setting, unless that is set.
         if let Some(own) = Target::parse(url)?.schema()
             && own != schema.get_or_insert_with(|| own.to_owned())
         {
@@ -125,9 +126,8 @@ pub(crate) fn resolve_name(kind: &str, name: &str, schema: &mut Option<String>) 
     #[cfg(feature = "sql")]
     if kind != MONGODB {
         let parsed = TableName::parse(name)?;
-        if parsed
-            .schema
-            .is_some_and(|own| own != *schema.get_or_insert_with(|| own.clone()))
+        if let Some(own) = parsed.schema
+            && own != *schema.get_or_insert_with(|| own.clone())
         {
             let problem = "all outboxes of a relay must be in one schema; run one relay per schema";
             return Err(Error::setting("table", "name", name, problem));
@@ -160,13 +160,19 @@ pub(crate) fn copy_trigger_ddl(
 ) -> Result<Vec<String>> {
     #[cfg(feature = "sql")]
     if let Some(dialect) = Dialect::from_name(kind) {
-        schema.map_or(Ok(()), |name| TableName::check_schema(name, dialect))?;
+        if let Some(name) = schema {
+            TableName::check_schema(name, dialect)?;
+        }
+
         let script = sql::schema::copy_trigger::Script {
             dialect,
             schema,
             source: &trigger.source,
         };
-        return outbox.map_or_else(|| script.remove(), |it| script.install(trigger, it));
+        return match outbox {
+            Some(outbox) => script.install(trigger, outbox),
+            None => script.remove(),
+        };
     }
     Err(no_ddl())
 }

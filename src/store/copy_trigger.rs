@@ -38,17 +38,19 @@ impl Identifier {
     ///
     /// As in SQL, a quote within a quoted name is doubled. Both kinds work on every database.
     pub(crate) fn parse_prefix(text: &str) -> Result<(Self, &str), &'static str> {
-        let Some(quote) = text.chars().next().filter(|it| matches!(it, '"' | '`')) else {
-            let (name, rest) = text.split_at(text.find(|c| !is_plain(c)).unwrap_or(text.len()));
+        let Some(quote) = text.chars().next().filter(|c| matches!(c, '"' | '`')) else {
+            let end = text.find(|c| !is_plain(c)).unwrap_or(text.len());
+            let (name, rest) = text.split_at(end);
             return Ok((Self::new(name).map_err(|_| EXPECTED_NAME)?, rest));
         };
 
+        // A doubled quote ends one quoted part and starts the next.
         let mut parts = Vec::new();
         let mut rest = text;
         while let Some(quoted) = rest.strip_prefix(quote) {
-            let part;
-            (part, rest) = quoted.split_once(quote).ok_or("expected a closing quote")?;
+            let (part, after) = quoted.split_once(quote).ok_or("expected a closing quote")?;
             parts.push(part);
+            rest = after;
         }
         Ok((Self::new(&parts.join(&quote.to_string()))?, rest))
     }
@@ -145,7 +147,7 @@ pub(crate) struct CopyTrigger {
 impl CopyTrigger {
     /// Returns each column that the trigger reads, once.
     pub(crate) fn columns(&self) -> Vec<&Identifier> {
-        let mut columns: Vec<_> = self.headers.iter().map(|it| &it.column).collect();
+        let mut columns: Vec<_> = self.headers.iter().map(|header| &header.column).collect();
         let optional = [&self.name, &self.key, &self.headers_from, &self.not_before];
         columns.extend(optional.into_iter().flatten());
         columns.push(&self.payload);

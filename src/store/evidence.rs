@@ -38,7 +38,7 @@ impl Evidence {
         Self {
             routed: state::parse_routed(lists),
             is_new: !is_published && routes("deliveries").next().is_none(),
-            listed: Vec::from_iter(state::LISTS.into_iter().flat_map(routes)),
+            listed: state::LISTS.into_iter().flat_map(routes).collect(),
             abandoned: routes("deliveries").filter(|_| is_published).collect(),
             finished_at: first.map(Date::from).or(time).unwrap_or(Date(0)),
             is_toa_managed: false,
@@ -47,10 +47,17 @@ impl Evidence {
 
     /// Returns why `route`, registered at `since`, has not had the row although no list says so.
     pub(crate) fn skip_cause(&self, route: &RouteId, since: Date) -> Option<SkipCause> {
+        if self.is_toa_managed && !self.is_new {
+            return Some(SkipCause::ToaManaged);
+        }
+        if self.abandoned.contains(route) {
+            return Some(SkipCause::Unconfirmed);
+        }
+        if self.is_new || self.listed.contains(route) {
+            return None;
+        }
+
         match &self.routed {
-            _ if self.is_toa_managed && !self.is_new => Some(SkipCause::ToaManaged),
-            _ if self.abandoned.contains(route) => Some(SkipCause::Unconfirmed),
-            _ if self.is_new || self.listed.contains(route) => None,
             Some(routed) if routed.contains(&route.fingerprint()) => None,
             None if self.finished_at >= since => Some(SkipCause::Unconfirmed),
             Some(_) | None => Some(SkipCause::BeforeStart),

@@ -40,7 +40,8 @@ const MAX_QUOTED_CHARS: usize = 1000;
 
 /// Names a malformed row and its problem, for a report.
 pub(crate) fn row_problem(id: &str, problem: &str) -> String {
-    let [id, problem] = [id, problem].map(|text| abbreviate(text, MAX_QUOTED_CHARS));
+    let id = abbreviate(id, MAX_QUOTED_CHARS);
+    let problem = abbreviate(problem, MAX_QUOTED_CHARS);
     format!("row {id}: {problem}")
 }
 
@@ -82,9 +83,13 @@ pub(crate) struct ReadLimit {
 }
 
 impl ReadLimit {
+    const DEFAULT_BYTES: usize = 256 * 1024;
+
     pub(crate) fn rows(rows: u32) -> Self {
-        let bytes = 256 << 10;
-        Self { rows, bytes }
+        Self {
+            rows,
+            bytes: Self::DEFAULT_BYTES,
+        }
     }
 }
 

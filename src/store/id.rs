@@ -26,8 +26,10 @@ pub(crate) enum StoredId {
 impl StoredId {
     /// Returns every id that `text` may denote.
     pub(crate) fn candidates(text: &str) -> Vec<Self> {
-        let values = value_candidates(text).into_iter();
-        values.map(Self::from_bson).collect()
+        value_candidates(text)
+            .into_iter()
+            .map(Self::from_bson)
+            .collect()
     }
 
     pub(crate) fn from_bson(id: Bson) -> Self {
@@ -107,7 +109,12 @@ pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
 
     // The CLI prints control characters as JSON escapes.
     let unescaped = serde_json::from_str::<String>(&format!("\"{}\"", text.replace('"', "\\\"")));
-    values.extend(unescaped.ok().filter(|it| it != text).map(Bson::String));
+    values.extend(
+        unescaped
+            .ok()
+            .filter(|unescaped| unescaped != text)
+            .map(Bson::String),
+    );
 
     if let Ok(uuid) = uuid::Uuid::try_parse(text) {
         values.push(bson::Uuid::from_bytes(*uuid.as_bytes()).into());

@@ -125,7 +125,14 @@ impl RowSummary {
     /// Returns `true` if a problem with the row matters: it is neither finished nor only dead
     /// letters.
     pub(super) fn is_stuck(&self) -> bool {
-        !self.is_published || self.published_at.is_none() && self.dead.is_empty()
+        !self.is_published || (self.published_at.is_none() && self.dead.is_empty())
+    }
+
+    /// Returns `true` if a delivery was dropped, or nothing confirms that it was sent.
+    fn has_lost_delivery(&self) -> bool {
+        self.skipped.iter().any(|skipped| {
+            SkipCause::DROPPED.contains(&skipped.cause) || skipped.cause == SkipCause::Unconfirmed
+        })
     }
 
     /// Returns `route` with the name of a named event in place of its pattern.
@@ -163,8 +170,10 @@ impl RowSummary {
 
     /// Returns `true` if the delivery on `route` waits for an earlier row of its key.
     pub(crate) fn is_parked(&self, route: &RouteId) -> bool {
-        let mut outstanding = self.outstanding.iter().flatten();
-        outstanding.any(|entry| entry.route == *route && entry.next_attempt_at == Some(PARKED))
+        self.outstanding
+            .iter()
+            .flatten()
+            .any(|entry| entry.route == *route && entry.next_attempt_at == Some(PARKED))
     }
 
     /// Returns `(is_dead, route, last_error)` for each entry of `deliveries` and `dead`.
@@ -174,8 +183,11 @@ impl RowSummary {
             .iter()
             .flatten()
             .map(|entry| (false, &entry.route, entry.error.as_deref()));
-        let dead = self.dead.iter();
-        outstanding.chain(dead.map(|dead| (true, &dead.route, Some(&*dead.error))))
+        let dead = self
+            .dead
+            .iter()
+            .map(|dead| (true, &dead.route, Some(&*dead.error)));
+        outstanding.chain(dead)
     }
 
     pub(crate) fn state(&self, route: &RouteId) -> RouteState<'_> {
@@ -186,12 +198,12 @@ impl RowSummary {
             return RouteState::Unattempted;
         };
 
-        let delivery = outstanding.iter().find(|delivery| delivery.route == *route);
-        let skipped = self.skipped.iter().find(|skipped| skipped.route == *route);
-        match (delivery, skipped) {
-            (Some(delivery), _) => RouteState::Outstanding(delivery),
-            (None, Some(skipped)) => RouteState::Skipped(skipped),
-            (None, None) => RouteState::Delivered,
+        if let Some(delivery) = outstanding.iter().find(|delivery| delivery.route == *route) {
+            RouteState::Outstanding(delivery)
+        } else if let Some(skipped) = self.skipped.iter().find(|skipped| skipped.route == *route) {
+            RouteState::Skipped(skipped)
+        } else {
+            RouteState::Delivered
         }
     }
 
@@ -203,9 +215,9 @@ impl RowSummary {
 
     /// Returns `true` if a relay took `route` on, and it is not outstanding, dead or skipped.
     pub(crate) fn is_delivered_on(&self, route: &RouteId) -> bool {
-        let mut routed = self.evidence.routed.iter().flatten();
+        let routed = self.evidence.routed.as_deref().unwrap_or_default();
         matches!(self.state(route), RouteState::Delivered)
-            && (routed.any(|it| *it == route.fingerprint()) || self.replays(route).is_some())
+            && (routed.contains(&route.fingerprint()) || self.replays(route).is_some())
     }
 
     /// Returns `false` if the row is new, or only someone else has handled it.

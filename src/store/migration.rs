@@ -45,5 +45,5 @@ pub(crate) const LATEST: Migration = MIGRATIONS[MIGRATIONS.len() - 1];
 
 /// Returns the migrations that an outbox with the format `version` still needs.
 pub(crate) fn after(version: i64) -> &'static [Migration] {
-    &MIGRATIONS[MIGRATIONS.partition_point(|it| it.version <= version)..]
+    &MIGRATIONS[MIGRATIONS.partition_point(|migration| migration.version <= version)..]
 }

@@ -63,7 +63,8 @@ impl RemainingRoutes {
 
     /// Returns `true` if `route` is outstanding because an operator has replayed it.
     pub(crate) fn is_replayed(&self, route: &RouteId) -> bool {
-        let is_replay = |it: &PendingDelivery| it.route == *route && it.attempt.replays > 0;
+        let is_replay =
+            |delivery: &PendingDelivery| delivery.route == *route && delivery.attempt.replays > 0;
         matches!(self, Self::Only(pending) if pending.iter().any(is_replay))
     }
 }
@@ -89,16 +90,22 @@ pub(crate) fn parse_error(entry: &RawDocument) -> Option<Reason> {
 /// Returns `false` if the row was routed without any of `routes`, and none was added later.
 pub(super) fn was_routed_to(raw: &RawDocument, routes: &[RouteId]) -> bool {
     let mut reopened = self::routes(raw, "reopened");
-    let has_route = |routed: Vec<i32>| routes.iter().any(|it| routed.contains(&it.fingerprint()));
+    let has_route = |routed: Vec<i32>| {
+        routes
+            .iter()
+            .any(|route| routed.contains(&route.fingerprint()))
+    };
     parse_routed(raw).is_none_or(has_route) || reopened.any(|route| routes.contains(&route))
 }
 
 /// Returns the routes of `sink` that an operator has discarded.
 pub(super) fn discarded(raw: &RawDocument, sink: &str) -> Vec<RouteId> {
-    let cause = Some(SkipCause::Discarded.as_str());
-    let discarded = entries(raw, "skipped").filter(|entry| entry.get_str("reason").ok() == cause);
-    let routes = discarded.filter_map(parse_route);
-    routes.filter(|route| &*route.sink == sink).collect()
+    let reason = Some(SkipCause::Discarded.as_str());
+    entries(raw, "skipped")
+        .filter(|entry| entry.get_str("reason").ok() == reason)
+        .filter_map(parse_route)
+        .filter(|route| &*route.sink == sink)
+        .collect()
 }
 
 /// Returns the routes that have an entry in `list`.

@@ -26,8 +26,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns `None` unless `path` is a regular file with content. A pipe can be read only once.
 fn read_url(path: &Path) -> Option<String> {
-    let content = path.is_file().then(|| read_secret(path).ok())??;
-    Some(content.trim().to_owned())
+    if !path.is_file() {
+        return None;
+    }
+    Some(read_secret(path).ok()?.trim().to_owned())
 }
 
 /// What a connection pool is opened with.
@@ -69,7 +71,8 @@ pub(super) async fn follow(
         return;
     }
 
-    let mut refused = None::<(Credentials, Instant)>;
+    // The credentials that failed last, and when.
+    let mut refused: Option<(Credentials, Instant)> = None;
     let mut log_throttle = LogThrottle::default();
     loop {
         sleep(POLL_INTERVAL).await;
@@ -78,6 +81,7 @@ pub(super) async fn follow(
         };
 
         let new = Credentials::load(&current.url, &options);
+        // Forget a refusal once the files have changed again, or it is time to retry.
         refused.take_if(|(old, at)| *old != new || at.elapsed() >= RETRY_DELAY);
         if new == current || refused.is_some() {
             continue;

@@ -57,7 +57,7 @@ pub(crate) fn of(error: &str) -> String {
 
         let word = first_word(text);
         let value_len = delimited_value(&cause, previous, gap, text);
-        if value_len.is_some() || is_value(word) && !is_code(previous, gap, text) {
+        if value_len.is_some() || (is_value(word) && !is_code(previous, gap, text)) {
             push_wildcard(&mut cause);
         } else {
             cause.push_str(word);
@@ -66,7 +66,9 @@ pub(crate) fn of(error: &str) -> String {
     }
 
     cause.push_str(rest);
-    cause.extend(is_truncated.then_some(ELLIPSIS));
+    if is_truncated {
+        cause.push(ELLIPSIS);
+    }
     cause
 }
 
@@ -87,10 +89,13 @@ pub(crate) fn brief(error: &str) -> String {
         strings.next()?.ok()
     };
     let is_text = !body.is_empty() && !body.starts_with(['{', '[', '<']);
-    let message = MESSAGE_FIELDS.iter().find_map(field);
-    match message.as_deref().or(is_text.then_some(body)) {
-        Some(message) => format!("{before}HTTP {status}: {message}"),
-        None => format!("{before}HTTP {status}"),
+
+    if let Some(message) = MESSAGE_FIELDS.iter().find_map(field) {
+        format!("{before}HTTP {status}: {message}")
+    } else if is_text {
+        format!("{before}HTTP {status}: {body}")
+    } else {
+        format!("{before}HTTP {status}")
     }
 }
 
@@ -145,7 +150,7 @@ fn is_id_field(name: &str) -> bool {
     let is_id = |id: &&str| last.eq_ignore_ascii_case(id);
     ["id", "uuid", "ref", "reference"].iter().any(is_id)
         || name.ends_with("Id")
-        || name.ends_with("ID") && name.contains(char::is_lowercase)
+        || (name.ends_with("ID") && name.contains(char::is_lowercase))
 }
 
 fn is_value(word: &str) -> bool {
@@ -171,10 +176,11 @@ fn is_code(previous: &str, gap: &str, text: &str) -> bool {
 /// few capitals, and words have letters beyond `f`.
 fn is_random(word: &str) -> bool {
     word.split(['_', '-', '.']).any(|part| {
+        let is_hex = part.chars().all(|c| c.is_ascii_hexdigit());
         let capitals = part.chars().filter(char::is_ascii_uppercase).count();
+        // Over a third are capitals, but not all.
         let is_mixed = capitals < part.len() && capitals >= 3 && capitals * 3 > part.len();
-        part.len() >= 6 && part.chars().all(|c| c.is_ascii_hexdigit())
-            || part.len() >= 8 && is_mixed
+        (is_hex && part.len() >= 6) || (is_mixed && part.len() >= 8)
     })
 }
 

@@ -56,7 +56,12 @@ impl FailureStats {
         self.was_attempted |= other.was_attempted;
 
         let room = MAX_LABELS.saturating_sub(self.labels.len());
-        let added = Vec::from_iter(other.labels.difference(&self.labels).take(room).cloned());
+        let added: Vec<_> = other
+            .labels
+            .difference(&self.labels)
+            .take(room)
+            .cloned()
+            .collect();
         self.labels.extend(added);
 
         self.since = self.since.into_iter().chain(other.since).min();
@@ -81,7 +86,8 @@ pub(crate) fn merge_by_cause<T>(
     groups.dedup_by(|next, group| {
         let ours = stats(group);
         let theirs = stats(next);
-        let is_same = (ours.is_dead, &ours.sink) == (theirs.is_dead, &theirs.sink)
+        let is_same = ours.is_dead == theirs.is_dead
+            && ours.sink == theirs.sink
             && cause::covers(&ours.cause, &theirs.cause);
         if is_same {
             merge(group, next);
@@ -94,10 +100,13 @@ pub(crate) fn merge_by_cause<T>(
 
 /// Returns the largest groups of the `failures` of one outbox, dead letters first.
 pub(crate) fn group_by_cause(mut failures: Vec<FailureStats>) -> Vec<FailureStats> {
-    merge_by_cause(&mut failures, |it| it, FailureStats::merge);
-    let (dead, outstanding): (Vec<_>, _) = failures.into_iter().partition(|it| it.is_dead);
-    let largest = [dead, outstanding].map(|groups| groups.into_iter().take(MAX_GROUPS));
-    largest.into_iter().flatten().collect()
+    merge_by_cause(&mut failures, |stats| stats, FailureStats::merge);
+
+    let (mut dead, mut outstanding): (Vec<_>, Vec<_>) =
+        failures.into_iter().partition(|stats| stats.is_dead);
+    dead.truncate(MAX_GROUPS);
+    outstanding.truncate(MAX_GROUPS);
+    [dead, outstanding].concat()
 }
 
 fn serialize_state<S: Serializer>(is_dead: &bool, serializer: S) -> Result<S::Ok, S::Error> {

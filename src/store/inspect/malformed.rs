@@ -91,9 +91,9 @@ impl Diagnosis {
     /// find, and takes precedence.
     pub(crate) fn new(id: &str, problem: Option<&str>, row: &Fetched) -> Option<Self> {
         let malformed = row.as_ref().err();
-        let problem = problem.or(malformed.map(|it| it.problem.as_str()))?;
+        let problem = problem.or(malformed.map(|malformed| malformed.problem.as_str()))?;
         Some(Self {
-            defect: malformed.map_or(Defect::Invalid, |it| it.defect),
+            defect: malformed.map_or(Defect::Invalid, |malformed| malformed.defect),
             message: row_problem(id, problem),
         })
     }
@@ -114,6 +114,6 @@ pub(crate) fn state_problem(
 
     let is_empty = delivery
         .get_array("deliveries")
-        .is_ok_and(|it| it.is_empty());
+        .is_ok_and(|deliveries| deliveries.is_empty());
     is_empty.then_some("deliveries is an empty array, so the row is never polled")
 }

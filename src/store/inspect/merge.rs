@@ -38,12 +38,16 @@ impl<'a, T> MergedStream<'a, T> {
 
     /// Returns the next item. Not cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<T>> {
-        let active = self
+        if self.remaining == 0 {
+            return Ok(None);
+        }
+
+        let first = self
             .sources
             .iter_mut()
-            .filter(|source| source.head.is_some());
-        let first = active.min_by_key(|source| source.head.as_ref().and_then(&self.sort_key));
-        let Some(source) = first.filter(|_| self.remaining > 0) else {
+            .filter(|source| source.head.is_some())
+            .min_by_key(|source| source.head.as_ref().and_then(&self.sort_key));
+        let Some(source) = first else {
             return Ok(None);
         };
 

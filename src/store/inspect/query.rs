@@ -200,7 +200,7 @@ impl RowMatch {
 
         let carriers: Vec<_> = routes
             .iter()
-            .filter(|it| self.is_carried_by(&it.route))
+            .filter(|known| self.is_carried_by(&known.route))
             .collect();
         for &KnownRoute { route, since } in &carriers {
             let Some(since) = *since else { continue };
@@ -285,14 +285,22 @@ impl Filter {
             .published_at
             .filter(|_| row.is_published)
             .or(row.pending);
-        let is_in_range = self.since.is_none_or(|since| time >= Some(since))
-            && self.until.is_none_or(|until| time < Some(until));
-
-        let mut partitions = row.skipped.iter().map(|it| &it.partition);
+        // A row without a time counts as older than any other.
+        let is_too_old = self
+            .since
+            .is_some_and(|since| time.is_none_or(|time| time < since));
+        let is_too_new = self
+            .until
+            .zip(time)
+            .is_some_and(|(until, time)| time >= until);
         // The time range of dead letters applies to each entry instead.
-        let is_selected = (is_in_range || self.state() == StateFilter::Dead)
-            && self.lane.is_none_or(|lane| row.lane == Some(lane.into()))
-            && (self.partition.is_none() || partitions.any(|it| *it == self.partition))
+        if (is_too_old || is_too_new) && self.state() != StateFilter::Dead {
+            return None;
+        }
+
+        let has_partition = |skipped: &SkippedDelivery| skipped.partition == self.partition;
+        let is_selected = self.lane.is_none_or(|lane| row.lane == Some(lane.into()))
+            && (self.partition.is_none() || row.skipped.iter().any(has_partition))
             && self.has_state(&matched, routes);
         is_selected.then_some(matched)
     }
@@ -308,13 +316,14 @@ impl Filter {
             .map(|known| &known.route);
         let is_implied = !self.restricts_routes() || implied.clone().next().is_some();
 
+        // The selected entries of the row's lists. Each arm consumes them at most once.
         let mut unfinished = row
             .unfinished()
             .filter(|(_, route, error)| self.matches(row, route, *error));
         let mut skipped = row
             .skipped
             .iter()
-            .filter(|it| self.matches_skipped(row, it));
+            .filter(|skipped| self.matches_skipped(row, skipped));
 
         match self.state() {
             StateFilter::Outstanding if row.outstanding.is_none() => {
@@ -326,20 +335,20 @@ impl Filter {
                 unfinished.any(|(is_dead, _, error)| !is_dead && error.is_some())
             }
             StateFilter::Dead => self.dead_deliveries(matched).next().is_some(),
+
             StateFilter::Delivered if self.restricts_routes() => {
                 // A route that was registered after the row was routed does not count against it.
-                let counts = |it: &SkippedDelivery| it.cause != SkipCause::BeforeStart;
+                let counts = |skipped: &SkippedDelivery| skipped.cause != SkipCause::BeforeStart;
                 implied.any(|route| matches!(row.state(route), RouteState::Delivered))
                     && unfinished.next().is_none()
                     && (self.allows_skipped || !skipped.any(counts))
             }
             StateFilter::Delivered => {
-                let is_lost = row.skipped.iter().any(|skipped| {
-                    SkipCause::DROPPED.contains(&skipped.cause)
-                        || skipped.cause == SkipCause::Unconfirmed
-                });
-                row.published_at.is_some() && row.was_relayed() && (self.allows_skipped || !is_lost)
+                row.published_at.is_some()
+                    && row.was_relayed()
+                    && (self.allows_skipped || !row.has_lost_delivery())
             }
+
             StateFilter::Skipped => skipped.next().is_some(),
             StateFilter::Unreadable => row.is_stuck() && matched.problem.is_some(),
             StateFilter::All => {
@@ -348,16 +357,20 @@ impl Filter {
         }
     }
 
+    /// Returns `true` if the sink, labels and reason select a delivery on `route` with `error`.
     pub(crate) fn matches(&self, row: &RowSummary, route: &RouteId, error: Option<&str>) -> bool {
         let name = row
             .name
             .as_ref()
             .filter(|_| route.kind() == EventKind::Named);
         let is_match = |label: &String| **label == *route.label || Some(label) == name;
+
         self.sink.as_ref().is_none_or(|sink| **sink == *route.sink)
             && (self.labels.is_empty() || self.labels.iter().any(is_match))
             && self.reason.as_deref().is_none_or(|reason| {
-                error.is_some_and(|it| it == reason || cause::covers(reason, &cause::of(it)))
+                error.is_some_and(|error| {
+                    error == reason || cause::covers(reason, &cause::of(error))
+                })
             })
     }
 
@@ -372,7 +385,8 @@ impl Filter {
     ) -> impl Iterator<Item = &'a DeadDelivery> {
         matched.row.dead.iter().filter(move |dead| {
             let is_listed = |(outbox, id, route): &(String, String, RouteId)| {
-                (outbox, id) == (&matched.outbox, &matched.row.id)
+                *outbox == matched.outbox
+                    && *id == matched.row.id
                     && *route == matched.row.display_route(&dead.route)
             };
             self.matches(&matched.row, &dead.route, Some(&dead.error))

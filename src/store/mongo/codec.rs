@@ -36,7 +36,7 @@ pub(crate) fn is_toa_managed(raw: &RawDocument, takes_over: bool) -> bool {
         let mut destinations = destinations.into_iter().peekable();
         let is_ours = takes_over
             && destinations.peek().is_some()
-            && destinations.all(|it| matches!(it, Ok(RawBsonRef::String(EVENTS))));
+            && destinations.all(|name| matches!(name, Ok(RawBsonRef::String(EVENTS))));
         !is_ours
     })
 }
@@ -92,22 +92,9 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
 
 /// Decodes a row, and verifies its digest if it has one.
 pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
-    let is_toa_managed = is_toa_managed(raw, options.takes_over);
-    let malformed = |defect, problem: &str| {
-        Box::new(Malformed {
-            id: display_field(raw, "_id").unwrap_or_else(|| "without _id".into()),
-            // The server validates everything else, and a field that cannot be read looks missing.
-            problem: validate(RawBsonRef::Document(raw))
-                .map_or(NOT_UTF8, |()| problem)
-                .into(),
-            defect,
-            is_toa_managed,
-            row: read_ref(raw),
-            sequence: read_sequence(raw),
-        })
-    };
-
+    let malformed = |defect, problem: &str| describe_malformed(raw, options, defect, problem);
     let invalid = |problem: &str| malformed(Defect::Invalid, problem);
+
     let pending = get_i64(raw, "pending").ok_or_else(|| invalid("pending is not a number"))?;
     let not_before = decode_not_before(raw, pending).map_err(invalid)?;
     let sequence = decode_sequence(raw).map_err(invalid)?;
@@ -121,34 +108,52 @@ pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
         not_before,
         stamp: None,
         event: decode_event(raw).map_err(|problem| invalid(&problem))?,
-        is_toa_managed,
+        is_toa_managed: is_toa_managed(raw, options.takes_over),
         trail: read_trail(raw),
     };
 
-    let problem = match raw.get("digest") {
+    match raw.get("digest") {
         Ok(None | Some(RawBsonRef::Null)) if options.require_digest => {
             return Err(invalid(DIGEST_MISSING));
         }
-        Ok(None | Some(RawBsonRef::Null)) => None,
-        Ok(Some(RawBsonRef::Binary(digest))) if has_digest(&row.event, digest.bytes) => None,
-        _ => Some(DIGEST_MISMATCH),
-    };
-    if let Some(problem) = problem {
-        return Err(malformed(Defect::Altered, problem));
+        Ok(None | Some(RawBsonRef::Null)) => {}
+        Ok(Some(RawBsonRef::Binary(digest))) if has_digest(&row.event, digest.bytes) => {}
+        _ => return Err(malformed(Defect::Altered, DIGEST_MISMATCH)),
     }
 
     let remaining = state::parse_remaining(raw).map_err(invalid)?;
     Ok((Arc::new(row), remaining))
 }
 
+fn describe_malformed(
+    raw: &RawDocument,
+    options: &StoreOptions,
+    defect: Defect,
+    problem: &str,
+) -> Box<Malformed> {
+    // The server validates everything but UTF-8, and a field that cannot be read looks missing.
+    let problem = validate(RawBsonRef::Document(raw)).map_or(NOT_UTF8, |()| problem);
+
+    Box::new(Malformed {
+        id: display_field(raw, "_id").unwrap_or_else(|| "without _id".into()),
+        problem: problem.into(),
+        defect,
+        is_toa_managed: is_toa_managed(raw, options.takes_over),
+        row: read_ref(raw),
+        sequence: read_sequence(raw),
+    })
+}
+
 fn read_trail(raw: &RawDocument) -> Vec<String> {
-    let hops = raw.get_array("trail").into_iter().flatten();
-    Vec::from_iter(hops.filter_map(|hop| Some(hop.ok()?.as_str()?.to_owned())))
+    raw.get_array("trail")
+        .into_iter()
+        .flatten()
+        .filter_map(|hop| Some(hop.ok()?.as_str()?.to_owned()))
+        .collect()
 }
 
 fn has_digest(event: &RawEvent, digest: &[u8]) -> bool {
-    let encoded = canonical::encode_event(&event.decoded());
-    encoded.is_ok_and(|bytes| canonical::digest(&bytes) == digest)
+    canonical::encode_event(&event.decoded()).is_ok_and(|bytes| canonical::digest(&bytes) == digest)
 }
 
 /// Returns `true` if the row has a `notBefore` and lists no deliveries. Only a poll may send it: it
@@ -158,8 +163,9 @@ pub(crate) fn is_scheduled(raw: &RawDocument) -> bool {
 }
 
 pub(crate) fn is_row(document: &RawDocument) -> bool {
-    let mut fields = REQUIRED_FIELDS.into_iter();
-    fields.all(|field| matches!(document.get(field), Ok(Some(_))))
+    REQUIRED_FIELDS
+        .iter()
+        .all(|field| matches!(document.get(field), Ok(Some(_))))
 }
 
 /// Returns `None` if `_id` is missing or not UTF-8.
@@ -171,12 +177,14 @@ pub(crate) fn stored_id(raw: &RawDocument) -> Option<StoredId> {
 /// Reads a field that holds an id. If that is not UTF-8, returns an opaque one that consists of
 /// its BSON type and its encoded value. That tells rows apart, but no query matches it.
 pub(crate) fn read_id(raw: &RawDocument, field: &str) -> Option<StoredId> {
-    // A document starts with its length, and an element with its type and NUL-terminated key.
+    // A document starts with its length.
     let mut start = size_of::<i32>();
     for element in raw.iter_elements() {
         let element = element.ok()?;
+        // The value follows a type byte, the key and its NUL.
         start += element.key().len() + 2;
         let value = raw.as_bytes().get(start..start + element.size())?;
+
         if element.key().as_str() == field {
             let element_type = element.element_type() as u8;
             let opaque = |_| StoredId::Opaque([&[element_type], value].concat());

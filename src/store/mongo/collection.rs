@@ -111,8 +111,10 @@ impl MongoStore {
         with_hint(Some(index), |hint| {
             let mut options = options.clone();
             options.hint = hint;
-            let rows = collection.aggregate(stages.to_vec()).with_options(options);
-            rows.with_type::<RawDocumentBuf>()
+            collection
+                .aggregate(stages.to_vec())
+                .with_options(options)
+                .with_type()
         })
         .await
     }

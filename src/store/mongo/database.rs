@@ -97,8 +97,8 @@ impl Database for MongoDatabase {
     }
 
     async fn former_names(&self, known: &HashMap<&str, &str>) -> Result<Vec<(String, String)>> {
-        let uuids = known.keys().flat_map(bson::Uuid::parse_str);
-        let filter = doc! { "info.uuid": { "$in": Vec::from_iter(uuids) } };
+        let uuids: Vec<_> = known.keys().flat_map(bson::Uuid::parse_str).collect();
+        let filter = doc! { "info.uuid": { "$in": uuids } };
         let ids = catalog::collection_ids(&self.database(), filter).await?;
         let with_former = |(name, id): (String, String)| Some((name, known.get(&*id)?.to_string()));
         Ok(ids.into_iter().filter_map(with_former).collect())
@@ -109,36 +109,39 @@ impl Database for MongoDatabase {
             Ok(hello) => hello,
             Err(error) => return vec![(IssueKind::Database, error)],
         };
-        if !hello.is_supported() {
-            let problem = "this MongoDB is too old; upgrade it to 6.0 or later";
-            return vec![(
+        let unsupported = |problem| {
+            (
                 IssueKind::Database,
                 Error::unsupported(self.name(), problem),
+            )
+        };
+        if !hello.is_supported() {
+            return vec![unsupported(
+                "this MongoDB is too old; upgrade it to 6.0 or later",
             )];
         }
 
         let mut failures = Vec::new();
         if !hello.supports_transactions() {
             let reason = "supports neither transactions nor change streams";
-            failures.push((
-                IssueKind::Database,
-                Error::standalone(&self.database(), reason),
-            ));
+            let error = Error::standalone(&self.database(), reason);
+            failures.push((IssueKind::Database, error));
         } else if hello.is_secondary() {
-            let problem = "the server is a secondary, which accepts no writes; replace \
-                           directConnection with replicaSet in the connection string";
-            failures.push((
-                IssueKind::Database,
-                Error::unsupported(self.name(), problem),
+            failures.push(unsupported(
+                "the server is a secondary, which accepts no writes; replace directConnection with \
+                 replicaSet in the connection string",
             ));
         }
 
-        let mut privileges = vec![documents::check_access(&self.database()).await];
-        if role != RelayRole::Embedded && self.is_sharded() {
-            privileges.push(sharding::check_access(&self.database()).await);
+        if let Err(error) = documents::check_access(&self.database()).await {
+            failures.push((IssueKind::Privileges, error));
         }
-        let denied = privileges.into_iter().filter_map(Result::err);
-        failures.extend(denied.map(|error| (IssueKind::Privileges, error)));
+        if role != RelayRole::Embedded
+            && self.is_sharded()
+            && let Err(error) = sharding::check_access(&self.database()).await
+        {
+            failures.push((IssueKind::Privileges, error));
+        }
         failures
     }
 
@@ -147,8 +150,11 @@ impl Database for MongoDatabase {
     }
 
     async fn ping(&self) -> Result<(), String> {
-        let result = self.database().run_command(doc! { "ping": 1 }).await;
-        result.map(drop).map_err(|error| describe_driver(&error))
+        self.database()
+            .run_command(doc! { "ping": 1 })
+            .await
+            .map(drop)
+            .map_err(|error| describe_driver(&error))
     }
 
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {
@@ -212,6 +218,8 @@ impl Database for MongoDatabase {
             let hello = Hello::fetch(&self.database()).await.ok()?;
             hello.majority_lag().filter(|lag| *lag > MAX_MAJORITY_LAG)
         };
+
+        // After an idle period, the last write is old although the next one replicates at once.
         excess_lag().await?;
         tokio::time::sleep(REPLICATION_DELAY).await;
 

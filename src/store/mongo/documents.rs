@@ -22,7 +22,7 @@ use super::{
     schema::{access, access::WriteKind, ddl},
 };
 use crate::{
-    error::{Error, Result, describe_driver},
+    error::{CONVERSION_FAILURE, Error, Result, describe_driver},
     lease::{
         group::{GroupStore, codec::RequestError},
         protocol::{Request, Response},
@@ -40,9 +40,6 @@ const GROUPS_COLLECTION: &str = "outbox_members";
 /// `{ _id: { instance, sink, minute }, at, delivered, failed, lagMillis }`.
 const STATS_COLLECTION: &str = "outbox_stats";
 
-/// `ConversionFailure`, which an insert raises on purpose once its deadline has passed.
-const CONVERSION_FAILURE: i32 = 241;
-
 impl MongoDatabase {
     /// Returns the collection and the `_id` of a document.
     fn locate(&self, key: Key<'_>) -> (Collection<Document>, Bson) {
@@ -56,18 +53,19 @@ impl MongoDatabase {
     }
 
     fn stats_collection(&self) -> Collection<Document> {
-        let database = &self.database();
         // Statistics are not worth waiting for replication.
         let options = CollectionOptions::builder()
             .selection_criteria(primary())
             .write_concern(WriteConcern::nodes(1));
-        database.collection_with_options(STATS_COLLECTION, options.build())
+        self.database()
+            .collection_with_options(STATS_COLLECTION, options.build())
     }
 
     /// Inserts a document. Returns `false` if it exists or `deadline` has passed.
     ///
     /// Only an upsert can read the server's clock, and its filter cannot prevent the insert. The
-    /// pipeline therefore aborts a late one, by converting the `_id` to a number.
+    /// pipeline therefore aborts a late one with a [`CONVERSION_FAILURE`], by converting the `_id`
+    /// to a number.
     async fn insert(
         &self,
         operation: &'static str,
@@ -107,8 +105,10 @@ impl MongoDatabase {
         filter: Document,
     ) -> Result<(Vec<Document>, i64)> {
         let sinks = self.registry();
-        let fields = REGISTRY_FIELDS.iter().map(|&it| (it.into(), 1.into()));
-        let mut projection = Document::from_iter(fields);
+        let mut projection: Document = REGISTRY_FIELDS
+            .iter()
+            .map(|&field| (field.into(), 1.into()))
+            .collect();
         projection.insert("now", "$$NOW");
         let query = sinks
             .find(filter)
@@ -116,15 +116,16 @@ impl MongoDatabase {
             .read_concern(ReadConcern::majority());
         let documents = fetch_all(&sinks, operation, query).await?;
 
-        let now = match documents.last().and_then(query_time) {
-            Some(now) => now,
-            None => self.fetch_time(operation).await?,
-        };
+        let now = self.read_time(operation, documents.last()).await?;
         Ok((documents, now))
     }
 
-    /// Returns the server's time for a query that has no results to carry it.
-    async fn fetch_time(&self, operation: &'static str) -> Result<i64> {
+    /// Returns the server's time from the `result` of a query, or else with another request.
+    async fn read_time(&self, operation: &'static str, result: Option<&Document>) -> Result<i64> {
+        if let Some(now) = result.and_then(query_time) {
+            return Ok(now);
+        }
+
         let request = async { Ok(Hello::fetch(&self.database()).await) };
         let hello = timed(&self.registry(), operation, request).await??;
         hello.local_time().ok_or_else(|| {
@@ -175,10 +176,7 @@ impl Documents for MongoDatabase {
             .await?
             .unwrap_or_default();
 
-        let now = match query_time(&reply) {
-            Some(now) => now,
-            None => self.fetch_time(operation).await?,
-        };
+        let now = self.read_time(operation, Some(&reply)).await?;
         Ok((reply.get_document("record").ok().cloned(), now))
     }
 
@@ -193,10 +191,13 @@ impl Documents for MongoDatabase {
     ) -> Result<bool> {
         let (collection, id) = self.locate(key);
         let mut filter = doc! { "_id": &id };
+
         let Some(old) = old else {
             if let Some(new) = new {
                 return self.insert(operation, key, new, deadline).await;
             }
+
+            // Confirm that the document is missing. Without `upsert`, this inserts nothing.
             let no_op = doc! { "$setOnInsert": { "_id": id } };
             let request = collection
                 .find_one_and_update(filter, no_op)
@@ -206,11 +207,13 @@ impl Documents for MongoDatabase {
 
         let is_current = doc! { "$eq": ["$$ROOT", { "$literal": old }] };
         filter.insert("$expr", doc! { "$and": [is_current, is_in_time(deadline)] });
+
         let matched = if let Some(new) = new {
             let request = collection
                 .find_one_and_replace(filter, new)
-                .projection(doc! { "_id": 1 });
-            timed(&collection, operation, request.max_time(WRITE_TIMEOUT)).await?
+                .projection(doc! { "_id": 1 })
+                .max_time(WRITE_TIMEOUT);
+            timed(&collection, operation, request).await?
         } else {
             let request = collection
                 .find_one_and_delete(filter)
@@ -281,8 +284,7 @@ impl GroupStore for MongoDatabase {
     }
 
     async fn read_groups(&self) -> Result<(Vec<Document>, i64)> {
-        let database = &self.database();
-        let groups = database.collection::<Document>(GROUPS_COLLECTION);
+        let groups = self.database().collection::<Document>(GROUPS_COLLECTION);
         let query = groups
             .aggregate([doc! { "$addFields": { "now": "$$NOW" } }])
             .read_concern(ReadConcern::majority())

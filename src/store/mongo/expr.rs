@@ -24,6 +24,17 @@ pub(super) fn array_or_empty(path: &str) -> Document {
     doc! { "$cond": [{ "$isArray": path }, path, []] }
 }
 
+/// Returns `input` as a 64-bit integer, or `fallback` if it is missing or invalid.
+pub(super) fn long_or(input: impl Into<Bson>, fallback: impl Into<Bson>) -> Document {
+    let fallback = fallback.into();
+    doc! { "$convert": { "input": input, "to": "long", "onError": &fallback, "onNull": fallback } }
+}
+
+/// Returns the value at `path` as a 64-bit integer, or null if it is missing or invalid.
+pub(super) fn long_or_null(path: &str) -> Document {
+    doc! { "$convert": { "input": path, "to": "long", "onError": null } }
+}
+
 /// Returns whether `$$this` is an entry of `sink`.
 pub(super) fn matches_sink(sink: &str) -> Document {
     doc! { "$eq": ["$$this.sink", { "$literal": sink }] }

@@ -19,7 +19,7 @@ use super::{
     connection::request::{fetch_all, timed},
 };
 use crate::{
-    error::{MAX_TIME_EXPIRED, Result},
+    error::Result,
     model::{extended_json, route::RouteId, row::EventKind},
     store::{
         StoredId,
@@ -35,8 +35,11 @@ use summary::{summarize, summary_projection};
 /// How many rows at each end of the outbox show which kinds of event it has.
 const KIND_SAMPLE_ROWS: i64 = 40;
 
+const MAX_UNKNOWN_ROUTES: i32 = 20;
+
 fn has_id(ids: &[StoredId]) -> Document {
-    doc! { "_id": { "$in": Vec::from_iter(ids.iter().map(StoredId::to_bson)) } }
+    let ids: Vec<_> = ids.iter().map(StoredId::to_bson).collect();
+    doc! { "_id": { "$in": ids } }
 }
 
 #[async_trait]
@@ -58,7 +61,7 @@ impl Inspector for MongoStore {
         let describe = |raw: RawDocumentBuf| RowDescription {
             summary: summarize(&raw),
             fetched: self.decode(&raw),
-            problem: self.diagnose(&raw).map(|it| it.message),
+            problem: self.diagnose(&raw).map(|diagnosis| diagnosis.message),
             fields: match Document::try_from(raw) {
                 Ok(row) => extended_json::relaxed(row.into()),
                 Err(error) => format!("unreadable BSON: {error}").into(),
@@ -86,7 +89,7 @@ impl Inspector for MongoStore {
                 .sort(doc! { "$natural": direction })
                 .projection(doc! { "event.name": 1 });
             for row in fetch_all(collection, "sampling rows", query).await? {
-                let kind = match row.get_document("event").map(|it| it.get_str("name")) {
+                let kind = match row.get_document("event").map(|event| event.get_str("name")) {
                     Ok(Ok(_)) => EventKind::Named,
                     Ok(Err(_)) => EventKind::Change,
                     Err(_) => continue,
@@ -111,14 +114,14 @@ impl Inspector for MongoStore {
             doc! { "$group": { "_id": route, "rows": { "$sum": 1_i64 } } },
             doc! { "$match": { "_id": { "$nin": known, "$type": "string" } } },
             doc! { "$sort": { "_id": 1 } },
-            doc! { "$limit": 20 },
+            doc! { "$limit": MAX_UNKNOWN_ROUTES },
         ];
 
         let query = self.run_pipeline(RowFilter::Partial, &stages, Some(SCAN_TIMEOUT));
         let operation = "scanning for unregistered routes";
         let groups = match timed(&self.rows(), operation, query).await {
             // Best effort: report nothing if the scan times out.
-            Err(error) if error.has_code(MAX_TIME_EXPIRED) => Vec::new(),
+            Err(error) if error.is_timeout() => Vec::new(),
             result => result?,
         };
 

@@ -1,6 +1,6 @@
 //! Reads, counts and updates the rows of an outbox.
 
-mod backlog;
+pub(super) mod backlog;
 pub(super) mod scan;
 pub(crate) mod toa;
 pub(crate) mod update;

@@ -65,12 +65,15 @@ impl Schema for MongoStore {
     }
 
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
-        let drift = self.schema_drift(retention).await?;
-        let drift = drift.iter().map(|it| it.report(&self.collection));
-        Ok(drift
-            .chain(self.counter_drift().await?)
-            .chain(self.legacy_uuid_drift().await?)
-            .collect())
+        let schema = self.schema_drift(retention).await?;
+        let mut drift: Vec<_> = schema
+            .iter()
+            .map(|drift| drift.report(&self.collection))
+            .collect();
+
+        drift.extend(self.counter_drift().await?);
+        drift.extend(self.legacy_uuid_drift().await?);
+        Ok(drift)
     }
 
     async fn check_sharding(&self, ordered_sink: Option<&str>) -> Result<()> {

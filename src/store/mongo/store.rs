@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bson::{Document, RawDocument, doc};
+use bson::{Document, doc};
 use futures::TryStreamExt;
 use mongodb::{
     action::{Action, Find},
@@ -88,14 +88,14 @@ impl Store for MongoStore {
         lanes: &[u8],
         limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>> {
-        let mut delivery = doc! { "sink": sink, "label": { "$in": labels } };
         // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
-        let others = [None, Some(PARKED)].into_iter();
-        let others = others
+        let mut due: Vec<_> = [None, Some(PARKED)]
+            .into_iter()
             .filter(|&time| order.is_due(time, now))
-            .map(|time| doc! { "nextAttemptAt": time });
-        let due = others.chain([doc! { "nextAttemptAt": { "$lte": now } }]);
-        delivery.insert("$or", due.collect::<Vec<_>>());
+            .map(|time| doc! { "nextAttemptAt": time })
+            .collect();
+        due.push(doc! { "nextAttemptAt": { "$lte": now } });
+        let delivery = doc! { "sink": sink, "label": { "$in": labels }, "$or": due };
 
         let filter = doc! {
             "published": false,
@@ -131,7 +131,9 @@ impl Store for MongoStore {
         self.ensure_unique_ids().await?;
         let mut has_matched = true;
         for update in RowUpdate::complete(groups, registry) {
-            has_matched &= self.update_rows(update).await? > 0;
+            if self.update_rows(update).await? == 0 {
+                has_matched = false;
+            }
         }
         Ok(has_matched)
     }
@@ -158,23 +160,24 @@ impl Store for MongoStore {
         limit: u32,
     ) -> Result<Box<dyn RowCursor>> {
         let collection = &self.rows();
-        let keys = doc! { "$in": Vec::from_iter(keys.iter().map(|key| &**key)) };
+        let keys: Vec<&str> = keys.iter().map(|key| &**key).collect();
 
         // Each clause is a complete index range, so that the server merges them without sorting.
-        let mut new = self.exclude_toa_managed(is_sequenced(keys, after));
+        let mut new = self.exclude_toa_managed(is_sequenced(doc! { "$in": keys }, after));
         let mut routed = new.clone();
         new.insert("deliveries.sink", bson::Bson::Null);
         routed.insert("deliveries", has_delivery(sink, labels));
         let filter = doc! { "$or": [new, routed] };
 
         let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
-            let rows = collection
+            collection
                 .find(filter.clone())
                 .optional(hint, Find::hint)
                 .sort(doc! { "key": 1, "seq": 1 })
                 .limit(limit.into())
-                .batch_size(limit);
-            rows.read_concern(ReadConcern::snapshot()).batch()
+                .batch_size(limit)
+                .read_concern(ReadConcern::snapshot())
+                .batch()
         });
         let cursor = timed(collection, "querying the next rows of keys", query).await?;
         Ok(self.batches(cursor))
@@ -191,18 +194,19 @@ impl Store for MongoStore {
         filter.insert("deliveries", has_delivery(sink, labels));
 
         let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
-            let rows = collection
+            collection
                 .find(filter.clone())
                 .optional(hint, Find::hint)
                 .sort(doc! { "key": 1, "seq": 1 })
-                .limit(KEY_PAGE_SIZE);
-            rows.projection(doc! { "_id": 0, "key": 1, "seq": 1, "lane": 1 })
+                .limit(KEY_PAGE_SIZE)
+                .projection(doc! { "_id": 0, "key": 1, "seq": 1, "lane": 1 })
         });
         let rows = fetch_all(collection, "scanning for waiting keys", query).await?;
 
-        let key_of =
-            |row: &RawDocument| Some((codec::read_sequence(row)?, codec::decode_lane(row)));
-        let mut keys: Vec<_> = rows.iter().filter_map(|row| key_of(row)).collect();
+        let mut keys: Vec<_> = rows
+            .iter()
+            .filter_map(|row| Some((codec::read_sequence(row)?, codec::decode_lane(row))))
+            .collect();
         keys.dedup_by(|(later, _), (first, _)| later.key == first.key);
         Ok(keys)
     }

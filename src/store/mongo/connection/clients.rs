@@ -103,6 +103,7 @@ fn with_own_options(database: &Database) -> Database {
         .selection_criteria(primary())
         .read_concern(ReadConcern::local())
         .write_concern(WriteConcern::majority());
-    let client = database.client();
-    client.database_with_options(database.name(), options.build())
+    database
+        .client()
+        .database_with_options(database.name(), options.build())
 }

@@ -15,7 +15,7 @@ use mongodb::{
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
-    error::{Error, Result, code},
+    error::{BAD_HINT, Error, NO_QUERY_EXECUTION_PLANS, Result, code},
     util::clock::{format_duration, millis},
 };
 
@@ -27,12 +27,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The `maxTimeMS` of each recurring write. Without it, a stalled write would keep its connection
 /// on the server after we have given up and opened another.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(25);
-
-/// `BadValue`, which the server returns if a hinted index does not exist.
-pub(crate) const BAD_HINT: i32 = 2;
-
-/// `NoQueryExecutionPlans`, which a server with `notablescan` returns instead of scanning.
-const NO_PLAN: i32 = 291;
 
 /// Returns an expression for the server's time in Unix milliseconds.
 pub(crate) fn server_now() -> Document {
@@ -109,16 +103,19 @@ pub(crate) async fn run_update(
             "writeConcern": { "w": "majority" },
             "maxTimeMS": millis(WRITE_TIMEOUT),
         };
-        let reply = database.run_command(command).selection_criteria(primary());
-        let mut reply: Reply = bson::deserialize_from_document(reply.await?)?;
-        let failure = reply.write_errors.pop().map(WriteFailure::WriteError);
-        match failure.or(reply
-            .write_concern_error
-            .map(WriteFailure::WriteConcernError))
-        {
-            Some(failure) => Err(ErrorKind::Write(failure).into()),
-            None => Ok(reply.n),
+        let reply = database
+            .run_command(command)
+            .selection_criteria(primary())
+            .await?;
+        let mut reply: Reply = bson::deserialize_from_document(reply)?;
+
+        if let Some(error) = reply.write_errors.pop() {
+            return Err(ErrorKind::Write(WriteFailure::WriteError(error)).into());
         }
+        if let Some(error) = reply.write_concern_error {
+            return Err(ErrorKind::Write(WriteFailure::WriteConcernError(error)).into());
+        }
+        Ok(reply.n)
     };
     timed(collection, operation, request).await
 }
@@ -133,7 +130,7 @@ pub(crate) async fn with_hint<T, Fut: IntoFuture<Output = Result<T, DriverError>
     loop {
         hint = match (query(hint.clone()).await, hint) {
             (Err(error), Some(Hint::Name(_))) if code(&error) == Some(BAD_HINT) => None,
-            (Err(error), None) if code(&error) == Some(NO_PLAN) => {
+            (Err(error), None) if code(&error) == Some(NO_QUERY_EXECUTION_PLANS) => {
                 Some(Hint::Keys(doc! { "_id": 1 }))
             }
             (result, _) => return result,
@@ -164,10 +161,10 @@ pub(crate) async fn timed_with<T>(
     operation: &'static str,
     request: impl IntoFuture<Output = Result<T, DriverError>>,
 ) -> Result<T> {
-    let result = tokio::time::timeout(timeout, request).await;
     let timeout_error =
         || DriverError::custom(format!("timed out after {}", format_duration(timeout)));
-    result
+    tokio::time::timeout(timeout, request)
+        .await
         .unwrap_or_else(|_| Err(timeout_error()))
         .map_err(|error| Error::store(operation, collection.namespace().to_string(), error))
 }

@@ -7,15 +7,20 @@ use mongodb::{Database, error::Error as DriverError};
 
 use crate::error::{Error, Result};
 
+/// The wire version of MongoDB 6.0.
+const MIN_WIRE_VERSION: i32 = 17;
+
 #[derive(Debug)]
 pub(crate) struct Hello(pub(crate) Document);
 
 impl Hello {
     pub(crate) async fn fetch(database: &Database) -> Result<Self> {
-        let hello = database.run_command(doc! { "hello": 1 }).await;
-        let operation = "detecting the server topology";
-        let to_error = |error| Error::store(operation, database.name(), error);
-        let hello = hello.map_err(to_error)?;
+        let to_error =
+            |error| Error::store("detecting the server topology", database.name(), error);
+        let hello = database
+            .run_command(doc! { "hello": 1 })
+            .await
+            .map_err(to_error)?;
 
         // An uninitiated replica set member has no `setName`, so it looks like a standalone server.
         if hello.get_bool("isreplicaset").unwrap_or(false) {
@@ -37,7 +42,9 @@ impl Hello {
 
     /// Returns `true` for MongoDB 6.0 or later.
     pub(crate) fn is_supported(&self) -> bool {
-        self.0.get_i32("maxWireVersion").is_ok_and(|it| it >= 17)
+        self.0
+            .get_i32("maxWireVersion")
+            .is_ok_and(|version| version >= MIN_WIRE_VERSION)
     }
 
     /// Returns `true` for the router of a sharded cluster.
@@ -51,7 +58,7 @@ impl Hello {
         Some(time.timestamp_millis())
     }
 
-    /// Returns the age of the last write that a majority has, unless that is the last of all.
+    /// Returns the age of the last write that a majority has, or `None` if it has every write.
     pub(crate) fn majority_lag(&self) -> Option<Duration> {
         let last_write = self.0.get_document("lastWrite").ok()?;
         let written_at = last_write.get_datetime("majorityWriteDate").ok()?;

@@ -126,7 +126,7 @@ fn select_options(url: &str) -> Result<String, String> {
         return Err(problem.into());
     }
 
-    // In PyMongo, it turns TLS on.
+    // In PyMongo, this option turns TLS on.
     if query.get("tlsAllowInvalidHostnames").is_some() && query.get("tls").is_none() {
         query.add("tls", "true", RULES)?;
     }
@@ -137,7 +137,8 @@ fn select_options(url: &str) -> Result<String, String> {
 /// Returns `true` if the OIDC token comes from a metadata service. On Kubernetes it is a file,
 /// which the driver reads in every build.
 fn needs_metadata(url: &ConnectionString) -> bool {
-    let credential = url.credential.as_ref();
-    let properties = credential.and_then(|it| it.mechanism_properties.as_ref());
-    properties.is_some_and(|it| matches!(it.get_str("ENVIRONMENT"), Ok("azure" | "gcp")))
+    url.credential
+        .as_ref()
+        .and_then(|credential| credential.mechanism_properties.as_ref())
+        .is_some_and(|properties| matches!(properties.get_str("ENVIRONMENT"), Ok("azure" | "gcp")))
 }

@@ -12,12 +12,15 @@ use crate::{
         group::codec::{
             RequestError, decode, decode_error, encode_epoch, encode_routes, parse_read, to_i64,
         },
-        protocol,
-        protocol::{Epoch, PROTOCOL_VERSION, Request, Response},
+        protocol::{Epoch, GroupState, Member, PROTOCOL_VERSION, Request, Response, Routes},
     },
     util::clock::millis,
 };
 
+/// The precondition on the group's document, and the update to make if it holds.
+type Write = (Document, Bson);
+
+/// Returns the command that executes `request` on the document of `group`.
 pub(super) fn command(
     collection: &str,
     group: &str,
@@ -25,101 +28,123 @@ pub(super) fn command(
     timeout: Duration,
 ) -> Document {
     let timeout = millis(timeout);
-    let (filter, update): (_, Bson) = match request {
-        Request::Read => {
-            return doc! {
-                "find": collection,
-                "filter": { "_id": group },
-                "limit": 1,
-                "singleBatch": true,
-                "readConcern": { "level": "majority" },
-                "maxTimeMS": timeout,
-            };
+    let (precondition, update) = match request {
+        Request::Read => return read_command(collection, group, timeout),
+        Request::Create(state) => {
+            return majority_write(create_command(collection, group, state), timeout);
         }
-        Request::Create(document) => {
-            return majority_write(create_command(collection, group, document), timeout);
-        }
-        Request::Join { member, nonce } => {
-            let id = &*member.id;
-            // A pipeline, because `ackedEpoch` must equal the epoch that this update computes.
-            let member = doc! {
-                "id": { "$literal": id },
-                "heartbeat": 0_i64,
-                "ackedEpoch": "$epoch",
-                "routes": { "$literal": encode_routes(&member.routes) },
-                "lease": millis(member.lease),
-                "heartbeatAt": "$$NOW",
-            };
-            let number = doc! { "$add": ["$epoch.number", 1_i64] };
-            let stages = vec![
-                doc! { "$set": { "epoch": { "number": number, "nonce": { "$literal": &**nonce } } } },
-                doc! { "$set": { "members": { "$concatArrays": ["$members", [member]] } } },
-            ];
-            (doc! { "members.id": { "$ne": id } }, stages.into())
-        }
-        Request::Heartbeat { id } => {
-            let update = doc! { "$inc": { "members.$.heartbeat": 1_i64 }, "$currentDate": { "members.$.heartbeatAt": true } };
-            (doc! { "members.id": &**id }, update.into())
-        }
-        Request::Ack { id, epoch } => {
-            let update = doc! { "$set": { "members.$.ackedEpoch": encode_epoch(epoch) } };
-            let filter = doc! { "members.id": &**id };
-            (with_epoch(epoch, filter), update.into())
-        }
+        Request::Join { member, nonce } => join(member, nonce),
+        Request::Heartbeat { id } => heartbeat(id),
+        Request::Ack { id, epoch } => ack(id, epoch),
         Request::Renew {
             id,
             epoch,
             routes,
             lease,
             nonce,
-        } => {
-            let update = doc! { "$set": {
-                "epoch": encode_epoch(&epoch.successor(nonce.clone())),
-                "members.$.routes": encode_routes(routes),
-                "members.$.lease": millis(*lease),
-            } };
-            let filter = doc! { "members.id": &**id };
-            (with_epoch(epoch, filter), update.into())
-        }
+        } => renew(id, routes, *lease, epoch, nonce),
         Request::Evict {
             id,
             heartbeat,
             epoch,
             nonce,
-        } => {
-            let filter = doc! { "members": { "$elemMatch": { "id": &**id, "heartbeat": to_i64(*heartbeat) } } };
-            let update = doc! {
-                "$pull": { "members": { "id": &**id } },
-                "$set": { "epoch": encode_epoch(&epoch.successor(nonce.clone())) },
-            };
-            (with_epoch(epoch, filter), update.into())
-        }
-        Request::Leave { id, nonce } => {
-            let update = doc! {
-                "$pull": { "members": { "id": &**id } },
-                "$inc": { "epoch.number": 1_i64 },
-                "$set": { "epoch.nonce": &**nonce },
-            };
-            (doc! { "members.id": &**id }, update.into())
-        }
+        } => evict(id, *heartbeat, epoch, nonce),
+        Request::Leave { id, nonce } => leave(id, nonce),
     };
+
     let mut query = doc! { "_id": group, "protocol": PROTOCOL_VERSION };
-    query.extend(filter);
+    query.extend(precondition);
     let command =
         doc! { "findAndModify": collection, "query": query, "update": update, "new": true };
     majority_write(command, timeout)
 }
 
+fn read_command(collection: &str, group: &str, timeout: i64) -> Document {
+    doc! {
+        "find": collection,
+        "filter": { "_id": group },
+        "limit": 1,
+        "singleBatch": true,
+        "readConcern": { "level": "majority" },
+        "maxTimeMS": timeout,
+    }
+}
+
+/// Uses a pipeline, because `ackedEpoch` must equal the epoch that this update computes.
+fn join(member: &Member, nonce: &str) -> Write {
+    let id = &*member.id;
+    let epoch = doc! {
+        "number": { "$add": ["$epoch.number", 1_i64] },
+        "nonce": { "$literal": nonce },
+    };
+    let member = doc! {
+        "id": { "$literal": id },
+        "heartbeat": 0_i64,
+        "ackedEpoch": "$epoch",
+        "routes": { "$literal": encode_routes(&member.routes) },
+        "lease": millis(member.lease),
+        "heartbeatAt": "$$NOW",
+    };
+
+    let stages = vec![
+        doc! { "$set": { "epoch": epoch } },
+        doc! { "$set": { "members": { "$concatArrays": ["$members", [member]] } } },
+    ];
+    (doc! { "members.id": { "$ne": id } }, stages.into())
+}
+
+fn heartbeat(id: &str) -> Write {
+    let update = doc! {
+        "$inc": { "members.$.heartbeat": 1_i64 },
+        "$currentDate": { "members.$.heartbeatAt": true },
+    };
+    (doc! { "members.id": id }, update.into())
+}
+
+fn ack(id: &str, epoch: &Epoch) -> Write {
+    let update = doc! { "$set": { "members.$.ackedEpoch": encode_epoch(epoch) } };
+    (with_epoch(epoch, doc! { "members.id": id }), update.into())
+}
+
+fn renew(id: &str, routes: &Routes, lease: Duration, epoch: &Epoch, nonce: &str) -> Write {
+    let update = doc! { "$set": {
+        "epoch": encode_epoch(&epoch.successor(nonce.into())),
+        "members.$.routes": encode_routes(routes),
+        "members.$.lease": millis(lease),
+    } };
+    (with_epoch(epoch, doc! { "members.id": id }), update.into())
+}
+
+/// Matches only if the member has sent no heartbeat since it was observed.
+fn evict(id: &str, heartbeat: u64, epoch: &Epoch, nonce: &str) -> Write {
+    let filter = doc! { "members": { "$elemMatch": { "id": id, "heartbeat": to_i64(heartbeat) } } };
+    let update = doc! {
+        "$pull": { "members": { "id": id } },
+        "$set": { "epoch": encode_epoch(&epoch.successor(nonce.into())) },
+    };
+    (with_epoch(epoch, filter), update.into())
+}
+
+fn leave(id: &str, nonce: &str) -> Write {
+    let update = doc! {
+        "$pull": { "members": { "id": id } },
+        "$inc": { "epoch.number": 1_i64 },
+        "$set": { "epoch.nonce": nonce },
+    };
+    (doc! { "members.id": id }, update.into())
+}
+
 /// Uses an upsert because an insert cannot read the server time. The filter never matches an
 /// existing group, so the upsert then fails with a duplicate key.
-fn create_command(collection: &str, group: &str, document: &protocol::GroupState) -> Document {
-    let mut document = document.encode();
+fn create_command(collection: &str, group: &str, state: &GroupState) -> Document {
+    let mut document = state.encode();
+    let epoch = doc! { "$literal": document.remove("epoch") };
     let members = doc! { "$map": {
         "input": { "$literal": document.remove("members") },
         "in": { "$mergeObjects": ["$$this", { "heartbeatAt": "$$NOW" }] },
     } };
     let stages = vec![
-        doc! { "$set": { "protocol": PROTOCOL_VERSION, "epoch": { "$literal": document.remove("epoch") } } },
+        doc! { "$set": { "protocol": PROTOCOL_VERSION, "epoch": epoch } },
         doc! { "$set": { "members": members } },
     ];
 
@@ -149,51 +174,52 @@ pub(super) fn parse_response(
     request: &Request,
     reply: &Document,
 ) -> Result<Response, RequestError> {
-    match reply.get_document("writeConcernError") {
-        Ok(error) => Err(RequestError::Unacknowledged(error.clone())),
-        Err(_) => parse_reply(request, reply).map_err(RequestError::Failed),
+    if let Ok(error) = reply.get_document("writeConcernError") {
+        return Err(RequestError::Unacknowledged(error.clone()));
+    }
+
+    let response = match request {
+        Request::Read => parse_find(reply),
+        Request::Create(state) => parse_create(reply, state),
+        _ => parse_find_and_modify(reply),
+    };
+    response.map_err(RequestError::Failed)
+}
+
+fn parse_find(reply: &Document) -> Result<Response, String> {
+    let cursor = reply.get_document("cursor").map_err(decode_error)?;
+    let batch = cursor.get_array("firstBatch").map_err(decode_error)?;
+    match batch.first() {
+        Some(group) => parse_read(group.as_document().ok_or("the group is not a document")?),
+        None => Ok(Response::Missing),
     }
 }
 
-fn parse_reply(request: &Request, reply: &Document) -> Result<Response, String> {
-    match request {
-        Request::Read => {
-            let cursor = reply.get_document("cursor").map_err(decode_error)?;
-            let batch = cursor.get_array("firstBatch").map_err(decode_error)?;
-            let Some(document) = batch.first() else {
-                return Ok(Response::Missing);
-            };
-            let document = document
-                .as_document()
-                .ok_or("the group is not a document")?;
-            parse_read(document)
-        }
-        Request::Create(document) => {
-            let errors = reply.get_array("writeErrors").ok();
-            match errors.and_then(|errors| errors.first()?.as_document()) {
-                None => Ok(Response::Written(document.clone())),
-                Some(error) if matches!(error.get_i32("code"), Ok(DUPLICATE_KEY)) => {
-                    Ok(Response::Unmatched)
-                }
-                // The other fields can quote a validator.
-                Some(error) => Err(format!(
-                    "failed to create the group: {}",
-                    error.get_str("errmsg").unwrap_or_default()
-                )),
-            }
-        }
-        // All other requests use `findAndModify`.
-        _ => match reply.get("value") {
-            Some(Bson::Document(document)) => Ok(Response::Written(decode(document)?)),
-            _ => Ok(Response::Unmatched),
-        },
+fn parse_create(reply: &Document, state: &GroupState) -> Result<Response, String> {
+    let errors = reply.get_array("writeErrors").ok();
+    let Some(error) = errors.and_then(|errors| errors.first()?.as_document()) else {
+        return Ok(Response::Written(state.clone()));
+    };
+    if matches!(error.get_i32("code"), Ok(DUPLICATE_KEY)) {
+        return Ok(Response::Unmatched);
+    }
+
+    // The other fields can quote a validator.
+    let message = error.get_str("errmsg").unwrap_or_default();
+    Err(format!("failed to create the group: {message}"))
+}
+
+fn parse_find_and_modify(reply: &Document) -> Result<Response, String> {
+    match reply.get_document("value") {
+        Ok(group) => decode(group).map(Response::Written),
+        Err(_) => Ok(Response::Unmatched),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lease::protocol::{Member, Routes, UniqueId};
+    use crate::lease::protocol::UniqueId;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -208,8 +234,8 @@ mod tests {
         }
     }
 
-    fn group() -> protocol::GroupState {
-        protocol::GroupState {
+    fn group() -> GroupState {
+        GroupState {
             members: vec![
                 Member {
                     id: "a.1".into(),
@@ -250,7 +276,8 @@ mod tests {
 
     #[test]
     fn writes_are_scoped_majority_and_never_upsert() {
-        let (id, nonce): (UniqueId, UniqueId) = ("a.1".into(), "x.2".into());
+        let id: UniqueId = "a.1".into();
+        let nonce: UniqueId = "x.2".into();
         let epoch = epoch(2);
         let writes = [
             Request::Join {
@@ -294,7 +321,8 @@ mod tests {
     /// The filters make concurrent, delayed and duplicated writes harmless.
     #[test]
     fn writes_filter_on_their_preconditions() {
-        let (id, nonce): (UniqueId, UniqueId) = ("a.1".into(), "x.2".into());
+        let id: UniqueId = "a.1".into();
+        let nonce: UniqueId = "x.2".into();
         let current = epoch(2);
         let next = doc! { "number": 3_i64, "nonce": "x.2" };
         let epoch_filter = doc! { "epoch.number": 2_i64, "epoch.nonce": "x.1" };
@@ -343,7 +371,10 @@ mod tests {
         let update = doc! { "$pull": { "members": { "id": "a.1" } }, "$set": { "epoch": next } };
         assert_eq!(write_parts(&evict), (filter_with(filter), update.into()));
 
-        let heartbeat = doc! { "$inc": { "members.$.heartbeat": 1_i64 }, "$currentDate": { "members.$.heartbeatAt": true } };
+        let heartbeat = doc! {
+            "$inc": { "members.$.heartbeat": 1_i64 },
+            "$currentDate": { "members.$.heartbeatAt": true },
+        };
         assert_eq!(
             write_parts(&Request::Heartbeat { id }),
             (by_id, heartbeat.into())

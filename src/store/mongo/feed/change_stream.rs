@@ -64,15 +64,18 @@ impl InsertStream {
         outboxes: &OutboxSet,
         with_payload: bool,
     ) -> Result<Self> {
-        // Keep `event` with only its name and key, so that it is still recognized as a row.
-        let has_event = has_type("$fullDocument.event", "object");
-        let summary = doc! {
-            "name": "$fullDocument.event.name",
-            "key": event_key_expr("$fullDocument.event"),
-        };
-        let event = doc! { "$cond": [has_event, summary, "$$REMOVE"] };
         let mut pipeline = inserts_into(outboxes, doc! {});
-        pipeline.extend((!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } }));
+        if !with_payload {
+            // Keep `event` with only its name and key, so that it is still recognized as a row.
+            let has_event = has_type("$fullDocument.event", "object");
+            let summary = doc! {
+                "name": "$fullDocument.event.name",
+                "key": event_key_expr("$fullDocument.event"),
+            };
+            let event = doc! { "$cond": [has_event, summary, "$$REMOVE"] };
+            pipeline.push(doc! { "$set": { "fullDocument.event": event } });
+        }
+
         Self::open_with(db, db.database().watch(), pipeline).await
     }
 
@@ -111,6 +114,7 @@ impl InsertStream {
         Self::open_with(&store.db, stream, vec![inserts(filter), pointer]).await
     }
 
+    /// Sends the request that opens `stream`. On the application's client, the stream is paced.
     async fn open_with(
         db: &MongoDatabase,
         stream: Watch<'_>,
@@ -118,17 +122,16 @@ impl InsertStream {
     ) -> Result<Self> {
         let name = db.name().to_owned();
         let pacer = db.is_borrowed.then(Pacer::default);
+        let max_await = if db.is_borrowed { MIN_AWAIT } else { MAX_AWAIT };
         let request = stream
             .pipeline(pipeline)
-            .max_await_time(pacer.as_ref().map_or(MAX_AWAIT, |_| MIN_AWAIT))
+            .max_await_time(max_await)
             .batch_size(BATCH_SIZE)
             // The server refuses every other level.
             .read_concern(ReadConcern::majority())
             .selection_criteria(primary());
 
-        let result = tokio::time::timeout(READ_TIMEOUT, request).await;
-        let stream = result.unwrap_or_else(|_| Err(timeout_error()));
-        let stream = stream.map_err(|error| {
+        let stream = with_timeout(request).await.map_err(|error| {
             let operation = if is_unauthorized(&error) {
                 "opening the change stream (privileges find, changeStream)"
             } else {
@@ -136,6 +139,7 @@ impl InsertStream {
             };
             Error::store(operation, &name, error)
         })?;
+
         Ok(Self {
             stream: stream.with_type(),
             database: name,
@@ -150,15 +154,16 @@ impl InsertStream {
         if let Some(pacer) = &self.pacer {
             pacer.wait().await;
         }
-        let next = tokio::time::timeout(READ_TIMEOUT, self.stream.next_if_any()).await;
+        let next = with_timeout(self.stream.next_if_any()).await;
         if let Some(pacer) = &mut self.pacer {
-            pacer.record(matches!(next, Ok(Ok(Some(_)))));
+            pacer.record(matches!(next, Ok(Some(_))));
         }
 
-        match next.unwrap_or_else(|_| Err(timeout_error())) {
+        match next {
             Ok(None) if !self.stream.is_alive() => {
                 self.is_closed = true;
-                let message = "the server closed the stream; the database or collection may have been dropped";
+                let message = "the server closed the stream; the database or collection may have \
+                               been dropped";
                 Err(self.error(DriverError::custom(message.to_owned())))
             }
             Ok(event) => Ok(event.map(ChangeEvent)),
@@ -280,18 +285,22 @@ pub(crate) async fn operation_time(database: &Database) -> Result<Timestamp> {
 /// time may have returned only some of their writes.
 pub(crate) async fn fence(store: &MongoStore) -> Result<Timestamp> {
     let (mut time, hello) = read_clock(&store.database()).await?;
-    time.increment += u32::from(hello.is_mongos());
+    if hello.is_mongos() {
+        time.increment += 1;
+    }
     Ok(time)
 }
 
 async fn read_clock(database: &Database) -> Result<(Timestamp, Hello)> {
     let to_error = |error| Error::store("reading the cluster time", database.name(), error);
-    let result = tokio::time::timeout(READ_TIMEOUT, Hello::fetch(database)).await;
-    let hello = result.map_err(|_| to_error(timeout_error()))??;
+    let request = async { Ok(Hello::fetch(database).await) };
+    let hello = with_timeout(request).await.map_err(to_error)??;
 
     let missing_time = || DriverError::custom("the reply has no operationTime".to_owned());
-    let time = hello.operation_time();
-    Ok((time.ok_or_else(|| to_error(missing_time()))?, hello))
+    let time = hello
+        .operation_time()
+        .ok_or_else(|| to_error(missing_time()))?;
+    Ok((time, hello))
 }
 
 /// Returns the error for a stream that responds but has not advanced for `duration`.
@@ -305,11 +314,17 @@ pub(super) fn stalled_error(store: &MongoStore, duration: Duration) -> Error {
     )
 }
 
-fn timeout_error() -> DriverError {
-    let timeout = format_duration(READ_TIMEOUT);
-    DriverError::custom(format!(
-        "timed out after {timeout}; check that the primary, or every shard, is up"
-    ))
+async fn with_timeout<T>(
+    request: impl IntoFuture<Output = Result<T, DriverError>>,
+) -> Result<T, DriverError> {
+    tokio::time::timeout(READ_TIMEOUT, request)
+        .await
+        .map_err(|_| {
+            let timeout = format_duration(READ_TIMEOUT);
+            DriverError::custom(format!(
+                "timed out after {timeout}; check that the primary, or every shard, is up"
+            ))
+        })?
 }
 
 /// Returns the stage that selects the inserts which match `filter`.

@@ -65,6 +65,7 @@ impl CommitLog for MongoDatabase {
         let mut scan = store.scan_outstanding(routes, i64::MAX);
         while let Some(rows) = scan.next_batch(codec::read_ref).await? {
             let queued = store.filter(&rows, Unsent::Queued(routes)).await?;
+            // String ids sort first.
             let ids = queued.into_iter().map(|row| row.id).chain(first);
             first = ids.min_by_key(|id| (!matches!(id, RowId::Text(_)), id.clone()));
         }
@@ -109,8 +110,11 @@ impl CommitLog for MongoDatabase {
         fields: &Document,
     ) -> Result<bool> {
         let cursors = &self.registry();
-        let [id, epoch, version] = ["_id", "epoch", "version"].map(|it| cursor.get(it).cloned());
-        let filter = &doc! { "_id": id, "epoch": epoch, "version": { "$lt": version } };
+        let filter = &doc! {
+            "_id": cursor.get("_id"),
+            "epoch": cursor.get("epoch"),
+            "version": { "$lt": cursor.get("version") },
+        };
 
         let transaction = || async move {
             let mut session = cursors.client().start_session().await?;

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{
     change_stream,
     change_stream::ChangeEvent,
-    pointers::PointerStream,
+    pointers::{Pointer, PointerStream},
     sink_rows::{IdScan, READ_OPERATION, SinkRows},
 };
 use crate::{
@@ -61,18 +61,21 @@ impl OrderedRows for SinkRows {
             backlog: None,
             dedup: BacklogDedup::default(),
             stream: None,
-            scan: None,
-            next_scan: Instant::now(),
-            fenced: None,
-            last_advance: (None, Instant::now()),
+            sweep: Sweep {
+                scan: None,
+                next_scan: Instant::now(),
+                fenced: None,
+            },
+            last_position: None,
+            advanced_at: Instant::now(),
         })
     }
 
     fn scan(&self, class: Retained<'_>) -> BoxStream<'_, Result<Vec<StoredId>>> {
         let scan = self.scan_retained(class);
         Box::pin(stream::try_unfold(scan, |mut scan| async move {
-            let ids = scan.next_batch(codec::stored_id).await;
-            ids.map(|ids| ids.zip(Some(scan)))
+            let ids = scan.next_batch(codec::stored_id).await?;
+            Ok(ids.map(|ids| (ids, scan)))
         }))
     }
 
@@ -121,9 +124,9 @@ impl OrderedRows for SinkRows {
                 doc! { "published": false, "deliveries": null, "notBefore": { "$type": "date" } }
             }
         };
-        let collection = &self.outbox.rows();
         filter.extend(is_one_of(&stored_refs(rows)));
 
+        let collection = &self.outbox.rows();
         let query = collection
             .find(self.outbox.exclude_toa_managed(filter))
             .read_concern(ReadConcern::majority())
@@ -173,11 +176,11 @@ struct Feed<'a> {
     backlog: Option<Rows<RawDocumentBuf>>,
     dedup: BacklogDedup,
     stream: Option<PointerStream<'a>>,
-    scan: Option<IdScan<'a>>,
-    next_scan: Instant,
-    /// Outstanding rows, and the fence that was read after listing them.
-    fenced: Option<(Vec<RowRef>, Timestamp)>,
-    last_advance: (Option<Timestamp>, Instant),
+    sweep: Sweep<'a>,
+    /// The cluster time of the idle stream at `advanced_at`.
+    last_position: Option<Timestamp>,
+    /// When the stream was last known not to be stalled.
+    advanced_at: Instant,
 }
 
 #[async_trait]
@@ -221,6 +224,7 @@ impl Feed<'_> {
                 continue;
             }
             if let Some(row) = codec::read_ref(raw) {
+                // The stream may repeat a row that was written around the cursor's start.
                 let created_at = row
                     .id
                     .timestamp_millis()
@@ -232,63 +236,65 @@ impl Feed<'_> {
             return Ok(true);
         }
 
-        (self.backlog, self.start.phase) = (None, Phase::Stream);
+        self.backlog = None;
+        self.start.phase = Phase::Stream;
         Ok(false)
     }
 
+    /// Returns the entry for the next step of the change stream, which is opened on first use.
     async fn next_in_stream(&mut self) -> Result<FeedEntry, FeedError> {
-        let outbox = &self.store.outbox;
         let stream = match &mut self.stream {
             Some(stream) => stream,
             None => {
-                let stream = PointerStream::open(outbox, &self.start).await?;
-                self.last_advance = (None, Instant::now());
+                let stream = PointerStream::open(&self.store.outbox, &self.start).await?;
+                self.advanced_at = Instant::now();
                 self.stream.insert(stream)
             }
         };
-        if self.fenced.is_none() && self.next_scan <= Instant::now() {
-            let options = &self.options;
-            let scan = self.scan.get_or_insert_with(|| {
-                let routes = [options.routes.clone(), (options.remote_routes)()].concat();
-                self.store.scan_outstanding(&routes, (options.now)())
-            });
-            match scan.next_batch(codec::read_ref).await {
-                Ok(Some(rows)) => self.fenced = Some((rows, change_stream::fence(outbox).await?)),
-                result => {
-                    if let Err(error) = result {
-                        tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
-                    }
-                    self.scan = None;
-                    self.next_scan = Instant::now() + options.interval;
-                }
-            }
-        }
+
+        self.sweep.advance(self.store, &self.options).await?;
         let pointer = stream.next().await?;
-        let event = pointer.event.as_ref();
-        let position = pointer.position;
-        if event.is_some() || self.fenced.is_none() || position != self.last_advance.0 {
-            self.last_advance = (position, pointer.received_at);
-        } else if pointer.received_at >= self.last_advance.1 + STALL_TIMEOUT {
-            return Err(change_stream::stalled_error(outbox, STALL_TIMEOUT).into());
+        self.check_progress(&pointer)?;
+        Ok(self.build_entry(pointer))
+    }
+
+    /// Fails if rows have waited [`STALL_TIMEOUT`] for a stream that does not advance.
+    fn check_progress(&mut self, pointer: &Pointer) -> Result<()> {
+        let has_advanced = pointer.event.is_some() || pointer.position != self.last_position;
+        if has_advanced || self.sweep.fenced.is_none() {
+            self.last_position = pointer.position;
+            self.advanced_at = pointer.received_at;
+        } else if pointer.received_at >= self.advanced_at + STALL_TIMEOUT {
+            return Err(change_stream::stalled_error(
+                &self.store.outbox,
+                STALL_TIMEOUT,
+            ));
         }
-        let reached = self
-            .fenced
-            .take_if(|(_, fence)| has_passed(*fence, event.map(|it| it as _), position));
+        Ok(())
+    }
+
+    /// Returns the row that `pointer` refers to, with the listed rows whose fence it has passed.
+    fn build_entry(&mut self, pointer: Pointer) -> FeedEntry {
+        let event = pointer.event.as_ref();
+        let passed = self.sweep.fenced.take_if(|(_, fence)| {
+            has_passed(*fence, event.map(|event| event as _), pointer.position)
+        });
+
         let stored = pointer.row.as_deref();
         let inserted = event.and_then(ChangeEvent::document);
-        let row = inserted.and_then(|inserted| self.resolve(inserted, stored));
-        // Without a time, the relay looks for discards before it sends the row.
+        // Without `read_at`, the relay looks for discards before it sends the row.
         let is_checked =
             stored.is_some_and(|raw| state::discarded(raw, &self.store.sink).is_empty());
-        Ok(FeedEntry {
+
+        FeedEntry {
             phase: self.start.phase,
-            row,
+            row: inserted.and_then(|inserted| self.resolve(inserted, stored)),
             read_at: is_checked.then_some(pointer.read_at),
             is_deleted_toa_row: stored.is_none()
                 && inserted.is_some_and(|raw| codec::is_toa_managed(raw, false)),
             token: pointer.token,
-            passed_rows: reached.map(|(rows, _)| rows).unwrap_or_default(),
-        })
+            passed_rows: passed.map(|(rows, _)| rows).unwrap_or_default(),
+        }
     }
 
     /// Returns the `stored` row, with the routes that were outstanding when it was `inserted`.
@@ -306,6 +312,39 @@ impl Feed<'_> {
         let with_routes =
             |(row, current)| (row, state::parse_remaining(inserted).unwrap_or(current));
         Some(outbox.decode(stored).map(with_routes))
+    }
+}
+
+/// The periodic search for outstanding rows that the stream may never return.
+struct Sweep<'a> {
+    scan: Option<IdScan<'a>>,
+    next_scan: Instant,
+    /// Outstanding rows, and the fence that was read after listing them.
+    fenced: Option<(Vec<RowRef>, Timestamp)>,
+}
+
+impl<'a> Sweep<'a> {
+    /// Lists and fences the next batch, unless one still waits for the stream or no scan is due.
+    async fn advance(&mut self, store: &'a SinkRows, options: &FeedOptions<'_>) -> Result<()> {
+        if self.fenced.is_some() || self.next_scan > Instant::now() {
+            return Ok(());
+        }
+
+        let scan = self.scan.get_or_insert_with(|| {
+            let routes = [options.routes.clone(), (options.remote_routes)()].concat();
+            store.scan_outstanding(&routes, (options.now)())
+        });
+        let batch = scan.next_batch(codec::read_ref).await.inspect_err(|error| {
+            tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
+        });
+
+        if let Ok(Some(rows)) = batch {
+            self.fenced = Some((rows, change_stream::fence(&store.outbox).await?));
+        } else {
+            self.scan = None;
+            self.next_scan = Instant::now() + options.interval;
+        }
+        Ok(())
     }
 }
 

@@ -33,7 +33,8 @@ impl Pacer {
 
         sleep(self.delay).await;
         let slot = {
-            let (mut last, now) = (lock(&LAST_SLOT), Instant::now());
+            let mut last = lock(&LAST_SLOT);
+            let now = Instant::now();
             let slot = last.map_or(now, |last| now.max(last + SPACING));
             *last.insert(slot)
         };

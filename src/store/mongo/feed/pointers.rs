@@ -47,6 +47,11 @@ impl Pointer {
         let inserted = self.event.as_ref()?.document()?;
         codec::read_ref(inserted).filter(|_| !codec::is_scheduled(inserted))
     }
+
+    /// Returns the size of the row in bytes.
+    fn size(&self) -> usize {
+        self.event.as_ref().map_or(0, ChangeEvent::size)
+    }
 }
 
 pub(super) struct PointerStream<'a> {
@@ -66,10 +71,12 @@ impl<'a> PointerStream<'a> {
             .transpose()
             .map_err(|error| FeedError::HistoryLost(error.to_string()))?;
         // Boxed, so that the future for each row stays small.
-        let result = Box::pin(InsertStream::resume_outbox(outbox, start.time, token)).await;
-        let stream = result.map_err(|error| classify(error, false))?;
+        let stream = Box::pin(InsertStream::resume_outbox(outbox, start.time, token))
+            .await
+            .map_err(|error| classify(error, false))?;
 
-        let ((sender, unread), mut reader) = (mpsc::channel(MAX_ROWS), JoinSet::new());
+        let (sender, unread) = mpsc::channel(MAX_ROWS);
+        let mut reader = JoinSet::new();
         reader.spawn(read(stream, sender));
         Ok(Self {
             outbox,
@@ -85,22 +92,30 @@ impl<'a> PointerStream<'a> {
             if let Some(pointer) = self.ready.pop_front() {
                 return Ok(pointer);
             }
-            let mut next = self.unread.recv().await;
-            let mut bytes = 0;
-            if next.is_none() {
+
+            let Some(first) = self.unread.recv().await else {
                 return Err(self.failure().await);
-            }
-            while let Some(pointer) = next.take() {
-                bytes += pointer.event.as_ref().map_or(0, ChangeEvent::size);
-                self.ready.push_back(pointer);
-                if self.ready.len() < MAX_ROWS && bytes < MAX_BYTES {
-                    next = self.unread.try_recv().ok();
-                }
-            }
+            };
+            self.take_batch(first);
             self.read_rows().await?;
         }
     }
 
+    /// Moves `first` to `ready`, and then as many waiting pointers as one lookup may have.
+    fn take_batch(&mut self, first: Pointer) {
+        let mut bytes = first.size();
+        self.ready.push_back(first);
+
+        while self.ready.len() < MAX_ROWS
+            && bytes < MAX_BYTES
+            && let Ok(pointer) = self.unread.try_recv()
+        {
+            bytes += pointer.size();
+            self.ready.push_back(pointer);
+        }
+    }
+
+    /// Returns the error that ended the reader.
     async fn failure(&mut self) -> FeedError {
         match self.reader.join_next().await {
             Some(Ok(Err(error))) => error,
@@ -119,7 +134,7 @@ impl<'a> PointerStream<'a> {
         let ids: Vec<_> = targets
             .iter()
             .flatten()
-            .map(|it| id::to_bson(&it.id))
+            .map(|target| id::to_bson(&target.id))
             .collect();
         if ids.is_empty() {
             return Ok(());
@@ -133,14 +148,22 @@ impl<'a> PointerStream<'a> {
             .read_concern(ReadConcern::local());
         let rows = fetch_all(collection, "reading the rows of an ordered sink", query).await?;
 
-        let by_id =
-            |raw: RawDocumentBuf| codec::read_ref(&raw).map(|it| (it.id.clone(), (it, raw)));
-        let mut rows: HashMap<RowId, _> = rows.into_iter().filter_map(by_id).collect();
+        let mut rows: HashMap<RowId, (RowRef, RawDocumentBuf)> = rows
+            .into_iter()
+            .filter_map(|raw| {
+                let row = codec::read_ref(&raw)?;
+                Some((row.id.clone(), (row, raw)))
+            })
+            .collect();
+
         let mut missing = 0_usize;
         for (pointer, target) in self.ready.iter_mut().zip(targets) {
             let Some(target) = target else { continue };
             // Another row may have taken the id. It has its own pointer.
-            if rows.get(&target.id).is_some_and(|it| target.matches(&it.0)) {
+            if rows
+                .get(&target.id)
+                .is_some_and(|(row, _)| target.matches(row))
+            {
                 pointer.row = rows.remove(&target.id).map(|(_, raw)| raw);
                 pointer.read_at = read_at;
             } else {

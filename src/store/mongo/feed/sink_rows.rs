@@ -38,8 +38,10 @@ pub(super) const READ_OPERATION: &str = "scanning rows for an ordered sink";
 pub(super) async fn retry_transient<T, F: Future<Output = Result<T>>>(
     transaction: impl FnMut() -> F,
 ) -> Result<T> {
-    let retry = transaction.retry(retry_delays());
-    retry.when(Error::is_transient).await
+    transaction
+        .retry(retry_delays())
+        .when(Error::is_transient)
+        .await
 }
 
 /// The rows of one outbox for one ordered sink.
@@ -60,6 +62,7 @@ impl SinkRows {
         self.outbox.db.registry()
     }
 
+    /// Runs `queries`, each a filter and a sort order, one after the other.
     fn scan_ids(&self, queries: Vec<(Document, Document)>) -> IdScan<'_> {
         IdScan {
             store: self,
@@ -88,6 +91,7 @@ impl SinkRows {
             excluded.push(doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } });
         }
         let remaining = (doc! { "$nor": excluded }, doc! { "_id": 1 });
+
         let ours = |(filter, sort)| (self.outbox.exclude_toa_managed(filter), sort);
         self.scan_ids(vec![ours(published), ours(remaining)])
     }
@@ -101,9 +105,10 @@ impl SinkRows {
         batch_size: u32,
     ) -> Result<Rows<RawDocumentBuf>> {
         let collection = &self.outbox.rows();
+        let unscheduled = doc! { "$elemMatch": { "sink": &self.sink, "nextAttemptAt": null } };
         let is_queued = doc! {
             "published": false,
-            "$or": [{ "deliveries": { "$elemMatch": { "sink": &self.sink, "nextAttemptAt": null } } }, { "deliveries": null }],
+            "$or": [{ "deliveries": unscheduled }, { "deliveries": null }],
         };
         let mut filter = doc! { "$or": [is_queued, toa::is_written_by_toa()] };
         if let Some(max_id) = &start.max_id {
@@ -132,26 +137,33 @@ impl SinkRows {
     /// Scans the rows that are outstanding on `routes` without `nextAttemptAt`, whether or not the
     /// change stream will still return them. Skips new rows whose `pending` is after `until`.
     pub(super) fn scan_outstanding(&self, routes: &[RouteId], until: i64) -> IdScan<'_> {
-        let is_due = doc! { "$not": { "$gt": until } };
         // An unpublished row can gain `deliveries` but not lose it, so this order misses no row.
-        let implicit = (
-            doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 }, "pending": is_due },
-            doc! { "lane": 1, "pending": 1 },
-        );
+        let new = self.outbox.exclude_toa_managed(doc! {
+            "published": false,
+            "deliveries": null,
+            "lane": { "$gte": 0 },
+            "pending": { "$not": { "$gt": until } },
+        });
+        let routed = self.outbox.exclude_toa_managed(doc! {
+            "published": false,
+            "deliveries": self.unscheduled_filter(routes),
+            // Lets the server use Toa's index of the unpublished rows, once Toa has dropped ours.
+            "lane": { "$gte": Bson::MinKey },
+        });
 
-        // Lets the server use Toa's index of the unpublished rows, once Toa has dropped ours.
-        let any_lane = doc! { "$gte": Bson::MinKey };
-        let explicit = (
-            doc! { "published": false, "deliveries": self.unscheduled_filter(routes), "lane": any_lane },
-            doc! {},
-        );
-        let ours = |(filter, sort)| (self.outbox.exclude_toa_managed(filter), sort);
-        self.scan_ids(vec![ours(implicit), ours(explicit)])
+        self.scan_ids(vec![
+            (new, doc! { "lane": 1, "pending": 1 }),
+            (routed, doc! {}),
+        ])
     }
 
     pub(super) fn unscheduled_filter(&self, routes: &[RouteId]) -> Document {
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
-        doc! { "$elemMatch": { "sink": &self.sink, "label": { "$in": labels }, "nextAttemptAt": null } }
+        doc! { "$elemMatch": {
+            "sink": &self.sink,
+            "label": { "$in": labels },
+            "nextAttemptAt": null,
+        } }
     }
 }
 
@@ -163,7 +175,7 @@ pub(super) struct IdScan<'a> {
 }
 
 impl IdScan<'_> {
-    /// Omits the rows for which `read` returns `None`.
+    /// Returns the next ids, or `None` after the last query. Omits the rows that `read` rejects.
     pub(super) async fn next_batch<T>(
         &mut self,
         read: fn(&RawDocument) -> Option<T>,

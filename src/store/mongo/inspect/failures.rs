@@ -13,7 +13,7 @@ use crate::{
             collection::MongoStore,
             connection::request::timed,
             expr::{array_or_empty, filter_array},
-            rows::update::distinct_deliveries,
+            rows::{backlog::limit_stage, update::distinct_deliveries},
         },
         state::parse_error,
     },
@@ -22,7 +22,11 @@ use crate::{
 impl MongoStore {
     pub(crate) async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
         // Toa's rows record no failures, and all of them would be scanned.
-        if (self.read_toa_outbox().await?).is_some_and(|it| !it.has_our_indexes) {
+        if self
+            .read_toa_outbox()
+            .await?
+            .is_some_and(|toa| !toa.has_our_indexes)
+        {
             return Ok(Vec::new());
         }
 
@@ -34,10 +38,12 @@ impl MongoStore {
             ] {
                 let stages = pipeline(field, max_rows);
                 let groups = self.run_pipeline(kind, &stages, None).await?;
-                let groups = groups
-                    .iter()
-                    .filter_map(|group| FailureStats::from_raw(group, field == "dead"));
-                failures.extend(groups);
+                let is_dead = field == "dead";
+                failures.extend(
+                    groups
+                        .iter()
+                        .filter_map(|group| FailureStats::from_raw(group, is_dead)),
+                );
             }
             Ok(group_by_cause(failures))
         };
@@ -52,7 +58,7 @@ fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
     let has_error = doc! { "$ne": [{ "$type": "$$this.error" }, "missing"] };
     let failed = filter_array(array_or_empty(&list), &has_error);
     vec![
-        doc! { "$limit": i64::try_from(max_rows).unwrap_or(i64::MAX) },
+        limit_stage(max_rows),
         doc! { "$project": { field: distinct_deliveries(failed), "event.name": 1 } },
         doc! { "$unwind": list },
         doc! { "$group": {
@@ -70,24 +76,19 @@ fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
 }
 
 impl FailureStats {
+    /// Parses one result of the [`pipeline`]. Returns `None` if its sink or error is not text.
     fn from_raw(group: &RawDocument, is_dead: bool) -> Option<Self> {
         let key = group.get_document("_id").ok()?;
         let sink = key.get_str("sink").ok()?;
         let error = parse_error(key)?;
-        let labels = group
-            .get_array("labels")
-            .ok()?
-            .into_iter()
-            .filter_map(|entry| {
-                let entry = entry.ok()?.as_document()?;
-                let route = RouteId::new(sink, entry.get_str("label").ok()?);
-                Some(
-                    route
-                        .for_event(entry.get_str("name").ok())
-                        .label
-                        .to_string(),
-                )
-            });
+
+        let entries = group.get_array("labels").ok()?;
+        let labels = entries.into_iter().filter_map(|entry| {
+            let entry = entry.ok()?.as_document()?;
+            let route = RouteId::new(sink, entry.get_str("label").ok()?);
+            let name = entry.get_str("name").ok();
+            Some(route.for_event(name).label.to_string())
+        });
         let next_attempt = codec::get_i64(group, "next").filter(|&at| at != PARKED);
         let get_date = |field| group.get_datetime(field).ok().map(Date::from);
 

@@ -5,21 +5,18 @@ use futures::{Stream, stream::try_unfold};
 use mongodb::options::Hint;
 
 use crate::{
-    error::{Error, Result},
+    error::{BAD_HINT, Error, INDEX_NOT_FOUND, NO_QUERY_EXECUTION_PLANS, Result},
     model::row::Date,
     store::{
         id::value_candidates,
         inspect::{Filter, SCAN_WINDOW},
         mongo::{
             collection::MongoStore,
-            connection::request::{BAD_HINT, timed},
-            schema::ddl::{EVENT_KEY_PATHS, HISTORY_INDEX, INDEX_NOT_FOUND, TTL_INDEX},
+            connection::request::timed,
+            schema::ddl::{EVENT_KEY_PATHS, HISTORY_INDEX, TTL_INDEX},
         },
     },
 };
-
-/// A MongoDB error code.
-const NO_QUERY_EXECUTION_PLANS: i32 = 291;
 
 /// Returns `true` if a hint matches no index, several, or one that cannot answer the query.
 fn is_unusable_hint(error: &Error) -> bool {
@@ -46,11 +43,12 @@ impl MongoStore {
         let mut rows = has_key(key);
         rows.insert("published", true);
 
+        let max = SCAN_WINDOW as u64;
         let count = collection
             .count_documents(rows.clone())
-            .hint(Hint::Name(HISTORY_INDEX.into()));
-        let max = SCAN_WINDOW as u64;
-        match timed(collection, "counting the rows of a key", count.limit(max)).await {
+            .hint(Hint::Name(HISTORY_INDEX.into()))
+            .limit(max);
+        match timed(collection, "counting the rows of a key", count).await {
             Err(error) if is_unusable_hint(&error) => Ok(None),
             count => Ok((count? < max).then_some(rows)),
         }
@@ -70,13 +68,16 @@ impl MongoStore {
         };
         let progress = filter.progress.clone();
 
+        // The state is the condition of the rows that no slice has covered yet.
         try_unfold(Some(rows.clone()), move |rest| {
             let rows = rows.clone();
             let progress = progress.clone();
             async move {
                 let Some(rest) = rest else { return Ok(None) };
-                let end = self.nth_published_at(rest.clone(), direction, SCAN_WINDOW);
-                let Some(end) = end.await? else {
+                let end = self
+                    .nth_published_at(rest.clone(), direction, SCAN_WINDOW)
+                    .await?;
+                let Some(end) = end else {
                     return Ok(Some((rest, None)));
                 };
 

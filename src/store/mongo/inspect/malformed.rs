@@ -7,7 +7,7 @@ use mongodb::{Cursor, options::FindOptions};
 
 use super::summary::display_id;
 use crate::{
-    error::{MAX_TIME_EXPIRED, Result},
+    error::Result,
     model::row::RowId,
     store::{
         Fetched,
@@ -101,45 +101,56 @@ impl MongoStore {
         filters
     }
 
-    /// A validator avoids a collection scan, because it rejects a non-boolean `published`.
+    /// Diagnoses the rows that may be undeliverable. A timeout only makes the report incomplete.
     pub(crate) async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
         let mut report = UnreadableReport::default();
         if depth != ScanDepth::Sample {
             report.postdated = self.find_postdated().await?;
         }
-        let started = Instant::now();
-        let (filters, limit) = match depth {
-            ScanDepth::Sample => (unpublished_filters().to_vec(), Some(SAMPLE_ROWS.into())),
-            ScanDepth::Full { has_validator } => (Self::suspect_filters(!has_validator), None),
-        };
-        let scan = async {
-            let mut is_complete = true;
-            for (filter, index) in filters {
-                let options = FindOptions::builder()
-                    .max_time(depth.timeout())
-                    .limit(limit);
-                let mut rows = self.open_cursor(filter, index, options.build()).await?;
-                let mut scanned = 0;
-                let operation = "scanning for unreadable rows";
-                while timed(&self.rows(), operation, rows.advance()).await? {
-                    if started.elapsed() > depth.timeout() || report.count() >= MAX_UNREADABLE {
-                        return Ok(false);
-                    }
-                    if let Some(diagnosis) = self.diagnose(rows.current()) {
-                        report.add(diagnosis);
-                    }
-                    scanned += 1;
-                }
-                is_complete &= Some(scanned) != limit;
-            }
-            Ok(is_complete)
-        };
-        let result: Result<bool> = scan.await;
-        report.is_complete = match result {
-            Err(error) if error.has_code(MAX_TIME_EXPIRED) => false,
+
+        report.is_complete = match self.diagnose_suspects(depth, &mut report).await {
+            Err(error) if error.is_timeout() => false,
             result => result?,
         };
         Ok(report)
+    }
+
+    /// Adds the undeliverable rows to `report`. Returns `false` if a limit cut the scan short.
+    async fn diagnose_suspects(
+        &self,
+        depth: ScanDepth,
+        report: &mut UnreadableReport,
+    ) -> Result<bool> {
+        let started = Instant::now();
+        let (filters, limit) = match depth {
+            ScanDepth::Sample => (unpublished_filters().to_vec(), Some(SAMPLE_ROWS.into())),
+            // A validator avoids a collection scan, because it rejects a non-boolean `published`.
+            ScanDepth::Full { has_validator } => (Self::suspect_filters(!has_validator), None),
+        };
+
+        let mut is_complete = true;
+        for (filter, index) in filters {
+            let options = FindOptions::builder()
+                .max_time(depth.timeout())
+                .limit(limit);
+            let mut rows = self.open_cursor(filter, index, options.build()).await?;
+
+            let mut scanned = 0;
+            while timed(&self.rows(), "scanning for unreadable rows", rows.advance()).await? {
+                if started.elapsed() > depth.timeout() || report.count() >= MAX_UNREADABLE {
+                    return Ok(false);
+                }
+                if let Some(diagnosis) = self.diagnose(rows.current()) {
+                    report.add(diagnosis);
+                }
+                scanned += 1;
+            }
+
+            if limit == Some(scanned) {
+                is_complete = false;
+            }
+        }
+        Ok(is_complete)
     }
 
     async fn open_cursor(
@@ -167,7 +178,7 @@ impl MongoStore {
         let query = self.run_pipeline(RowFilter::Scheduled, &stages, Some(SCAN_TIMEOUT));
         match timed(&self.rows(), "scanning for postdated rows", query).await {
             // Best effort: report nothing if the scan times out.
-            Err(error) if error.has_code(MAX_TIME_EXPIRED) => Ok(None),
+            Err(error) if error.is_timeout() => Ok(None),
             result => Ok(result?.first().map(|row| display_id(row))),
         }
     }
@@ -200,7 +211,8 @@ mod tests {
         let problem = |row: &Document| {
             let raw = RawDocumentBuf::try_from(row).unwrap();
             let fetched = codec::decode(&raw, &Default::default());
-            Diagnosis::new(&display_id(&raw), hiding_problem(&raw), &fetched).map(|it| it.message)
+            Diagnosis::new(&display_id(&raw), hiding_problem(&raw), &fetched)
+                .map(|diagnosis| diagnosis.message)
         };
         let row = doc! { "_id": "x", "lane": 1, "published": false, "pending": 1, "event": { "state": {} } };
         assert_eq!(problem(&row), None);

@@ -20,7 +20,6 @@ use super::{
 use crate::{
     error::Result,
     model::{
-        lane::LANES,
         route::{NAMED_PREFIX, RouteId},
         row::{EventKind, RowRef, Stamp, now_millis},
         transition::SkipCause,
@@ -37,7 +36,7 @@ use crate::{
             collection::MongoStore,
             connection::request::timed,
             expr::has_type,
-            rows::{toa, update::has_entry},
+            rows::{scan::every_lane, toa, update::has_entry},
             schema::ddl::{
                 HISTORY_INDEX, ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere,
             },
@@ -48,8 +47,6 @@ use crate::{
 
 /// Rows per cursor batch. Bounds memory use when a listing has no limit.
 const BATCH_SIZE: u32 = 1000;
-
-const DEAD_AT: &str = "dead.at";
 
 /// The rows of a query that one index covers. The scans of a query are disjoint.
 #[derive(Clone)]
@@ -79,6 +76,22 @@ impl Scan {
         Self::new(class.filter(), class.index(), residual)
     }
 
+    /// Scans the rows that have outstanding deliveries, and those that have only dead letters.
+    fn unfinished(residual: Document) -> [Self; 2] {
+        [RowFilter::Partial, RowFilter::Dead].map(|class| Self::of(class, residual.clone()))
+    }
+
+    fn finished(residual: Document) -> Self {
+        let base = doc! { "published": true, "publishedAt": { "$gte": DateTime::MIN } };
+        Self::new(base, TTL_INDEX, residual).sorted_by("publishedAt")
+    }
+
+    /// Scans the rows that someone else finished without `publishedAt`, which no other scan finds.
+    fn undated(residual: Document) -> Self {
+        let lacks = doc! { FINISHED_ELSEWHERE_AT: null, "publishedAt": null, "dead": null };
+        Self::new(finished_elsewhere(&lacks), UNCONFIRMED_INDEX, residual)
+    }
+
     fn sorted_by(self, time_field: &'static str) -> Self {
         Self {
             time_field,
@@ -89,21 +102,24 @@ impl Scan {
 }
 
 impl Filter {
+    /// Returns the condition that `field` is between `since` and `until`.
     fn time_range(&self, field: &str) -> Document {
-        let bounds = [("$gte", self.since), ("$lt", self.until)].into_iter();
-        let bounds: Document = bounds
-            .filter_map(|(operator, time)| {
-                let time = match field {
-                    "pending" => Bson::from(time?.0),
-                    _ => Bson::from(time?),
-                };
-                Some((operator.to_owned(), time))
-            })
-            .collect();
-        if bounds.is_empty() {
-            return bounds;
+        let mut bounds = Document::new();
+        for (operator, time) in [("$gte", self.since), ("$lt", self.until)] {
+            let Some(time) = time else { continue };
+            // `pending` is a number, and the other times are dates.
+            if field == "pending" {
+                bounds.insert(operator, time.0);
+            } else {
+                bounds.insert(operator, time);
+            }
         }
-        doc! { field: bounds }
+
+        if bounds.is_empty() {
+            bounds
+        } else {
+            doc! { field: bounds }
+        }
     }
 
     /// Returns the condition that a selected route carries the row's event, or `None` if no row can
@@ -118,7 +134,7 @@ impl Filter {
 
         let branches: Vec<_> = routes
             .iter()
-            .filter_map(|it| self.carries(&it.route))
+            .filter_map(|known| self.carries(&known.route))
             .collect();
         (!branches.is_empty()).then(|| doc! { "$or": branches })
     }
@@ -128,12 +144,17 @@ impl Filter {
         if self.sink.as_ref().is_some_and(|sink| **sink != *route.sink) {
             return None;
         }
-        if !self.labels.is_empty() && !self.labels.iter().any(|label| **label == *route.label) {
-            let names = self.labels.iter().filter(|name| matches_name(route, name));
-            let names = Vec::from_iter(names);
-            return (!names.is_empty()).then(|| is_named(doc! { "$in": names }));
+        if self.labels.is_empty() || self.labels.iter().any(|label| **label == *route.label) {
+            return Some(is_carried_by(route));
         }
-        Some(is_carried_by(route))
+
+        // The labels may be names of events that the route's pattern selects.
+        let names: Vec<_> = self
+            .labels
+            .iter()
+            .filter(|name| matches_name(route, name))
+            .collect();
+        (!names.is_empty()).then(|| is_named(doc! { "$in": names }))
     }
 
     /// Returns the condition that `list` has an entry for a selected route that meets `entry`.
@@ -148,6 +169,7 @@ impl Filter {
             return doc! { list: { "$elemMatch": entry } };
         }
 
+        // A named event is listed under a pattern, so its name is compared instead.
         let mut named = entry.clone();
         named.insert("label", doc! { "$regex": format!(r"^\Q{NAMED_PREFIX}") });
         entry.insert("label", doc! { "$in": &self.labels });
@@ -167,7 +189,7 @@ impl Filter {
         };
 
         // Of a cause, the server can match only the text that its errors start with.
-        match cause::literal_prefix(reason).map(|it| it.replace(r"\E", r"\E\\E\Q")) {
+        match cause::literal_prefix(reason).map(|prefix| prefix.replace(r"\E", r"\E\\E\Q")) {
             Some(prefix) => doc! { "error": { "$regex": format!(r"^\Q{prefix}\E") } },
             None => doc! { "error": reason },
         }
@@ -176,28 +198,19 @@ impl Filter {
     /// Matches the rows that list a selected skip, or lack the evidence for a selected route.
     fn may_be_skipped(&self, routes: &[KnownRoute]) -> Document {
         let reason = self.reason.as_ref();
-        let entry = reason.map(|it| doc! { "reason": it }).unwrap_or_default();
+        let entry = reason
+            .map(|reason| doc! { "reason": reason })
+            .unwrap_or_default();
         let is_array = doc! { "skipped": { "$type": "array" } };
         let mut branches = vec![doc! { "$and": [is_array, self.lists("skipped", entry)] }];
-        for KnownRoute { route, .. } in routes.iter().filter(|it| it.since.is_some()) {
-            let unsent = [
-                (
-                    SkipCause::BeforeStart,
-                    doc! { "routed": { "$ne": route.fingerprint() } },
-                ),
-                (SkipCause::ToaManaged, toa::is_written_by_toa()),
-                (SkipCause::Unconfirmed, doc! { "routed": null }),
-                (
-                    SkipCause::Unconfirmed,
-                    doc! { "published": true, "deliveries": has_entry(route) },
-                ),
-            ];
-            for (cause, condition) in unsent {
-                if reason.is_none_or(|it| it == cause.as_str()) {
-                    branches.extend(
-                        self.carries(route)
-                            .map(|it| doc! { "$and": [it, condition] }),
-                    );
+
+        for known in routes.iter().filter(|known| known.since.is_some()) {
+            let Some(is_carried) = self.carries(&known.route) else {
+                continue;
+            };
+            for (cause, condition) in unsent_conditions(&known.route) {
+                if reason.is_none_or(|reason| reason == cause.as_str()) {
+                    branches.push(doc! { "$and": [&is_carried, condition] });
                 }
             }
         }
@@ -206,13 +219,16 @@ impl Filter {
 
     /// Matches the rows that a relay took on, for the selected sink if there is one.
     fn may_be_delivered(&self, routes: &[KnownRoute]) -> Document {
-        let routed = self
-            .sink
-            .as_ref()
-            .map_or(doc! { "$type": "array" }, |sink| {
-                let routes = routes.iter().filter(|it| *it.route.sink == **sink);
-                doc! { "$in": Vec::from_iter(routes.map(|it| it.route.fingerprint())) }
-            });
+        let routed = if let Some(sink) = &self.sink {
+            let fingerprints: Vec<_> = routes
+                .iter()
+                .filter(|known| *known.route.sink == **sink)
+                .map(|known| known.route.fingerprint())
+                .collect();
+            doc! { "$in": fingerprints }
+        } else {
+            doc! { "$type": "array" }
+        };
 
         let mut condition =
             doc! { "$or": [{ "routed": routed }, { "reopened": { "$type": "array" } }] };
@@ -225,11 +241,11 @@ impl Filter {
         condition
     }
 
-    /// Scans the rows without `deliveries` whose event meets `implied`.
-    fn scan_new(&self, implied: &Document) -> Scan {
-        // Listing every lane lets the server merge the index ranges in `pending` order.
+    /// Scans the rows without `deliveries`. Returns `None` if no selected route can carry one.
+    fn scan_new(&self, routes: &[KnownRoute]) -> Option<Scan> {
+        let implied = self.implied(routes)?;
         let mut base = RowFilter::New.filter();
-        base.insert("lane", doc! { "$in": Vec::from_iter(0..i32::from(LANES)) });
+        base.insert("lane", every_lane());
 
         let now = now_millis();
         let is_scheduled = doc! { "notBefore": { "$gt": DateTime::from_millis(now) } };
@@ -240,78 +256,96 @@ impl Filter {
                 base.insert("pending", doc! { "$gt": now });
                 doc! { "$and": [implied, is_scheduled] }
             }
-            _ => implied.clone(),
+            _ => implied,
         };
-        Scan::new(base, RowFilter::New.index(), residual).sorted_by("pending")
+        Some(Scan::new(base, RowFilter::New.index(), residual).sorted_by("pending"))
     }
 
-    /// Returns the scans that cover the selected state.
-    fn state_scans(&self, routes: &[KnownRoute]) -> Vec<Scan> {
-        let implied = self.implied(routes);
-        let new = implied.as_ref().map(|implied| self.scan_new(implied));
-        let stored = ["deliveries", "dead"].map(|list| self.lists(list, self.has_error()));
+    /// Scans the rows that list a selected delivery as outstanding.
+    fn scan_partial(&self) -> Scan {
         let class = self
             .sink
             .as_deref()
             .map_or(RowFilter::Partial, RowFilter::OutstandingFor);
-        let partial = Scan::of(class, stored[0].clone());
-        let unfinished = |residual: Document| {
-            [RowFilter::Partial, RowFilter::Dead].map(|class| Scan::of(class, residual.clone()))
-        };
-        let finished = |residual| {
-            let base = doc! { "published": true, "publishedAt": { "$gte": DateTime::MIN } };
-            Scan::new(base, TTL_INDEX, residual).sorted_by("publishedAt")
-        };
-        // Someone else may finish a row without `publishedAt`, which no other scan finds.
-        let undated = |residual| {
-            let lacks = doc! { FINISHED_ELSEWHERE_AT: null, "publishedAt": null, "dead": null };
-            Scan::new(finished_elsewhere(&lacks), UNCONFIRMED_INDEX, residual)
-        };
-        let mut scans = Vec::new();
-        match self.state() {
-            StateFilter::Outstanding => scans.extend(new.into_iter().chain([partial])),
-            StateFilter::Scheduled => scans.extend(new),
-            StateFilter::Retrying => scans.push(partial),
-            StateFilter::Dead => {
-                let mut entry = self.has_error();
-                entry.extend(self.time_range("at"));
-                let base =
-                    doc! { "$and": [RowFilter::AnyDead.filter(), self.lists("dead", entry)] };
-                let mut scan = Scan::new(base, RowFilter::AnyDead.index(), doc! {});
-                scan.time_field = DEAD_AT;
-                scans.push(scan);
-            }
-            StateFilter::Delivered => {
-                let Some(implied) = implied else { return scans };
-                let delivered = doc! { "$and": [implied, self.may_be_delivered(routes)] };
-                scans.push(finished(delivered.clone()));
-                if self.sink.is_some() {
-                    scans.extend(unfinished(
-                        doc! { "$and": [delivered], "$nor": stored.to_vec() },
-                    ));
-                }
-            }
-            StateFilter::Skipped => {
-                let skipped = self.may_be_skipped(routes);
-                scans.extend([finished(skipped.clone()), undated(skipped.clone())]);
-                scans.extend(unfinished(skipped));
-            }
-            StateFilter::All => {
-                let mut clauses = Vec::from_iter(implied);
-                clauses.push(self.may_be_skipped(routes));
-                scans.extend(new);
-                scans.push(finished(doc! { "$or": &clauses }));
-                scans.push(undated(doc! { "$or": &clauses }));
-                clauses.extend(stored);
-                scans.extend(unfinished(doc! { "$or": clauses }));
-            }
-            StateFilter::Unreadable => {
-                for (base, index) in MongoStore::suspect_filters(true) {
-                    scans.push(Scan::new(base, index.unwrap_or(ID_INDEX), doc! {}));
-                }
-            }
+        Scan::of(class, self.lists("deliveries", self.has_error()))
+    }
+
+    /// Scans the rows with a selected dead letter. The time range applies to that entry.
+    fn scan_dead(&self) -> Scan {
+        let mut entry = self.has_error();
+        entry.extend(self.time_range("at"));
+
+        let base = doc! { "$and": [RowFilter::AnyDead.filter(), self.lists("dead", entry)] };
+        Scan {
+            time_field: "dead.at",
+            ..Scan::new(base, RowFilter::AnyDead.index(), doc! {})
         }
-        for scan in scans.iter_mut().filter(|it| it.time_field != DEAD_AT) {
+    }
+
+    /// Returns the conditions that a selected delivery is outstanding, and that one is dead.
+    fn lists_unfinished(&self) -> [Document; 2] {
+        ["deliveries", "dead"].map(|list| self.lists(list, self.has_error()))
+    }
+
+    fn delivered_scans(&self, routes: &[KnownRoute]) -> Vec<Scan> {
+        let Some(implied) = self.implied(routes) else {
+            return Vec::new();
+        };
+        let delivered = doc! { "$and": [implied, self.may_be_delivered(routes)] };
+
+        let mut scans = vec![Scan::finished(delivered.clone())];
+        // One sink may have received a row that others have not finished.
+        if self.sink.is_some() {
+            let residual = doc! { "$and": [delivered], "$nor": self.lists_unfinished() };
+            scans.extend(Scan::unfinished(residual));
+        }
+        scans
+    }
+
+    fn skipped_scans(&self, routes: &[KnownRoute]) -> Vec<Scan> {
+        let skipped = self.may_be_skipped(routes);
+        let mut scans = vec![
+            Scan::finished(skipped.clone()),
+            Scan::undated(skipped.clone()),
+        ];
+        scans.extend(Scan::unfinished(skipped));
+        scans
+    }
+
+    fn all_scans(&self, routes: &[KnownRoute]) -> Vec<Scan> {
+        let mut clauses: Vec<_> = self.implied(routes).into_iter().collect();
+        clauses.push(self.may_be_skipped(routes));
+
+        let mut scans: Vec<_> = self.scan_new(routes).into_iter().collect();
+        scans.push(Scan::finished(doc! { "$or": &clauses }));
+        scans.push(Scan::undated(doc! { "$or": &clauses }));
+
+        clauses.extend(self.lists_unfinished());
+        scans.extend(Scan::unfinished(doc! { "$or": clauses }));
+        scans
+    }
+
+    /// Returns the scans that cover the selected state and time range.
+    fn state_scans(&self, routes: &[KnownRoute]) -> Vec<Scan> {
+        let mut scans = match self.state() {
+            StateFilter::Outstanding => self
+                .scan_new(routes)
+                .into_iter()
+                .chain([self.scan_partial()])
+                .collect(),
+            StateFilter::Scheduled => self.scan_new(routes).into_iter().collect(),
+            StateFilter::Retrying => vec![self.scan_partial()],
+            StateFilter::Dead => return vec![self.scan_dead()],
+            StateFilter::Delivered => self.delivered_scans(routes),
+            StateFilter::Skipped => self.skipped_scans(routes),
+            StateFilter::All => self.all_scans(routes),
+            StateFilter::Unreadable => MongoStore::suspect_filters(true)
+                .into_iter()
+                .map(|(base, index)| Scan::new(base, index.unwrap_or(ID_INDEX), doc! {}))
+                .collect(),
+        };
+
+        for scan in &mut scans {
             scan.residual = doc! { "$and": [&scan.residual, self.time_range(scan.time_field)] };
         }
         scans
@@ -324,19 +358,22 @@ impl Filter {
             return scans;
         }
 
-        // Named rows take one lookup by `_id`. Without further conditions it also finds rows that
-        // are too malformed for any scan.
-        let is_any = self.state() == StateFilter::All && self.since.or(self.until).is_none();
+        // Rows that are given by id take one lookup by `_id`, with the conditions of all scans.
         let ids: Vec<_> = self
             .ids
             .iter()
             .flat_map(|id| value_candidates(id))
             .collect();
-        let branches = scans
+        let mut branches: Vec<_> = scans
             .iter()
             .map(|scan| doc! { "$and": [&scan.base, &scan.residual] })
-            .chain(self.implied(routes).filter(|_| is_any));
-        let residual = doc! { "$or": Vec::from_iter(branches) };
+            .collect();
+        // Without further conditions, it also finds rows that are too malformed for any scan.
+        if self.state() == StateFilter::All && self.since.is_none() && self.until.is_none() {
+            branches.extend(self.implied(routes));
+        }
+
+        let residual = doc! { "$or": branches };
         vec![Scan {
             time_field: scans[0].time_field,
             ..Scan::new(doc! { "_id": { "$in": ids } }, ID_INDEX, residual)
@@ -363,6 +400,15 @@ impl Filter {
     /// parsed. [`Filter::select`] would miss such a row although `status` counts it, so the
     /// server's match stands. That does not hold for a cause, which the server cannot match.
     fn reads_broken_list(&self, raw: &RawDocument) -> bool {
+        if self
+            .reason
+            .as_deref()
+            .and_then(cause::literal_prefix)
+            .is_some()
+        {
+            return false;
+        }
+
         let is_broken = |list: &str, parsed: usize| match raw.get_array(list) {
             Ok(entries) => parsed == 0 || parsed < entries.into_iter().count(),
             Err(_) => !matches!(raw.get(list), Ok(None)),
@@ -378,15 +424,13 @@ impl Filter {
                 && is_broken("skipped", state::parse_skipped(raw).len())
         };
 
-        let reason = self.reason.as_deref();
-        reason.and_then(cause::literal_prefix).is_none()
-            && match self.state() {
-                StateFilter::Outstanding | StateFilter::Retrying => deliveries(),
-                StateFilter::Dead => dead(),
-                StateFilter::Skipped => skipped(),
-                StateFilter::All => deliveries() || dead() || skipped(),
-                StateFilter::Scheduled | StateFilter::Delivered | StateFilter::Unreadable => false,
-            }
+        match self.state() {
+            StateFilter::Outstanding | StateFilter::Retrying => deliveries(),
+            StateFilter::Dead => dead(),
+            StateFilter::Skipped => skipped(),
+            StateFilter::All => deliveries() || dead() || skipped(),
+            StateFilter::Scheduled | StateFilter::Delivered | StateFilter::Unreadable => false,
+        }
     }
 
     /// Returns the condition that selects the index range of `scan`.
@@ -403,20 +447,20 @@ impl Filter {
         doc! { scan.time_field: direction }
     }
 
+    /// Returns the stages that select, sort and project the rows of `scan`.
     fn pipeline(&self, scan: &Scan) -> Vec<Document> {
         // Only the client can tell whether a row is unreadable, and sorting all suspects is costly.
         let is_sortable = self.state() != StateFilter::Unreadable;
-        let mut order = self.time_order(scan);
-        if !scan.is_sorted {
-            // A sort in memory orders equal times differently for each limit, so pages would
-            // overlap.
-            order.insert("_id", 1);
-        }
-        let sort = is_sortable.then(|| doc! { "$sort": order });
 
+        // The window counts index entries, so it precedes the other conditions.
         let mut stages = vec![doc! { "$match": self.index_range(scan) }];
-        stages.extend(sort.clone().filter(|_| scan.is_sorted));
-        stages.extend(self.window_of(scan).map(|rows| doc! { "$limit": rows }));
+        if is_sortable && scan.is_sorted {
+            stages.push(doc! { "$sort": self.time_order(scan) });
+        }
+        if let Some(rows) = self.window_of(scan) {
+            stages.push(doc! { "$limit": rows });
+        }
+
         stages.push(doc! { "$match": &scan.residual });
 
         if let Some(lane) = self.lane {
@@ -440,9 +484,28 @@ impl Filter {
             } });
             stages.push(doc! { "$project": summary_projection() });
         }
-        stages.extend(sort.filter(|_| !scan.is_sorted));
+
+        if is_sortable && !scan.is_sorted {
+            // A sort in memory orders equal times differently for each limit, so pages would
+            // overlap.
+            let mut order = self.time_order(scan);
+            order.insert("_id", 1);
+            stages.push(doc! { "$sort": order });
+        }
         stages
     }
+}
+
+/// Returns the ways in which a row can lack the evidence that it was sent on `route`.
+fn unsent_conditions(route: &RouteId) -> [(SkipCause, Document); 4] {
+    let was_not_routed = doc! { "routed": { "$ne": route.fingerprint() } };
+    let was_left_outstanding = doc! { "published": true, "deliveries": has_entry(route) };
+    [
+        (SkipCause::BeforeStart, was_not_routed),
+        (SkipCause::ToaManaged, toa::is_written_by_toa()),
+        (SkipCause::Unconfirmed, doc! { "routed": null }),
+        (SkipCause::Unconfirmed, was_left_outstanding),
+    ]
 }
 
 fn is_named(name: Document) -> Document {
@@ -453,6 +516,7 @@ fn is_carried_by(route: &RouteId) -> Document {
     if route.kind() == EventKind::Change {
         return doc! { "event.state": { "$type": "object" } };
     }
+
     let pattern = route
         .label
         .split_once(':')
@@ -485,22 +549,27 @@ struct Matches<'a> {
 }
 
 impl Matches<'_> {
+    /// Returns the next row that the filter selects, or `None` at the end of the scan.
     async fn next(&mut self) -> Result<Option<RowMatch>> {
         let store = self.store;
-        let query = &*self.query;
-        let component = &query.component;
-        let filter = &query.filter;
-        let routes = &query.routes;
+        let Query {
+            component,
+            filter,
+            routes,
+        } = &*self.query;
+
         loop {
-            let Some(raw) = timed(&store.rows(), "reading rows", self.cursor.try_next()).await?
-            else {
-                if self.remaining.take() != Some(0) || !self.has_rejected {
-                    return Ok(None);
+            let next = timed(&store.rows(), "reading rows", self.cursor.try_next()).await?;
+            let Some(raw) = next else {
+                let has_reached_limit = self.remaining.take() == Some(0);
+                if has_reached_limit && self.has_rejected {
+                    self.cursor = store.open_query(filter, &self.scan, None).await?;
+                    continue;
                 }
-                self.cursor = store.open_query(filter, &self.scan, None).await?;
-                continue;
+                return Ok(None);
             };
 
+            // The repeated scan skips the rows that the first one returned.
             let matched = store.to_match(component, &raw, filter.needs_validation());
             let id = (matched.row.id.clone(), matched.stored.stamp);
             if let Some(remaining) = &mut self.remaining {
@@ -534,7 +603,7 @@ impl MongoStore {
         RowMatch {
             component: component.to_owned(),
             outbox: self.collection.to_string(),
-            problem: diagnosis.map(|it| it.message),
+            problem: diagnosis.map(|diagnosis| diagnosis.message),
             bytes: codec::get_i64(raw, "_bytes")
                 .map_or(raw.as_bytes().len() as u64, i64::unsigned_abs),
             stored: RowRef {
@@ -552,6 +621,7 @@ impl MongoStore {
         }
     }
 
+    /// Opens a stream for each scan. A long search of the finished rows is read in slices.
     pub(crate) async fn query(
         &self,
         component: &str,
@@ -566,22 +636,21 @@ impl MongoStore {
 
         let open = |scan: Scan| async move {
             let query = query.clone();
-            if scan.index != TTL_INDEX || !filter.is_selective() || filter.window().is_some() {
+            let needs_slices =
+                scan.index == TTL_INDEX && filter.is_selective() && filter.window().is_none();
+            if !needs_slices {
                 return self.open_matches(query, scan).await;
             }
 
             let slices = self.slices(filter.index_range(&scan), filter);
-            let open = move |base| {
-                self.open_matches(
-                    query.clone(),
-                    Scan {
-                        base,
-                        ..scan.clone()
-                    },
-                )
+            let open_slice = move |base| {
+                let slice = Scan {
+                    base,
+                    ..scan.clone()
+                };
+                self.open_matches(query.clone(), slice)
             };
-            let rows = slices.and_then(open).try_flatten();
-            Ok(rows.boxed())
+            Ok(slices.and_then(open_slice).try_flatten().boxed())
         };
 
         let scans = self.plan_scans(filter, routes).await?;
@@ -592,11 +661,13 @@ impl MongoStore {
     async fn plan_scans(&self, filter: &Filter, routes: &[KnownRoute]) -> Result<Vec<Scan>> {
         let mut scans = filter.scans(routes);
         if let Some(key) = &filter.key
-            && let Some(scan) = scans.iter_mut().find(|it| it.index == TTL_INDEX)
+            && let Some(scan) = scans.iter_mut().find(|scan| scan.index == TTL_INDEX)
             && let Some(base) = self.indexed_history(key).await?
         {
             scan.residual = doc! { "$and": [&scan.base, &scan.residual] };
-            (scan.base, scan.index, scan.is_sorted) = (base, HISTORY_INDEX, false);
+            scan.base = base;
+            scan.index = HISTORY_INDEX;
+            scan.is_sorted = false;
         }
         Ok(scans)
     }
@@ -646,6 +717,7 @@ impl MongoStore {
         timed(&self.rows(), "querying rows", cursor).await
     }
 
+    /// Looks for the first row beyond the window of each scan, which shows where the query stops.
     pub(crate) async fn coverage(
         &self,
         filter: &Filter,

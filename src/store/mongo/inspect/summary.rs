@@ -14,16 +14,16 @@ use crate::{
 
 /// Returns an aggregation expression for the key of the event at the field path `event`.
 pub(crate) fn event_key_expr(event: &str) -> Bson {
-    let paths = EVENT_KEY_PATHS.iter();
-    paths.rfold(Bson::Null, |fallback, path| {
+    EVENT_KEY_PATHS.iter().rfold(Bson::Null, |fallback, path| {
         Bson::from(doc! { "$ifNull": [format!("{event}.{path}"), fallback] })
     })
 }
 
 pub(super) fn summary_projection() -> Document {
-    let content = ["origin", "state", "trailers", "input", "payload"];
-    let fields = content.map(|field| (format!("event.{field}"), Bson::Int32(0)));
-    fields.into_iter().collect()
+    ["origin", "state", "trailers", "input", "payload"]
+        .into_iter()
+        .map(|field| (format!("event.{field}"), Bson::Int32(0)))
+        .collect()
 }
 
 pub(super) fn display_id(raw: &RawDocument) -> String {
@@ -41,15 +41,28 @@ fn display_at(document: &RawDocument, path: &str) -> Option<String> {
     }
 }
 
+/// Reads each field that is valid, and leaves the others empty.
 pub(crate) fn summarize(raw: &RawDocument) -> RowSummary {
     let number = |field: &str| codec::get_i64(raw, field);
     let date = |field: &str| raw.get_datetime(field).ok().map(Date::from);
     let is_published = raw.get_bool("published").unwrap_or(false);
 
     let event = raw.get_document("event").ok();
-    let event_key = || EVENT_KEY_PATHS.iter().find_map(|it| display_at(event?, it));
+    let event_key = || {
+        EVENT_KEY_PATHS
+            .iter()
+            .find_map(|path| display_at(event?, path))
+    };
     // A query that projects the state away computes `_eventKey` first.
     let key = display_at(raw, "key").or_else(|| display_at(raw, "_eventKey"));
+
+    let outstanding = if is_published {
+        Some(Vec::new())
+    } else if let Ok(RemainingRoutes::Only(deliveries)) = state::parse_remaining(raw) {
+        Some(deliveries)
+    } else {
+        None
+    };
 
     RowSummary {
         id: display_id(raw),
@@ -58,11 +71,7 @@ pub(crate) fn summarize(raw: &RawDocument) -> RowSummary {
         pending: number("pending").map(Date),
         not_before: date("notBefore"),
         published_at: date("publishedAt"),
-        outstanding: match state::parse_remaining(raw) {
-            _ if is_published => Some(Vec::new()),
-            Ok(RemainingRoutes::Only(deliveries)) => Some(deliveries),
-            Ok(RemainingRoutes::All) | Err(_) => None,
-        },
+        outstanding,
         dead: state::parse_dead(raw),
         skipped: state::parse_skipped(raw),
         reopened: state::parse_reopened(raw),

@@ -14,9 +14,9 @@ use mongodb::{
     options::{AggregateOptions, FindOneOptions, Hint},
 };
 
-use super::{toa, update::distinct_deliveries};
+use super::{scan::every_lane, toa, update::distinct_deliveries};
 use crate::{
-    error::{MAX_TIME_EXPIRED, Result, code},
+    error::{BAD_HINT, MAX_TIME_EXPIRED, Result, code},
     model::{
         backlog_limit::BacklogLimit,
         lane::LANES,
@@ -31,8 +31,11 @@ use crate::{
         mongo::{
             codec,
             collection::MongoStore,
-            connection::request::{BAD_HINT, fetch_all, server_now, timed, with_hint},
-            expr::{filter_array, has_type, map_array, matches_sink},
+            connection::{
+                request::{fetch_all, server_now, timed, with_hint},
+                server::Hello,
+            },
+            expr::{filter_array, has_type, long_or_null, map_array, matches_sink},
             schema::ddl,
         },
         state::{LISTS, parse_error},
@@ -104,6 +107,7 @@ impl Backlog for MongoStore {
             let totals = self.aggregate_totals(kind, max, group, None).await?;
             let mut stats = read_stats(&totals, max);
 
+            // A capped count may not have seen the oldest row.
             let now = get_i64(&totals, "now");
             if stats.rows >= max && matches!(kind, RowFilter::New) {
                 let oldest = stats.oldest.into_iter().chain(self.find_oldest(now).await?);
@@ -135,8 +139,11 @@ impl Backlog for MongoStore {
         let lanes = stream::iter(0..LANES).map(find_first);
         let query = lanes.buffered(LANE_CONCURRENCY).try_collect();
         let rows: Vec<Option<RawDocumentBuf>> = timed(collection, operation, query).await?;
-        let rows = rows.iter().flatten();
-        Ok(rows.filter_map(|row| codec::stored_id(row)).collect())
+        Ok(rows
+            .iter()
+            .flatten()
+            .filter_map(|row| codec::stored_id(row))
+            .collect())
     }
 
     async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
@@ -146,59 +153,16 @@ impl Backlog for MongoStore {
     }
 
     async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
-        let by_lane = doc! { "$group": {
-            "_id": "$lane",
-            "rows": { "$sum": 1_i64 },
-            "due": { "$sum": { "$cond": [{ "$lte": [pending_expr(), server_now()] }, 1_i64, 0_i64] } },
-            "pending": { "$min": pending_expr() },
-            "now": { "$first": server_now() },
-        } };
-        let stages: Vec<Document> = max.map(limit_stage).into_iter().chain([by_lane]).collect();
         // Toa's rows have no dead letters, and all of them would be scanned.
-        let has_dead_index = self.toa_outbox().await?.is_none_or(|it| it.has_our_indexes);
-        let query = async {
-            let mut backlog = LaneBacklog::default();
-            let mut is_complete = true;
-            let mut server_time = 0;
-            for kind in [RowFilter::New, RowFilter::Partial] {
-                let before = backlog.unpublished;
-                let lanes = self.run_pipeline(kind, &stages, None).await?;
-                for lane in &lanes {
-                    backlog.add(lane);
-                    server_time = get_i64(lane, "now");
-                }
-                is_complete &= max.is_none_or(|max| backlog.unpublished - before < max);
-            }
-            let max = max.unwrap_or(u64::MAX);
-            let group = doc! { "_id": null, "rows": { "$sum": 1_i64 } };
-            let scheduled = self.aggregate_totals(RowFilter::Scheduled, max, group, None);
-            backlog.scheduled = get_u64(&scheduled.await?, "rows");
-            backlog.scheduled_truncated = backlog.scheduled >= max;
-            backlog.is_truncated = !is_complete;
-            let mut only_dead = 0;
-            if has_dead_index {
-                let is_only_dead =
-                    doc! { "$cond": [{ "$eq": ["$published", true] }, 1_i64, 0_i64] };
-                let group = doc! { "_id": null, "rows": { "$sum": 1_i64 }, "only": { "$sum": is_only_dead } };
-                let dead = self
-                    .aggregate_totals(RowFilter::AnyDead, max, group, None)
-                    .await?;
-                (backlog.dead, only_dead) = (get_u64(&dead, "rows"), get_u64(&dead, "only"));
-                backlog.dead_truncated = backlog.dead >= max;
-            }
-            if is_complete && !backlog.scheduled_truncated && !backlog.dead_truncated {
-                let total = self.rows().estimated_document_count().await?;
-                let unfinished = backlog.unpublished + backlog.scheduled + only_dead;
-                backlog.finished = Some(total.saturating_sub(unfinished));
-            }
-            if !is_complete && let Some(oldest) = self.find_oldest(server_time).await? {
-                backlog.oldest = backlog.oldest.max(Some(oldest.age));
-            }
-            Ok(backlog)
-        };
+        let has_dead_index = self
+            .toa_outbox()
+            .await?
+            .is_none_or(|toa| toa.has_our_indexes);
+
         // No timeout: an exact count of a large backlog can take arbitrarily long.
-        let result: Result<_, DriverError> = query.await;
-        result.map_err(|error| self.error("counting unpublished rows", error))
+        self.count_by_state(max, has_dead_index)
+            .await
+            .map_err(|error| self.error("counting unpublished rows", error))
     }
 
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
@@ -212,11 +176,13 @@ impl Backlog for MongoStore {
 
     async fn unregistered_dead_sinks(&self, registered: &[&str], max: u64) -> Result<Vec<String>> {
         // The server would not bound the index scan by `$nin`.
-        let ranges = ranges_between(registered).into_iter();
-        let ranges = Vec::from_iter(ranges.map(|(start, end)| match end {
-            Some(end) => doc! { "sink": { "$gt": start, "$lt": end } },
-            None => doc! { "sink": { "$gt": start } },
-        }));
+        let ranges: Vec<_> = ranges_between(registered)
+            .into_iter()
+            .map(|(start, end)| match end {
+                Some(end) => doc! { "sink": { "$gt": start, "$lt": end } },
+                None => doc! { "sink": { "$gt": start } },
+            })
+            .collect();
 
         let stages = [
             doc! { "$match": { "dead": { "$exists": true, "$elemMatch": { "$or": ranges } } } },
@@ -228,7 +194,7 @@ impl Backlog for MongoStore {
 
         let query = self.aggregate(&stages, ddl::DEAD_INDEX, Default::default());
         let groups = fetch_all(&self.rows(), "counting dead letters", query).await?;
-        let names = groups.iter().filter_map(|it| it.get_str("_id").ok());
+        let names = groups.iter().filter_map(|group| group.get_str("_id").ok());
         Ok(names.map(str::to_owned).collect())
     }
 
@@ -241,18 +207,24 @@ impl Backlog for MongoStore {
         let entry = doc! { "sink": sink, "partition": { "$in": partitions } };
         let own = filter_array("$skipped", &matches_sink(sink));
         let names = map_array(own, "$$this.partition");
+        let filter = doc! {
+            "skipped.partition": { "$exists": true },
+            "skipped": { "$elemMatch": entry },
+        };
+        let selected = doc! { "$setIntersection": [names, { "$literal": partitions }] };
         let stages = [
-            doc! { "$match": { "skipped.partition": { "$exists": true }, "skipped": { "$elemMatch": entry } } },
+            doc! { "$match": filter },
             limit_stage(max),
-            doc! { "$project": { "names": { "$setIntersection": [names, { "$literal": partitions }] } } },
+            doc! { "$project": { "names": selected } },
             doc! { "$unwind": "$names" },
             doc! { "$group": { "_id": "$names", "rows": { "$sum": 1_i64 } } },
         ];
 
         let query = self.aggregate(&stages, ddl::DROPPED_INDEX, Default::default());
         let groups = fetch_all(&self.rows(), "counting dropped messages", query).await?;
-        let count =
-            |it: &RawDocumentBuf| Some((it.get_str("_id").ok()?.into(), get_u64(it, "rows")));
+        let count = |group: &RawDocumentBuf| {
+            Some((group.get_str("_id").ok()?.into(), get_u64(group, "rows")))
+        };
         Ok(groups.iter().filter_map(count).collect())
     }
 
@@ -291,8 +263,7 @@ impl Backlog for MongoStore {
 
     async fn toa_stats(&self, after: Option<&Bson>, max: u64) -> Result<BacklogStats> {
         let range = after.map(|id| doc! { "_id": { "$gt": id } });
-        let published_at =
-            doc! { "$convert": { "input": "$publishedAt", "to": "long", "onError": null } };
+        let published_at = long_or_null("$publishedAt");
         let stages = [
             doc! { "$match": range.unwrap_or_default() },
             doc! { "$sort": { "_id": 1 } },
@@ -306,7 +277,7 @@ impl Backlog for MongoStore {
         let groups = fetch_all(&self.rows(), "counting the rows of Toa", query).await?;
         Ok(groups
             .first()
-            .map(|it| read_stats(it, max))
+            .map(|totals| read_stats(totals, max))
             .unwrap_or_default())
     }
 
@@ -315,8 +286,11 @@ impl Backlog for MongoStore {
             let mut total: u64 = 0;
             for kind in [RowFilter::New, RowFilter::Partial, RowFilter::Dead] {
                 let max = limit.value().saturating_sub(total);
+                if max == 0 {
+                    break;
+                }
+
                 let size = match limit {
-                    _ if max == 0 => 0,
                     BacklogLimit::Rows(_) => self.count(kind, max).await?,
                     BacklogLimit::Bytes(_) => self.estimate_bytes(kind, max).await?,
                 };
@@ -329,6 +303,74 @@ impl Backlog for MongoStore {
 }
 
 impl MongoStore {
+    /// Counts the rows in each state, up to `max` of each class.
+    async fn count_by_state(
+        &self,
+        max: Option<u64>,
+        has_dead_index: bool,
+    ) -> Result<LaneBacklog, DriverError> {
+        let (mut backlog, server_time) = self.count_unpublished(max).await?;
+        let max = max.unwrap_or(u64::MAX);
+
+        let mut group = doc! { "_id": null, "rows": { "$sum": 1_i64 } };
+        let scheduled = self
+            .aggregate_totals(RowFilter::Scheduled, max, group.clone(), None)
+            .await?;
+        backlog.scheduled = get_u64(&scheduled, "rows");
+        backlog.scheduled_truncated = backlog.scheduled >= max;
+
+        // A row with a dead letter is also among the unpublished, unless it has nothing else.
+        let mut only_dead = 0;
+        if has_dead_index {
+            let is_only_dead = doc! { "$cond": [{ "$eq": ["$published", true] }, 1_i64, 0_i64] };
+            group.insert("only", doc! { "$sum": is_only_dead });
+            let dead = self
+                .aggregate_totals(RowFilter::AnyDead, max, group, None)
+                .await?;
+            backlog.dead = get_u64(&dead, "rows");
+            backlog.dead_truncated = backlog.dead >= max;
+            only_dead = get_u64(&dead, "only");
+        }
+
+        if backlog.is_truncated {
+            // The count may not have seen the oldest row.
+            let oldest = self.find_oldest(server_time).await?;
+            backlog.oldest = backlog.oldest.max(oldest.map(|oldest| oldest.age));
+        } else if !backlog.scheduled_truncated && !backlog.dead_truncated {
+            let total = self.rows().estimated_document_count().await?;
+            let unfinished = backlog.unpublished + backlog.scheduled + only_dead;
+            backlog.finished = Some(total.saturating_sub(unfinished));
+        }
+        Ok(backlog)
+    }
+
+    /// Counts the unpublished rows by lane. Also returns the server's time, if there are any.
+    async fn count_unpublished(&self, max: Option<u64>) -> Result<(LaneBacklog, i64), DriverError> {
+        let is_due = doc! { "$lte": [pending_expr(), server_now()] };
+        let mut stages: Vec<_> = max.map(limit_stage).into_iter().collect();
+        stages.push(doc! { "$group": {
+            "_id": "$lane",
+            "rows": { "$sum": 1_i64 },
+            "due": { "$sum": { "$cond": [is_due, 1_i64, 0_i64] } },
+            "pending": { "$min": pending_expr() },
+            "now": { "$first": server_now() },
+        } });
+
+        let mut backlog = LaneBacklog::default();
+        let mut server_time = 0;
+        for kind in [RowFilter::New, RowFilter::Partial] {
+            let before = backlog.unpublished;
+            for lane in self.run_pipeline(kind, &stages, None).await? {
+                backlog.add(&lane);
+                server_time = get_i64(&lane, "now");
+            }
+            if max.is_some_and(|max| backlog.unpublished - before >= max) {
+                backlog.is_truncated = true;
+            }
+        }
+        Ok((backlog, server_time))
+    }
+
     /// Returns the filter of `kind`, restricted by the schedule at the server's current time.
     async fn current_filter(&self, kind: RowFilter<'_>) -> Result<Document, DriverError> {
         let mut filter = kind.filter();
@@ -338,9 +380,7 @@ impl MongoStore {
 
         // Unlike `$$NOW`, a literal gives index bounds that include rows with an invalid `pending`.
         let hello = self.database().run_command(doc! { "hello": 1 }).await?;
-        let now = hello
-            .get_datetime("localTime")
-            .map_or_else(|_| now_millis(), |now| now.timestamp_millis());
+        let now = Hello(hello).local_time().unwrap_or_else(now_millis);
         let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon())) };
         let after_now = doc! { "$gt": DateTime::from_millis(now) };
 
@@ -359,9 +399,7 @@ impl MongoStore {
     async fn find_oldest(&self, now: i64) -> Result<Option<OldestRow>, DriverError> {
         let collection = &self.rows();
         let mut filter = RowFilter::New.filter();
-        // Listing every lane lets the server merge the index ranges in `pending` order.
-        let lanes: Vec<i32> = (0..i32::from(LANES)).collect();
-        filter.extend(doc! { "lane": { "$in": lanes }, "pending": { "$gte": f64::NEG_INFINITY } });
+        filter.extend(doc! { "lane": every_lane(), "pending": { "$gte": f64::NEG_INFINITY } });
 
         let options = FindOneOptions::builder()
             .hint(Hint::Name(RowFilter::New.index().into()))
@@ -378,8 +416,9 @@ impl MongoStore {
 
     /// Exact for up to [`SAMPLE_SIZE`] rows, and extrapolated from their average size beyond that.
     async fn estimate_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
-        let query = self.aggregate_totals(kind, SAMPLE_SIZE, size_group(), Some(COUNT_TIMEOUT));
-        let totals = query.await?;
+        let totals = self
+            .aggregate_totals(kind, SAMPLE_SIZE, size_group(), Some(COUNT_TIMEOUT))
+            .await?;
         let rows = get_u64(&totals, "rows");
         let bytes = get_u64(&totals, "bytes");
         if rows < SAMPLE_SIZE || bytes >= max {
@@ -393,8 +432,10 @@ impl MongoStore {
 
     async fn count(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
         let group = doc! { "_id": null, "rows": { "$sum": 1 } };
-        let query = self.aggregate_totals(kind, max, group, Some(COUNT_TIMEOUT));
-        Ok(get_u64(&query.await?, "rows"))
+        let totals = self
+            .aggregate_totals(kind, max, group, Some(COUNT_TIMEOUT))
+            .await?;
+        Ok(get_u64(&totals, "rows"))
     }
 
     async fn aggregate_totals(
@@ -428,9 +469,11 @@ impl LaneBacklog {
         let rows = get_u64(lane, "rows");
         self.unpublished += rows;
         self.due += get_u64(lane, "due");
+
         let oldest = codec::get_i64(lane, "pending").filter(|&oldest| oldest < NEVER);
         let age = oldest.map(|oldest| get_i64(lane, "now") - oldest);
         self.oldest = self.oldest.max(age);
+
         if let Some(Ok(index)) = codec::get_i64(lane, "_id").map(u8::try_from) {
             *self.by_lane.entry(index).or_default() += rows;
         }
@@ -440,7 +483,10 @@ impl LaneBacklog {
 fn read_stats(totals: &RawDocument, max: u64) -> BacklogStats {
     let first = totals.get_document("first").ok();
     let now = get_i64(totals, "now");
-    let [rows, toa_rows, failed] = ["rows", "toa", "failed"].map(|field| get_u64(totals, field));
+    let rows = get_u64(totals, "rows");
+    let toa_rows = get_u64(totals, "toa");
+    let failed = get_u64(totals, "failed");
+
     BacklogStats {
         rows: rows - toa_rows,
         toa_rows,
@@ -459,6 +505,7 @@ fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
         "toa": { "$sum": { "$cond": [is_toa_managed, 1_i64, 0_i64] } },
         "now": { "$first": server_now() },
     };
+
     let mut due_at = pending_expr();
     if let RowFilter::OutstandingFor(sink) = kind {
         let entries = filter_array("$deliveries", &matches_sink(sink));
@@ -467,6 +514,7 @@ fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
         let entry_due_at = doc! { "$cond": [is_new_replay, "$$this.nextAttemptAt", &due_at] };
         let earliest = doc! { "$min": map_array(&entries, entry_due_at) };
         due_at = doc! { "$max": [earliest, due_at] };
+
         let failed = filter_array(entries, &doc! { "$gt": ["$$this.attempts", 0] });
         let failure = doc! { "error": "$$this.error", "fault": "$$this.fault" };
         group.extend(doc! {
@@ -488,7 +536,7 @@ fn size_group() -> Document {
     doc! { "_id": null, "rows": { "$sum": 1 }, "bytes": bytes }
 }
 
-fn limit_stage(rows: u64) -> Document {
+pub(crate) fn limit_stage(rows: u64) -> Document {
     doc! { "$limit": i64::try_from(rows).unwrap_or(i64::MAX) }
 }
 

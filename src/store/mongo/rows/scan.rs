@@ -61,6 +61,7 @@ impl MongoStore {
         timed(collection, "querying rows to update", query).await
     }
 
+    /// Opens a cursor on `index`. If that is missing, scans without it and looks for its real name.
     pub(crate) async fn poll(
         &self,
         filter: Document,
@@ -73,11 +74,12 @@ impl MongoStore {
         let is_unhinted = AtomicBool::new(false);
         let query = with_hint(Some(name.as_str()), |hint| {
             is_unhinted.fetch_or(hint.is_none(), Ordering::Relaxed);
-            let rows = collection
+            collection
                 .find(filter.clone())
                 .optional(hint, Find::hint)
-                .batch_size(batch_size);
-            rows.read_concern(ReadConcern::majority()).batch()
+                .batch_size(batch_size)
+                .read_concern(ReadConcern::majority())
+                .batch()
         });
         let cursor = timed(collection, "querying due rows", query).await?;
 
@@ -157,8 +159,17 @@ impl RowBatch for Batch {
 }
 
 pub(crate) fn documents(batch: &RawBatch) -> impl Iterator<Item = &RawDocument> + Send {
-    let slices = batch.doc_slices().into_iter().flatten();
-    slices.filter_map(|raw| raw.ok()?.as_document())
+    batch
+        .doc_slices()
+        .into_iter()
+        .flatten()
+        .filter_map(|raw| raw.ok()?.as_document())
+}
+
+/// Matches every lane by listing it, which lets the server merge index ranges in `pending` order.
+pub(crate) fn every_lane() -> Document {
+    let lanes: Vec<_> = (0..i32::from(LANES)).collect();
+    doc! { "$in": lanes }
 }
 
 /// Matches `lanes`, as one range if it contains all of them. With `$in`, every lane's seek passes

@@ -38,9 +38,12 @@ impl RowUpdate {
     /// Restricts the update to the rows that we may modify. Every update goes through this.
     pub(crate) fn exclude_toa_managed(mut self, takes_over: bool) -> Self {
         self.filter = exclude_managed(self.filter, takes_over);
+        if !takes_over {
+            return self;
+        }
+
         let unset = |fields: Bson| doc! { "$unset": fields };
         match &mut self.update {
-            _ if !takes_over => {}
             UpdateModifications::Pipeline(stages) => stages.push(unset(OUTSTANDING.into())),
             UpdateModifications::Document(update) => update.extend(unset(projection().into())),
             _ => {}
@@ -88,13 +91,11 @@ impl MongoStore {
         }
 
         let rows = &self.rows();
-        let query = rows.find_one(doc! {}).sort(doc! { "_id": -1 });
-        let row = timed(
-            rows,
-            "reading the newest row",
-            query.projection(projection()),
-        )
-        .await?;
+        let query = rows
+            .find_one(doc! {})
+            .sort(doc! { "_id": -1 })
+            .projection(projection());
+        let row = timed(rows, "reading the newest row", query).await?;
         Ok(row.map(|raw| self.is_toa_managed(&raw)))
     }
 
@@ -111,9 +112,8 @@ impl MongoStore {
         }
 
         let indexes = timed(&self.rows(), "listing indexes", self.visible_indexes()).await?;
-        let expiries = drift::ttl_indexes(&indexes).map(|(_, expiry)| expiry);
         Ok(Some(ToaOutbox {
-            retention: expiries.min(),
+            retention: drift::shortest_expiry(&indexes),
             has_our_indexes: drift::missing_indexes(&indexes).next().is_none(),
         }))
     }

@@ -3,10 +3,7 @@
 #[cfg(test)]
 mod property_tests;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
 use mongodb::options::UpdateModifications;
@@ -15,7 +12,7 @@ use crate::{
     model::{
         failure::{ABANDONED, Fault, Reason},
         route::RouteId,
-        row::{EventKind, RowRef},
+        row::{EventKind, RowRef, Stamp},
         transition::{
             Attempt, DeadDelivery, DeliveryUpdate, PARKED, REGISTRY_MAX_AGE, RegisteredRoute,
             RegisteredRoutes, SkipCause, Transition, UpdateGroup,
@@ -24,10 +21,13 @@ use crate::{
     store::{
         StoredId,
         evidence::FINISHED_ELSEWHERE_AT,
-        id::stored_refs,
+        id::{self, stored_refs},
         mongo::{
             connection::request::server_now,
-            expr::{array_or_empty, filter_array, has_type, map_array, matches_sink},
+            expr::{
+                array_or_empty, filter_array, has_type, long_or, long_or_null, map_array,
+                matches_sink,
+            },
         },
         state::LISTS,
     },
@@ -80,36 +80,56 @@ impl RowUpdate {
     pub(crate) fn complete(groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Vec<Self> {
         let mut updates = Vec::new();
         let mut remaining = groups;
-        while let Some(first) = remaining.first() {
-            let mut rows = Vec::new();
-            let mut indexes = Vec::new();
-            let mut changes = Vec::new();
-            let mut bytes = 0;
-            for (index, group) in (0..).zip(remaining) {
-                let stages = complete(&group.updates);
-                let sizes = stages.iter().flat_map(Document::to_vec).map(|it| it.len());
-                bytes += sizes.sum::<usize>();
-                changes.push(stages);
-                rows.extend(stored_refs(&group.rows));
-                indexes.resize(rows.len(), index);
-                if bytes >= MAX_CHANGES_BYTES {
-                    break;
-                }
-            }
-            remaining = &remaining[changes.len()..];
-            // The filter is the same for all groups.
-            let transition = Transition::Complete {
-                registry,
-                updates: &first.updates,
-            };
-            let mut update = Self::new(&rows, &transition);
-            if changes.len() > 1 {
-                update.update = pipeline(Some(registry), by_group(&rows, indexes, changes));
-            }
-            updates.push(update);
+        while !remaining.is_empty() {
+            let changes = changes_that_fit(remaining);
+            let (batch, rest) = remaining.split_at(changes.len());
+            updates.push(Self::complete_batch(batch, changes, registry));
+            remaining = rest;
         }
         updates
     }
+
+    /// Returns one update that makes the `changes` of each of `groups`, which is not empty.
+    fn complete_batch(
+        groups: &[UpdateGroup],
+        changes: Vec<Vec<Document>>,
+        registry: &RegisteredRoutes,
+    ) -> Self {
+        let rows: Vec<_> = groups
+            .iter()
+            .flat_map(|group| stored_refs(&group.rows))
+            .collect();
+        // The filter is the same for all groups.
+        let transition = Transition::Complete {
+            registry,
+            updates: &groups[0].updates,
+        };
+
+        let mut update = Self::new(&rows, &transition);
+        if groups.len() > 1 {
+            update.update = pipeline(Some(registry), by_group(groups, changes));
+        }
+        update
+    }
+}
+
+/// Returns the changes of as many leading `groups` as fit in one command, and at least one.
+fn changes_that_fit(groups: &[UpdateGroup]) -> Vec<Vec<Document>> {
+    let mut changes = Vec::new();
+    let mut bytes = 0;
+    for group in groups {
+        let stages = complete(&group.updates);
+        bytes += stages
+            .iter()
+            .flat_map(Document::to_vec)
+            .map(|stage| stage.len())
+            .sum::<usize>();
+        changes.push(stages);
+        if bytes >= MAX_CHANGES_BYTES {
+            break;
+        }
+    }
+    changes
 }
 
 /// Excludes the rows that may have no room for more delivery state.
@@ -123,7 +143,7 @@ pub(crate) fn exclude_full(mut filter: Document) -> Document {
 
 /// Unlike the other transitions, this relies on no field being valid.
 fn discard_row(routes: &[RouteId]) -> Document {
-    let entries = routes.iter().map(discarded_entry);
+    let entries: Vec<_> = routes.iter().map(discarded_entry).collect();
     let others = without("$skipped", &matches_any(routes));
     let others = doc! { "$cond": [{ "$isArray": "$skipped" }, others, []] };
     doc! { "$set": {
@@ -131,7 +151,7 @@ fn discard_row(routes: &[RouteId]) -> Document {
         "publishedAt": "$$NOW",
         "deliveries": "$$REMOVE",
         "dead": "$$REMOVE",
-        "skipped": { "$concatArrays": [others, Vec::from_iter(entries)] },
+        "skipped": { "$concatArrays": [others, entries] },
     } }
 }
 
@@ -141,40 +161,60 @@ fn discard_row(routes: &[RouteId]) -> Document {
 /// skipped if every id contains its time of creation. Such an id repeats only if a writer reuses
 /// it, and the new row then matches only if its `pending` time is among those of `rows`.
 pub(crate) fn is_one_of(rows: &[RowRef<StoredId>]) -> Document {
-    let mut filter =
-        doc! { "_id": { "$in": Vec::from_iter(rows.iter().map(|row| row.id.to_bson())) } };
-    let (stamped, unstamped): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.stamp.is_some());
-    if stamped.is_empty() {
+    let ids: Vec<_> = rows.iter().map(|row| row.id.to_bson()).collect();
+    let mut filter = doc! { "_id": { "$in": ids } };
+
+    let stamps: Vec<_> = rows
+        .iter()
+        .filter_map(|row| Some((&row.id, row.stamp?)))
+        .collect();
+    if stamps.is_empty() {
         return filter;
     }
-    let parts = stamped
-        .iter()
-        .filter_map(|row| Some((&row.id, row.stamp?.parts())));
-    let can_repeat = |id: &_| !matches!(id, StoredId::Valid(id) if id.timestamp_millis().is_some());
-    let mut conditions = if stamped.iter().any(|row| can_repeat(&row.id)) {
-        let stamps =
-            Vec::from_iter(parts.map(|(id, (time, lane))| bson::bson!([id.to_bson(), time, lane])));
-        let pending = doc! { "$convert": { "input": "$pending", "to": "long", "onError": null } };
-        // The server looks a value up in a constant array by hash, whereas `$in` would scan it.
-        let index = doc! { "$indexOfArray": [{ "$literal": stamps }, ["$_id", pending, "$lane"]] };
-        vec![doc! { "$expr": { "$gte": [index, 0] } }]
+
+    let has_time = |id: &_| matches!(id, StoredId::Valid(id) if id.timestamp_millis().is_some());
+    let mut conditions = if stamps.iter().all(|(id, _)| has_time(*id)) {
+        has_any_time(&stamps)
     } else {
-        let times = Vec::from_iter(BTreeSet::from_iter(parts.map(|(_, (time, _))| time)));
-        // Stamps hold whole milliseconds, so a fractional time is matched by range. Truncating it
-        // in an `$expr` would slow down every update. `times` is not empty, as `stamped` is not.
-        let after = times[0] - 1;
-        let before = times[times.len() - 1] + 1;
-        let is_fractional =
-            doc! { "pending": { "$type": ["double", "decimal"], "$gt": after, "$lt": before } };
-        vec![doc! { "pending": { "$in": times } }, is_fractional]
+        vec![has_own_stamp(&stamps)]
     };
-    conditions.extend(
-        unstamped
-            .iter()
-            .map(|row| doc! { "_id": { "$eq": row.id.to_bson() } }),
-    );
+    for row in rows.iter().filter(|row| row.stamp.is_none()) {
+        conditions.push(doc! { "_id": { "$eq": row.id.to_bson() } });
+    }
+
     filter.insert("$and", vec![doc! { "$or": conditions }]);
     filter
+}
+
+/// Returns the condition that a row has the stamp that is listed with its id.
+fn has_own_stamp(stamps: &[(&StoredId, Stamp)]) -> Document {
+    let expected: Vec<_> = stamps
+        .iter()
+        .map(|(id, stamp)| {
+            let (time, lane) = stamp.parts();
+            bson::bson!([id.to_bson(), time, lane])
+        })
+        .collect();
+
+    // The server looks a value up in a constant array by hash, whereas `$in` would scan it.
+    let actual = bson::bson!(["$_id", long_or_null("$pending"), "$lane"]);
+    let index = doc! { "$indexOfArray": [{ "$literal": expected }, actual] };
+    doc! { "$expr": { "$gte": [index, 0] } }
+}
+
+/// Returns the `$or` clauses that match the `pending` time of any of `stamps`, which is not empty.
+fn has_any_time(stamps: &[(&StoredId, Stamp)]) -> Vec<Document> {
+    let mut times: Vec<_> = stamps.iter().map(|(_, stamp)| stamp.parts().0).collect();
+    times.sort_unstable();
+    times.dedup();
+
+    // Stamps hold whole milliseconds, so a fractional time is matched by range. Truncating it in an
+    // `$expr` would slow down every update.
+    let after = times[0] - 1;
+    let before = times[times.len() - 1] + 1;
+    let is_fractional =
+        doc! { "pending": { "$type": ["double", "decimal"], "$gt": after, "$lt": before } };
+    vec![doc! { "pending": { "$in": times } }, is_fractional]
 }
 
 /// Excludes the new rows that are scheduled for later, which must not be routed yet.
@@ -189,29 +229,17 @@ pub(super) fn exclude_early(mut filter: Document) -> Document {
     filter
 }
 
+/// Returns the precondition of `transition`.
 fn to_filter(transition: &Transition<'_>) -> Document {
     match *transition {
-        Transition::Publish { registry } => doc! {
-            "published": false,
-            "deliveries": null,
-            "dead": null,
-            "skipped": null,
-            "$expr": is_fresh(registry.read_at),
-        },
-        // Ignores `publishedAt`, which may remain after an operator resets `published` by hand.
+        // Delivery.
+        Transition::Publish { registry } => may_publish(registry),
         Transition::Complete { registry, .. }
-        | Transition::DeadLetterAbandoned { registry, .. } => {
-            doc! {
-                "$or": [
-                    { "published": { "$ne": true } },
-                    { "dead": { "$type": "array" } },
-                    { "skipped": { "$type": "array" } },
-                ],
-                "$expr": is_fresh(registry.read_at),
-            }
-        }
-        Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.read_at) },
+        | Transition::DeadLetterAbandoned { registry, .. } => may_complete(registry),
+        Transition::Schedule(route) => is_outstanding(route, doc! { "nextAttemptAt": null }),
 
+        // Changes of routes, and retention.
+        Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.read_at) },
         Transition::Reassign { from, .. } => doc! { "deliveries": has_entry(from) },
         Transition::Cancel { route, read_at } => {
             doc! { "deliveries": has_entry(route), "$expr": is_fresh(read_at) }
@@ -220,19 +248,11 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             let entry = doc! { "sink": sink, "at": { "$lt": before } };
             doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
         }
-        Transition::RenewTtl => doc! {
-            "published": true,
-            "publishedAt": { "$type": "date" },
-            "deliveries": { "$not": { "$type": "array" } },
-            "dead": { "$not": { "$type": "array" } },
-        },
-        Transition::Schedule(route) => {
-            let unscheduled = doc! { "nextAttemptAt": null };
-            doc! { "published": false, "deliveries": has_entry_with(route, unscheduled) }
-        }
+        Transition::RenewTtl => is_expiring(),
 
-        // Matches on `at`, so a delivery that was replayed and dead-lettered again does not match.
+        // Replays and discards.
         Transition::Replay(dead) | Transition::Discard(dead) => {
+            // With `at`, a delivery that was replayed and dead-lettered again does not match.
             doc! { "dead": has_entry_with(&dead.route, doc! { "at": dead.at }), "$or": is_routed() }
         }
         Transition::SkipOutstanding {
@@ -243,8 +263,7 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             "$expr": is_fresh(registry.read_at),
         },
         Transition::DiscardDropped(route) => {
-            let causes = SkipCause::DROPPED.map(SkipCause::as_str);
-            let dropped = doc! { "reason": { "$in": causes.as_slice() } };
+            let dropped = doc! { "reason": { "$in": SkipCause::DROPPED.map(SkipCause::as_str) } };
             doc! { "skipped": has_entry_with(route, dropped), "$or": is_routed() }
         }
         Transition::DiscardRow(_) => {
@@ -257,112 +276,140 @@ fn to_filter(transition: &Transition<'_>) -> Document {
         Transition::ReopenUnconfirmed(route) | Transition::DiscardUnconfirmed(route) => {
             doc! { "$or": is_routed(), "dead": { "$not": has_entry(route) } }
         }
+
+        // "Retry now".
         Transition::ClearBackoff(route) => {
             let failed = doc! {
                 "error": { "$exists": true },
                 "nextAttemptAt": { "$type": "number" },
             };
-            doc! { "published": false, "deliveries": has_entry_with(route, failed) }
+            is_outstanding(route, failed)
         }
     }
 }
 
+/// Matches a row that has no delivery state yet, while `registry` is fresh.
+fn may_publish(registry: &RegisteredRoutes) -> Document {
+    doc! {
+        "published": false,
+        "deliveries": null,
+        "dead": null,
+        "skipped": null,
+        "$expr": is_fresh(registry.read_at),
+    }
+}
+
+/// Matches a row that a result can still change, while `registry` is fresh.
+///
+/// Ignores `publishedAt`, which may remain after an operator resets `published` by hand.
+fn may_complete(registry: &RegisteredRoutes) -> Document {
+    doc! {
+        "$or": [
+            { "published": { "$ne": true } },
+            { "dead": { "$type": "array" } },
+            { "skipped": { "$type": "array" } },
+        ],
+        "$expr": is_fresh(registry.read_at),
+    }
+}
+
+/// Matches a row with an outstanding delivery on `route` that meets `conditions`.
+fn is_outstanding(route: &RouteId, conditions: Document) -> Document {
+    doc! { "published": false, "deliveries": has_entry_with(route, conditions) }
+}
+
+/// Matches a finished row, which the TTL index will delete.
+fn is_expiring() -> Document {
+    doc! {
+        "published": true,
+        "publishedAt": { "$type": "date" },
+        "deliveries": { "$not": { "$type": "array" } },
+        "dead": { "$not": { "$type": "array" } },
+    }
+}
+
+/// Returns what `transition` changes in a row that meets its precondition.
 fn to_update(transition: &Transition<'_>) -> UpdateModifications {
-    let (registry, changes) = match *transition {
+    match *transition {
+        // These set the final state directly.
         Transition::Publish { registry } => {
             let fields = doc! { "published": true, "routed": registry.fingerprints() };
-            return doc! { "$set": fields, "$currentDate": { "publishedAt": true } }.into();
+            doc! { "$set": fields, "$currentDate": { "publishedAt": true } }.into()
         }
         Transition::RenewTtl => {
             let fields =
                 doc! { FINISHED_ELSEWHERE_AT: finished_elsewhere_at(), "publishedAt": "$$NOW" };
-            return vec![doc! { "$set": fields }].into();
+            vec![doc! { "$set": fields }].into()
         }
-        Transition::Complete { registry, updates } => (Some(registry), complete(updates)),
+        Transition::DiscardRow(routes) => vec![discard_row(routes)].into(),
+
+        // These route a new row first, so they need the registry.
+        Transition::Complete { registry, updates } => pipeline(Some(registry), complete(updates)),
         Transition::DeadLetterAbandoned { registry, route } => {
-            let fields = doc! {
-                "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
-                "error": { "$ifNull": ["$$this.error", ABANDONED] },
-                "fault": { "$cond": ["$$this.error", "$$this.fault", Fault::Abandoned.as_str()] },
-            };
-            let change = move_entries("deliveries", "dead", &matches_route(route), fields);
-            (Some(registry), vec![change])
+            pipeline(Some(registry), [dead_letter_abandoned(route)])
         }
         Transition::AddRoutes { routes, registry } => {
-            (Some(registry), routes.iter().map(add_route).collect())
+            pipeline(Some(registry), routes.iter().map(add_route))
         }
-        Transition::Reassign { from, to } => (None, reassign(from, to)),
-        Transition::Cancel { route, .. } => {
-            let change = skip("deliveries", &matches_route(route), SkipCause::Cancelled);
-            (None, vec![change])
-        }
+        Transition::SkipOutstanding {
+            registry,
+            route,
+            cause,
+        } => pipeline(Some(registry), [skip_route("deliveries", route, cause)]),
+
+        // These apply only to rows that are routed already.
+        Transition::Reassign { from, to } => pipeline(None, reassign(from, to)),
+        Transition::Cancel { route, .. } => pipeline(
+            None,
+            [skip_route("deliveries", route, SkipCause::Cancelled)],
+        ),
         Transition::PruneDead {
             sink,
             before,
             cause,
         } => {
             let is_old = doc! { "$and": [matches_sink(sink), { "$lt": ["$$this.at", before] }] };
-            (None, vec![skip("dead", &is_old, cause)])
+            pipeline(None, [skip("dead", &is_old, cause)])
         }
-        Transition::Schedule(route) => {
-            let due = doc! { "nextAttemptAt": server_now() };
-            (None, vec![update_deliveries(&matches_route(route), &due)])
+        Transition::Schedule(route) => pipeline(None, [reschedule(route, server_now())]),
+        Transition::ClearBackoff(route) => {
+            let due = doc! { "$min": ["$$this.nextAttemptAt", server_now()] };
+            pipeline(None, [reschedule(route, due)])
         }
+
+        // So do replays and the other discards.
         Transition::Replay(DeadDelivery { route, .. })
         | Transition::Reopen(route)
-        | Transition::ReopenUnconfirmed(route) => (None, vec![reopen(route)]),
-        Transition::Discard(dead) => {
-            let change = skip("dead", &matches_route(&dead.route), SkipCause::Discarded);
-            (None, vec![change])
+        | Transition::ReopenUnconfirmed(route) => pipeline(None, [reopen(route)]),
+        Transition::Discard(DeadDelivery { route, .. }) => {
+            pipeline(None, [skip_route("dead", route, SkipCause::Discarded)])
         }
         Transition::DiscardDropped(route) => {
-            let change = skip("skipped", &matches_route(route), SkipCause::Discarded);
-            (None, vec![change])
+            pipeline(None, [skip_route("skipped", route, SkipCause::Discarded)])
         }
-        Transition::DiscardUnconfirmed(route) => {
-            let is_route = matches_route(route);
-            let entry = discarded_entry(route);
-            let change = doc! {
-                "deliveries": without("$deliveries", &is_route),
-                "skipped": { "$concatArrays": [without("$skipped", &is_route), [entry]] },
-            };
-            (None, vec![change])
-        }
-        Transition::DiscardRow(routes) => return vec![discard_row(routes)].into(),
-        Transition::SkipOutstanding {
-            registry,
-            route,
-            cause,
-        } => {
-            let change = skip("deliveries", &matches_route(route), cause);
-            (Some(registry), vec![change])
-        }
-        Transition::ClearBackoff(route) => {
-            let due = doc! { "nextAttemptAt": { "$min": ["$$this.nextAttemptAt", server_now()] } };
-            (None, vec![update_deliveries(&matches_route(route), &due)])
-        }
-    };
-    pipeline(registry, changes)
+        Transition::DiscardUnconfirmed(route) => pipeline(None, [discard_unconfirmed(route)]),
+    }
 }
 
-fn pipeline(registry: Option<&RegisteredRoutes>, changes: Vec<Document>) -> UpdateModifications {
-    let stages = [expand(registry)]
+/// Returns the stages that [`expand`] a row, make `changes` in order, and [`finalize`] it.
+fn pipeline(
+    registry: Option<&RegisteredRoutes>,
+    changes: impl IntoIterator<Item = Document>,
+) -> UpdateModifications {
+    let stages: Vec<_> = [expand(registry)]
         .into_iter()
         .chain(changes)
-        .chain(finalize());
-    let stages = stages.map(|fields| doc! { "$set": fields });
-    stages.collect::<Vec<_>>().into()
+        .chain(finalize())
+        .map(|fields| doc! { "$set": fields })
+        .collect();
+    stages.into()
 }
 
 // The functions below that change a row return the fields of one `$set` stage.
 
 /// Merges the `changes` of several groups into stages that give each row those of its own group.
-/// `indexes` has the group of each of `rows`.
-fn by_group(
-    rows: &[RowRef<StoredId>],
-    mut indexes: Vec<i32>,
-    changes: Vec<Vec<Document>>,
-) -> Vec<Document> {
+fn by_group(groups: &[UpdateGroup], changes: Vec<Vec<Document>>) -> Vec<Document> {
+    // For each stage and field, one `$switch` branch per group that sets it.
     let mut branches = BTreeMap::<usize, BTreeMap<String, Vec<Document>>>::new();
     for (group, stages) in (0_i32..).zip(changes) {
         let is_member = doc! { "$eq": [format!("${GROUP_FIELD}"), group] };
@@ -373,75 +420,45 @@ fn by_group(
             }
         }
     }
+
     let switch = |(field, branches): (String, Vec<Document>)| {
         let value = doc! { "$switch": { "branches": branches, "default": format!("${field}") } };
         (field, Bson::from(value))
     };
-    // An id that is not found has the position -1, which selects the last element.
-    indexes.push(-1);
-    let ids: Vec<_> = rows.iter().map(|row| row.id.to_bson()).collect();
-    let position = doc! { "$indexOfArray": [{ "$literal": ids }, "$_id"] };
-    let group = doc! { "$arrayElemAt": [{ "$literal": indexes }, position] };
-    let mut stages = vec![doc! { GROUP_FIELD: group }];
-    let branches = branches.into_values();
-    stages.extend(branches.map(|fields| Document::from_iter(fields.into_iter().map(switch))));
+    let mut stages = vec![doc! { GROUP_FIELD: group_index(groups) }];
+    for fields in branches.into_values() {
+        stages.push(fields.into_iter().map(switch).collect());
+    }
     stages.push(doc! { GROUP_FIELD: "$$REMOVE" });
     stages
 }
 
+/// Returns an expression for the index of the group that a row is in, or -1.
+fn group_index(groups: &[UpdateGroup]) -> Document {
+    let mut ids = Vec::new();
+    let mut indexes = Vec::new();
+    for (index, group) in (0_i32..).zip(groups) {
+        ids.extend(group.rows.iter().map(|row| id::to_bson(&row.id)));
+        indexes.resize(ids.len(), index);
+    }
+    // An id that is not found has the position -1, which selects the last element.
+    indexes.push(-1);
+
+    let position = doc! { "$indexOfArray": [{ "$literal": ids }, "$_id"] };
+    doc! { "$arrayElemAt": [{ "$literal": indexes }, position] }
+}
+
+/// Returns a stage for each result, except that one last stage removes all delivered routes.
 fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
     let mut delivered = Vec::new();
     let mut changes = Vec::new();
     for (route, update) in updates {
-        let is_current = |attempt: &Attempt| matches_attempt(route, *attempt);
-        let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;
-        match update {
-            DeliveryUpdate::Delivered => delivered.push(route.clone()),
-            DeliveryUpdate::Parked => {
-                let is_untried = doc! { "$and": [
-                    matches_route(route),
-                    { "$ne": [{ "$type": "$$this.error" }, "string"] },
-                    { "$lte": [{ "$ifNull": ["$$this.replays", 0] }, 0] },
-                ] };
-                changes.push(update_deliveries(
-                    &is_untried,
-                    &doc! { "nextAttemptAt": PARKED },
-                ));
-            }
-            DeliveryUpdate::Postponed {
-                attempt,
-                delay,
-                error,
-            } => {
-                let fields = with_error(doc! { "nextAttemptAt": now_plus(*delay) }, error);
-                changes.push(update_deliveries(&is_current(attempt), &fields));
-            }
-            DeliveryUpdate::Failed {
-                attempt,
-                delay,
-                error,
-            } => {
-                let fields = doc! { "nextAttemptAt": now_plus(*delay), "attempts": next(attempt) };
-                let fields = with_error(fields, error);
-                changes.push(update_deliveries(&is_current(attempt), &fields));
-            }
-            DeliveryUpdate::Dead { attempt, error } => {
-                let fields = with_error(doc! { "attempts": next(attempt) }, error);
-                let is_current = is_current(attempt);
-                changes.push(move_entries("deliveries", "dead", &is_current, fields));
-            }
-            DeliveryUpdate::Filtered { attempt } => {
-                let is_current = is_current(attempt);
-                changes.push(skip("deliveries", &is_current, SkipCause::Filtered));
-            }
-            DeliveryUpdate::Unroutable { attempt, partition } => {
-                let reason = SkipCause::Unroutable.as_str();
-                let fields = doc! { "reason": reason, "partition": literal(partition) };
-                let is_current = is_current(attempt);
-                changes.push(move_entries("deliveries", "skipped", &is_current, fields));
-            }
+        match record_undelivered(route, update) {
+            Some(change) => changes.push(change),
+            None => delivered.push(route.clone()),
         }
     }
+
     if !delivered.is_empty() {
         let is_delivered = matches_any(&delivered);
         changes.push(doc! {
@@ -451,6 +468,56 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
         });
     }
     changes
+}
+
+/// Records the result of an attempt on `route`. Returns `None` if it was delivered.
+fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
+    let is_current = |attempt: &Attempt| matches_attempt(route, *attempt);
+    let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;
+
+    Some(match update {
+        DeliveryUpdate::Delivered => return None,
+
+        // These stay outstanding.
+        DeliveryUpdate::Parked => {
+            let is_untried = doc! { "$and": [
+                matches_route(route),
+                { "$ne": [{ "$type": "$$this.error" }, "string"] },
+                { "$lte": [{ "$ifNull": ["$$this.replays", 0] }, 0] },
+            ] };
+            update_deliveries(&is_untried, doc! { "nextAttemptAt": PARKED })
+        }
+        DeliveryUpdate::Postponed {
+            attempt,
+            delay,
+            error,
+        } => {
+            let fields = with_error(doc! { "nextAttemptAt": now_plus(*delay) }, error);
+            update_deliveries(&is_current(attempt), fields)
+        }
+        DeliveryUpdate::Failed {
+            attempt,
+            delay,
+            error,
+        } => {
+            let fields = doc! { "nextAttemptAt": now_plus(*delay), "attempts": next(attempt) };
+            update_deliveries(&is_current(attempt), with_error(fields, error))
+        }
+
+        // These move to another list.
+        DeliveryUpdate::Dead { attempt, error } => {
+            let fields = with_error(doc! { "attempts": next(attempt) }, error);
+            move_entries("deliveries", "dead", &is_current(attempt), fields)
+        }
+        DeliveryUpdate::Filtered { attempt } => {
+            skip("deliveries", &is_current(attempt), SkipCause::Filtered)
+        }
+        DeliveryUpdate::Unroutable { attempt, partition } => {
+            let reason = SkipCause::Unroutable.as_str();
+            let fields = doc! { "reason": reason, "partition": literal(partition) };
+            move_entries("deliveries", "skipped", &is_current(attempt), fields)
+        }
+    })
 }
 
 /// Adds `error` and its fault to the new `fields` of an entry.
@@ -465,16 +532,39 @@ fn with_error(mut fields: Document, error: &Reason) -> Document {
     fields
 }
 
+/// Dead-letters the delivery on `route`, and keeps its last error if it has one.
+fn dead_letter_abandoned(route: &RouteId) -> Document {
+    let fields = doc! {
+        "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
+        "error": { "$ifNull": ["$$this.error", ABANDONED] },
+        "fault": { "$cond": ["$$this.error", "$$this.fault", Fault::Abandoned.as_str()] },
+    };
+    move_entries("deliveries", "dead", &matches_route(route), fields)
+}
+
+/// Lists `route` as discarded, whether or not it has an entry.
+fn discard_unconfirmed(route: &RouteId) -> Document {
+    let is_route = matches_route(route);
+    doc! {
+        "deliveries": without("$deliveries", &is_route),
+        "skipped": replace_entry("$skipped", route, discarded_entry(route)),
+    }
+}
+
+fn reschedule(route: &RouteId, due: Document) -> Document {
+    update_deliveries(&matches_route(route), doc! { "nextAttemptAt": due })
+}
+
 /// Adds an unscheduled delivery, unless the route is outstanding, dead or of the wrong kind. It is
 /// not a replay: an ordered sink reports its outcome as that of a first attempt.
 fn add_route(route: &RouteId) -> Document {
-    let is_in = |list: &str| doc! { "$in": [route_key(route), entry_keys(list)] };
     let is_other_kind = doc! { "$ne": [is_named(), route.kind() == EventKind::Named] };
-    let is_unchanged = doc! { "$or": [is_other_kind, is_in("$deliveries"), is_in("$dead")] };
+    let is_unchanged =
+        doc! { "$or": [is_other_kind, is_in("$deliveries", route), is_in("$dead", route)] };
+    let was_reopened = doc! { "$or": [&is_unchanged, is_in("$reopened", route)] };
 
     let entry = route_entry(route, doc! {});
     let append = |list: &str| doc! { "$concatArrays": [list, [&entry]] };
-    let was_reopened = doc! { "$or": [&is_unchanged, is_in("$reopened")] };
     let skipped = without("$skipped", &matches_route(route));
     doc! {
         "deliveries": { "$cond": [&is_unchanged, "$deliveries", append("$deliveries")] },
@@ -483,20 +573,23 @@ fn add_route(route: &RouteId) -> Document {
     }
 }
 
+/// Copies the delivery on `from` to each route of `to`, and then removes it unless it is among
+/// them. Also removes the dead letters and skips of the sink's patterns.
 fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
     let source = filter_array("$deliveries", &matches_route(from));
+    let append =
+        |list: &str, entry: Document| doc! { "$concatArrays": [list, map_array(&source, entry)] };
     let copy = |route: &RouteId| {
-        let is_in = |list: &str| doc! { "$in": [route_key(route), entry_keys(list)] };
-        let append = |list: &str, entry: Document| {
-            doc! { "$concatArrays": [list, map_array(&source, entry)] }
-        };
-        let mut key = route_entry(route, doc! {});
-        let deliveries = append("$deliveries", doc! { "$mergeObjects": ["$$this", &key] });
-        key.insert("replays", "$$this.replays");
-        let is_recorded = doc! { "$or": [is_in("$deliveries"), is_in("$reopened")] };
+        let delivery = doc! { "$mergeObjects": ["$$this", route_entry(route, doc! {})] };
+        let reopened = route_entry(route, doc! { "replays": "$$this.replays" });
+
+        let is_outstanding = is_in("$deliveries", route);
+        let is_recorded = doc! { "$or": [&is_outstanding, is_in("$reopened", route)] };
         doc! {
-            "deliveries": { "$cond": [is_in("$deliveries"), "$deliveries", deliveries] },
-            "reopened": { "$cond": [is_recorded, "$reopened", append("$reopened", key)] },
+            "deliveries": {
+                "$cond": [is_outstanding, "$deliveries", append("$deliveries", delivery)],
+            },
+            "reopened": { "$cond": [is_recorded, "$reopened", append("$reopened", reopened)] },
         }
     };
 
@@ -512,23 +605,26 @@ fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
 /// Makes the route due now, with one replay more than any of its entries has.
 fn reopen(route: &RouteId) -> Document {
     let is_route = matches_route(route);
-    let entries = doc! { "$concatArrays": LISTS.map(|list| format!("${list}")).to_vec() };
+    let entries = doc! { "$concatArrays": LISTS.map(|list| format!("${list}")) };
     let counts = map_array(filter_array(entries, &is_route), "$$this.replays");
-    let count = doc! { "$convert": {
-        "input": { "$max": counts }, "to": "long", "onError": 0_i64, "onNull": 0_i64,
-    } };
+    let count = long_or(doc! { "$max": counts }, 0_i64);
 
     let reopened = route_entry(route, doc! { "replays": { "$add": [count, 1_i64] } });
     let mut delivery = reopened.clone();
     delivery.insert("nextAttemptAt", server_now());
     doc! {
-        "deliveries": { "$concatArrays": [without("$deliveries", &is_route), [delivery]] },
+        "deliveries": replace_entry("$deliveries", route, delivery),
         "dead": without("$dead", &is_route),
         "skipped": without("$skipped", &is_route),
-        "reopened": { "$concatArrays": [without("$reopened", &is_route), [reopened]] },
+        "reopened": replace_entry("$reopened", route, reopened),
     }
 }
 
+fn skip_route(from: &str, route: &RouteId, cause: SkipCause) -> Document {
+    skip(from, &matches_route(route), cause)
+}
+
+/// Moves the matching entries of the list `from` to `skipped`.
 fn skip(from: &str, condition: &Document, cause: SkipCause) -> Document {
     let mut fields = doc! { "reason": cause.as_str() };
     if SkipCause::DROPPED.contains(&cause) {
@@ -543,6 +639,7 @@ fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) ->
         "sink": "$$this.sink", "label": "$$this.label", "replays": "$$this.replays", "at": "$$NOW",
     };
     entry.extend(fields);
+
     let source = format!("${from}");
     let matching = filter_array(&source, condition);
 
@@ -557,7 +654,8 @@ fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) ->
     doc! { from: without(&source, condition), to: target }
 }
 
-fn update_deliveries(condition: &Document, fields: &Document) -> Document {
+/// Sets `fields` in the outstanding deliveries that meet `condition`.
+fn update_deliveries(condition: &Document, fields: Document) -> Document {
     let merged = doc! { "$mergeObjects": ["$$this", fields] };
     let entry = doc! { "$cond": [condition, merged, "$$this"] };
     doc! { "deliveries": map_array("$deliveries", entry) }
@@ -578,12 +676,13 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
     };
 
     let all_routes: Vec<Document> = registry.routes.iter().map(new_entry).collect();
-    let routes_for = |kind: EventKind| {
-        let routes = registry
+    let routes_for = |kind: EventKind| -> Vec<_> {
+        registry
             .routes
             .iter()
-            .filter(|route| route.route.kind() == kind);
-        routes.map(new_entry).collect::<Vec<_>>()
+            .filter(|registered| registered.route.kind() == kind)
+            .map(new_entry)
+            .collect()
     };
 
     let deliveries = doc! { "$switch": {
@@ -609,7 +708,7 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
 fn finished_elsewhere_at() -> Document {
     let stored = format!("${FINISHED_ELSEWHERE_AT}");
     let is_date = has_type("$publishedAt", "date");
-    let millis = doc! { "$convert": { "input": "$pending", "to": "long", "onError": 0_i64, "onNull": 0_i64 } };
+    let millis = long_or("$pending", 0_i64);
     let time = doc! { "$cond": [is_date, "$publishedAt", { "$toDate": millis }] };
     let is_foreign = doc! { "$and": ["$published", { "$not": [{ "$isArray": "$routed" }] }] };
     doc! { "$cond": [is_foreign, { "$ifNull": [&stored, time] }, &stored] }
@@ -629,7 +728,7 @@ fn finalize() -> [Document; 2] {
             "published": { "$eq": ["$deliveries", []] },
             "publishedAt": { "$cond": [is_finished, "$$NOW", "$$REMOVE"] },
         },
-        Document::from_iter(LISTS.map(remove_if_empty)),
+        LISTS.into_iter().map(remove_if_empty).collect(),
     ]
 }
 
@@ -696,9 +795,7 @@ pub(crate) fn distinct_deliveries(entries: Document) -> Document {
 
 fn new_entry(registered: &RegisteredRoute) -> Document {
     // An invalid `pending` makes the delivery due now rather than failing the batch.
-    let pending = doc! { "$convert": {
-        "input": "$pending", "to": "long", "onError": server_now(), "onNull": server_now(),
-    } };
+    let pending = long_or("$pending", server_now());
 
     let due = if registered.is_remote {
         doc! { "$min": [pending, server_now()] }
@@ -719,6 +816,16 @@ fn without(list: &str, condition: &Document) -> Document {
     filter_array(list, &doc! { "$not": [condition] })
 }
 
+/// Returns an expression for `list` with `entry` at its end, in place of those of `route`.
+fn replace_entry(list: &str, route: &RouteId, entry: Document) -> Document {
+    doc! { "$concatArrays": [without(list, &matches_route(route)), [entry]] }
+}
+
+/// Returns an expression that is true if `list` has an entry for `route`.
+fn is_in(list: &str, route: &RouteId) -> Document {
+    doc! { "$in": [route_key(route), entry_keys(list)] }
+}
+
 fn matches_route(route: &RouteId) -> Document {
     doc! { "$eq": [entry_key(), route_key(route)] }
 }
@@ -735,7 +842,8 @@ fn matches_attempt(route: &RouteId, attempt: Attempt) -> Document {
 }
 
 fn matches_any(routes: &[RouteId]) -> Document {
-    doc! { "$in": [entry_key(), Vec::from_iter(routes.iter().map(route_key))] }
+    let keys: Vec<_> = routes.iter().map(route_key).collect();
+    doc! { "$in": [entry_key(), keys] }
 }
 
 fn entry_keys(list: impl Into<Bson>) -> Document {

@@ -48,16 +48,16 @@ impl MongoStore {
             "$inc": { "seq": 1_i64 },
             "$setOnInsert": { "lane": i32::from(random_lane()) },
         };
-        let request = counters
+        let counter = counters
             .find_one_and_update(doc! { "_id": &*key }, update)
             .upsert(true)
             .return_document(ReturnDocument::After)
-            .session(session);
-        let to_error = |error| {
-            let collection = counters.namespace().to_string();
-            Error::store("incrementing a key counter", collection, error)
-        };
-        let counter = request.await.map_err(to_error)?;
+            .session(session)
+            .await
+            .map_err(|error| {
+                let collection = counters.namespace().to_string();
+                Error::store("incrementing a key counter", collection, error)
+            })?;
 
         let fields = counter.and_then(|counter| {
             let number = codec::get_i64(&counter, "seq").filter(|&number| number > 0)?;
@@ -78,13 +78,12 @@ impl MongoStore {
         session: &mut ClientSession,
         row: &RawDocumentBuf,
     ) -> Result<()> {
-        let result = self
-            .rows()
+        self.rows()
             .insert_one(row)
             .session(session)
             .await
-            .map_err(|error| self.error("inserting a row", error));
-        result.map(drop)
+            .map(drop)
+            .map_err(|error| self.error("inserting a row", error))
     }
 
     pub(crate) async fn find_by_id(
@@ -92,10 +91,12 @@ impl MongoStore {
         session: &mut ClientSession,
         id: &RowId,
     ) -> Result<Option<Fetched>> {
-        let collection = &self.rows();
-        let query = collection.find_one(doc! { "_id": id::to_bson(id) });
-        let result = query.session(session).await;
-        let row = result.map_err(|error| self.error("reading a row", error))?;
+        let row = self
+            .rows()
+            .find_one(doc! { "_id": id::to_bson(id) })
+            .session(session)
+            .await
+            .map_err(|error| self.error("reading a row", error))?;
         Ok(row.map(|row| self.decode(&row)))
     }
 
@@ -125,8 +126,7 @@ impl MongoStore {
     /// Returns how long a transaction can stay open before the server aborts it. Assumes the
     /// default limit if the server does not reveal its own.
     pub(crate) async fn max_transaction_duration(&self) -> Result<Duration> {
-        let database = &self.database();
-        let admin = database.client().database("admin");
+        let admin = self.database().client().database("admin");
         let command = admin
             .run_command(doc! { "getParameter": 1, LIFETIME_PARAMETER: 1 })
             .selection_criteria(primary());
@@ -152,15 +152,15 @@ impl MongoStore {
         id: &RowId,
         margin: Duration,
     ) -> Result<bool> {
-        let collection = &self.rows();
         let filter = doc! {
             "_id": id::to_bson(id),
             "notBefore": { "$type": "date" },
             "$expr": { "$gt": ["$notBefore", { "$add": ["$$NOW", millis(margin)] }] },
         };
 
-        let request = collection.delete_one(self.exclude_toa_managed(filter));
-        let result = request
+        let result = self
+            .rows()
+            .delete_one(self.exclude_toa_managed(filter))
             .session(session)
             .await
             .map_err(|error| self.error("cancelling a scheduled row", error))?;

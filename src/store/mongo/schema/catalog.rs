@@ -45,7 +45,10 @@ impl CollectionInfo {
     ) -> Result<Vec<Self>, DriverError> {
         let cursor = database.list_collections().filter(filter).await?;
         let entries: Vec<Document> = cursor.with_type().try_collect().await?;
-        entries.iter().map(|it| Ok(Self::parse(it)?)).collect()
+        entries
+            .iter()
+            .map(|entry| Ok(Self::parse(entry)?))
+            .collect()
     }
 
     fn parse(entry: &Document) -> bson::error::Result<Self> {
@@ -61,7 +64,7 @@ impl CollectionInfo {
 
     pub(super) fn validator(&self) -> Option<&Document> {
         let validator = self.options.get_document("validator").ok();
-        validator.filter(|it| !it.is_empty())
+        validator.filter(|validator| !validator.is_empty())
     }
 }
 
@@ -92,7 +95,7 @@ pub(crate) async fn list_outboxes(database: &Database) -> Result<Vec<(String, bo
     let collections = list_collections(database, outbox_filter()).await?;
     Ok(collections
         .iter()
-        .map(|it| (it.name.clone(), is_initialized(it)))
+        .map(|info| (info.name.clone(), is_initialized(info)))
         .collect())
 }
 
@@ -105,7 +108,7 @@ pub(crate) async fn collection_ids(
         Err(error) if error.is_unauthorized() => Vec::new(),
         result => result?,
     };
-    let to_pair = |it: CollectionInfo| Some((it.name, it.uuid?.to_string()));
+    let to_pair = |info: CollectionInfo| Some((info.name, info.uuid?.to_string()));
     Ok(collections.into_iter().filter_map(to_pair).collect())
 }
 
@@ -116,7 +119,11 @@ pub(crate) fn outbox_filter() -> Document {
 /// Returns why a collection is not an outbox, if it holds other documents or cannot hold rows.
 pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Option<String>> {
     let collections = list_collections(database, doc! { "name": name }).await?;
-    let has_option = |key| collections.iter().any(|it| it.options.contains_key(key));
+    let has_option = |key| {
+        collections
+            .iter()
+            .any(|info| info.options.contains_key(key))
+    };
     if has_option("viewOn") || has_option("timeseries") {
         let reason = "it is a view or a time series, which transactions cannot write to; choose \
                       another name";

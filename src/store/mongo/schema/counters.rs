@@ -81,8 +81,12 @@ impl MongoStore {
             }
 
             // Without any counter, the writers may have numbered the rows in their own way.
-            let any = timed(&counters, OPERATION, counters.find_one(doc! {})).await?;
-            let kind = any.map_or(DriftKind::Stale, |_| DriftKind::Broken);
+            let first = timed(&counters, OPERATION, counters.find_one(doc! {})).await?;
+            let kind = if first.is_some() {
+                DriftKind::Broken
+            } else {
+                DriftKind::Stale
+            };
             return Ok(Some(Drift::counters_behind(
                 kind,
                 counters.name(),
@@ -100,18 +104,15 @@ impl MongoStore {
 
         let counters = &majority_collection(&self.database(), self.counters().name());
         while let Some(behind) = self.next_behind(&mut rows).await? {
-            let raise = |(key, (seq, lane)): (Arc<str>, (i64, u8))| {
+            let mut updates = Vec::new();
+            for (key, (seq, lane)) in behind {
+                let filter = doc! { "_id": &*key };
                 let update =
                     doc! { "$max": { "seq": seq }, "$setOnInsert": { "lane": i32::from(lane) } };
-                upsert(
-                    counters,
-                    "raising a key counter",
-                    doc! { "_id": &*key },
-                    update,
-                )
-            };
-            let updates = futures::stream::iter(Vec::from_iter(behind.into_iter().map(raise)));
-            updates
+                updates.push(upsert(counters, "raising a key counter", filter, update));
+            }
+
+            futures::stream::iter(updates)
                 .buffer_unordered(CONCURRENCY)
                 .try_collect::<Vec<_>>()
                 .await?;
@@ -130,8 +131,10 @@ impl MongoStore {
         };
 
         let rows = || {
-            let rows = collection.find(doc! {}).sort(doc! { "_id": -1 });
-            rows.projection(doc! { "key": 1, "seq": 1, "lane": 1 })
+            collection
+                .find(doc! {})
+                .sort(doc! { "_id": -1 })
+                .projection(doc! { "key": 1, "seq": 1, "lane": 1 })
         };
         if !has_counters {
             let newest = fetch_all(collection, OPERATION, rows().limit(SAMPLE_SIZE)).await?;
@@ -147,6 +150,7 @@ impl MongoStore {
                 return Ok(None);
             }
         }
+
         timed(collection, OPERATION, rows()).await.map(Some)
     }
 
@@ -164,7 +168,8 @@ impl MongoStore {
             .selection_criteria(primary());
         for counter in fetch_all(&counters, OPERATION, query).await? {
             if let Ok(key) = counter.get_str("_id")
-                && behind.get(key).map(|it| it.0) <= codec::get_i64(&counter, "seq")
+                && let Some(seq) = codec::get_i64(&counter, "seq")
+                && behind.get(key).is_some_and(|&(highest, _)| highest <= seq)
             {
                 behind.remove(key);
             }

@@ -19,9 +19,6 @@ use crate::{
     },
 };
 
-/// A MongoDB error code.
-pub(crate) const INDEX_NOT_FOUND: i32 = 27;
-
 // Queries hint indexes by name: a hint by keys fails if another index, such as Toa's, has the same
 // keys. The name also tells our TTL index from one that we must not modify.
 pub(crate) const DUE_INDEX: &str = "toa_outbox_due";
@@ -51,13 +48,13 @@ pub(super) fn query_indexes() -> [IndexModel; 6] {
 
     let new_rows = doc! { "published": false, "deliveries": null };
     let partial_rows = doc! { "published": false, "deliveries": { "$exists": true } };
+    let deliveries = doc! {
+        "deliveries.sink": 1, "deliveries.label": 1, "lane": 1, "deliveries.nextAttemptAt": 1,
+    };
+
     [
         partial(DUE_INDEX, doc! { "lane": 1, "pending": 1 }, new_rows),
-        partial(
-            DELIVERIES_INDEX,
-            doc! { "deliveries.sink": 1, "deliveries.label": 1, "lane": 1, "deliveries.nextAttemptAt": 1 },
-            partial_rows,
-        ),
+        partial(DELIVERIES_INDEX, deliveries, partial_rows),
         partial(
             KEYS_INDEX,
             doc! { "deliveries.sink": 1, "key": 1, "seq": 1 },
@@ -133,8 +130,10 @@ fn entity_change() -> Document {
 }
 
 fn named_event() -> Document {
-    let forbidden = NOT_IN_NAME.chars().map(u32::from);
-    let forbidden = String::from_iter(forbidden.map(|code| format!(r"\x{{{code:x}}}")));
+    let forbidden: String = NOT_IN_NAME
+        .chars()
+        .map(|c| format!(r"\x{{{:x}}}", u32::from(c)))
+        .collect();
     let name = format!(r"^[^{forbidden}]{{1,{MAX_NAME_LEN}}}\z");
     // Only bytes have a content type.
     let content_type =
@@ -156,6 +155,18 @@ fn named_event() -> Document {
 /// Returns the collection validator. A row inserted with `published: true` would never be
 /// delivered, so that value requires `publishedAt` or `dead`, which only the relay sets.
 pub(super) fn validator() -> Document {
+    let delivered = doc! { "published": true, "publishedAt": { "$type": "date" } };
+    let dead = doc! { "dead": { "$exists": true } };
+    doc! {
+        "$jsonSchema": row_schema(),
+        "$or": [{ "published": false }, delivered, dead],
+        "$and": [has_supported_id()],
+        "$expr": { "$and": [has_key_if_numbered(), is_not_due_early()] },
+    }
+}
+
+/// Returns the JSON Schema of the types and ranges of a row's fields.
+fn row_schema() -> Document {
     let number = doc! { "bsonType": ["int", "long", "double", "decimal"] };
     let mut lane = number.clone();
     lane.extend(doc! { "minimum": 0, "maximum": i32::from(LANES) - 1, "multipleOf": 1 });
@@ -166,45 +177,37 @@ pub(super) fn validator() -> Document {
     let route = doc! {
         "bsonType": "object",
         "required": ["sink", "label"],
-        "properties": { "sink": string.clone(), "label": string },
+        "properties": { "sink": &string, "label": &string },
     };
     let routes = doc! { "bsonType": "array", "minItems": 1, "items": route };
 
-    let schema = doc! {
-        "bsonType": "object",
-        "required": REQUIRED_FIELDS,
-        "properties": {
-            "lane": lane,
-            "published": { "bsonType": "bool" },
-            "pending": pending,
-            "seq": {
-                "bsonType": ["int", "long", "double", "decimal", "null"],
-                "minimum": 1,
-                "maximum": i64::MAX,
-            },
-            "notBefore": { "bsonType": ["date", "null"] },
-            "deliveries": routes.clone(),
-            "dead": routes.clone(),
-            "skipped": routes.clone(),
-            "reopened": routes,
-            "event": { "bsonType": "object", "anyOf": [entity_change(), named_event()] },
-            "headers": { "bsonType": ["object", "null"] },
-        },
-    };
-
-    let delivered = doc! { "published": true, "publishedAt": { "$type": "date" } };
-    let dead = doc! { "dead": { "$exists": true } };
     doc! {
-        "$jsonSchema": schema,
-        "$or": [{ "published": false }, delivered, dead],
-        "$and": [has_supported_id()],
-        "$expr": { "$and": [has_key_if_numbered(), is_not_due_early()] },
+            "bsonType": "object",
+            "required": REQUIRED_FIELDS,
+            "properties": {
+                "lane": lane,
+                "published": { "bsonType": "bool" },
+                "pending": pending,
+                "seq": {
+                    "bsonType": ["int", "long", "double", "decimal", "null"],
+                    "minimum": 1,
+                    "maximum": i64::MAX,
+                },
+                "notBefore": { "bsonType": ["date", "null"] },
+                "deliveries": &routes,
+                "dead": &routes,
+                "skipped": &routes,
+                "reopened": routes,
+                "event": { "bsonType": "object", "anyOf": [entity_change(), named_event()] },
+                "headers": { "bsonType": ["object", "null"] },
+            },
     }
 }
 
 /// Binary values sort by length and subtype first, so the range has exactly the UUIDs.
 fn has_supported_id() -> Document {
-    let [first, last] = [0, u8::MAX].map(|byte| bson::Uuid::from_bytes([byte; 16]));
+    let first = bson::Uuid::from_bytes([0; 16]);
+    let last = bson::Uuid::from_bytes([u8::MAX; 16]);
     let is_uuid = doc! { "_id": { "$gte": first, "$lte": last } };
     doc! { "$or": [is_uuid, { "_id": { "$type": ["objectId", "string"] } }] }
 }

@@ -170,7 +170,12 @@ impl MongoStore {
 
         if self.has_toa_schema(&indexes).await? {
             // Ordered sinks need nothing of ours, and Toa's TTL index is as it should be.
-            drift.retain(|it| matches!(it, SchemaDrift::IndexConflict(_) | SchemaDrift::Collation));
+            drift.retain(|drift| {
+                matches!(
+                    drift,
+                    SchemaDrift::IndexConflict(_) | SchemaDrift::Collation
+                )
+            });
         }
         Ok(drift)
     }
@@ -179,15 +184,17 @@ impl MongoStore {
 /// Returns the query indexes that have no equivalent in `existing`. Names are not compared, because
 /// the server refuses to create an equivalent index under a second name.
 pub(crate) fn missing_indexes(existing: &[IndexModel]) -> impl Iterator<Item = IndexModel> {
-    let expected = ddl::query_indexes().into_iter();
-    expected.filter(move |expected| find_equivalent(existing, expected).is_none())
+    ddl::query_indexes()
+        .into_iter()
+        .filter(move |expected| find_equivalent(existing, expected).is_none())
 }
 
 /// Returns the name of the equivalent of the query index that is called `default` by default.
 pub(crate) fn real_name(existing: &[IndexModel], default: &str) -> Option<String> {
-    let mut expected = ddl::query_indexes().into_iter();
-    let expected = expected.find(|index| name(index) == Some(default))?;
-    let index = find_equivalent(existing, &expected).filter(|it| !is_hidden(it))?;
+    let expected = ddl::query_indexes()
+        .into_iter()
+        .find(|index| name(index) == Some(default))?;
+    let index = find_equivalent(existing, &expected).filter(|index| !is_hidden(index))?;
     name(index).map(str::to_owned)
 }
 
@@ -197,18 +204,19 @@ pub(super) fn index_drift(existing: &[IndexModel]) -> impl Iterator<Item = Schem
         .into_iter()
         .filter_map(move |expected| {
             let default = name(&expected)?.to_owned();
-            match existing.iter().find(|index| name(index) == Some(&default)) {
-                // Queries would use it even if there is an equivalent.
-                Some(index) if !is_equivalent(index, &expected) => {
-                    Some(SchemaDrift::IndexConflict(default))
+
+            // Queries would use the index with our name even if there is an equivalent.
+            let named = existing.iter().find(|index| name(index) == Some(&default));
+            if named.is_some_and(|index| !is_equivalent(index, &expected)) {
+                return Some(SchemaDrift::IndexConflict(default));
+            }
+
+            match find_equivalent(existing, &expected) {
+                Some(index) if is_hidden(index) => {
+                    Some(SchemaDrift::HiddenIndex(name(index)?.to_owned()))
                 }
-                _ => match find_equivalent(existing, &expected) {
-                    Some(index) if is_hidden(index) => {
-                        Some(SchemaDrift::HiddenIndex(name(index)?.to_owned()))
-                    }
-                    Some(_) => None,
-                    None => Some(SchemaDrift::Index(default)),
-                },
+                Some(_) => None,
+                None => Some(SchemaDrift::Index(default)),
             }
         })
 }
@@ -222,7 +230,7 @@ fn name(index: &IndexModel) -> Option<&str> {
 }
 
 fn is_hidden(index: &IndexModel) -> bool {
-    index.options.as_ref().and_then(|it| it.hidden) == Some(true)
+    index.options.as_ref().and_then(|options| options.hidden) == Some(true)
 }
 
 fn find_equivalent<'a>(
@@ -245,14 +253,19 @@ fn is_equivalent(index: &IndexModel, expected: &IndexModel) -> bool {
 }
 
 /// Returns the name and the expiry of each TTL index on `publishedAt`.
-pub(crate) fn ttl_indexes(indexes: &[IndexModel]) -> impl Iterator<Item = (String, Duration)> {
-    let indexes = indexes
+fn ttl_indexes(indexes: &[IndexModel]) -> impl Iterator<Item = (String, Duration)> {
+    indexes
         .iter()
-        .filter(|index| index.keys.contains_key("publishedAt"));
-    indexes.filter_map(|index| {
-        let options = index.options.as_ref()?;
-        options.name.clone().zip(options.expire_after)
-    })
+        .filter(|index| index.keys.contains_key("publishedAt"))
+        .filter_map(|index| {
+            let options = index.options.as_ref()?;
+            options.name.clone().zip(options.expire_after)
+        })
+}
+
+/// Returns how long after its `publishedAt` the server deletes a row, if it does.
+pub(crate) fn shortest_expiry(indexes: &[IndexModel]) -> Option<Duration> {
+    ttl_indexes(indexes).map(|(_, expiry)| expiry).min()
 }
 
 /// Compares the TTL indexes on `publishedAt` with `retention`. Our own index is never requested

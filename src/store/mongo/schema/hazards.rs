@@ -21,9 +21,9 @@ impl MongoStore {
         let collection = unless_refused(timed(rows, "listing collections", collection).await)?;
         let indexes = unless_refused(timed(rows, "listing indexes", self.indexes()).await)?;
 
-        let mut hazards = Vec::from_iter(collection.and_then(|it| of_options(&it.options, name)));
-        hazards.extend(indexes.iter().filter_map(|index| of_index(index, name)));
-        Ok(hazards)
+        let of_collection = collection.and_then(|info| of_options(&info.options, name));
+        let of_indexes = indexes.iter().filter_map(|index| of_index(index, name));
+        Ok(of_collection.into_iter().chain(of_indexes).collect())
     }
 }
 
@@ -71,8 +71,9 @@ fn of_index(index: &IndexModel, collection: &str) -> Option<Hazard> {
 
     let filter = options.partial_filter_expression.as_ref();
     let condition = filter.and_then(|filter| filter.get_document("publishedAt").ok());
-    let is_finished =
-        |it: &Document| [doc! { "$exists": true }, doc! { "$type": "date" }].contains(it);
+    let is_finished = |condition: &Document| {
+        [doc! { "$exists": true }, doc! { "$type": "date" }].contains(condition)
+    };
     // The index of a clustered collection repeats the collection's option.
     if field == "publishedAt" || field == "_id" || condition.is_some_and(is_finished) {
         return None;

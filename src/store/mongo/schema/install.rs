@@ -32,8 +32,9 @@ impl MongoStore {
             result => result?,
         }
 
-        let result = self.create_missing_indexes().await;
-        result.map_err(|error| self.error("initializing the outbox collection", error))
+        self.create_missing_indexes()
+            .await
+            .map_err(|error| self.error("initializing the outbox collection", error))
     }
 
     pub(crate) async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
@@ -67,8 +68,10 @@ impl MongoStore {
     /// Fails if one of our index names is taken by a different index. Passes if the user may not
     /// list indexes.
     async fn check_index_conflicts(&self) -> Result<()> {
-        let indexes = self.visible_indexes().await;
-        let indexes = indexes.map_err(|error| self.error("listing indexes", error))?;
+        let indexes = self
+            .visible_indexes()
+            .await
+            .map_err(|error| self.error("listing indexes", error))?;
         let is_conflict = |drift: &SchemaDrift| matches!(drift, SchemaDrift::IndexConflict(_));
         match drift::index_drift(&indexes).find(is_conflict) {
             None => Ok(()),
@@ -90,7 +93,6 @@ impl MongoStore {
     }
 
     pub(super) async fn create_indexes(&self, missing: Vec<IndexModel>) -> Result<(), DriverError> {
-        let collection = &self.rows();
         if missing.is_empty() {
             return Ok(());
         }
@@ -103,7 +105,10 @@ impl MongoStore {
         let options = CreateIndexOptions::builder().commit_quorum(quorum).build();
 
         // Creating an index creates its collection.
-        let request = collection.create_indexes(missing).with_options(options);
-        request.await.map(drop)
+        self.rows()
+            .create_indexes(missing)
+            .with_options(options)
+            .await
+            .map(drop)
     }
 }

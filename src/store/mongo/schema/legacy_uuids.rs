@@ -18,8 +18,11 @@ impl MongoStore {
     pub(super) async fn legacy_uuid_drift(&self) -> Result<Option<Drift>> {
         let rows = &self.rows();
         let search = async {
-            let query = rows.find(doc! {}).sort(doc! { "$natural": -1 });
-            let mut cursor = query.limit(SAMPLE_SIZE).await?;
+            let mut cursor = rows
+                .find(doc! {})
+                .sort(doc! { "$natural": -1 })
+                .limit(SAMPLE_SIZE)
+                .await?;
             while cursor.advance().await? {
                 let row = cursor.current();
                 if row.get("event").ok().flatten().is_some_and(has_legacy_uuid) {

@@ -9,12 +9,12 @@ use mongodb::{
 };
 
 use super::{
-    ddl::{INDEX_NOT_FOUND, TTL_INDEX, ttl_index},
+    ddl::{TTL_INDEX, ttl_index},
     drift,
     drift::SchemaDrift,
 };
 use crate::{
-    error::{Result, code, is_refused},
+    error::{INDEX_NOT_FOUND, INDEX_OPTIONS_CONFLICT, Result, code, is_refused},
     model::retention::Retention,
     store::{
         FinishedRows,
@@ -22,38 +22,38 @@ use crate::{
     },
 };
 
-/// A MongoDB error code.
-const INDEX_OPTIONS_CONFLICT: i32 = 85;
-
 /// Limits the search for a finished row, which no index supports.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MongoStore {
     pub(super) async fn read_finished_rows(&self) -> Result<FinishedRows> {
-        let collection = &self.rows();
-        let indexes = self.visible_indexes().await;
-        let indexes = indexes.map_err(|error| self.error("listing indexes", error))?;
-        let expiries = drift::ttl_indexes(&indexes).map(|(_, expiry)| expiry);
-        if let Some(retention) = expiries.min().map(Retention::For)
+        let indexes = self
+            .visible_indexes()
+            .await
+            .map_err(|error| self.error("listing indexes", error))?;
+        if let Some(retention) = drift::shortest_expiry(&indexes).map(Retention::For)
             && retention.is_valid()
         {
             return Ok(FinishedRows::Expiring(retention));
         }
 
+        let collection = &self.rows();
         let query = with_hint(None, |hint| {
-            let query = collection
+            collection
                 .find_one(doc! { "published": true })
                 .optional(hint, FindOne::hint)
-                .projection(doc! { "_id": 1 });
-            query.max_time(SCAN_TIMEOUT)
+                .projection(doc! { "_id": 1 })
+                .max_time(SCAN_TIMEOUT)
         });
-        match query
+        let result = query
             .await
-            .map_err(|error| self.error("looking for finished rows", error))
-        {
+            .map_err(|error| self.error("looking for finished rows", error));
+        match result {
             Ok(None) => Ok(FinishedRows::None),
-            Err(error) if !error.is_timeout() => Err(error),
-            Ok(Some(_)) | Err(_) => Ok(FinishedRows::Retained),
+            Ok(Some(_)) => Ok(FinishedRows::Retained),
+            // Assume that the search would have found one.
+            Err(error) if error.is_timeout() => Ok(FinishedRows::Retained),
+            Err(error) => Err(error),
         }
     }
 

@@ -33,7 +33,7 @@ async fn shard_key(database: &Database, namespace: &str) -> Result<Option<Docume
     // The catalog also lists unsharded collections that were moved to another shard.
     let query = catalog.find_one(doc! { "_id": namespace, "unsplittable": { "$ne": true } });
     match timed(&catalog, "reading the shard key", query).await {
-        Ok(entry) => Ok(entry.map(|it| it.get_document("key").cloned().unwrap_or_default())),
+        Ok(entry) => Ok(entry.map(|entry| entry.get_document("key").cloned().unwrap_or_default())),
         Err(error) if error.is_unauthorized() => Err(Error::Unsupported {
             database: database.name().to_owned(),
             problem: "shard keys cannot be checked without privilege find on config.collections; \
@@ -69,14 +69,19 @@ impl MongoStore {
         let key = doc! { "_id": "hashed" };
         // The server creates this index itself only in an empty collection.
         let index = mongodb::IndexModel::builder().keys(key.clone()).build();
-        let result = self.rows().create_index(index).await;
-        result.map_err(|error| self.error("creating the shard key index", error))?;
+        self.rows()
+            .create_index(index)
+            .await
+            .map_err(|error| self.error("creating the shard key index", error))?;
 
         let admin = database.client().database("admin");
         let command = doc! { "shardCollection": self.namespace(), "key": key };
-        let result = admin.run_command(command).await;
         let operation = "sharding the collection (privilege enableSharding)";
-        result.map(drop).map_err(|it| self.error(operation, it))
+        admin
+            .run_command(command)
+            .await
+            .map(drop)
+            .map_err(|error| self.error(operation, error))
     }
 
     /// Fails if the outbox has an unsupported shard key. The key is not cached, because it can

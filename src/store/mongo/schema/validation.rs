@@ -21,7 +21,9 @@ const SAMPLE_SIZE: i32 = 20;
 
 impl CollectionInfo {
     fn has_option(&self, name: &str, value: &str) -> bool {
-        self.options.get_str(name).is_ok_and(|it| it == value)
+        self.options
+            .get_str(name)
+            .is_ok_and(|option| option == value)
     }
 
     fn is_validation_off(&self) -> bool {
@@ -49,24 +51,30 @@ impl MongoStore {
         }
 
         let info = self.collection_info().await.map_err(to_error)?;
-        if info.is_some_and(|it| it.validator().is_some() || it.is_validation_off()) {
+        if info.is_some_and(|info| info.validator().is_some() || info.is_validation_off()) {
             return Ok(());
         }
 
         let command =
             doc! { "collMod": name, "validator": ddl::validator(), "validationLevel": "moderate" };
-        let result = database.run_command(command).await;
-        result.map(drop).map_err(to_error)
+        database
+            .run_command(command)
+            .await
+            .map(drop)
+            .map_err(to_error)
     }
 
     /// Only reads: the server evaluates the validator as a filter.
     pub(super) async fn validator_drift(&self, info: &CollectionInfo) -> Result<Vec<SchemaDrift>> {
-        let validator = match info.validator() {
-            _ if info.is_validation_off() => return Ok(vec![SchemaDrift::ValidationOff]),
-            None => return Ok(vec![SchemaDrift::Validator]),
-            Some(validator) if *validator == ddl::validator() => return Ok(Vec::new()),
-            Some(validator) => validator,
+        if info.is_validation_off() {
+            return Ok(vec![SchemaDrift::ValidationOff]);
+        }
+        let Some(validator) = info.validator() else {
+            return Ok(vec![SchemaDrift::Validator]);
         };
+        if *validator == ddl::validator() {
+            return Ok(Vec::new());
+        }
 
         let operation = "trying the collection's validator";
         let rejected = match timed(&self.rows(), operation, self.rejected_states(validator)).await {
@@ -75,11 +83,14 @@ impl MongoStore {
         };
 
         let is_tried = rejected.is_some();
-        let obstruction = rejected
-            .filter(|it| !it.is_empty())
-            .map(|it| SchemaDrift::Obstruction(it.join(", ")));
-        let foreign = SchemaDrift::ForeignValidator { is_tried };
-        Ok(obstruction.into_iter().chain([foreign]).collect())
+        let mut drift = Vec::new();
+        if let Some(states) = rejected
+            && !states.is_empty()
+        {
+            drift.push(SchemaDrift::Obstruction(states.join(", ")));
+        }
+        drift.push(SchemaDrift::ForeignValidator { is_tried });
+        Ok(drift)
     }
 
     /// Returns the states that `validator` rejects in a row that it accepts as new, or `None` if no
@@ -89,30 +100,13 @@ impl MongoStore {
         validator: &Document,
     ) -> Result<Option<Vec<&'static str>>, DriverError> {
         let states = states();
-        let accepted = |fields: &Document| {
-            vec![
-                doc! { "$set": fields },
-                doc! { "$match": validator },
-                doc! { "$limit": 1 },
-            ]
-        };
-
-        let mut facets = doc! { "new": [{ "$count": "rows" }] };
-        for (state, fields) in &states {
-            let mut stages = accepted(fields);
-            stages.push(doc! { "$count": "rows" });
-            facets.insert(*state, stages);
-        }
-
-        let mut stages = vec![doc! { "$unset": ddl::relay_fields() }];
-        stages.extend(accepted(&doc! { "published": false }));
-        stages.push(doc! { "$facet": facets });
-
+        let stages = trial_stages(validator, &states);
         let newest = [
             doc! { "$sort": { "_id": -1 } },
             doc! { "$limit": SAMPLE_SIZE },
         ];
         let made_up = [doc! { "$documents": made_up_rows() }];
+
         for is_real in [true, false] {
             let mut results = if is_real {
                 let stages = [&newest[..], &stages].concat();
@@ -123,14 +117,39 @@ impl MongoStore {
             };
             let counts = results.try_next().await?.unwrap_or_default();
 
-            let is_accepted = |state: &str| counts.get_array(state).is_ok_and(|it| !it.is_empty());
+            let is_accepted =
+                |state: &str| counts.get_array(state).is_ok_and(|count| !count.is_empty());
             if is_accepted("new") {
                 let names = states.iter().map(|(state, _)| *state);
-                return Ok(Some(names.filter(|it| !is_accepted(it)).collect()));
+                return Ok(Some(names.filter(|state| !is_accepted(state)).collect()));
             }
         }
         Ok(None)
     }
+}
+
+/// Returns the stages that find a row which `validator` accepts as new, and put it in each of
+/// `states`. The result has an array for `new` and for each state, which is empty if rejected.
+fn trial_stages(validator: &Document, states: &[(&str, Document)]) -> Vec<Document> {
+    let accepted = |fields: &Document| {
+        vec![
+            doc! { "$set": fields },
+            doc! { "$match": validator },
+            doc! { "$limit": 1 },
+        ]
+    };
+
+    let mut facets = doc! { "new": [{ "$count": "rows" }] };
+    for (state, fields) in states {
+        let mut stages = accepted(fields);
+        stages.push(doc! { "$count": "rows" });
+        facets.insert(*state, stages);
+    }
+
+    let mut stages = vec![doc! { "$unset": ddl::relay_fields() }];
+    stages.extend(accepted(&doc! { "published": false }));
+    stages.push(doc! { "$facet": facets });
+    stages
 }
 
 /// Returns the fields that the relay sets in a row of each state.

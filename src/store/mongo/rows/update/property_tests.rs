@@ -299,8 +299,9 @@ async fn transitions_match_their_definition() {
         let rng = StdRng::seed_from_u64(seed);
         let now = now_millis();
         let mut random = Generator { rng, now };
-        let rows = (0..ROWS).map(|id| RawDocumentBuf::try_from(&random.row(id)).unwrap());
-        let rows = Vec::from_iter(rows);
+        let rows: Vec<_> = (0..ROWS)
+            .map(|id| RawDocumentBuf::try_from(&random.row(id)).unwrap())
+            .collect();
         store.rows().delete_many(doc! {}).await.unwrap();
         store.rows().insert_many(rows).await.unwrap();
         let mut rows = load(&store).await;
@@ -310,8 +311,10 @@ async fn transitions_match_their_definition() {
             let route = &random.route();
             let routes = &random.routes(0.5);
             let dead = &random.dead_letter(&rows);
-            let updates = routes.iter().map(|route| (route.clone(), random.update()));
-            let updates = &Vec::from_iter(updates);
+            let updates: &Vec<_> = &routes
+                .iter()
+                .map(|route| (route.clone(), random.update()))
+                .collect();
 
             let variants: [Transition<'_>; VARIANTS] = [
                 Transition::Publish { registry },
@@ -353,11 +356,10 @@ async fn transitions_match_their_definition() {
                 random.rng.random_range(0..VARIANTS)
             };
             let transition = variants[variant];
-            let ids = Vec::from_iter(
-                (0..ROWS as i64)
-                    .filter(|_| random.chance(0.7))
-                    .map(Bson::from),
-            );
+            let ids: Vec<_> = (0..ROWS as i64)
+                .filter(|_| random.chance(0.7))
+                .map(Bson::from)
+                .collect();
 
             let matched = store
                 .apply_stored(
