@@ -17,6 +17,7 @@ async fn new_owner_fences_the_previous_one() {
     let store = fixture.cursor("a");
     let row = &row_id("blocking");
     let acquire = async || store.acquire().await.unwrap().unwrap();
+
     assert!(store.acquire().await.unwrap().is_none());
     join_all((0..4).map(async |_| store.create(Start::Now).await.unwrap())).await;
     assert!(fixture.cursor("A").acquire().await.unwrap().is_none());
@@ -35,6 +36,7 @@ async fn new_owner_fences_the_previous_one() {
 
     let mut owners = join_all((0..6).map(|_| acquire())).await;
     assert_eq!(sorted(owners.iter().map(|it| it.epoch)), sorted(2..8));
+
     owners.push(first);
     for owner in &mut owners {
         assert_eq!((owner.phase, owner.failures(row)), (Phase::Stream, 3));
@@ -58,6 +60,7 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
     routes
         .for_sink_mut("c")
         .for_each(|route| route.order = Order::Audit);
+
     fixture.insert(&[scheduled("later", FUTURE)]).await;
     fixture.complete(&ids[..5], "a", dead("400")).await;
     fixture.publish(&ids[10..]).await;
@@ -67,6 +70,7 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
         store.acquire().await.unwrap().unwrap().phase,
         Phase::Snapshot
     );
+
     let deliver_first = async || {
         store.snapshot(&routes).await.unwrap();
         fixture
@@ -96,11 +100,13 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
     registry.routes[0].has_cursor = true;
     let cursor = backlog_cursor(&fixture, "a").await;
     let mut feed = store.feed(cursor, feed_options(&[route("a")], 2));
+
     // Neither the ids nor the times are in commit order.
     let rows = Vec::from_iter((0..20).rev().map(|index| NewRow {
         created_at: PAST + index,
         ..row(index.to_string())
     }));
+
     let write = async {
         let registry = &registry;
         let updates = &[(route("b"), DeliveryUpdate::Delivered)];
@@ -111,6 +117,7 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
                 .await;
         }
     };
+
     let (read, ()) = tokio::join!(read_until(&mut *feed, "0"), write);
     assert_eq!(read, Vec::from_iter(rows.iter().map(|it| &*it.id)));
 }
@@ -130,6 +137,7 @@ async fn feed_reports_the_rows_that_bypass_it() {
             },
         )
         .await;
+
     store.create(Start::Now).await.unwrap();
     fixture
         .insert(&[scheduled("due", PAST), scheduled("later", FUTURE)])
@@ -142,6 +150,7 @@ async fn feed_reports_the_rows_that_bypass_it() {
     };
     let mut feed = store.feed(store.acquire().await.unwrap().unwrap(), options);
     let mut passed = BTreeSet::new();
+
     eventually(TIMEOUT, "both rows are reported", async || {
         let entry = feed.next().await.unwrap();
         assert!(entry.row.is_none());
@@ -173,6 +182,7 @@ async fn lookups_see_the_latest_state() {
             .await
             .unwrap()
     };
+
     assert!(matches!(reload("missing", "a").await, StoredRow::Deleted));
     assert!(matches!(reload("new", "a").await, StoredRow::Unfinished(_)));
     assert!(matches!(
@@ -183,6 +193,7 @@ async fn lookups_see_the_latest_state() {
         reload("published", "c").await,
         StoredRow::Unrouted
     ));
+
     let rows = ["discarded", "missing", "new"].map(row_id);
     for (sink, discarded) in [("a", vec![route("a")]), ("b", vec![])] {
         let cursor = fixture.cursor(sink);

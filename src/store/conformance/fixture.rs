@@ -141,6 +141,7 @@ impl Fixture {
             let client = mongodb::Client::with_uri_str(&uri).await.unwrap();
             (uri, Writer::Mongo(client.database(&name)))
         };
+
         let options = ConnectOptions {
             url_file: None,
             // The smallest budget shows whether a request waits for a second connection.
@@ -153,6 +154,7 @@ impl Fixture {
         let Ok(database) = connect(&url, options).await else {
             panic!("cannot open {url}");
         };
+
         Self {
             store: database.store(OUTBOX, StoreOptions::default()),
             database,
@@ -189,6 +191,7 @@ impl Fixture {
                     .write_concern(WriteConcern::majority())
                     .await
                     .unwrap();
+
                 let outbox = database.collection::<Document>(OUTBOX);
                 let request = outbox.insert_many(rows.iter().map(|row| self.to_document(row)));
                 request.session(&mut session).await.unwrap();
@@ -217,6 +220,7 @@ impl Fixture {
             "digest": row.digest,
             "event": { "name": row.name, "payload": &row.payload, "key": &row.key },
         };
+
         if let Some(time) = row.not_before {
             document.insert("notBefore", Date(time));
         } else if let Some(key) = &row.key {
@@ -288,6 +292,7 @@ impl Fixture {
             route: route(sink),
             since: Some(Date(0)),
         });
+
         let mut rows = Vec::new();
         for stream in self.store.query("tea.pots", filter, &routes).await.unwrap() {
             let matches: Vec<_> = stream.try_collect().await.unwrap();

@@ -76,12 +76,14 @@ fn parse_filter(options: &str) -> Filter {
         limit: 100,
         ..Filter::default()
     };
+
     let mut words = options.split_whitespace();
     while let Some(word) = words.next() {
         let Some(option) = word.strip_prefix("--") else {
             filter.ids.push(word.into());
             continue;
         };
+
         let value = words.next().unwrap();
         let time = || Some(DateTime::parse_rfc3339_str(value).unwrap().into());
         match option {
@@ -140,6 +142,7 @@ async fn populate() -> (Fixture, Date) {
         .await;
     fixture.complete(&["retry"], "a", failed("503")).await;
     fixture.complete(&["half"], "a", dead("400")).await;
+
     let middle = tick().await.into();
     fixture.complete(&["dead"], "a", dead("400")).await;
     fixture.complete(&["dead"], "b", dead("410")).await;
@@ -159,6 +162,7 @@ async fn populate() -> (Fixture, Date) {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn query_selects_by_state_and_filter() {
     let (fixture, middle) = populate().await;
+
     for line in QUERIES
         .replace("MIDDLE", &middle.to_string())
         .lines()
@@ -181,6 +185,7 @@ async fn query_selects_by_state_and_filter() {
 async fn reports_summarize_the_rows() {
     let (fixture, middle) = populate().await;
     let store = &fixture.store;
+
     let backlog = store.lane_backlog(None).await.unwrap();
     assert_eq!(
         (
@@ -194,6 +199,7 @@ async fn reports_summarize_the_rows() {
     );
     assert!(!backlog.is_truncated && backlog.oldest >= Some(middle.0 - PAST));
     assert_eq!(Vec::from_iter(backlog.by_lane), [(0, 3), (1, 1)]);
+
     let capped = store.lane_backlog(Some(1)).await.unwrap();
     assert!(capped.is_truncated && capped.scheduled_truncated && capped.finished.is_none());
     assert!(capped.dead_truncated);
@@ -213,6 +219,7 @@ async fn reports_summarize_the_rows() {
         (retrying.error.as_deref(), retrying.failed_truncated),
         (Some("503"), true)
     );
+
     assert_eq!(
         from_ids(store.first_by_lane(RowFilter::New).await),
         ["altered", "new"]
@@ -221,6 +228,7 @@ async fn reports_summarize_the_rows() {
         from_ids(store.first_by_lane(RowFilter::OutstandingFor("b")).await),
         ["half"]
     );
+
     let depth = crate::store::inspect::ScanDepth::Full {
         has_validator: true,
     };
@@ -270,6 +278,7 @@ async fn reports_summarize_the_rows() {
         store.unknown_routes(&[route("a")]).await.unwrap(),
         [(route("b"), 1)]
     );
+
     let routes = &Vec::from_iter((0..25).map(|index| route(&format!("sink{index}"))));
     fixture
         .apply(
@@ -301,11 +310,13 @@ async fn failures_are_grouped_and_selected_by_cause() {
         };
         fixture.complete(&[id], "a", update).await;
     }
+
     let groups = fixture.store.failure_stats(100).await.unwrap();
     assert_eq!(
         Vec::from_iter(groups.iter().map(|it| it.deliveries)),
         [3; 4]
     );
+
     for group in groups {
         let filter = Filter {
             state: Some(if group.is_dead {
@@ -317,6 +328,7 @@ async fn failures_are_grouped_and_selected_by_cause() {
             limit: 3,
             ..Filter::default()
         };
+
         let first = group.row.unwrap().parse::<usize>().unwrap() % 4;
         let expected: Vec<_> = ids.iter().skip(first).step_by(4).cloned().collect();
         assert_eq!(fixture.query(&filter).await, expected, "{filter:?}");
@@ -333,6 +345,7 @@ async fn bounded_query_reports_unexamined_rows() {
         };
         fixture.store.coverage(&filter, &[]).await.unwrap() != Coverage::Complete
     };
+
     fixture.fill(SCAN_WINDOW).await;
     assert!(!exceeds(true).await);
     fixture.insert(&["x", "y"].map(row)).await;
@@ -356,13 +369,16 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
         }
     });
     fixture.insert(&Vec::from_iter(rows)).await;
+
     let backlog = parse_filter("--key чай");
     assert_eq!(fixture.query(&backlog).await, expected);
+
     let (first, rest) = ids.split_at(2);
     for ids in [first].into_iter().chain(rest.chunks(1000)) {
         fixture.publish(ids).await;
         tick().await;
     }
+
     let assert_examines = async |options: &str, rows: usize| {
         for newest in [false, true] {
             let filter = Filter {
@@ -382,6 +398,7 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
     let Coverage::Since(since) = coverage(&recent).await else {
         panic!("the search does not say how far back it looked");
     };
+
     let older = Filter {
         until: Some(since),
         ..recent.clone()
@@ -407,6 +424,7 @@ async fn list_for(fixture: &Fixture, labels: &[&str], options: &str) -> Vec<(Str
         since: (!label.starts_with('-')).then_some(Date(0)),
     };
     let routes: Vec<_> = labels.iter().map(to_route).collect();
+
     let query = fixture.store.query("tea.pots", &filter, &routes);
     let mut rows = Vec::new();
     for stream in query.await.unwrap() {
@@ -426,6 +444,7 @@ async fn row_that_a_former_pattern_delivered_is_not_skipped() {
     fixture.insert(&["done", "retry"].map(row)).await;
     fixture.publish(&["done"]).await;
     fixture.complete(&["retry"], "a", failed("503")).await;
+
     for labels in [["*:boiled", "*"], ["*:boiled", "-*"], ["*:poured", "-*"]] {
         let delivered = list_for(&fixture, &labels, "--state delivered --sink a").await;
         assert_eq!(delivered, [("done".to_owned(), FinalState::Delivered)]);
@@ -439,6 +458,7 @@ async fn row_that_no_sink_selects_is_only_finished() {
     let fixture = Fixture::new().await;
     fixture.insert(&[row("done")]).await;
     fixture.publish(&["done"]).await;
+
     let all = list_for(&fixture, &["*:poured"], "--state all").await;
     assert_eq!(all, [("done".to_owned(), FinalState::Finished)]);
     let delivered = list_for(&fixture, &["*:poured"], "--state delivered --sink a").await;

@@ -31,6 +31,7 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
         &"x".repeat(600),
         &"x".repeat(601),
     ];
+
     for name in names {
         let id = &doc! { "sink": name };
         let get = async || {
@@ -43,6 +44,7 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
         let record = |kind: &str| doc! { "_id": id, "kind": kind, "z": [1, 1_i64, 0.1, null], "at": Date(PAST) };
         let lower = Some(&record("$a"));
         let upper = Some(&record("$A"));
+
         let mut current = None;
         for (old, new) in [
             (None, None),
@@ -61,6 +63,7 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
                 let late = database.swap_document(OPERATION, Key::Registry(id), old, new, PAST);
                 assert!(!late.await.unwrap(), "{old:?} to {new:?}");
             }
+
             let is_swapped = database
                 .swap_document(OPERATION, Key::Registry(id), old, new, FUTURE)
                 .await
@@ -72,12 +75,14 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
             assert_eq!(get().await.as_ref(), current);
         }
     }
+
     for _ in 0..2 {
         database
             .delete_document(OPERATION, Key::Registry(&doc! { "sink": "e" }))
             .await
             .unwrap();
     }
+
     let started = now_millis();
     let (records, read_at) = database
         .list_documents(OPERATION, Query::Registry)
@@ -87,6 +92,7 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
         .get_document(OPERATION, Key::Registry(&doc! { "sink": "e" }))
         .await
         .unwrap();
+
     assert!(
         [read_at, missed_at]
             .iter()
@@ -104,6 +110,7 @@ async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
         .list_documents(OPERATION, Query::Routes("absent"))
         .await;
     assert!(empty.unwrap().1 > PAST, "an empty result has no time");
+
     let needed = [
         doc! { "collection": OUTBOX, "sink": "a" },
         doc! { "collection": OUTBOX, "sink": "x".repeat(600) },
@@ -115,12 +122,14 @@ async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
         doc! { "outbox": "other" },
         doc! { "health": "a", "instance": "i" },
     ];
+
     for id in needed.iter().chain(&others) {
         let record = doc! { "_id": id };
         let swap =
             database.swap_document(OPERATION, Key::Registry(id), None, Some(&record), FUTURE);
         swap.await.unwrap();
     }
+
     let (records, _) = database
         .list_documents(OPERATION, Query::Routes(OUTBOX))
         .await
@@ -133,6 +142,7 @@ async fn contended_swap_has_one_winner() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
     let id = &doc! { "sink": "a" };
+
     let mut current = None;
     // Creates, replaces and deletes the record in turn.
     for round in 0..15 {
@@ -147,6 +157,7 @@ async fn contended_swap_has_one_winner() {
             );
             swap.await.unwrap().then_some(new)
         });
+
         let winners: Vec<_> = join_all(tasks).await.into_iter().flatten().collect();
         current = database
             .get_document(OPERATION, Key::Registry(id))
@@ -172,6 +183,7 @@ async fn membership_requests_are_atomic() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
     let ids = ["a", "b", "c", "d", "e", "f"];
+
     let execute = async |request: Request| {
         database
             .execute_request("g", &request, TIMEOUT)
@@ -185,6 +197,7 @@ async fn membership_requests_are_atomic() {
             .filter(|it| matches!(it, Response::Written(_)))
             .count()
     };
+
     let join = |id: &str| Request::Join {
         member: member(id),
         nonce: id.into(),
@@ -198,6 +211,7 @@ async fn membership_requests_are_atomic() {
             members: vec![member(id)],
         })
     };
+
     assert_eq!(execute(join("a")).await, Response::Unmatched);
     assert_eq!(race(ids.map(create)).await, 1);
     assert_eq!(race(ids.map(join)).await, 5);
@@ -207,6 +221,7 @@ async fn membership_requests_are_atomic() {
             6
         );
     }
+
     let Response::Found(mut group) = execute(Request::Read).await else {
         panic!("the group is missing");
     };
@@ -249,6 +264,7 @@ async fn membership_requests_are_atomic() {
             .map_or(Response::Unmatched, |()| Response::Written(group.clone()));
         assert_eq!(execute(request).await, expected);
     }
+
     let (groups, _) = database.read_groups().await.unwrap();
     assert_eq!(
         Vec::from_iter(groups.iter().map(codec::decode)),
@@ -267,6 +283,7 @@ async fn repeated_or_delayed_statistics_change_nothing() {
     let minute = minute_of(now_millis());
     let first = ObjectId::new();
     let second = ObjectId::new();
+
     for (instance, count) in [(first, 1), (first, 5), (first, 5), (first, 2), (second, 10)] {
         let counts = Counts {
             delivered: count,
@@ -285,6 +302,7 @@ async fn repeated_or_delayed_statistics_change_nothing() {
             .await
             .unwrap();
     }
+
     let mut total = Counts::default();
     for entry in read_minutes(database, minute).await.unwrap() {
         assert_eq!((&*entry.sink, entry.minute), ("a", minute));
@@ -301,6 +319,7 @@ async fn audit_log_lists_the_latest_entries() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
     let log = AuditLog::new(database);
+
     for id in ["b", "c", "a"] {
         let entry = AuditEntry {
             id: id.into(),
@@ -312,6 +331,7 @@ async fn audit_log_lists_the_latest_entries() {
         };
         log.begin(&entry).await.unwrap();
     }
+
     let result = AuditResult {
         at: DateTime::now(),
         affected: 7,
@@ -321,6 +341,7 @@ async fn audit_log_lists_the_latest_entries() {
     for id in ["b", "missing"] {
         log.end(id, &result).await.unwrap();
     }
+
     let (latest, _) = database
         .list_documents(OPERATION, Query::Audit(2))
         .await

@@ -14,6 +14,7 @@ async fn migration_is_repeatable_and_keeps_the_rows() {
     let fixture = Fixture::new().await;
     let ids = fixture.fill(2).await;
     let schema = &fixture.store;
+
     for _ in 0..2 {
         let options = InitOptions {
             migrations: &[FUTURE_MIGRATION],
@@ -21,6 +22,7 @@ async fn migration_is_repeatable_and_keeps_the_rows() {
         };
         schema.init(options).await.unwrap();
     }
+
     if let Some(database) = fixture.sql() {
         assert_eq!(database.count(COUNT_NOTES).await, 0);
     }
@@ -39,9 +41,11 @@ async fn migration_is_printed_alone() {
         name: None,
         retention: None,
     };
+
     let kind = url_kind(&database.url);
     let statements = ddl(kind, None, &[OUTBOX.into()], &options).unwrap();
     assert_eq!(statements.len(), 1, "{statements:?}");
+
     database.execute(&statements[0]).await;
     assert_eq!(database.count(COUNT_NOTES).await, 0);
 }

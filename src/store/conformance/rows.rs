@@ -34,6 +34,7 @@ async fn schema_is_created_concurrently_and_discovered() {
                 .map(|it| it.kind),
         )
     };
+
     assert_eq!(
         store.qualified_name(),
         format!("{}.{}", database.name(), store.outbox())
@@ -54,6 +55,7 @@ async fn schema_is_created_concurrently_and_discovered() {
             .unwrap();
     }))
     .await;
+
     assert!(!store.has_rows().await.unwrap());
     assert!(matches!(
         database.sample_contents(OUTBOX).await,
@@ -82,6 +84,7 @@ async fn schema_is_created_concurrently_and_discovered() {
     let server = database.check_server().await.unwrap();
     assert!(server.old_snapshots.is_empty(), "{server:?}");
     assert!(!server.skew.is_large() && !database.capabilities().is_sharded);
+
     let failures = database.check_relay(&settings, RelayRole::Declaring).await;
     assert!(failures.is_empty(), "{failures:?}");
     store
@@ -104,6 +107,7 @@ async fn similar_ids_and_keys_stay_distinct() {
         ..keyed(name, name)
     });
     fixture.insert(&Vec::from_iter(rows)).await;
+
     assert_eq!(
         store
             .apply_stored(
@@ -116,6 +120,7 @@ async fn similar_ids_and_keys_stay_distinct() {
             .unwrap(),
         0
     );
+
     for name in names.iter().map(String::as_str) {
         let found = store
             .describe(&to_ids(&[name, name, "missing"]))
@@ -130,6 +135,7 @@ async fn similar_ids_and_keys_stay_distinct() {
             row.sequence.clone().map(|it| (it.key, it.number)),
             Some((name.into(), 1))
         );
+
         let next = async || {
             drain(
                 store
@@ -142,6 +148,7 @@ async fn similar_ids_and_keys_stay_distinct() {
         fixture.complete(&[name], "a", DeliveryUpdate::Parked).await;
         assert_eq!(next().await, [name]);
     }
+
     let keys = store.scan_keys("a", &["*"], "").await.unwrap();
     assert_eq!(Vec::from_iter(keys.iter().map(|(it, _)| &*it.key)), names);
 }
@@ -161,6 +168,7 @@ async fn scans_page_through_equal_times() {
         .find_due_for_sink("b", &["*"], Order::None, PAST, &[0], ReadLimit::rows(300))
         .await;
     assert_eq!(sorted(drain(rows).await), ids);
+
     let filter = Filter {
         state: Some(StateFilter::Dead),
         newest: true,
@@ -202,6 +210,7 @@ async fn key_scan_continues_after_a_long_key() {
             DeliveryUpdate::Parked,
         )
         .await;
+
     let mut keys: Vec<String> = Vec::new();
     loop {
         let after = keys.last().map_or("", String::as_str);
@@ -215,6 +224,7 @@ async fn key_scan_continues_after_a_long_key() {
         );
         keys.extend(page.iter().map(|(it, _)| it.key.to_string()));
     }
+
     assert_eq!(keys, distinct((0..250).map(key)));
 }
 
@@ -225,6 +235,7 @@ async fn sequenced_rows_have_no_gap_while_they_are_routed() {
     fixture
         .insert(&Vec::from_iter(ids.iter().map(|id| keyed(id, "k"))))
         .await;
+
     let route_all = async {
         for id in ids.chunks(1) {
             fixture.complete(id, "b", DeliveryUpdate::Delivered).await;
@@ -239,6 +250,7 @@ async fn sequenced_rows_have_no_gap_while_they_are_routed() {
             assert_eq!(drain(rows).await, ids);
         }
     };
+
     tokio::select! {
         () = route_all => {}
         _ = read => {}
@@ -248,6 +260,7 @@ async fn sequenced_rows_have_no_gap_while_they_are_routed() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn batches_are_bounded_in_bytes() {
     const MIB: usize = 1 << 20;
+
     let fixture = Fixture::new().await;
     let ids = sorted(0..17);
     for id in &ids {
@@ -258,6 +271,7 @@ async fn batches_are_bounded_in_bytes() {
             }])
             .await;
     }
+
     let mut cursor = fixture
         .store
         .find_due(&[0], None, ReadLimit::rows(100))
@@ -271,6 +285,7 @@ async fn batches_are_bounded_in_bytes() {
         read.extend(ids);
     }
     assert_eq!(sorted(read), ids);
+
     let total = fixture
         .store
         .size(BacklogLimit::Bytes(1 << 30))
@@ -284,6 +299,7 @@ async fn batches_are_bounded_in_bytes() {
 async fn poll_reads_lazily_and_ends_while_rows_arrive() {
     let fixture = Fixture::new().await;
     let ids = fixture.fill(20).await;
+
     let mut cursor = fixture
         .store
         .find_due(&[0], None, ReadLimit::rows(2))
@@ -293,6 +309,7 @@ async fn poll_reads_lazily_and_ends_while_rows_arrive() {
         cursor.next_batch().await.unwrap().unwrap().rows().count(),
         2
     );
+
     fixture.publish(&ids).await;
     let created_at = now_millis() + 2;
     fixture
@@ -305,6 +322,7 @@ async fn poll_reads_lazily_and_ends_while_rows_arrive() {
         fixture.due().await == ["later"]
     })
     .await;
+
     let rest = drain(Ok(cursor)).await;
     assert!(
         rest.len() <= 2 && rest.iter().all(|id| ids.contains(id)),
@@ -321,6 +339,7 @@ async fn late_commit_is_invisible_and_then_found() {
     let mut ordered = cursor.feed(position, feed_options(&[route("a")], 10));
     let mut inserts = store.watch().await.unwrap();
     let recent = async || drain(store.find_recent(&[0], ReadLimit::rows(10)).await).await;
+
     let mut receive = async |id: &str| {
         assert_eq!(recent().await, [id]);
         assert_eq!(fixture.due().await, [id]);
@@ -349,6 +368,7 @@ async fn late_commit_is_invisible_and_then_found() {
     drop(fixture.stage(&[row("aborted")]).await);
     fixture.insert(&[row("last")]).await;
     receive("last").await;
+
     fixture
         .insert(&[
             scheduled("early", FUTURE),
@@ -368,6 +388,7 @@ async fn feeds_return_rows_as_they_were_inserted() {
     let store = &fixture.store;
     fixture.insert(&[row("before")]).await;
     let start = store.position().await.unwrap();
+
     let mut feeds = [
         store.watch().await.unwrap(),
         database
@@ -376,9 +397,11 @@ async fn feeds_return_rows_as_they_were_inserted() {
             .unwrap(),
         database.tail(&OutboxSet::All, true).await.unwrap(),
     ];
+
     fixture.insert(&[row("after")]).await;
     let end = store.position().await.unwrap();
     fixture.complete(&["after"], "a", dead("400")).await;
+
     for feed in &mut feeds {
         let insert = next_insert(&mut **feed).await;
         assert_eq!([insert.outbox, insert.summary.id], [OUTBOX, "after"]);
@@ -401,6 +424,7 @@ async fn retention_deletes_only_finished_rows() {
     fixture
         .apply(&["reopened"], Transition::Reopen(&route("a")))
         .await;
+
     let finished = fixture.fill(MANY).await;
     assert_eq!(fixture.publish(&finished).await, MANY as u64);
 
@@ -412,6 +436,7 @@ async fn retention_deletes_only_finished_rows() {
     assert!(!store.has_expired(hour).await.unwrap());
     assert!(!store.delete_expired(hour, not_held()).await.unwrap());
     assert_eq!(fixture.summaries(&finished[..5]).await.len(), 5);
+
     store.set_retention(Retention::For(second)).await.unwrap();
     eventually(TIMEOUT, "the finished rows are deleted", async || {
         while store.has_expired(second).await.unwrap()

@@ -105,9 +105,11 @@ impl Arguments {
             removed: Vec::new(),
             read_at: if rng.random_bool(0.1) { PAST } else { FUTURE },
         };
+
         // Callers reopen or dead-letter only a route that carries the row's event.
         let route = RouteId::new(pick(rng, &SINKS), pick(rng, &LABELS[..2]));
         let routes = subset(rng, 0.6, all);
+
         let mut letters: Vec<_> = model.0.iter().flat_map(|(_, it)| it.dead.clone()).collect();
         letters.push(DeadDelivery {
             route: route.clone(),
@@ -116,6 +118,7 @@ impl Arguments {
             at: Date(PAST),
         });
         let dead = pick(rng, &letters);
+
         Self {
             updates: routes
                 .iter()
@@ -226,6 +229,7 @@ impl Model {
                 (Arc::unwrap_or_clone(row), normalize(state))
             })
             .collect();
+
         rows.sort_by_key(|(row, _)| row.id.clone());
         assert_eq!(rows.len(), ids.len());
         Self(rows)
@@ -255,6 +259,7 @@ impl Model {
         let matched = fixture.apply(ids, transition).await;
         let times = started - CLOCK_MARGIN..=now_millis() + CLOCK_MARGIN;
         let next = Self::load(&*fixture.store, &self.ids(|_, _| true)).await;
+
         let mut expected_matches = 0;
         let mut has_changed = false;
         for ((row, before), (stored, after)) in self.0.iter().zip(&next.0) {
@@ -265,6 +270,7 @@ impl Model {
                 assert_eq!(after, before, "row {}", row.id);
                 continue;
             };
+
             let is_explained = times.clone().any(|now| apply(now).as_ref() == Some(after));
             assert!(
                 is_explained,
@@ -273,6 +279,7 @@ impl Model {
             expected_matches += 1;
             has_changed |= after != before;
         }
+
         assert_eq!(matched, expected_matches);
         *self = next;
         has_changed
@@ -283,6 +290,7 @@ impl Model {
         let lanes = subset(rng, share, all_lanes());
         let labels = subset(rng, 0.8, LABELS);
         let until = pick(rng, &[None, Some(PAST), Some(FUTURE)]);
+
         let expected = self.ids(|row, state| {
             is_due(state) && lanes.contains(&row.lane) && until.is_none_or(|it| row.pending <= it)
         });
@@ -340,6 +348,7 @@ impl Model {
                     && it.attempt.replays == 0
             })
         };
+
         let numbered = self
             .0
             .iter()
@@ -405,6 +414,7 @@ impl Model {
             store.count_dead(sink, 100).await.unwrap(),
             self.count(|it| it.dead.iter().any(|dead| *dead.route.sink == *sink))
         );
+
         for known in [&[][..], &[sink]] {
             let unknown = store.unregistered_dead_sinks(known, 100).await.unwrap();
             let is_unknown = |it: &str| !known.contains(&it);
@@ -413,6 +423,7 @@ impl Model {
             let missing = self.count(|it| it.dead.iter().any(|dead| is_missing(&dead.route.sink)));
             assert_eq!(missing, 0, "{unknown:?}");
         }
+
         let backlog = store.lane_backlog(None).await.unwrap();
         assert_eq!(backlog.dead, self.count(|it| !it.dead.is_empty()));
     }
@@ -427,6 +438,7 @@ impl Model {
                     *it.route.sink == *sink && it.next_attempt_at.is_none()
                 })
         });
+
         let mut feed = cursor.feed(position, feed_options(&routes, 8));
         assert_eq!(read_until(&mut *feed, SENTINEL).await, queued);
         assert_eq!(
@@ -439,6 +451,7 @@ impl Model {
             ),
             queued
         );
+
         let scheduled = self.ids(|row, state| is_new(state) && row.not_before.is_some());
         assert_eq!(
             sorted(cursor.rows.filter(&all, Unsent::Scheduled).await.unwrap()),
@@ -459,6 +472,7 @@ async fn random_transitions_match_the_model() {
             seed < seeds.end + 50,
             "only these had an effect: {effective:?}"
         );
+
         let fixture = Fixture::new().await;
         let rng = &mut StdRng::seed_from_u64(seed);
         let store = &*fixture.store;
@@ -475,6 +489,7 @@ async fn random_transitions_match_the_model() {
         }));
         rows.push(row(SENTINEL));
         fixture.insert(&rows).await;
+
         let all = sorted(rows.iter().map(|row| &row.id));
         let mut model = Model::load(store, &all).await;
         let cursors =
@@ -499,6 +514,7 @@ async fn random_transitions_match_the_model() {
                     break (arguments, ids);
                 }
             };
+
             let transition = arguments.transitions()[variant];
             println!("SEED={seed}: {transition:?} on {ids:?}");
             if model.step(&fixture, &ids, transition).await {
@@ -523,6 +539,7 @@ async fn stale_snapshot_matches_nothing() {
     let ids = ["new", "routed"];
     fixture.insert(&ids.map(row)).await;
     fixture.complete(&["routed"], "b", failed("503")).await;
+
     let (_, now) = fixture
         .database
         .list_documents("testing", crate::store::documents::Query::Registry)
@@ -536,6 +553,7 @@ async fn stale_snapshot_matches_nothing() {
     let updates = &[(route("a"), DeliveryUpdate::Delivered)];
     let routes = &[route("a")];
     let route = &routes[0];
+
     let mut model = Model::load(&*fixture.store, &sorted(ids)).await;
     for transition in [
         Transition::Publish { registry },
@@ -563,6 +581,7 @@ async fn each_group_gets_its_own_updates() {
     let ids = fixture.fill(60).await;
     let mut model = Model::load(store, &ids).await;
     let rng = &mut StdRng::seed_from_u64(1);
+
     for count in [7, 1, 2, 30, 7] {
         let mut registry = Arguments::new(rng, &model).registry;
         registry.read_at = FUTURE;
@@ -590,6 +609,7 @@ async fn each_group_gets_its_own_updates() {
             let is_explained = expected.any(|it| it.as_ref().unwrap_or(before) == after);
             assert!(is_explained, "{before:?}\nbecame {after:?}\nwith {group:?}");
         }
+
         model = next;
         model.check_counts(store, SINKS[0]).await;
         registry.read_at = PAST;
@@ -604,6 +624,7 @@ async fn groups_may_exceed_the_size_of_a_command() {
     let ids = fixture.fill(40).await;
     let error = |row: &Row| format!("{}{}", row.to_ref(), " ".repeat(512 << 10));
     let model = Model::load(store, &ids).await;
+
     let groups: Vec<_> = model
         .0
         .iter()
@@ -630,6 +651,7 @@ async fn concurrent_transitions_lose_no_update() {
     let sinks = ["a", "b", "c", "d", "e", "f"];
     let ids = fixture.fill(40).await;
     let registry = &registry(&sinks);
+
     let tasks = sinks.iter().enumerate().map(async |(index, sink)| {
         // Different orders provoke deadlocks.
         let mut ids = ids.clone();
@@ -665,6 +687,7 @@ async fn competing_transitions_have_one_winner_per_row() {
     let ids = fixture.fill(60).await;
     let routes = &[route("a")];
     let registry = &registry(&["a", "b"]);
+
     for rivals in [
         [
             Transition::SkipOutstanding {
@@ -690,6 +713,7 @@ async fn competing_transitions_have_one_winner_per_row() {
 async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
     let fixture = Fixture::new().await;
     let ids = fixture.fill(12).await;
+
     for (mut polls, id) in ids.chunks(1).enumerate() {
         let mut request = Box::pin(fixture.complete(id, "a", dead("400")));
         poll_fn(move |context| {
@@ -702,6 +726,7 @@ async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
         .await;
         fixture.complete(id, "a", dead("400")).await;
     }
+
     assert_eq!(fixture.store.count_dead("a", 100).await.unwrap(), 12);
     assert_eq!(
         from_ids(
