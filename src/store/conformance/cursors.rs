@@ -35,7 +35,7 @@ async fn new_owner_fences_the_previous_one() {
     store.create(Start::Existing).await.unwrap();
 
     let mut owners = join_all((0..6).map(|_| acquire())).await;
-    assert_eq!(sorted(owners.iter().map(|it| it.epoch)), sorted(2..8));
+    assert_eq!(sorted(owners.iter().map(|owner| owner.epoch)), sorted(2..8));
 
     owners.push(first);
     for owner in &mut owners {
@@ -102,10 +102,13 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
     let mut feed = store.feed(cursor, feed_options(&[route("a")], 2));
 
     // Neither the ids nor the times are in commit order.
-    let rows = Vec::from_iter((0..20).rev().map(|index| NewRow {
-        created_at: PAST + index,
-        ..row(index.to_string())
-    }));
+    let rows: Vec<_> = (0..20)
+        .rev()
+        .map(|index| NewRow {
+            created_at: PAST + index,
+            ..row(index.to_string())
+        })
+        .collect();
 
     let write = async {
         let registry = &registry;
@@ -119,7 +122,7 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
     };
 
     let (read, ()) = tokio::join!(read_until(&mut *feed, "0"), write);
-    assert_eq!(read, Vec::from_iter(rows.iter().map(|it| &*it.id)));
+    assert_eq!(read, Vec::from_iter(rows.iter().map(|row| &*row.id)));
 }
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]

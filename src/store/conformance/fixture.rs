@@ -67,19 +67,20 @@ impl NewRow {
             self.key.as_deref(),
             self.digest,
         ];
-        let texts = texts.map(|text| text.map(|it| format!("'{}'", it.replace('\'', "''"))));
+        let texts = texts.map(|text| text.map(|text| format!("'{}'", text.replace('\'', "''"))));
         let numbers = [
             Some(self.lane.into()),
             Some(self.created_at),
             self.not_before,
         ];
-        let values = texts
+        let numbers = numbers.map(|number| number.map(|number| number.to_string()));
+
+        let values: Vec<_> = texts
             .into_iter()
-            .chain(numbers.map(|number| number.map(|it| it.to_string())));
-        format!(
-            "({})",
-            Vec::from_iter(values.map(|it| it.unwrap_or("NULL".into()))).join(", ")
-        )
+            .chain(numbers)
+            .map(|value| value.unwrap_or("NULL".into()))
+            .collect();
+        format!("({})", values.join(", "))
     }
 }
 
@@ -238,8 +239,9 @@ impl Fixture {
 
     /// Inserts rows with equal times, and returns their ids, which are sorted.
     pub(super) async fn fill(&self, count: usize) -> Vec<String> {
-        let ids = Vec::from_iter((0..count).map(|index| format!("{index:05}")));
-        self.insert(&Vec::from_iter(ids.iter().map(row))).await;
+        let ids: Vec<_> = (0..count).map(|index| format!("{index:05}")).collect();
+        let rows: Vec<_> = ids.iter().map(row).collect();
+        self.insert(&rows).await;
         ids
     }
 
@@ -276,14 +278,11 @@ impl Fixture {
 
     /// Returns the sorted ids of the new rows that are due.
     pub(super) async fn due(&self) -> Vec<String> {
-        sorted(
-            drain(
-                self.store
-                    .find_due(&all_lanes(), None, ReadLimit::rows(300))
-                    .await,
-            )
-            .await,
-        )
+        let cursor = self
+            .store
+            .find_due(&all_lanes(), None, ReadLimit::rows(300))
+            .await;
+        sorted(drain(cursor).await)
     }
 
     /// Returns the ids that match `filter`, and checks the order of each stream.
@@ -297,10 +296,10 @@ impl Fixture {
         for stream in self.store.query("tea.pots", filter, &routes).await.unwrap() {
             let matches: Vec<_> = stream.try_collect().await.unwrap();
             assert!(
-                matches.is_sorted_by_key(|it| filter.sort_key(&it.row)),
+                matches.is_sorted_by_key(|matched| filter.sort_key(&matched.row)),
                 "{filter:?}"
             );
-            rows.extend(matches.into_iter().map(|it| it.row.id));
+            rows.extend(matches.into_iter().map(|matched| matched.row.id));
         }
         sorted(rows)
     }

@@ -89,7 +89,7 @@ fn parse_filter(options: &str) -> Filter {
         match option {
             "state" => {
                 let mut states = StateFilter::VALUES.into_iter();
-                filter.state = Some(states.find(|it| it.as_str() == value).unwrap());
+                filter.state = Some(states.find(|state| state.as_str() == value).unwrap());
             }
             "sink" => filter.sink = Some(value.into()),
             "event" => filter.labels.push(value.into()),
@@ -171,7 +171,8 @@ async fn query_selects_by_state_and_filter() {
         let (options, expected) = line.split_once('|').unwrap();
         let mut filter = parse_filter(options);
         for is_console in [false, true] {
-            (filter.newest, filter.is_bounded) = (is_console, is_console);
+            filter.newest = is_console;
+            filter.is_bounded = is_console;
             assert_eq!(
                 fixture.query(&filter).await.join(" "),
                 expected.trim(),
@@ -237,7 +238,7 @@ async fn reports_summarize_the_rows() {
     let failures = store.failure_stats(100).await.unwrap();
     let groups = failures
         .iter()
-        .map(|it| (&*it.sink, &*it.error, it.is_dead, it.deliveries));
+        .map(|group| (&*group.sink, &*group.error, group.is_dead, group.deliveries));
     assert_eq!(
         Vec::from_iter(groups),
         [
@@ -246,7 +247,7 @@ async fn reports_summarize_the_rows() {
             ("a", "503", false, 1)
         ]
     );
-    let is_due_again = failures.iter().map(|it| it.next_attempt.is_some());
+    let is_due_again = failures.iter().map(|group| group.next_attempt.is_some());
     assert_eq!(Vec::from_iter(is_due_again), [false, false, true]);
     assert_eq!(sorted(&failures[0].labels), ["boiled", "poured"]);
     assert!((failures[0].since.unwrap()..=failures[0].last.unwrap()).contains(&middle));
@@ -313,7 +314,7 @@ async fn failures_are_grouped_and_selected_by_cause() {
 
     let groups = fixture.store.failure_stats(100).await.unwrap();
     assert_eq!(
-        Vec::from_iter(groups.iter().map(|it| it.deliveries)),
+        Vec::from_iter(groups.iter().map(|group| group.deliveries)),
         [3; 4]
     );
 
@@ -356,7 +357,9 @@ async fn bounded_query_reports_unexamined_rows() {
 async fn search_crosses_slices_unless_the_key_is_indexed() {
     let fixture = Fixture::new().await;
     // The first and the last rows are on both sides of a slice's end, in either direction.
-    let ids = Vec::from_iter((0..SCAN_WINDOW + 4).map(|index| format!("{index:05}")));
+    let ids: Vec<_> = (0..SCAN_WINDOW + 4)
+        .map(|index| format!("{index:05}"))
+        .collect();
     let expected = [&ids[..6], &ids[SCAN_WINDOW - 2..]].concat();
     let rows = ids.iter().map(|id| {
         if expected.contains(id) {
@@ -394,7 +397,8 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
 
     let coverage = async |filter: &Filter| fixture.store.coverage(filter, &[]).await.unwrap();
     let mut recent = parse_filter("--state all --key чай");
-    (recent.newest, recent.is_bounded) = (true, true);
+    recent.newest = true;
+    recent.is_bounded = true;
     let Coverage::Since(since) = coverage(&recent).await else {
         panic!("the search does not say how far back it looked");
     };
@@ -432,7 +436,7 @@ async fn list_for(fixture: &Fixture, labels: &[&str], options: &str) -> Vec<(Str
         rows.extend(
             matches
                 .iter()
-                .map(|it| (it.row.id.clone(), it.final_state())),
+                .map(|matched| (matched.row.id.clone(), matched.final_state())),
         );
     }
     rows

@@ -96,9 +96,11 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
     assert!(
         [read_at, missed_at]
             .iter()
-            .all(|it| (started - 1000..now_millis() + 1000).contains(it))
+            .all(|time| (started - 1000..now_millis() + 1000).contains(time))
     );
-    let stored = records.iter().map(|it| it["_id"]["sink"].as_str().unwrap());
+    let stored = records
+        .iter()
+        .map(|record| record["_id"]["sink"].as_str().unwrap());
     assert_eq!(sorted(stored), sorted(&names[1..]));
 }
 
@@ -134,7 +136,10 @@ async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
         .list_documents(OPERATION, Query::Routes(OUTBOX))
         .await
         .unwrap();
-    assert_eq!(sorted(records.iter().map(|it| &it["_id"])), sorted(&needed));
+    assert_eq!(
+        sorted(records.iter().map(|record| &record["_id"])),
+        sorted(&needed)
+    );
 }
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
@@ -194,7 +199,7 @@ async fn membership_requests_are_atomic() {
         let responses = join_all(requests.map(&execute)).await;
         responses
             .iter()
-            .filter(|it| matches!(it, Response::Written(_)))
+            .filter(|response| matches!(response, Response::Written(_)))
             .count()
     };
 
@@ -226,7 +231,7 @@ async fn membership_requests_are_atomic() {
         panic!("the group is missing");
     };
     assert_eq!((group.epoch.number, group.members.len()), (6, 6));
-    assert!(group.members.iter().all(|it| it.heartbeat == 3));
+    assert!(group.members.iter().all(|member| member.heartbeat == 3));
 
     let evict = |id: &str, heartbeat, epoch: &Epoch| Request::Evict {
         id: id.into(),
@@ -347,7 +352,7 @@ async fn audit_log_lists_the_latest_entries() {
         .await
         .unwrap();
     assert_eq!(
-        Vec::from_iter(latest.iter().map(|it| it.get_str("_id").unwrap())),
+        Vec::from_iter(latest.iter().map(|entry| entry.get_str("_id").unwrap())),
         ["a", "c"]
     );
     assert_eq!(

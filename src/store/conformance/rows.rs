@@ -25,14 +25,8 @@ async fn schema_is_created_concurrently_and_discovered() {
     let store = &fixture.store;
     let settings = Settings::default();
     let drift = async |retention| {
-        Vec::from_iter(
-            store
-                .drift(retention)
-                .await
-                .unwrap()
-                .iter()
-                .map(|it| it.kind),
-        )
+        let drift = store.drift(retention).await.unwrap();
+        drift.iter().map(|drift| drift.kind).collect::<Vec<_>>()
     };
 
     assert_eq!(
@@ -126,13 +120,15 @@ async fn similar_ids_and_keys_stay_distinct() {
             .describe(&to_ids(&[name, name, "missing"]))
             .await
             .unwrap();
-        let found: Vec<_> = found.into_iter().map(|it| it.fetched).collect();
+        let found: Vec<_> = found.into_iter().map(|row| row.fetched).collect();
         let [found] = <[Fetched; 1]>::try_from(found).unwrap();
         let (row, _) = found.unwrap();
         assert_eq!(row.id.to_string(), name);
         assert_eq!(row.event.payload_value().as_str(), Some("thé 🫖"));
         assert_eq!(
-            row.sequence.clone().map(|it| (it.key, it.number)),
+            row.sequence
+                .clone()
+                .map(|sequence| (sequence.key, sequence.number)),
             Some((name.into(), 1))
         );
 
@@ -150,7 +146,10 @@ async fn similar_ids_and_keys_stay_distinct() {
     }
 
     let keys = store.scan_keys("a", &["*"], "").await.unwrap();
-    assert_eq!(Vec::from_iter(keys.iter().map(|(it, _)| &*it.key)), names);
+    assert_eq!(
+        Vec::from_iter(keys.iter().map(|(sequence, _)| &*sequence.key)),
+        names
+    );
 }
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
@@ -201,11 +200,13 @@ async fn scans_page_through_equal_times() {
 async fn key_scan_continues_after_a_long_key() {
     let fixture = Fixture::new().await;
     let key = |index: usize| format!("{:03}", index.saturating_sub(120));
-    let rows = Vec::from_iter((0..250).map(|index| keyed(&index.to_string(), &key(index))));
+    let rows: Vec<_> = (0..250)
+        .map(|index| keyed(&index.to_string(), &key(index)))
+        .collect();
     fixture.insert(&rows).await;
     fixture
         .complete(
-            &sorted(rows.iter().map(|it| &it.id)),
+            &sorted(rows.iter().map(|row| &row.id)),
             "a",
             DeliveryUpdate::Parked,
         )
@@ -220,9 +221,9 @@ async fn key_scan_continues_after_a_long_key() {
         }
         assert!(
             page.iter()
-                .all(|(it, _)| it.number == 1 && *it.key > *after)
+                .all(|(sequence, _)| sequence.number == 1 && *sequence.key > *after)
         );
-        keys.extend(page.iter().map(|(it, _)| it.key.to_string()));
+        keys.extend(page.iter().map(|(sequence, _)| sequence.key.to_string()));
     }
 
     assert_eq!(keys, distinct((0..250).map(key)));
@@ -280,7 +281,7 @@ async fn batches_are_bounded_in_bytes() {
     let mut read = Vec::new();
     while let Some(mut batch) = cursor.next_batch().await.unwrap() {
         let size = batch.size();
-        let ids = Vec::from_iter(batch.rows().map(id_of));
+        let ids: Vec<_> = batch.rows().map(id_of).collect();
         assert!((ids.len() * MIB..=16 * MIB).contains(&size));
         read.extend(ids);
     }

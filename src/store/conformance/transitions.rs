@@ -46,6 +46,18 @@ fn routes_of(sink: &str) -> [RouteId; 3] {
     LABELS.map(|label| RouteId::new(sink, label))
 }
 
+fn random_row(rng: &mut StdRng, index: usize) -> NewRow {
+    NewRow {
+        key: rng.random_bool(0.7).then(|| pick(rng, &KEYS).into()),
+        lane: pick(rng, &[0, 1, 64, 127]),
+        created_at: PAST + rng.random_range(0..2),
+        not_before: rng
+            .random_bool(0.3)
+            .then(|| pick(rng, &[PAST - 1, PAST + 2, FUTURE])),
+        ..row(format!("{index:02}"))
+    }
+}
+
 fn random_update(rng: &mut StdRng) -> DeliveryUpdate {
     let attempt = Attempt {
         replays: pick(rng, &[0, 0, 0, 1]),
@@ -110,7 +122,11 @@ impl Arguments {
         let route = RouteId::new(pick(rng, &SINKS), pick(rng, &LABELS[..2]));
         let routes = subset(rng, 0.6, all);
 
-        let mut letters: Vec<_> = model.0.iter().flat_map(|(_, it)| it.dead.clone()).collect();
+        let mut letters: Vec<_> = model
+            .0
+            .iter()
+            .flat_map(|(_, state)| state.dead.clone())
+            .collect();
         letters.push(DeadDelivery {
             route: route.clone(),
             attempt: Attempt::default(),
@@ -122,7 +138,7 @@ impl Arguments {
         Self {
             updates: routes
                 .iter()
-                .map(|it| (it.clone(), random_update(rng)))
+                .map(|route| (route.clone(), random_update(rng)))
                 .collect(),
             before: Date(dead.at.0 + pick(rng, &[0, 1, FUTURE])),
             registry,
@@ -179,10 +195,10 @@ impl Arguments {
 /// Sorts the lists, whose order has no meaning.
 fn normalize(mut state: RowState) -> RowState {
     if let Some(deliveries) = &mut state.deliveries {
-        deliveries.sort_by_key(|it| it.route.clone());
+        deliveries.sort_by_key(|entry| entry.route.clone());
     }
-    state.dead.sort_by_key(|it| it.route.clone());
-    state.skipped.sort_by_key(|it| it.route.clone());
+    state.dead.sort_by_key(|entry| entry.route.clone());
+    state.skipped.sort_by_key(|entry| entry.route.clone());
     state.reopened.sort();
     state
 }
@@ -208,7 +224,8 @@ impl Model {
         let mut rows: Vec<_> = rows
             .into_iter()
             .map(|stored| {
-                let ((row, remaining), summary) = (stored.fetched.unwrap(), stored.summary);
+                let (row, remaining) = stored.fetched.unwrap();
+                let summary = stored.summary;
                 let state = RowState {
                     kind: Some(EventKind::Named),
                     pending: Some(row.pending),
@@ -292,7 +309,9 @@ impl Model {
         let until = pick(rng, &[None, Some(PAST), Some(FUTURE)]);
 
         let expected = self.ids(|row, state| {
-            is_due(state) && lanes.contains(&row.lane) && until.is_none_or(|it| row.pending <= it)
+            is_due(state)
+                && lanes.contains(&row.lane)
+                && until.is_none_or(|until| row.pending <= until)
         });
         assert_eq!(
             sorted(drain(store.find_due(&lanes, until, ReadLimit::rows(8)).await).await),
@@ -306,10 +325,10 @@ impl Model {
             Order::Key,
             pick(rng, &[Order::Commit, Order::Audit]),
         ] {
-            let is_polled = |it: &PendingDelivery| {
-                *it.route.sink == *sink
-                    && labels.contains(&&*it.route.label)
-                    && order.is_due(it.next_attempt_at, now)
+            let is_polled = |entry: &PendingDelivery| {
+                *entry.route.sink == *sink
+                    && labels.contains(&&*entry.route.label)
+                    && order.is_due(entry.next_attempt_at, now)
             };
             let expected =
                 self.ids(|row, state| lanes.contains(&row.lane) && has_delivery(state, is_polled));
@@ -324,13 +343,13 @@ impl Model {
     }
 
     async fn check_lookups(&self, store: &dyn Store, route: &RouteId, before: Date) {
-        let lists_route = |state: &RowState| has_delivery(state, |it| it.route == *route);
+        let lists_route = |state: &RowState| has_delivery(state, |entry| entry.route == *route);
         let ids = from_ids(store.first_ids(RowClass::OutstandingOn(route)).await);
         assert_eq!(ids, self.ids(|_, state| lists_route(state)));
         let rows = drain(store.scan(RowClass::OutstandingOn(route)).await).await;
         assert_eq!(sorted(rows), ids);
 
-        let is_old = |it: &DeadDelivery| it.route.sink == route.sink && it.at < before;
+        let is_old = |dead: &DeadDelivery| dead.route.sink == route.sink && dead.at < before;
         let ids = store.first_ids(RowClass::DeadBefore(&route.sink, before));
         assert_eq!(
             distinct(from_ids(ids.await)),
@@ -342,39 +361,39 @@ impl Model {
         let labels = subset(rng, 0.8, LABELS);
         let keys = subset(rng, 0.8, KEYS.map(Arc::from));
         let is_waiting = |state| {
-            has_delivery(state, |it| {
-                *it.route.sink == *sink
-                    && labels.contains(&&*it.route.label)
-                    && it.attempt.replays == 0
+            has_delivery(state, |entry| {
+                *entry.route.sink == *sink
+                    && labels.contains(&&*entry.route.label)
+                    && entry.attempt.replays == 0
             })
         };
 
-        let numbered = self
+        let mut numbered: Vec<_> = self
             .0
             .iter()
-            .filter_map(|(row, state)| Some((row.sequence.clone()?, row, state)));
-        let mut numbered = Vec::from_iter(numbered);
-        numbered.sort_by_key(|(it, ..)| (it.key.clone(), it.number));
+            .filter_map(|(row, state)| Some((row.sequence.clone()?, row, state)))
+            .collect();
+        numbered.sort_by_key(|(sequence, ..)| (sequence.key.clone(), sequence.number));
 
         let limit = pick(rng, &[1, 3, 100]);
-        let next = numbered.iter().filter(|(it, _, state)| {
-            keys.contains(&it.key) && (is_new(state) || is_waiting(state))
+        let next = numbered.iter().filter(|(sequence, _, state)| {
+            keys.contains(&sequence.key) && (is_new(state) || is_waiting(state))
         });
-        let expected = Vec::from_iter(
-            next.take(limit as usize)
-                .map(|(_, row, _)| row.id.to_string()),
-        );
+        let expected: Vec<_> = next
+            .take(limit as usize)
+            .map(|(_, row, _)| row.id.to_string())
+            .collect();
         assert_eq!(
             drain(store.find_sequenced(sink, &labels, &keys, 0, limit).await).await,
             expected
         );
 
         let after = pick(rng, &["", "", "K", "k"]);
-        numbered.retain(|(it, _, state)| *it.key > *after && is_waiting(state));
-        numbered.dedup_by_key(|(it, ..)| it.key.clone());
+        numbered.retain(|(sequence, _, state)| *sequence.key > *after && is_waiting(state));
+        numbered.dedup_by_key(|(sequence, ..)| sequence.key.clone());
         let expected: Vec<_> = numbered
             .into_iter()
-            .map(|(it, row, _)| (it, Some(row.lane)))
+            .map(|(sequence, row, _)| (sequence, Some(row.lane)))
             .collect();
         assert_eq!(
             store.scan_keys(sink, &labels, after).await.unwrap(),
@@ -384,8 +403,8 @@ impl Model {
 
     async fn check_counts(&self, store: &dyn Store, sink: &str) {
         let new = self.count(is_due);
-        let partial = self.count(|it| it.deliveries.is_some());
-        let dead = self.count(|it| it.is_published && !it.dead.is_empty());
+        let partial = self.count(|state| state.deliveries.is_some());
+        let dead = self.count(|state| state.is_published && !state.dead.is_empty());
         for (kind, expected) in [
             (RowFilter::New, new),
             (RowFilter::Partial, partial),
@@ -405,27 +424,35 @@ impl Model {
             .stats(RowFilter::OutstandingFor(sink), 100)
             .await
             .unwrap();
-        let is_for_sink = |it: &PendingDelivery| *it.route.sink == *sink;
-        assert_eq!(stats.rows, self.count(|it| has_delivery(it, is_for_sink)));
-        let has_failed = |it: &PendingDelivery| is_for_sink(it) && it.attempt.attempts > 0;
-        assert_eq!(stats.failed, self.count(|it| has_delivery(it, has_failed)));
+        let is_for_sink = |entry: &PendingDelivery| *entry.route.sink == *sink;
+        assert_eq!(
+            stats.rows,
+            self.count(|state| has_delivery(state, is_for_sink))
+        );
+        let has_failed = |entry: &PendingDelivery| is_for_sink(entry) && entry.attempt.attempts > 0;
+        assert_eq!(
+            stats.failed,
+            self.count(|state| has_delivery(state, has_failed))
+        );
 
         assert_eq!(
             store.count_dead(sink, 100).await.unwrap(),
-            self.count(|it| it.dead.iter().any(|dead| *dead.route.sink == *sink))
+            self.count(|state| state.dead.iter().any(|dead| *dead.route.sink == *sink))
         );
 
         for known in [&[][..], &[sink]] {
             let unknown = store.unregistered_dead_sinks(known, 100).await.unwrap();
-            let is_unknown = |it: &str| !known.contains(&it);
-            assert!(unknown.iter().all(|it| is_unknown(it)), "{unknown:?}");
-            let is_missing = |it: &str| is_unknown(it) && !unknown.iter().any(|name| name == it);
-            let missing = self.count(|it| it.dead.iter().any(|dead| is_missing(&dead.route.sink)));
+            let is_unknown = |sink: &str| !known.contains(&sink);
+            assert!(unknown.iter().all(|sink| is_unknown(sink)), "{unknown:?}");
+            let is_missing =
+                |sink: &str| is_unknown(sink) && !unknown.iter().any(|name| name == sink);
+            let missing =
+                self.count(|state| state.dead.iter().any(|dead| is_missing(&dead.route.sink)));
             assert_eq!(missing, 0, "{unknown:?}");
         }
 
         let backlog = store.lane_backlog(None).await.unwrap();
-        assert_eq!(backlog.dead, self.count(|it| !it.dead.is_empty()));
+        assert_eq!(backlog.dead, self.count(|state| !state.dead.is_empty()));
     }
 
     async fn check_cursor(&self, fixture: &Fixture, sink: &str, position: Cursor) {
@@ -433,9 +460,9 @@ impl Model {
         let routes = routes_of(sink);
         let all: Vec<_> = self.0.iter().map(|(row, _)| row.to_ref()).collect();
         let queued = self.ids(|row, state| {
-            is_new(state) && row.not_before.is_none()
-                || has_delivery(state, |it| {
-                    *it.route.sink == *sink && it.next_attempt_at.is_none()
+            (is_new(state) && row.not_before.is_none())
+                || has_delivery(state, |entry| {
+                    *entry.route.sink == *sink && entry.next_attempt_at.is_none()
                 })
         });
 
@@ -476,17 +503,7 @@ async fn random_transitions_match_the_model() {
         let fixture = Fixture::new().await;
         let rng = &mut StdRng::seed_from_u64(seed);
         let store = &*fixture.store;
-        let mut rows = Vec::from_iter((0..ROWS).map(|index| {
-            NewRow {
-                key: rng.random_bool(0.7).then(|| pick(rng, &KEYS).into()),
-                lane: pick(rng, &[0, 1, 64, 127]),
-                created_at: PAST + rng.random_range(0..2),
-                not_before: rng
-                    .random_bool(0.3)
-                    .then(|| pick(rng, &[PAST - 1, PAST + 2, FUTURE])),
-                ..row(format!("{index:02}"))
-            }
-        }));
+        let mut rows: Vec<_> = (0..ROWS).map(|index| random_row(rng, index)).collect();
         rows.push(row(SENTINEL));
         fixture.insert(&rows).await;
 
@@ -585,10 +602,12 @@ async fn each_group_gets_its_own_updates() {
     for count in [7, 1, 2, 30, 7] {
         let mut registry = Arguments::new(rng, &model).registry;
         registry.read_at = FUTURE;
-        let mut groups = Vec::from_iter((0..count).map(|_| UpdateGroup {
-            rows: Vec::new(),
-            updates: Arguments::new(rng, &model).updates,
-        }));
+        let mut groups: Vec<_> = (0..count)
+            .map(|_| UpdateGroup {
+                rows: Vec::new(),
+                updates: Arguments::new(rng, &model).updates,
+            })
+            .collect();
         for (row, _) in subset(rng, 0.7, &model.0) {
             groups[rng.random_range(0..count)].rows.push(row.to_ref());
         }
@@ -599,14 +618,16 @@ async fn each_group_gets_its_own_updates() {
 
         let next = Model::load(store, &ids).await;
         for ((row, before), (_, after)) in model.0.iter().zip(&next.0) {
-            let group = groups.iter().find(|it| it.rows.contains(&row.to_ref()));
+            let group = groups
+                .iter()
+                .find(|group| group.rows.contains(&row.to_ref()));
             let apply = |now| {
                 let registry = &registry;
                 let updates = &group?.updates;
                 Transition::Complete { registry, updates }.apply(before, Date(now))
             };
             let mut expected = times.clone().map(|now| apply(now).map(normalize));
-            let is_explained = expected.any(|it| it.as_ref().unwrap_or(before) == after);
+            let is_explained = expected.any(|state| state.as_ref().unwrap_or(before) == after);
             assert!(is_explained, "{before:?}\nbecame {after:?}\nwith {group:?}");
         }
 
@@ -673,7 +694,7 @@ async fn concurrent_transitions_lose_no_update() {
 
     let model = Model::load(&*fixture.store, &ids).await;
     assert_eq!(
-        model.ids(|_, it| it.is_published && it.dead.len() == 1),
+        model.ids(|_, state| state.is_published && state.dead.len() == 1),
         ids
     );
     for sink in sinks {
@@ -703,7 +724,7 @@ async fn competing_transitions_have_one_winner_per_row() {
             let tasks = rivals
                 .repeat(3)
                 .into_iter()
-                .map(|it| fixture.apply(ids, it));
+                .map(|transition| fixture.apply(ids, transition));
             assert_eq!(join_all(tasks).await.iter().sum::<u64>(), 10, "{rivals:?}");
         }
     }
