@@ -109,12 +109,11 @@ pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
 
     // The CLI prints control characters as JSON escapes.
     let unescaped = serde_json::from_str::<String>(&format!("\"{}\"", text.replace('"', "\\\"")));
-    values.extend(
-        unescaped
-            .ok()
-            .filter(|unescaped| unescaped != text)
-            .map(Bson::String),
-    );
+    if let Ok(unescaped) = unescaped
+        && unescaped != text
+    {
+        values.push(unescaped.into());
+    }
 
     if let Ok(uuid) = uuid::Uuid::try_parse(text) {
         values.push(bson::Uuid::from_bytes(*uuid.as_bytes()).into());

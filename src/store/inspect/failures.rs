@@ -106,7 +106,8 @@ pub(crate) fn group_by_cause(mut failures: Vec<FailureStats>) -> Vec<FailureStat
         failures.into_iter().partition(|stats| stats.is_dead);
     dead.truncate(MAX_GROUPS);
     outstanding.truncate(MAX_GROUPS);
-    [dead, outstanding].concat()
+    dead.extend(outstanding);
+    dead
 }
 
 fn serialize_state<S: Serializer>(is_dead: &bool, serializer: S) -> Result<S::Ok, S::Error> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bson::{Bson, Document, RawDocument, RawDocumentBuf, Timestamp, doc};
+use futures::TryFutureExt;
 use mongodb::{
     Database, action::Watch, change_stream::event::ResumeToken, error::Error as DriverError,
     options::ReadConcern,
@@ -120,7 +121,6 @@ impl InsertStream {
         stream: Watch<'_>,
         pipeline: Vec<Document>,
     ) -> Result<Self> {
-        let name = db.name().to_owned();
         let pacer = db.is_borrowed.then(Pacer::default);
         let max_await = if db.is_borrowed { MIN_AWAIT } else { MAX_AWAIT };
         let request = stream
@@ -137,12 +137,12 @@ impl InsertStream {
             } else {
                 "opening the change stream"
             };
-            Error::store(operation, &name, error)
+            Error::store(operation, db.name(), error)
         })?;
 
         Ok(Self {
             stream: stream.with_type(),
-            database: name,
+            database: db.name().to_owned(),
             pacer,
             options: StoreOptions::default(),
             is_closed: false,
@@ -314,17 +314,15 @@ pub(super) fn stalled_error(store: &MongoStore, duration: Duration) -> Error {
     )
 }
 
-async fn with_timeout<T>(
+fn with_timeout<T>(
     request: impl IntoFuture<Output = Result<T, DriverError>>,
-) -> Result<T, DriverError> {
-    tokio::time::timeout(READ_TIMEOUT, request)
-        .await
-        .map_err(|_| {
-            let timeout = format_duration(READ_TIMEOUT);
-            DriverError::custom(format!(
-                "timed out after {timeout}; check that the primary, or every shard, is up"
-            ))
-        })?
+) -> impl Future<Output = Result<T, DriverError>> {
+    tokio::time::timeout(READ_TIMEOUT, request).unwrap_or_else(|_| {
+        let timeout = format_duration(READ_TIMEOUT);
+        Err(DriverError::custom(format!(
+            "timed out after {timeout}; check that the primary, or every shard, is up"
+        )))
+    })
 }
 
 /// Returns the stage that selects the inserts which match `filter`.

@@ -20,8 +20,9 @@ use crate::{
 
 /// Returns `true` if a hint matches no index, several, or one that cannot answer the query.
 fn is_unusable_hint(error: &Error) -> bool {
-    let codes = [BAD_HINT, INDEX_NOT_FOUND, NO_QUERY_EXECUTION_PLANS];
-    codes.into_iter().any(|code| error.has_code(code))
+    [BAD_HINT, INDEX_NOT_FOUND, NO_QUERY_EXECUTION_PLANS]
+        .into_iter()
+        .any(|code| error.has_code(code))
 }
 
 /// Matches the rows with this ordering key, event key or entity id.

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use bson::{Document, RawDocument, RawDocumentBuf, doc};
-use mongodb::{Cursor, options::FindOptions};
+use bson::{Document, RawDocument, doc};
+use mongodb::action::{Action, Find};
 
 use super::summary::display_id;
 use crate::{
@@ -128,15 +128,20 @@ impl MongoStore {
             ScanDepth::Full { has_validator } => (Self::suspect_filters(!has_validator), None),
         };
 
+        let collection = &self.rows();
         let mut is_complete = true;
         for (filter, index) in filters {
-            let options = FindOptions::builder()
-                .max_time(depth.timeout())
-                .limit(limit);
-            let mut rows = self.open_cursor(filter, index, options.build()).await?;
+            let query = with_hint(index, |hint| {
+                collection
+                    .find(filter.clone())
+                    .optional(hint, Find::hint)
+                    .optional(limit, Find::limit)
+                    .max_time(depth.timeout())
+            });
+            let mut rows = timed(collection, "querying rows", query).await?;
 
             let mut scanned = 0;
-            while timed(&self.rows(), "scanning for unreadable rows", rows.advance()).await? {
+            while timed(collection, "scanning for unreadable rows", rows.advance()).await? {
                 if started.elapsed() > depth.timeout() || report.count() >= MAX_UNREADABLE {
                     return Ok(false);
                 }
@@ -151,21 +156,6 @@ impl MongoStore {
             }
         }
         Ok(is_complete)
-    }
-
-    async fn open_cursor(
-        &self,
-        filter: Document,
-        index: Option<&str>,
-        options: FindOptions,
-    ) -> Result<Cursor<RawDocumentBuf>> {
-        let collection = &self.rows();
-        let query = with_hint(index, |hint| {
-            let mut options = options.clone();
-            options.hint = hint;
-            collection.find(filter.clone()).with_options(options)
-        });
-        timed(collection, "querying rows", query).await
     }
 
     /// Returns the id of a row that has no `notBefore`, but is due too late to count as backlog.

@@ -400,12 +400,8 @@ impl Filter {
     /// parsed. [`Filter::select`] would miss such a row although `status` counts it, so the
     /// server's match stands. That does not hold for a cause, which the server cannot match.
     fn reads_broken_list(&self, raw: &RawDocument) -> bool {
-        if self
-            .reason
-            .as_deref()
-            .and_then(cause::literal_prefix)
-            .is_some()
-        {
+        let reason = self.reason.as_deref();
+        if reason.and_then(cause::literal_prefix).is_some() {
             return false;
         }
 
@@ -462,7 +458,6 @@ impl Filter {
         }
 
         stages.push(doc! { "$match": &scan.residual });
-
         if let Some(lane) = self.lane {
             stages.push(doc! { "$match": { "lane": i32::from(lane) } });
         }

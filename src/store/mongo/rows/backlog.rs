@@ -10,8 +10,9 @@ use async_trait::async_trait;
 use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, doc};
 use futures::{StreamExt, TryStreamExt, stream};
 use mongodb::{
+    action::{Action, FindOne},
     error::Error as DriverError,
-    options::{AggregateOptions, FindOneOptions, Hint},
+    options::{AggregateOptions, Hint},
 };
 
 use super::{scan::every_lane, toa, update::distinct_deliveries};
@@ -128,11 +129,10 @@ impl Backlog for MongoStore {
             with_hint(Some(kind.index()), move |hint| {
                 let mut filter = filter.clone();
                 filter.insert("lane", i32::from(lane));
-                let options = FindOneOptions::builder()
-                    .hint(hint)
+                collection
+                    .find_one(filter)
+                    .optional(hint, FindOne::hint)
                     .projection(doc! { "_id": 1 })
-                    .build();
-                collection.find_one(filter).with_options(options)
             })
         };
 
@@ -192,8 +192,9 @@ impl Backlog for MongoStore {
             doc! { "$match": { "_id": { "$nin": registered } } },
         ];
 
-        let query = self.aggregate(&stages, ddl::DEAD_INDEX, Default::default());
-        let groups = fetch_all(&self.rows(), "counting dead letters", query).await?;
+        let groups = self
+            .aggregate_all("counting dead letters", &stages, ddl::DEAD_INDEX)
+            .await?;
         let names = groups.iter().filter_map(|group| group.get_str("_id").ok());
         Ok(names.map(str::to_owned).collect())
     }
@@ -220,8 +221,9 @@ impl Backlog for MongoStore {
             doc! { "$group": { "_id": "$names", "rows": { "$sum": 1_i64 } } },
         ];
 
-        let query = self.aggregate(&stages, ddl::DROPPED_INDEX, Default::default());
-        let groups = fetch_all(&self.rows(), "counting dropped messages", query).await?;
+        let groups = self
+            .aggregate_all("counting dropped messages", &stages, ddl::DROPPED_INDEX)
+            .await?;
         let count = |group: &RawDocumentBuf| {
             Some((group.get_str("_id").ok()?.into(), get_u64(group, "rows")))
         };
@@ -247,8 +249,9 @@ impl Backlog for MongoStore {
             limit_stage(max),
             doc! { "$project": fields },
         ];
-        let query = self.aggregate(&stages, ddl::UNCONFIRMED_INDEX, Default::default());
-        let rows = fetch_all(&self.rows(), "finding unconfirmed rows", query).await?;
+        let rows = self
+            .aggregate_all("finding unconfirmed rows", &stages, ddl::UNCONFIRMED_INDEX)
+            .await?;
 
         let parse = |raw: &RawDocumentBuf| UnconfirmedRow {
             name: raw.get_str("name").ok().map(str::to_owned),
@@ -273,8 +276,9 @@ impl Backlog for MongoStore {
             doc! { "$group": stats_group(RowFilter::New, &doc! { "$literal": false }) },
         ];
 
-        let query = self.aggregate(&stages, ddl::ID_INDEX, Default::default());
-        let groups = fetch_all(&self.rows(), "counting the rows of Toa", query).await?;
+        let groups = self
+            .aggregate_all("counting the rows of Toa", &stages, ddl::ID_INDEX)
+            .await?;
         Ok(groups
             .first()
             .map(|totals| read_stats(totals, max))
@@ -401,12 +405,12 @@ impl MongoStore {
         let mut filter = RowFilter::New.filter();
         filter.extend(doc! { "lane": every_lane(), "pending": { "$gte": f64::NEG_INFINITY } });
 
-        let options = FindOneOptions::builder()
+        let query = collection
+            .find_one(filter)
             .hint(Hint::Name(RowFilter::New.index().into()))
             .sort(doc! { "pending": 1 })
             .projection(doc! { "pending": 1 })
             .max_time(OLDEST_TIMEOUT);
-        let query = collection.find_one(filter).with_options(options.build());
         match query.await {
             Ok(row) => Ok(row.and_then(|row| OldestRow::from_row(&row, "_id", now))),
             Err(error) if matches!(code(&error), Some(MAX_TIME_EXPIRED | BAD_HINT)) => Ok(None),
@@ -438,6 +442,17 @@ impl MongoStore {
         Ok(get_u64(&totals, "rows"))
     }
 
+    async fn aggregate_all(
+        &self,
+        operation: &'static str,
+        stages: &[Document],
+        index: &str,
+    ) -> Result<Vec<RawDocumentBuf>> {
+        let query = self.aggregate(stages, index, Default::default());
+        fetch_all(&self.rows(), operation, query).await
+    }
+
+    /// Returns the result of `group` over up to `max` rows of `kind`, which is empty without rows.
     async fn aggregate_totals(
         &self,
         kind: RowFilter<'_>,
@@ -450,6 +465,7 @@ impl MongoStore {
         Ok(groups.into_iter().next().unwrap_or_default())
     }
 
+    /// Runs `stages` on the rows of `kind`. `timeout` is enforced by the server.
     pub(crate) async fn run_pipeline(
         &self,
         kind: RowFilter<'_>,

@@ -277,7 +277,7 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             doc! { "$or": is_routed(), "dead": { "$not": has_entry(route) } }
         }
 
-        // "Retry now".
+        // Forced retries.
         Transition::ClearBackoff(route) => {
             let failed = doc! {
                 "error": { "$exists": true },
@@ -405,7 +405,7 @@ fn pipeline(
     stages.into()
 }
 
-// The functions below that change a row return the fields of one `$set` stage.
+// The functions below that change a row return the fields of a `$set` stage, or of several.
 
 /// Merges the `changes` of several groups into stages that give each row those of its own group.
 fn by_group(groups: &[UpdateGroup], changes: Vec<Vec<Document>>) -> Vec<Document> {
@@ -544,9 +544,8 @@ fn dead_letter_abandoned(route: &RouteId) -> Document {
 
 /// Lists `route` as discarded, whether or not it has an entry.
 fn discard_unconfirmed(route: &RouteId) -> Document {
-    let is_route = matches_route(route);
     doc! {
-        "deliveries": without("$deliveries", &is_route),
+        "deliveries": without("$deliveries", &matches_route(route)),
         "skipped": replace_entry("$skipped", route, discarded_entry(route)),
     }
 }
@@ -642,7 +641,6 @@ fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) ->
 
     let source = format!("${from}");
     let matching = filter_array(&source, condition);
-
     let is_replaced = doc! { "$in": [entry_key(), "$$keys"] };
     let target = doc! { "$let": {
         "vars": { "keys": entry_keys(&matching) },

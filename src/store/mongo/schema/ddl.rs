@@ -182,25 +182,25 @@ fn row_schema() -> Document {
     let routes = doc! { "bsonType": "array", "minItems": 1, "items": route };
 
     doc! {
-            "bsonType": "object",
-            "required": REQUIRED_FIELDS,
-            "properties": {
-                "lane": lane,
-                "published": { "bsonType": "bool" },
-                "pending": pending,
-                "seq": {
-                    "bsonType": ["int", "long", "double", "decimal", "null"],
-                    "minimum": 1,
-                    "maximum": i64::MAX,
-                },
-                "notBefore": { "bsonType": ["date", "null"] },
-                "deliveries": &routes,
-                "dead": &routes,
-                "skipped": &routes,
-                "reopened": routes,
-                "event": { "bsonType": "object", "anyOf": [entity_change(), named_event()] },
-                "headers": { "bsonType": ["object", "null"] },
+        "bsonType": "object",
+        "required": REQUIRED_FIELDS,
+        "properties": {
+            "lane": lane,
+            "published": { "bsonType": "bool" },
+            "pending": pending,
+            "seq": {
+                "bsonType": ["int", "long", "double", "decimal", "null"],
+                "minimum": 1,
+                "maximum": i64::MAX,
             },
+            "notBefore": { "bsonType": ["date", "null"] },
+            "deliveries": &routes,
+            "dead": &routes,
+            "skipped": &routes,
+            "reopened": routes,
+            "event": { "bsonType": "object", "anyOf": [entity_change(), named_event()] },
+            "headers": { "bsonType": ["object", "null"] },
+        },
     }
 }
 

@@ -17,8 +17,8 @@ impl MongoStore {
     pub(super) async fn find_hazards(&self) -> Result<Vec<Hazard>> {
         let rows = &self.rows();
         let name = &*self.collection;
-        let collection = self.collection_info();
-        let collection = unless_refused(timed(rows, "listing collections", collection).await)?;
+        let collection =
+            unless_refused(timed(rows, "listing collections", self.collection_info()).await)?;
         let indexes = unless_refused(timed(rows, "listing indexes", self.indexes()).await)?;
 
         let of_collection = collection.and_then(|info| of_options(&info.options, name));

@@ -120,8 +120,11 @@ impl MongoStore {
             let is_accepted =
                 |state: &str| counts.get_array(state).is_ok_and(|count| !count.is_empty());
             if is_accepted("new") {
-                let names = states.iter().map(|(state, _)| *state);
-                return Ok(Some(names.filter(|state| !is_accepted(state)).collect()));
+                let rejected = states
+                    .iter()
+                    .map(|(state, _)| *state)
+                    .filter(|state| !is_accepted(state));
+                return Ok(Some(rejected.collect()));
             }
         }
         Ok(None)
