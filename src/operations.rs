@@ -194,6 +194,12 @@ impl Operation {
         }
     }
 
+    /// Reports the error of an attempt like [`set_error`](Self::set_error), or returns its value.
+    pub(crate) fn record<T>(&self, result: Result<T>) -> Option<T> {
+        self.set_error(result.as_ref().err());
+        result.ok()
+    }
+
     /// Like [`set_error`](Self::set_error), and appends `advice` to the error.
     pub(crate) fn fail(&self, error: &Error, advice: &str) {
         let (cause, mut state) = (error.to_string(), lock(&self.0.state));
@@ -215,12 +221,8 @@ impl Operation {
     {
         let mut backoff = retry_delays();
         loop {
-            match request().await {
-                Ok(value) => {
-                    self.set_error(None);
-                    return value;
-                }
-                Err(error) => self.set_error(Some(&error)),
+            if let Some(value) = self.record(request().await) {
+                return value;
             }
             sleep(backoff.next().unwrap_or_default()).await;
         }

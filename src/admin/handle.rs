@@ -196,7 +196,8 @@ impl Admin {
     /// Resumes a sink in every outbox of the database. Returns `false` if it was not paused.
     ///
     /// `circuit` is the [id of the pause](Pause::circuit), so that a later pause is not lifted by
-    /// accident. With [`ActionLimits::canary`] or [`ActionLimits::max_time`], this waits for deliveries.
+    /// accident. With [`ActionLimits::canary`] or [`ActionLimits::max_time`], this waits for
+    /// deliveries.
     ///
     /// # Errors
     ///

@@ -134,8 +134,9 @@ pub struct Summary {
     pub bytes: u64,
     /// The selected deliveries that could not be changed.
     pub skipped: u64,
-    /// The matching deliveries that were not reached because of the [`ActionLimits`](super::ActionLimits), or
-    /// `None` if the selection was [`truncated`](Self::truncated): more remain than were counted.
+    /// The matching deliveries that were not reached because of the
+    /// [`ActionLimits`](super::ActionLimits), or `None` if the selection was
+    /// [`truncated`](Self::truncated): more remain than were counted.
     pub remaining: Option<u64>,
     /// Whether more rows match than the filter's limit allowed.
     pub truncated: bool,

@@ -226,9 +226,8 @@ impl Resumption<'_> {
             // If the routes are not configured locally, assume that a message is rendered.
             let has_message = |row: &Arc<Row>| {
                 outbox.is_none_or(|outbox| {
-                    sink.routes
-                        .iter()
-                        .any(|entry| !render(outbox, row, &entry.route).is_empty())
+                    sink.route_ids()
+                        .any(|route| !render(outbox, row, route).is_empty())
                 })
             };
 
@@ -255,7 +254,7 @@ impl Resumption<'_> {
                     continue;
                 }
 
-                let mut states = sink.routes.iter().map(|entry| row.state(&entry.route));
+                let mut states = sink.route_ids().map(|route| row.state(route));
                 // Nothing is sent during a pause, so a newer dead letter dates from this resume.
                 let is_dead =
                     |state| matches!(state, RouteState::Dead(dead) if dead.at > self.pause.since);

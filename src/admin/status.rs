@@ -267,8 +267,10 @@ async fn observe_configured(
     let kinds = outbox.store.sample_kinds().await;
     let mut unused = Vec::new();
     if let Ok(kinds) = &kinds {
-        let registrations = sinks.iter().flat_map(|sink| &sink.routes);
-        let routes = registrations.map(|entry| &entry.route).chain(&unregistered);
+        let routes = sinks
+            .iter()
+            .flat_map(|sink| sink.route_ids())
+            .chain(&unregistered);
         let found = unused_routes(outbox, routes.collect(), kinds, membership, registry).await;
         unused = found.unwrap_or_default();
     }
@@ -445,7 +447,7 @@ pub(crate) fn instance_statuses(outboxes: &[OutboxBacklog]) -> Vec<InstanceStatu
     instances.into_values().collect()
 }
 
-/// Returns the lanes and the backlog of each member that serves `outbox`, and then the unowned ones.
+/// Returns the lanes and the backlog of each member that serves `outbox`, then the unowned ones.
 fn lane_owners(
     sink: &str,
     group: &Group,

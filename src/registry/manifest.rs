@@ -330,7 +330,7 @@ impl RegistrySnapshot {
                 kept.iter()
                     .any(|other| other == route || covers(other, route))
             };
-            if !record.routes.iter().all(|entry| is_kept(&entry.route)) {
+            if !record.route_ids().all(is_kept) {
                 let problem = format!(
                     "sink {sink} selects the events of this outbox as {}, and would lose them under \
                      this name; first deploy it with `events` that select both names",

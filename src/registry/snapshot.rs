@@ -67,9 +67,15 @@ pub(crate) struct SinkRecord {
 }
 
 impl SinkRecord {
+    /// Returns the routes in effect.
+    pub(crate) fn route_ids(&self) -> impl Iterator<Item = &RouteId> + Clone {
+        self.routes.iter().map(|entry| &entry.route)
+    }
+
+    /// Returns the routes in effect, and the removed ones that rows may still list.
     pub(crate) fn all_routes(&self) -> impl Iterator<Item = &RouteId> {
         let removed = self.removed.iter().map(|entry| &entry.route);
-        self.routes.iter().map(|entry| &entry.route).chain(removed)
+        self.route_ids().chain(removed)
     }
 
     /// Returns `true` if all routes were removed. The record remains until no row lists them.
@@ -192,9 +198,7 @@ impl RegistrySnapshot {
 
     /// Returns the registered routes of an included `outbox`.
     pub(crate) fn route_ids(&self, outbox: &str) -> impl Iterator<Item = &RouteId> {
-        self.sinks_for(outbox)
-            .flat_map(|sink| &sink.routes)
-            .map(|registration| &registration.route)
+        self.sinks_for(outbox).flat_map(SinkRecord::route_ids)
     }
 
     /// Returns the sinks of any outbox, whether or not it is included.
@@ -210,8 +214,8 @@ impl RegistrySnapshot {
         self.records(outbox)
             .iter()
             .filter(|record| record.sink == sink)
-            .flat_map(|record| &record.routes)
-            .map(|entry| entry.route.clone())
+            .flat_map(SinkRecord::route_ids)
+            .cloned()
             .collect()
     }
 
@@ -270,11 +274,9 @@ impl RegistrySnapshot {
     /// [served](Self::served). The snapshot lacks those if an operator removed them by force.
     pub(crate) fn registered_routes(&self, outbox: &str, routes: &Routes) -> RegisteredRoutes {
         let records = self.records(outbox);
-        let registered = records.iter().flat_map(|sink| {
-            sink.routes
-                .iter()
-                .map(|entry| (&entry.route, sink.has_cursor()))
-        });
+        let registered = records
+            .iter()
+            .flat_map(|sink| sink.route_ids().map(|route| (route, sink.has_cursor())));
         let local = self.served(outbox, routes).iter().map(|index| {
             let route = &routes.list[index];
             (&route.id, route.order.has_cursor())
@@ -304,7 +306,7 @@ impl RegistrySnapshot {
         let routes = |snapshot: &Self| {
             let mut routes = BTreeSet::new();
             for sink in snapshot.records(outbox).iter() {
-                let ids = sink.routes.iter().map(|entry| entry.route.clone());
+                let ids = sink.route_ids().cloned();
                 routes.extend(ids.map(|route| (route, sink.is_declared(), sink.has_cursor())));
             }
             routes

@@ -115,8 +115,18 @@ impl Plan<'_> {
                 self.registry = Registry::new(self.operator.database).load().await?;
             }
 
-            let writer = RowWriter::new(item, &self.registry, is_replay, dry_run);
-            for steps in by_delivery(&item.steps, item.name.as_deref()) {
+            let writer = RowWriter {
+                is_replay,
+                dry_run,
+                snapshot: &self.registry,
+                registered: self
+                    .registry
+                    .registered_routes(item.store.outbox(), &Routes::default()),
+                routes: item.steps.iter().map(|(route, _)| route.clone()).collect(),
+            };
+
+            let name = item.name.as_deref();
+            for steps in by_delivery(&item.steps, name) {
                 let changed = writer.apply_delivery(item, steps).await?;
                 let (route, step) = &steps[0];
                 let skipped = changed
@@ -125,11 +135,7 @@ impl Plan<'_> {
 
                 self.summary.count_delivery(changed.is_some());
                 item.changed.extend(changed);
-                report(
-                    &item.id,
-                    &route.for_event(item.name.as_deref()),
-                    skipped.as_ref(),
-                );
+                report(&item.id, &route.for_event(name), skipped.as_ref());
             }
             if item.changed.is_empty() {
                 continue;
@@ -168,7 +174,7 @@ impl Plan<'_> {
 }
 
 impl Summary {
-    /// Returns `true` if `limits` allow another row of `bytes`, once the time `elapsed` is used.
+    /// Returns `true` if `limits` allow another row of `bytes`, after `elapsed` has passed.
     fn has_room(&self, limits: &ActionLimits, bytes: u64, elapsed: Duration) -> bool {
         limits.max_time.is_none_or(|max| elapsed < max)
             && limits.max_rows.is_none_or(|max| self.rows < max)
@@ -196,22 +202,7 @@ struct RowWriter<'a> {
     routes: Vec<RouteId>,
 }
 
-impl<'a> RowWriter<'a> {
-    fn new(
-        item: &PlanItem<'_>,
-        snapshot: &'a RegistrySnapshot,
-        is_replay: bool,
-        dry_run: bool,
-    ) -> Self {
-        Self {
-            is_replay,
-            dry_run,
-            snapshot,
-            registered: snapshot.registered_routes(item.store.outbox(), &Routes::default()),
-            routes: item.steps.iter().map(|(route, _)| route.clone()).collect(),
-        }
-    }
-
+impl RowWriter<'_> {
     /// Applies the `steps` of one delivery. Returns a route that lists it afterwards, or `None` if
     /// no step changed it.
     async fn apply_delivery(

@@ -169,7 +169,12 @@ fn lookups_cover_declared_recorded_and_included_outboxes() {
     let cups = doc! { "_id": { "outbox": CUPS } };
     let mut registry = snapshot(&[discovered("*", 10), other_sink(), cups]);
     registry.include("tea_spoons_outbox");
-    let outboxes = |sink| Vec::from_iter(registry.sinks_named(sink).map(|it| &*it.outbox));
+    let outboxes = |sink| {
+        registry
+            .sinks_named(sink)
+            .map(|record| &*record.outbox)
+            .collect::<Vec<_>>()
+    };
 
     assert_eq!(outboxes("hook"), [CUPS, POTS, "tea_spoons_outbox"]);
     assert_eq!(outboxes("log"), [POTS]);
@@ -189,7 +194,7 @@ fn removed_route_is_listed_until_its_rows_are_cleaned() {
     };
 
     let partly = &records(&["created"], false)[0];
-    let routes = Vec::from_iter(partly.all_routes().cloned());
+    let routes: Vec<_> = partly.all_routes().cloned().collect();
     assert_eq!(routes, ["created", "deleted"].map(route));
     assert!(partly.is_declared() && !partly.is_removed());
 

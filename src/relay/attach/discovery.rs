@@ -166,6 +166,7 @@ impl Discovery {
     pub(crate) async fn find(&self, attacher: &Attacher) -> Result<Found> {
         let database = attacher.database();
         let snapshot = attacher.cache.snapshot();
+
         // An unmatched outbox is looked at again once it has another name.
         let is_unmatched = |name: &str| {
             lock(&self.unmatched).get(name).is_some_and(|known| {
@@ -190,9 +191,8 @@ impl Discovery {
                         let cause = format!("skipping outbox {name}: {renamed}");
                         found.failures.push(AttachFailure { scope: None, cause });
                     } else if lock(&self.archived).insert(name.clone()) {
-                        let reason = SkipReason::Archived {
-                            former: renamed.former,
-                        };
+                        let former = renamed.former;
+                        let reason = SkipReason::Archived { former };
                         tracing::info!("skipping outbox {name}: {reason}");
                     }
                 }

@@ -37,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     error::{Error, Result},
-    model::{retry::RetryPolicy, route::RouteId, row::now_millis, sink::IssueScope},
+    model::{retry::RetryPolicy, route::RouteId, row::Date, sink::IssueScope},
     operations::{Operation, Operations},
     registry::cursors::{Cursor, SinkCursor, Start},
     relay::pipeline::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
@@ -200,8 +200,7 @@ impl CommitOrderDelivery {
 
     /// Records the age of the next undelivered row, or zero if there is none.
     fn record_lag(&self, created_at: Option<i64>) {
-        let age = created_at.map_or(0, |created_at| now_millis() - created_at);
-        let age = Duration::from_millis(age.try_into().unwrap_or(0));
+        let age = created_at.map_or(Duration::ZERO, |at| Date::now().duration_since(Date(at)));
         metrics::set_cursor_lag(self.routes().component(), self.driver().name(), age);
     }
 

@@ -294,11 +294,9 @@ impl KeyOrderDelivery {
         loop {
             lanes.mark_unchanged();
             let scan = async {
-                let result = self.scan().await;
-                self.scans.set_error(result.as_ref().err());
-                let pause = match result {
-                    Ok(Some(busy)) => (interval * SCAN_INTERVALS).max(busy * SCAN_PAUSE_FACTOR),
-                    _ => interval,
+                let pause = match self.scans.record(self.scan().await).flatten() {
+                    Some(busy) => (interval * SCAN_INTERVALS).max(busy * SCAN_PAUSE_FACTOR),
+                    None => interval,
                 };
                 sleep(pause).await;
             };

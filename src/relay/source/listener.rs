@@ -24,6 +24,7 @@ use tokio::{
 use crate::{
     error::{Error, Result},
     lease::{Lanes, leased_routes},
+    model::row::Date,
     operations::Operation,
     relay::pipeline::{
         dispatcher::{Dispatcher, Dispatchers},
@@ -245,12 +246,11 @@ impl WatchedOutbox {
         let row = &candidate.row;
 
         // The writer's clock may be slightly ahead. A scheduled row may have been cancelled.
-        let delay =
-            u64::try_from(row.pending.saturating_sub(dispatcher.registry.now())).unwrap_or(0);
-        if delay > 0 || row.not_before.is_some() {
+        let delay = Date(row.pending).duration_since(Date(dispatcher.registry.now()));
+        if !delay.is_zero() || row.not_before.is_some() {
             // A writer leaves key-ordered sinks to the lane's owner, so those need not wait.
             dispatcher.offer_streamed(&candidate);
-            return dispatcher.timer.wake_after(Duration::from_millis(delay));
+            return dispatcher.timer.wake_after(delay);
         }
 
         if routes.is_empty() {

@@ -202,7 +202,7 @@ impl Schedule {
                 .filter(|&due_at| due_at > self.full_at)
                 .min();
 
-            // A fast poll waits for at least `range.min`. News of a row skips the rest of the delay.
+            // A fast poll waits for at least `range.min`. A nudge skips the rest of the delay.
             let allows_fast_polls = self.reads_new_rows && !self.has_failed;
             let range = self
                 .polling
@@ -294,7 +294,8 @@ impl Pump {
     async fn poll(&mut self, kind: PollKind) -> Option<u64> {
         let started = Instant::now();
         let result = self.try_poll(kind).await;
-        if let Ok(rows @ 1..) = result {
+        let rows = self.operation.record(result);
+        if let Some(rows @ 1..) = rows {
             tracing::debug!(
                 rows,
                 sink = self.sink.as_deref(),
@@ -303,9 +304,8 @@ impl Pump {
             );
         }
 
-        self.operation.set_error(result.as_ref().err());
         self.operation.expect_within(self.dispatcher.interval);
-        result.ok()
+        rows
     }
 
     fn sinks(&self) -> impl Iterator<Item = &Arc<SinkHandle>> {

@@ -42,8 +42,7 @@ impl HandlerMonitor {
         loop {
             sleep(refresh_interval(interval)).await;
             let result = self.run_once(mem::take(&mut absences)).await;
-            self.operation.set_error(result.as_ref().err());
-            absences = result.unwrap_or_default();
+            absences = self.operation.record(result).unwrap_or_default();
         }
     }
 
@@ -97,7 +96,7 @@ impl HandlerMonitor {
     /// Dead-letters or skips the deliveries of `handler`. Returns `false` if some may remain.
     async fn end_deliveries(&self, handler: &SinkRecord, with_unrouted: bool) -> Result<bool> {
         let registry = &self.cache.registry;
-        for route in handler.routes.iter().map(|entry| &entry.route) {
+        for route in handler.route_ids() {
             // Rows move through the classes in this order, so none slips past.
             for class in [RowClass::Unrouted, RowClass::OutstandingOn(route)] {
                 if !with_unrouted && matches!(class, RowClass::Unrouted) {

@@ -80,7 +80,7 @@ pub(super) async fn abandon_route(
 
         // Read after the rows, so that none of them was committed after the handler returned.
         let snapshot = registry.load_routes(outbox).await?;
-        if !is_unchanged(handler, outbox, &snapshot) {
+        if !is_unchanged(handler, &snapshot) {
             return Ok(false);
         }
 
@@ -108,8 +108,8 @@ pub(super) async fn abandon_route(
 }
 
 /// Returns `true` if `handler` has neither returned nor been abandoned since its record was read.
-fn is_unchanged(handler: &SinkRecord, outbox: &str, snapshot: &RegistrySnapshot) -> bool {
-    snapshot.records(outbox).iter().any(|current| {
+fn is_unchanged(handler: &SinkRecord, snapshot: &RegistrySnapshot) -> bool {
+    snapshot.records(&handler.outbox).iter().any(|current| {
         current.sink == handler.sink
             && current.registered_at == handler.registered_at
             && current.is_abandoned == handler.is_abandoned

@@ -126,7 +126,7 @@ impl RegistryMaintainer {
                 break;
             };
             self.progress.set_idle();
-            self.refreshes.set_error(result.as_ref().err());
+            self.refreshes.record(result);
         }
 
         // Best effort: the next delivery records a consumer again.
@@ -209,7 +209,7 @@ impl RegistryMaintainer {
                 Ok(())
             }
             .await;
-            operation.set_error(result.as_ref().err());
+            operation.record(result);
         }
 
         if is_prune_due {
@@ -232,8 +232,7 @@ impl RegistryMaintainer {
     }
 
     async fn store_consumers(&self) {
-        let result = self.try_store_consumers().await;
-        self.consumers.set_error(result.as_ref().err());
+        self.consumers.record(self.try_store_consumers().await);
     }
 
     async fn try_store_consumers(&self) -> Result<()> {
@@ -252,9 +251,8 @@ impl RegistryMaintainer {
 
     /// Stores the pauses that sinks have requested. They send nothing in the meantime.
     async fn store_pauses(&mut self) {
-        let result = self.try_store_pauses().await;
-        self.pauses.set_error(result.as_ref().err());
-        self.pause_backoff = result.is_err().then(|| {
+        let has_failed = self.pauses.record(self.try_store_pauses().await).is_none();
+        self.pause_backoff = has_failed.then(|| {
             let failures = self.pause_backoff.map_or(0, |(failures, _)| failures);
             let retry_in = retry_delays()
                 .nth(failures.min(MAX_BACKOFF_STEPS))

@@ -26,9 +26,10 @@ pub(crate) async fn monitor(
     let mut pause = interval;
     loop {
         sleep(pause).await;
-        let result = check(&dispatchers, &cache).await;
-        operation.set_error(result.as_ref().err());
-        pause = if result.is_ok() { PAUSE } else { interval };
+        let is_clear = operation
+            .record(check(&dispatchers, &cache).await)
+            .is_some();
+        pause = if is_clear { PAUSE } else { interval };
     }
 }
 

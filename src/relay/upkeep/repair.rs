@@ -29,10 +29,8 @@ async fn repair_forever(store: &StoreRef, operation: &Operation) {
         } else {
             PAUSE
         };
-        let result = store.repair_index(pause).await;
-        operation.set_error(result.as_ref().err());
 
-        if let Ok(rows @ 1..) = result {
+        if let Some(rows @ 1..) = operation.record(store.repair_index(pause).await) {
             tracing::warn!(
                 outbox = store.name(),
                 rows,

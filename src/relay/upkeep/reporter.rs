@@ -66,8 +66,9 @@ impl Reporter {
             let changes = |stored: Streak| stored.then(recent) != stored;
             if written.is_some_and(changes) || changes(self.cache.snapshot().streak(sink)) {
                 let result = self.cache.registry.extend_streak(sink, recent).await;
-                operation.set_error(result.as_ref().err());
-                let Ok(stored) = result else { continue };
+                let Some(stored) = operation.record(result) else {
+                    continue;
+                };
                 written = Some(stored);
             } else {
                 operation.set_error(None);
@@ -102,8 +103,7 @@ impl Reporter {
                 .registry
                 .report_issues(sink, &self.instance, selector, &issues)
                 .await;
-            operation.set_error(result.as_ref().err());
-            if result.is_ok() {
+            if operation.record(result).is_some() {
                 stored = issues;
                 renew_at = Instant::now() + ISSUE_TTL / 3;
             }

@@ -35,8 +35,7 @@ impl Cleaner {
                 let advice = format!("; ask an administrator to run `{init}`");
                 self.operation.fail(&error, &advice);
             } else {
-                let result = self.delete_all().await;
-                self.operation.set_error(result.as_ref().err());
+                self.operation.record(self.delete_all().await);
             }
             sleep_until(next_tick(Instant::now(), interval.max(MIN_INTERVAL))).await;
         }

@@ -165,8 +165,7 @@ impl Checkpoint {
                 .cursors
                 .save(cursor, self.row.as_ref(), self.token.as_ref())
                 .await;
-            saves.set_error(result.as_ref().err());
-            if let Ok(saved) = result {
+            if let Some(saved) = saves.record(result) {
                 return check_saved(saved);
             }
 

@@ -292,11 +292,13 @@ impl<'a> DeliveryLoop<'a> {
         let stream = self.owner.stream;
         let policy = self.stall.as_ref().map(|stall| &stall.policy);
         let is_neighbour = policy.is_some_and(|policy| policy.step == Step::Neighbour);
+        let attempts = match policy {
+            Some(policy) if !is_neighbour => policy.failures,
+            _ => 0,
+        };
         let attempt = Attempt {
             replays: 0,
-            attempts: policy
-                .filter(|_| !is_neighbour)
-                .map_or(0, |policy| policy.failures),
+            attempts,
         };
 
         // Wait for the driver, but not past a due checkpoint unless that would interrupt a test.
@@ -316,7 +318,7 @@ impl<'a> DeliveryLoop<'a> {
         indexes.truncate(slot.size);
         let mut batch: Vec<Message> = offered.into_iter().take(slot.size).cloned().collect();
         for message in &mut batch {
-            message.attempt = attempt.attempts + 1;
+            message.attempt = attempts + 1;
         }
         if self.needs_recheck(&indexes) && self.drop_withdrawn().await? {
             return Ok(false);
@@ -346,6 +348,7 @@ impl<'a> DeliveryLoop<'a> {
         }
         self.collect();
 
+        // A failure, or any outcome of the neighbour, decides what happens to the head.
         if failed.is_some() || is_neighbour {
             let index = failed.unwrap_or(0);
             return self
@@ -353,6 +356,7 @@ impl<'a> DeliveryLoop<'a> {
                 .await;
         }
 
+        // Once the queue has run empty, give the next batch an interval to fill.
         self.linger_until = started_at;
         if self.queue.is_empty() {
             self.linger_until += stream.order.interval;
