@@ -71,6 +71,7 @@ fn joined(request: &Request, acknowledged: bool) -> GroupState {
     let Request::Join { member, nonce } = request else {
         panic!("not a join: {request:?}")
     };
+
     let mut document = peer_group(true);
     document.epoch = document.epoch.successor(nonce.clone());
     let acked = Some(document.epoch.clone());
@@ -94,11 +95,13 @@ fn after_heartbeat(document: &GroupState) -> GroupState {
 fn owner() -> (Protocol, GroupState) {
     let mut protocol = new_protocol();
     let (request_id, _) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a read");
+
     // The peer joins between the read and our join.
     let mut empty = peer_group(true);
     empty.members.clear();
     let outputs = reply(&mut protocol, 20, request_id, Response::Found(empty));
     let (request_id, join) = sent_request(&outputs).expect("a join");
+
     let document = joined(&join, true);
     reply(
         &mut protocol,
@@ -106,6 +109,7 @@ fn owner() -> (Protocol, GroupState) {
         request_id,
         Response::Written(document.clone()),
     );
+
     assert!(owns(&protocol, 1, 30) && !owns(&protocol, 2, 30));
     (protocol, document)
 }
@@ -124,6 +128,7 @@ fn joiner_waits_only_for_members_of_its_first_read() {
     let mut document = peer_group(true);
     assert_eq!(read(&mut protocol, 0, &document), None);
     assert_eq!(read(&mut protocol, 500, &document), None);
+
     document.members[0].heartbeat += 1;
     document.members.push(Member {
         id: "later.1".into(),
@@ -140,6 +145,7 @@ fn joiner_evicts_dead_member_after_one_lease() {
     for millis in (0..6000).step_by(500) {
         assert_eq!(read(&mut protocol, millis, &document), None);
     }
+
     let (request_id, join) = read(&mut protocol, 6000, &document).expect("a join");
     let written = Response::Written(joined(&join, false));
     let next = sent_request(&reply(&mut protocol, 6010, request_id, written));
@@ -153,6 +159,7 @@ fn slots_do_not_depend_on_join_order() {
         id: "another.1".into(),
         ..document.members[0].clone()
     });
+
     let route = Route::from("amqp/created");
     assert_eq!(document.slot("another.1", &route), Slot::new(0, 2));
     document.members.reverse();
@@ -164,11 +171,13 @@ fn unknown_protocol_is_polled_every_heartbeat() {
     let mut protocol = new_protocol();
     let (request_id, request) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a read");
     assert_eq!(request, Request::Read);
+
     let outputs = reply(&mut protocol, 20, request_id, Response::Incompatible(2));
     assert_eq!(
         outputs,
         vec![Output::Assigned(Err(IdleReason::Incompatible(2)))]
     );
+
     assert_eq!(protocol.next_tick(), at(2020));
     assert_eq!(sent_request(&protocol.step(at(2019), Input::Tick)), None);
     assert_eq!(
@@ -197,6 +206,7 @@ fn late_reply_is_ignored() {
         request_id,
         Response::Written(after_heartbeat(&document)),
     );
+
     assert!(
         !owns(&protocol, 1, 4020),
         "a reply after the request timeout must not extend the lease"
@@ -213,6 +223,7 @@ fn deadline_counts_from_send_time() {
         request_id,
         Response::Written(after_heartbeat(&document)),
     );
+
     assert!(owns(&protocol, 1, 6019) && !owns(&protocol, 1, 6020));
 }
 
@@ -222,6 +233,7 @@ fn new_epoch_is_acked_only_after_drain() {
     let (request_id, _) = sent_request(&protocol.step(at(2020), Input::Tick)).expect("a heartbeat");
     let mut document = after_heartbeat(&document);
     document.epoch = document.epoch.successor("third.1".into());
+
     let outputs = reply(
         &mut protocol,
         2030,
@@ -230,6 +242,7 @@ fn new_epoch_is_acked_only_after_drain() {
     );
     assert!(outputs.contains(&Output::Drain { revocation: 1 }) && sent_request(&outputs).is_none());
     assert!(!owns(&protocol, 1, 2030));
+
     let outputs = protocol.step(at(2040), Input::Drained { revocation: 1 });
     let ack = Request::Ack {
         id: document.members[1].id.clone(),
@@ -262,9 +275,11 @@ fn leave_is_the_last_write() {
     let (mut protocol, _) = owner();
     let outputs = protocol.step(at(100), Input::Leave);
     assert!(outputs.contains(&Output::Drain { revocation: 1 }) && sent_request(&outputs).is_none());
+
     let (request_id, request) =
         sent_request(&protocol.step(at(200), Input::Drained { revocation: 1 })).expect("a leave");
     assert!(matches!(request, Request::Leave { .. }));
+
     reply(
         &mut protocol,
         210,
@@ -280,12 +295,15 @@ fn waiting_creator_leaves_without_writing() {
     let (request_id, _) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a read");
     let (request_id, request) =
         sent_request(&reply(&mut protocol, 20, request_id, Response::Missing)).expect("a create");
+
     let Request::Create(document) = request else {
         panic!("{request:?}")
     };
     assert_eq!(document.members[0].acked_epoch, None, "a creator must wait");
+
     reply(&mut protocol, 30, request_id, Response::Written(document));
     assert_eq!(*protocol.assignment(), Err(IdleReason::Waiting));
+
     assert_eq!(sent_request(&protocol.step(at(40), Input::Leave)), None);
     assert!(protocol.has_left());
 }
@@ -303,6 +321,7 @@ fn first_128_serving_members_get_slots() {
             lease: 3 * HEARTBEAT,
         })
         .collect();
+
     let route = Route::from("amqp/created");
     assert_eq!(document.slot("000", &route), None);
     assert_eq!(document.slot("001", &route), Slot::new(0, 128));

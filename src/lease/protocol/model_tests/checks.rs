@@ -88,11 +88,13 @@ impl Scenario {
             any_dump: self.any_dump,
             faults: self.faults,
         };
+
         let mut world = World::new(self.nodes, 2, self.max_faults);
         if self.members > 0 {
             world = world.stabilize(self.members, &rules, self.duplicate);
         }
         rules.until = world.now + self.heartbeats * HEARTBEAT_TICKS;
+
         let slowdown = if self.faults.contains(&Retime) { 2 } else { 1 };
         let limits = Limits {
             max_states: self.max_states,
@@ -111,6 +113,7 @@ impl Scenario {
             "{name}: states={} depth={} elapsed={:.1?} complete={} max_recovery_heartbeats={recovery:?} sampled={}",
             report.states, report.depth, report.elapsed, report.complete, report.sampled
         );
+
         assert_eq!(report.violation, None, "two owners");
         assert_eq!(report.stuck, None, "lanes stayed unowned for too long");
         assert!(

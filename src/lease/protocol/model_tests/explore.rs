@@ -36,6 +36,7 @@ pub fn explore(start: World, rules: &Rules, limits: &Limits) -> Report {
     let mut parents: Vec<(u32, Action)> = vec![(0, Action::Advance)];
     let mut level = vec![(start.clone(), 0u32)];
     visited.insert(fingerprint(&start));
+
     let mut report = Report {
         states: 1,
         depth: 0,
@@ -46,6 +47,7 @@ pub fn explore(start: World, rules: &Rules, limits: &Limits) -> Report {
         stuck: None,
         sampled: 0,
     };
+
     let mut actions = Vec::new();
     while !level.is_empty() && report.violation.is_none() && report.stuck.is_none() {
         report.depth += 1;
@@ -59,12 +61,14 @@ pub fn explore(start: World, rules: &Rules, limits: &Limits) -> Report {
                 if !visited.insert(hash) {
                     continue;
                 }
+
                 parents.push((*node, *action));
                 let index = u32::try_from(parents.len() - 1).unwrap_or(u32::MAX);
                 if successor.has_overlap() {
                     report.violation = Some(trace(&parents, index));
                     break 'level;
                 }
+
                 if limits.sample_every > 0 && hash.is_multiple_of(limits.sample_every) {
                     report.sampled += 1;
                     match successor.recovery_time(rules, limits.max_recovery) {
@@ -76,6 +80,7 @@ pub fn explore(start: World, rules: &Rules, limits: &Limits) -> Report {
                         }
                     }
                 }
+
                 next.push((successor, index));
                 if visited.len() >= limits.max_states {
                     report.complete = false;
@@ -85,6 +90,7 @@ pub fn explore(start: World, rules: &Rules, limits: &Limits) -> Report {
         }
         level = if report.complete { next } else { Vec::new() };
     }
+
     report.states = visited.len();
     report.elapsed = started.elapsed();
     report

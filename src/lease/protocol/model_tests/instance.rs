@@ -52,6 +52,7 @@ impl Instance {
         if self.mutation.ignores_expiry() {
             inputs.push(Input::Tick);
         }
+
         while let Some(input) = inputs.pop() {
             let outputs = self.protocol.step(now, input);
             for output in outputs {
@@ -86,6 +87,7 @@ impl Instance {
             }
             self.mutate_state();
         }
+
         self.work(now);
         sent
     }
@@ -149,6 +151,7 @@ impl Instance {
         if now >= ownership.until && self.mutation != Mutation::IgnoreDeadline {
             return Vec::new();
         }
+
         let lanes = |slot: crate::model::lane::Slot| {
             (0..LANES)
                 .filter(|lane| slot.owns(*lane))

@@ -113,6 +113,7 @@ impl Sim {
             last_revocation: 0,
             writes: 0,
         });
+
         Sim {
             nodes: nodes.collect(),
             rng,
@@ -197,11 +198,13 @@ impl Sim {
         if self.nodes[i].instance.is_some() {
             return;
         }
+
         let at = self.clock(&self.nodes[i]);
         let node = &mut self.nodes[i];
         node.generation += 1;
         node.paused_until = self.now;
         node.last_revocation = 0;
+
         let name = format!("{i}-{}", node.generation);
         let timing = super::instance::timing(HEARTBEAT, self.variant);
         node.instance = Some(Instance::new(
@@ -235,16 +238,19 @@ impl Sim {
         let Some(instance) = &mut node.instance else {
             return;
         };
+
         let sent = step(instance, at);
         let next = instance.protocol.next_tick();
         let process = Process {
             node: i,
             generation: node.generation,
         };
+
         let duration = next
             .duration_since(at)
             .max(Duration::from_millis(1))
             .div_f64(node.rate);
+
         let drain = instance
             .draining
             .filter(|revocation| *revocation > node.last_revocation);
@@ -252,11 +258,13 @@ impl Sim {
         if instance.protocol.has_left() {
             node.instance = None;
         }
+
         self.schedule(duration, Scheduled::Wake(process, next));
         if let Some(revocation) = drain {
             let duration = self.rng.skewed(self.max_drain_ms);
             self.schedule(duration, Scheduled::Drain(process, revocation));
         }
+
         if let Some(SentRequest {
             request_id,
             envelope,
@@ -276,6 +284,7 @@ impl Sim {
                 Scheduled::Request(process, request_id, envelope.clone()),
             );
         }
+
         if !self.rng.hits(self.faults.lost) && self.nodes[process.node].isolated_until <= self.now {
             let duration = self.delay();
             self.schedule(duration, Scheduled::Request(process, request_id, envelope));
@@ -310,6 +319,7 @@ impl Sim {
                 return;
             }
         }
+
         match event {
             Scheduled::Wake(Process { node, .. }, at) => {
                 // Ignore superseded timers.
@@ -358,12 +368,14 @@ impl Sim {
                 let duration = self.delay();
                 self.schedule(duration, Scheduled::Changed);
             }
+
             if self.rng.hits(self.faults.failed) {
                 Response::Failed
             } else {
                 response
             }
         };
+
         if !self.rng.hits(self.faults.lost) && self.nodes[process.node].isolated_until <= self.now {
             let duration = self.delay();
             self.schedule(
@@ -383,6 +395,7 @@ impl Sim {
         self.nodes
             .iter_mut()
             .for_each(|node| node.paused_until = node.paused_until.min(self.now + HEARTBEAT));
+
         for tenth in 0..heartbeats * 10 {
             if self.is_covered() {
                 return Ok(f64::from(tenth) / 10.0);

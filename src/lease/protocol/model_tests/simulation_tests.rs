@@ -88,6 +88,7 @@ fn random_histories() {
         .ok()
         .and_then(|count| count.parse().ok())
         .unwrap_or(default_cases);
+
     let worst = Cell::new((0.0f64, 0));
     let result = runner(cases, 2000).run(&script(), |(nodes, seed, faults, events)| {
         let (recovery, steps) = run_history(nodes, seed, faults, &events, Mutation::Correct)
@@ -96,6 +97,7 @@ fn random_histories() {
         worst.set((max.max(recovery), sum + steps));
         Ok(())
     });
+
     let (max, steps) = worst.get();
     println!("{cases} histories, {steps} events, slowest recovery {max} heartbeats");
     result.unwrap_or_else(|error| panic!("{error}"));
@@ -153,6 +155,7 @@ fn scales_to_140_instances() {
         sim.run(sim.now + HEARTBEAT * heartbeats)
             .expect("one owner")
     };
+
     let mut from = 0;
     for count in [2, 3, 5, 140] {
         (from..count).for_each(|i| sim.inject(Event::Start(i)));
@@ -163,11 +166,13 @@ fn scales_to_140_instances() {
         assert!(max - min <= 1, "{count}: {max} {min}");
         println!("{count}: {:?}, events {}", sim.stats(), sim.events);
     }
+
     let (owners, spares, before) = sim.stats();
     assert_eq!((owners, spares), (128, 12));
     run(&mut sim, 10);
     let writes = sim.stats().2 - before;
     println!("140 instances wrote {writes} times in 10 heartbeats");
+
     (2..140).for_each(|i| sim.inject(Event::Leave(i)));
     run(&mut sim, 15);
     println!("2: {:?}, events {}", sim.stats(), sim.events);
@@ -223,6 +228,7 @@ fn takeover_time_is_bounded() {
     let leave = worst_gap(|sim| sim.inject(Event::Leave(1)));
     let crash = worst_gap(|sim| sim.inject(Event::Crash(1)));
     let dropped = worst_gap(|sim| sim.inject(Event::Drop));
+
     println!(
         "slowest of 30: join {join:.2} s, leave {leave:.2} s, crash {crash:.2} s, drop {dropped:.2} s"
     );
@@ -240,6 +246,7 @@ fn crash_loop_gap(mutation: Mutation, period: Duration, bits: u8, seed: u64) -> 
     (0..2).for_each(|i| sim.inject(Event::Start(i)));
     sim.run(HEARTBEAT * 6 + Duration::from_millis(seed * 67 % 2000))
         .expect("one owner");
+
     let mut owned_at = [sim.now; 128];
     let mut gap = Duration::ZERO;
     for _ in 0..12 {
@@ -249,6 +256,7 @@ fn crash_loop_gap(mutation: Mutation, period: Duration, bits: u8, seed: u64) -> 
             .expect("one owner");
         sim.inject(Event::Start(2));
         sim.inject(Event::SetRoutes(2, bits));
+
         let until = sim.now + period;
         while sim.now < until {
             sim.run(sim.now + Duration::from_millis(50))
@@ -274,11 +282,13 @@ fn crash_loop_does_not_stall_group() {
         runs.map(|(period, seed)| crash_loop_gap(Mutation::Correct, period, bits, seed))
             .fold(0.0, f64::max)
     };
+
     let shared = worst(0b11);
     let disjoint = worst(0b10);
     println!("longest gap in a crash loop: same routes {shared:.2} s, others {disjoint:.2} s");
     assert!(shared < 2.0 * lease);
     assert!(disjoint < 1.0);
+
     let stalled = crash_loop_gap(Mutation::NoAdmission, HEARTBEAT * 2, 0b10, 1);
     assert!(stalled > 4.0 * lease, "NoAdmission was not caught");
 }
@@ -306,6 +316,7 @@ fn election_evicts_no_member() {
             max = max.max(unowned_seconds(&mut sim));
             assert_eq!(sim.members(), before, "evicted after {duration} s");
         }
+
         println!("an election of {duration} s: recovered within {max:.2} s");
         assert!(max < 2.0 * HEARTBEAT.as_secs_f64());
     }

@@ -118,6 +118,7 @@ fn upsert(stored: &mut Option<GroupState>, id: &UniqueId, routes: &Routes) -> Re
         epoch,
         members: Vec::new(),
     });
+
     if document.member(id).is_none() {
         let acked_epoch = Some(document.epoch.clone());
         document.members.push(Member {
@@ -128,6 +129,7 @@ fn upsert(stored: &mut Option<GroupState>, id: &UniqueId, routes: &Routes) -> Re
             lease: Duration::ZERO,
         });
     }
+
     if let Some(member) = find(document, id) {
         member.heartbeat += 1;
     }
@@ -196,6 +198,7 @@ pub fn mutate_response(response: Response, me: Option<&Member>, mutation: Mutati
         Response::Written(document) => document,
         other => return other,
     };
+
     let epoch = document.epoch.clone();
     for member in &mut document.members {
         match mutation {

@@ -164,6 +164,7 @@ impl World {
                 idle &= message.delayed;
             }
         }
+
         for i in self.node_ids() {
             let node = &self.nodes[usize::from(i)];
             if node.instance.is_none() && node.starts_left > 0 {
@@ -180,6 +181,7 @@ impl World {
                 actions.push(Action::Resume(i));
             }
         }
+
         if self.down {
             actions.push(Action::Elect);
         }
@@ -194,6 +196,7 @@ impl World {
                 actions.push(Action::Fault(fault, i));
             }
         };
+
         for (i, message) in self.messages.iter().enumerate() {
             let is_new = !message.delayed && matches!(message.payload, Payload::Request(_));
             offer(Fault::Delay, to_u8(i), is_new);
@@ -202,6 +205,7 @@ impl World {
             offer(Fault::FailedReply, to_u8(i), is_new);
             offer(Fault::StaleReply, to_u8(i), is_new);
         }
+
         for i in self.node_ids() {
             let node = &self.nodes[usize::from(i)];
             let Some(instance) = &node.instance else {
@@ -218,6 +222,7 @@ impl World {
             offer(Fault::Withdraw, i, true);
             offer(Fault::Retime, i, true);
         }
+
         offer(Fault::Down, 0, !self.down);
         offer(Fault::Drop, 0, self.doc.is_some());
         match &self.dump {
@@ -255,6 +260,7 @@ impl World {
                 self.inject(fault, i, rules);
             }
         }
+
         self.messages.sort_by_key(|message| {
             (
                 message.node,
@@ -327,6 +333,7 @@ impl World {
         let node = &mut self.nodes[usize::from(i)];
         node.starts += 1;
         node.starts_left -= 1;
+
         let name = format!("{}{}", char::from(b'a' + i), node.starts);
         node.instance = Some(Rc::new(Instance::new(
             &name,
@@ -335,6 +342,7 @@ impl World {
             now,
             rules.variant,
         )));
+
         self.step_node(i, |instance, now| instance.step(now, Input::Tick));
     }
 
@@ -357,6 +365,7 @@ impl World {
             Payload::Request(_) => self.apply(&message, rules),
             Payload::Reply(response) => Some(response.clone()),
         };
+
         let node = &self.nodes[usize::from(message.node)];
         let Some(response) = response else { return };
         if node.paused {
@@ -376,6 +385,7 @@ impl World {
         let Payload::Request(envelope) = &message.payload else {
             return None;
         };
+
         let response = if self.down {
             Response::Failed
         } else {
@@ -388,6 +398,7 @@ impl World {
             }
             response
         };
+
         let node = &self.nodes[usize::from(message.node)];
         (node.instance.is_some() && node.starts == message.process).then_some(response)
     }
@@ -397,6 +408,7 @@ impl World {
         let Payload::Request(envelope) = &message.payload else {
             return;
         };
+
         let response = apply_stale(&self.doc, envelope, rules.variant);
         let node = &self.nodes[usize::from(message.node)];
         if node.instance.is_some() && node.starts == message.process && !node.paused {
@@ -427,11 +439,13 @@ impl World {
         let Some(instance) = node.instance.as_mut() else {
             return;
         };
+
         let instance = Rc::make_mut(instance);
         let sent = step(instance, now);
         if instance.protocol.has_left() {
             node.instance = None;
         }
+
         if let Some(SentRequest {
             request_id,
             envelope,
@@ -486,6 +500,7 @@ impl World {
                 world.act(Action::Resume(i), rules);
             }
         }
+
         let rules = Rules {
             until: u32::MAX,
             ..rules.clone()
@@ -494,6 +509,7 @@ impl World {
             .messages
             .iter_mut()
             .for_each(|message| message.delayed = false);
+
         for ticks in 0..=max_ticks {
             while let Some(next) = world.next_action() {
                 world.act(next, &rules);
@@ -517,6 +533,7 @@ impl World {
             until: u32::MAX,
             ..rules.clone()
         };
+
         for i in 0..count {
             self.act(Action::Start(i), &rules);
         }
@@ -532,6 +549,7 @@ impl World {
                 None => self.act(Action::Advance, &rules),
             }
         }
+
         assert!(
             self.is_covered(&rules.routes),
             "a fault-free group did not stabilise: {self:#?}"

@@ -33,6 +33,7 @@ async fn batch_lingers_from_its_first_outcome() {
         (take(&mut batch), time_left(&batch)),
         (None, Some(LINGER / 2))
     );
+
     advance(LINGER / 2).await;
     assert_eq!((take(&mut batch), time_left(&batch)), (Some(2), None));
 }
@@ -52,6 +53,7 @@ async fn waiting_sender_ends_the_batch() {
         batch.push_ready(awaited(delivered(id)));
     }
     batch.push_ready(delivered("c"));
+
     assert!(batch.is_awaited);
     assert_eq!(take(&mut batch), Some(3));
     assert!(!batch.is_awaited);
@@ -61,12 +63,10 @@ async fn waiting_sender_ends_the_batch() {
 async fn partial_row_stops_waiting_for_its_other_outcomes() {
     let mut batch = Batch::default();
     for id in ["a", "b"] {
-        let partial = delivered(id);
-        let now = Instant::now();
-        batch.partial_since.get_or_insert(now);
-        batch.partial.insert(partial.row.clone(), (now, partial));
+        batch.push_partial(delivered(id));
         advance(PARTIAL_LINGER / 2).await;
     }
+
     assert_eq!(take(&mut batch), None);
     advance(LINGER).await;
     assert_eq!(take(&mut batch), Some(1));
@@ -80,6 +80,7 @@ async fn rejected_result_is_retried_after_a_delay() {
         completion: delivered("a"),
         is_oversized: false,
     }]);
+
     assert!(!queue.is_due());
     tokio::time::sleep_until(queue.retry_at().unwrap()).await;
     assert!(queue.is_due());
@@ -96,6 +97,7 @@ fn repeated_result_of_an_ordered_sender_does_not_fill_the_rejected_queue() {
         })));
         queue.is_full()
     };
+
     let other_outcome = || awaited(completion("a", &[(0, failed())]));
     assert!(!fills(awaited(delivered("a")), false));
     assert!(!fills(other_outcome(), true));

@@ -103,6 +103,7 @@ fn flaky_network(
                     duplicate,
                 )
             };
+
             if let Some(lag) = duplicate {
                 let duplicate = transition.clone();
                 tokio::spawn(async move {
@@ -110,6 +111,7 @@ fn flaky_network(
                     let _ = rows.update_many(duplicate.filter, duplicate.update).await;
                 });
             }
+
             tokio::time::sleep(delay).await;
             transition
         })
@@ -141,6 +143,7 @@ fn strip_checks(value: Bson) -> Bson {
                 || first.to_string().contains("$$this.attempts")
         })
     };
+
     match value {
         Bson::Document(document) if document.get("$eq").is_some_and(is_attempt_check) => {
             true.into()
@@ -191,6 +194,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
         rows.clone(),
         seed * 1000 + number,
     ));
+
     let routes = Arc::new(routes(sinks));
     let registry = Registry::new(&MongoDatabase::shared(&sim.database));
     for sink in sinks {
@@ -200,6 +204,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
     if sinks.contains(&"new") {
         sim.history.lock().unwrap().registered_at = Some(Instant::now() + REGISTRY_MAX_AGE * 5 / 4);
     }
+
     let in_flight = InFlight::new(1000);
     let (sender, receiver) = mpsc::unbounded_channel();
     let cache = RegistryCache::open(registry).await.unwrap();
@@ -217,9 +222,11 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
     };
     let drained = CancellationToken::new();
     let task = tokio::spawn(completer.run(receiver, drained.clone()));
+
     let mut stale = cache.snapshot();
     while !sim.stop.load(Relaxed) {
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..4))).await;
+
         // Sometimes use a stale snapshot while the new sink registers, like a frozen process.
         // Always doing so would livelock, since a refused update is retried until it is fresh.
         match sim.is_frozen.load(Relaxed) {
@@ -227,6 +234,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             true => {}
             false => stale = cache.snapshot(),
         }
+
         let candidate = {
             let history = sim.history.lock().unwrap();
             let start = history.inserted.len().saturating_sub(100);
@@ -235,6 +243,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
                 .map(|(id, _)| id.clone())
         };
         let Some(id) = candidate else { continue };
+
         let read = in_flight.begin_read();
         let found = rows
             .clone_with_type::<bson::RawDocumentBuf>()
@@ -246,6 +255,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
         else {
             continue;
         };
+
         let mut attempts = Attempts::default();
         match remaining {
             RemainingRoutes::All => attempts = Attempts::first(routes.candidates(&row.event)),
@@ -255,6 +265,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
                 }
             }),
         }
+
         // `NoTimeCheck` shows on rows that succeed at once, `NoAttempts` on rows that fail.
         let succeeds = rng.random_bool(match sim.mutation {
             Mutation::NoTimeCheck => 0.6,
@@ -267,6 +278,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             true,
             |free| free,
         );
+
         let mut completion = Completion::new(&row.to_ref(), attempts.restrict(claimed));
         completion.outcome.event = Some(EventKey::new(&row.event));
         for route in claimed.iter() {
@@ -283,6 +295,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             sender.send(vec![completion]).unwrap();
         }
     }
+
     drained.cancel();
     task.await.unwrap();
 }
@@ -300,10 +313,12 @@ impl Simulation {
         if !succeeds && rng.random_bool(0.3) {
             return None;
         }
+
         let number = self.attempts.fetch_add(1, Relaxed);
         let error = number.to_string().into();
         let mut history = self.history.lock().unwrap();
         history.started.insert(number, Instant::now());
+
         match rng.random_range(0.0..1.0) {
             chance if succeeds || chance < 0.55 => {
                 history.accepted.insert((id.to_owned(), route.clone()));
@@ -342,6 +357,7 @@ impl Simulation {
                 _ => doc! { "state": { "_id": number } },
             };
             let row = doc! { "_id": &id, "lane": number % 128, "pending": pending, "published": false, "event": event };
+
             rows.insert_one(row).await.unwrap();
             self.history.lock().unwrap().inserted.push((id, started));
             tokio::time::sleep(Duration::from_millis(12)).await;
@@ -361,12 +377,14 @@ impl Simulation {
                 .try_collect()
                 .await
                 .unwrap();
+
             for row in dead {
                 let id = row.get_str("_id").unwrap().to_owned();
                 let letters = state::parse_dead(&row);
                 let letter: &DeadDelivery = letters.choose(&mut rng).unwrap();
                 let key = (id.clone(), letter.route.clone());
                 self.check_replay(&key, letter);
+
                 let requested_at = Instant::now();
                 let id = [RowRef::any(RowId::Text(id))];
                 let apply = async |transition| store.apply(&id, &transition).await.unwrap() > 0;
@@ -382,6 +400,7 @@ impl Simulation {
                     self.history.lock().unwrap().discarded.insert(key);
                 }
             }
+
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -395,6 +414,7 @@ impl Simulation {
             .ok()
             .and_then(|number: u64| history.started.get(&number).copied());
         let replayed = history.replayed.get(key).copied();
+
         if let (Some(started), Some(replayed)) = (started, replayed)
             && started < replayed
         {
@@ -416,9 +436,11 @@ impl Simulation {
             .into_iter()
             .map(|row| (row.get_str("_id").unwrap().to_owned(), row))
             .collect();
+
         let base = routes(&["hook", "ware", "amqp2"]);
         let new = routes(&["new"]);
         let mut history = self.history.lock().unwrap();
+
         for (id, inserted_at) in std::mem::take(&mut history.inserted) {
             let row = &documents[&id];
             let (decoded, remaining) = codec::decode(row, &Default::default()).unwrap();
@@ -429,6 +451,7 @@ impl Simulation {
             } else {
                 remaining
             };
+
             let dead = state::parse_dead(row);
             let is_done = is_published && dead.is_empty();
             if is_done != row.get_datetime("publishedAt").is_ok() {
@@ -437,6 +460,7 @@ impl Simulation {
             if !is_published && remaining == RemainingRoutes::Only(Vec::new()) {
                 history.violation("unpublished row has no deliveries", &id);
             }
+
             let is_late = history
                 .registered_at
                 .is_some_and(|since| inserted_at > since);
@@ -446,7 +470,9 @@ impl Simulation {
                 let is_accepted = history.accepted.contains(&key);
                 let is_dead = dead.iter().any(|dead| dead.route == route.id);
                 let is_outstanding = remaining.contains(&route.id);
-                if is_accepted && (is_dead || is_outstanding && remaining != RemainingRoutes::All) {
+
+                let is_listed = is_outstanding && remaining != RemainingRoutes::All;
+                if is_accepted && (is_dead || is_listed) {
                     history.violation("accepted but still outstanding or dead", format!("{key:?}"));
                 }
                 if !is_accepted && !is_outstanding && !is_dead && !history.discarded.contains(&key)
@@ -468,6 +494,7 @@ async fn simulate(
     let server = SERVER.get_or_init(|| ReplicaSet::start(1)).await;
     let database = server.client().await.database(&unique("storm"));
     crate::init(&database, OUTBOX, None).await.unwrap();
+
     let sim = Arc::new(Simulation {
         database,
         history: Mutex::default(),
@@ -476,6 +503,7 @@ async fn simulate(
         is_frozen: AtomicBool::new(false),
         mutation,
     });
+
     let base = ["hook", "ware", "amqp2"];
     // Register the sinks before any row is written.
     let registry = Registry::new(&MongoDatabase::shared(&sim.database));
@@ -483,6 +511,7 @@ async fn simulate(
         let route_ids = routes(&[sink]).ids(RouteSet::all());
         register(&registry, sink, route_ids).await;
     }
+
     let duration = Duration::from_secs_f64(seconds);
     let instances = (0..INSTANCES).map(|number| run_instance(sim.clone(), number, seed, &base));
     let late_joiner = async {
@@ -499,6 +528,7 @@ async fn simulate(
         tokio::time::sleep(duration).await;
         sim.stop.store(true, Relaxed);
     };
+
     tokio::join!(
         join_all(instances),
         late_joiner,
@@ -507,8 +537,10 @@ async fn simulate(
         sim.run_operator(seed),
         stop
     );
+
     // Wait for delayed duplicate updates.
     tokio::time::sleep(REGISTRY_MAX_AGE * 3).await;
+
     let attempts = sim.attempts.load(Relaxed);
     let violations = sim.verify().await;
     let summary: Vec<_> = violations

@@ -59,6 +59,7 @@ async fn completer(
     let pots = Component::new("tea", "pots").labels([Label::created()]);
     let routes = build_routes(&pots, [("hook", &Selector::all())]).unwrap();
     let in_flight = InFlight::new(10 * BATCH_SIZE);
+
     let completer = Completer {
         store: Arc::new(wrap_store(MongoStore::new(&database, "pots_outbox"))),
         routes: Arc::new(routes),
@@ -103,10 +104,12 @@ async fn completions_during_update_count_as_unwritten() {
     let (completer, in_flight) = completer(|store| store.with_interceptor(Arc::new(hang))).await;
     let (sender, receiver) = mpsc::unbounded_channel();
     let task = tokio::spawn(completer.run(receiver, CancellationToken::new()));
+
     let rows = 5 * BATCH_SIZE;
     deliver(rows, &in_flight, &sender);
     let result = in_flight.wait_until(|counts| counts.unwritten == rows);
     let result = tokio::time::timeout(Duration::from_secs(10), result).await;
+
     assert!(result.is_ok(), "{:?}", in_flight.counts());
     task.abort();
 }
@@ -123,6 +126,7 @@ async fn full_batches_are_written_concurrently() {
         overlap.map(|_| update).boxed()
     };
     let (completer, in_flight) = completer(|store| store.with_interceptor(Arc::new(meet))).await;
+
     let (sender, mut receiver) = mpsc::unbounded_channel();
     let rows = CONCURRENCY * BATCH_SIZE;
     let mut batch = Batch::default();
@@ -131,6 +135,7 @@ async fn full_batches_are_written_concurrently() {
     while let Some(completion) = receiver.recv().await {
         completer.enqueue(&mut batch, completion);
     }
+
     let completions = batch.take_due(Duration::ZERO, Duration::ZERO).unwrap();
     let write = tokio::time::timeout(Duration::from_secs(60), completer.write(completions));
     write.await.expect("the updates should overlap");
@@ -145,10 +150,12 @@ async fn completions_are_written_after_workers_stop() {
     let (sender, receiver) = mpsc::unbounded_channel();
     deliver(3, &in_flight, &sender);
     drop(sender);
+
     let drained = CancellationToken::new();
     drained.cancel();
     let result =
         tokio::time::timeout(Duration::from_secs(10), completer.run(receiver, drained)).await;
+
     assert!(result.is_ok(), "{:?}", in_flight.counts());
     assert_eq!(in_flight.counts().unwritten, 0);
 }
@@ -226,6 +233,7 @@ fn run_is_never_written_ahead_of_its_start() {
     // The row 0 has an earlier completion, which moves it to the second round.
     let rows = (0..=BATCH_SIZE).map(|id| new(id, Some(&run)));
     let completions = Vec::from_iter([new(0, None)].into_iter().chain(rows));
+
     let sizes = |round: &Vec<&Completion>| Vec::from_iter(chunks(round).map(<[_]>::len));
     let rounds: Vec<_> = rounds(&completions).iter().map(sizes).collect();
     assert_eq!(rounds, [[1], [BATCH_SIZE + 1]]);
@@ -234,16 +242,20 @@ fn run_is_never_written_ahead_of_its_start() {
 #[tokio::test]
 #[ignore = "needs MongoDB"]
 async fn cheap_update_finishes_only_the_start_of_a_run() {
-    let ((completer, _), (run, _)) = (completer(|store| store).await, Ack::new(3));
+    let (completer, _) = completer(|store| store).await;
+    let (run, _) = Ack::new(3);
     let snapshot = completer.registry.snapshot();
     let registry = snapshot.registered_routes(completer.store.outbox(), &completer.routes);
-    let routes = (0..completer.routes.list.len()).map(|it| (it, DeliveryUpdate::Delivered));
-    let routes = Vec::from_iter(routes);
+    let routes: Vec<_> = (0..completer.routes.list.len())
+        .map(|route| (route, DeliveryUpdate::Delivered))
+        .collect();
     let rows = ["a", "b", "c"].map(|id| {
         let mut completion = completion(id, &routes);
-        (completion.ack, completion.outcome.is_routed) = (Some(run.clone()), id == "b");
+        completion.ack = Some(run.clone());
+        completion.outcome.is_routed = id == "b";
         completion
     });
+
     let (finished, others) = completer.group(&rows.each_ref(), RouteSet::all(), &registry);
     assert_eq!([finished[0].rows.len(), others[0].rows.len()], [1, 2]);
 }
@@ -253,6 +265,7 @@ async fn complete(completer: &Completer) {
     let row = RowRef::any(RowId::Text("x".into()));
     let mut completion = Completion::new(&row, Attempts::first(RouteSet::single(0)));
     completion.record(0, Some(DeliveryUpdate::Delivered));
+
     let batch = [&completion];
     let result = completer.complete(&batch);
     let result = tokio::time::timeout(Duration::from_secs(10), result).await;
@@ -266,6 +279,7 @@ async fn slow_update_is_not_repeated() {
     let deliveries = ["hook", "other"].map(|sink| doc! { "sink": sink, "label": "created" });
     row.extend(doc! { "_id": "x", "deliveries": deliveries.to_vec() });
     let (rows, store) = outbox_with(row).await;
+
     // Make the update outlast the registry snapshot's maximum age.
     let slow_down = |mut update: RowUpdate| {
         let sleep = "function() { sleep(500); return true; }";
@@ -273,6 +287,7 @@ async fn slow_update_is_not_repeated() {
         std::future::ready(update).boxed()
     };
     let (completer, _) = completer(|_| store.with_interceptor(Arc::new(slow_down))).await;
+
     complete(&completer).await;
     let filter = doc! { "deliveries.sink": { "$eq": "other", "$ne": "hook" } };
     assert_eq!(rows.count_documents(filter).await.unwrap(), 1);
@@ -286,6 +301,7 @@ async fn row_with_malformed_dead_field_completes() {
     row.extend(doc! { "_id": "x", "dead": false });
     let (rows, store) = outbox_with(row).await;
     let (completer, _) = completer(|_| store).await;
+
     complete(&completer).await;
     let filter = doc! { "published": true, "dead": { "$exists": false } };
     assert_eq!(rows.count_documents(filter).await.unwrap(), 1);
@@ -347,6 +363,7 @@ async fn rejected_row_blocks_no_other_and_completes_once_it_is_allowed() {
     let (completer, _) = completer(|_| store).await;
     let invalid = completer.rejections.invalid.clone();
     let oversized = completer.rejections.oversized.clone();
+
     let (sender, receiver) = mpsc::unbounded_channel();
     let [a, mut b, c, d] = ["a", "b", "c", "d"].map(|id| {
         let (ack, acked) = Ack::new(1);
@@ -399,11 +416,14 @@ async fn new_row_is_published_by_one_update_and_a_routed_row_by_two() {
         let mut snapshot = (*completer.registry.snapshot()).clone();
         // Keep the snapshot fresh even if the test runs slowly.
         snapshot.read_at += 60_000;
+
         if is_routed {
             let registry = snapshot.registered_routes(rows.name(), &completer.routes);
-            let (store, row): (StoreRef, _) = (Arc::new(store), completion("x", &[]).row);
+            let store: StoreRef = Arc::new(store);
+            let row = completion("x", &[]).row;
             route_rows(&store, &[row], &registry).await.unwrap();
         }
+
         completer.registry.inject_stale(Arc::new(snapshot));
         let mut delivered = completion("x", &[(0, DeliveryUpdate::Delivered)]);
         delivered.outcome.event = Some(EventKey::Change);
@@ -425,6 +445,7 @@ async fn error_that_no_row_causes_is_reported_and_retried() {
         std::future::ready(update).boxed()
     };
     let (completer, _) = completer(|_| store.with_interceptor(Arc::new(fail_once))).await;
+
     complete(&completer).await;
     assert_published(&rows).await;
     assert!(completer.operation.is_failing() && !completer.rejections.invalid.is_failing());

@@ -63,6 +63,7 @@ fn route_is_claimed_only_once() {
     let attempts = Attempts::first(both_routes());
     assert_eq!(claim(&in_flight, "a", &attempts), both_routes());
     assert!(claim(&in_flight, "a", &attempts).is_empty());
+
     let first = single(FIRST, 0);
     assert!(
         !in_flight
@@ -73,6 +74,7 @@ fn route_is_claimed_only_once() {
         claim(&in_flight, "a", &attempts).is_empty(),
         "outcome not written yet"
     );
+
     let second = single(SECOND, 0).routes;
     assert!(
         in_flight.lock().mark_sent(&id("a"), second, second),
@@ -92,12 +94,14 @@ fn stale_read_cannot_reclaim_written_row() {
     let early_read = in_flight.begin_read();
     claim(&in_flight, "a", &first);
     complete(&in_flight, "a", &first);
+
     let claim_from = |source| {
         in_flight
             .lock()
             .claim(&id("a"), &first, source, true, |free| free)
     };
     assert!(claim_from(Source::Pump(&early_read)).is_empty());
+
     // A later attempt of the same route can be claimed.
     let retry = single(FIRST, 1);
     assert_eq!(
@@ -108,6 +112,7 @@ fn stale_read_cannot_reclaim_written_row() {
             }),
         retry.routes
     );
+
     in_flight
         .lock()
         .mark_sent(&id("a"), retry.routes, retry.routes);
@@ -123,10 +128,12 @@ fn slow_read_is_invalidated() {
     let in_flight = InFlight::new(10);
     let slow_read = in_flight.begin_read();
     let first = single(FIRST, 0);
+
     for name in 0..11 {
         claim(&in_flight, &name.to_string(), &first);
         complete(&in_flight, &name.to_string(), &first);
     }
+
     assert!(!slow_read.is_valid() && lock(&in_flight.state).rows.is_empty());
     let claimed =
         in_flight
@@ -148,15 +155,18 @@ fn listener_skips_polled_rows_until_fence() {
             .claim(&id(name), &first, Source::Listener, true, |free| free)
     };
     assert!(claim_streamed("a").is_empty(), "no listener is open");
+
     in_flight.open_listener();
     claim(&in_flight, "a", &first);
     complete(&in_flight, "a", &first);
     claim(&in_flight, "b", &first);
     complete(&in_flight, "b", &first);
     assert!(claim_streamed("a").is_empty());
+
     assert!(in_flight.set_fence());
     in_flight.clear_fence();
     assert!(lock(&in_flight.state).rows.is_empty());
+
     assert_eq!(claim_streamed("c"), first.routes);
     complete(&in_flight, "c", &first);
     assert!(
@@ -169,19 +179,23 @@ fn listener_skips_polled_rows_until_fence() {
 fn lagging_listener_is_refused_until_next_fence() {
     let in_flight = InFlight::new(10);
     let first = single(FIRST, 0);
+
     in_flight.open_listener();
     for name in 0..11 {
         claim(&in_flight, &name.to_string(), &first);
         complete(&in_flight, &name.to_string(), &first);
     }
+
     let claim_streamed = || {
         in_flight
             .lock()
             .claim(&id("0"), &first, Source::Listener, true, |free| free)
     };
     assert!(lock(&in_flight.state).rows.is_empty() && claim_streamed().is_empty());
+
     in_flight.clear_fence();
     assert!(claim_streamed().is_empty(), "fence predates the overflow");
+
     assert!(in_flight.set_fence());
     in_flight.clear_fence();
     assert_eq!(claim_streamed(), first.routes);
@@ -194,6 +208,7 @@ fn listener_and_pump_have_separate_capacity() {
     let none = RouteSet::default();
     let listener_ready = || in_flight.has_capacity();
     let pump_ready = || in_flight.wait_capacity().now_or_never().is_some();
+
     in_flight.open_listener();
     for name in ["a", "b"] {
         in_flight
@@ -202,11 +217,13 @@ fn listener_and_pump_have_separate_capacity() {
         in_flight.lock().mark_sent(&id(name), first.routes, none);
     }
     assert!(!listener_ready() && pump_ready());
+
     for name in ["c", "d"] {
         claim(&in_flight, name, &first);
         in_flight.lock().mark_sent(&id(name), first.routes, none);
     }
     assert!(!listener_ready() && !pump_ready());
+
     complete(&in_flight, "a", &first);
     assert!(listener_ready() && !pump_ready());
     complete(&in_flight, "c", &first);
@@ -218,8 +235,10 @@ fn uncommitted_row_cannot_be_claimed() {
     let in_flight = InFlight::new(10);
     let guard = in_flight.hold(&row("a")).unwrap();
     assert!(in_flight.hold(&row("a")).is_none());
+
     let first = single(FIRST, 0);
     assert!(claim(&in_flight, "a", &first).is_empty());
+
     drop(guard);
     assert!(lock(&in_flight.state).rows.is_empty());
     assert_eq!(claim(&in_flight, "a", &first), first.routes);
@@ -233,6 +252,7 @@ fn leased_rows_are_counted_separately() {
     in_flight
         .lock()
         .claim(&id("b"), &first, Source::Commit, false, |free| free);
+
     let counts = |routes| {
         let counts = in_flight.counts_for(routes);
         (
@@ -246,6 +266,7 @@ fn leased_rows_are_counted_separately() {
         (counts(first.routes), counts(other)),
         ((2, 1, 0), (0, 0, 0))
     );
+
     in_flight
         .lock()
         .mark_sent(&id("a"), first.routes, RouteSet::default());
@@ -254,6 +275,7 @@ fn leased_rows_are_counted_separately() {
         (counts(first.routes), counts(other)),
         ((1, 0, 1), (5, 5, 0))
     );
+
     drop(batch);
     assert_eq!(counts(other), (0, 0, 0));
     in_flight.mark_written(

@@ -111,8 +111,10 @@ impl Simulation {
             results: VecDeque::new(),
             parks: Vec::new(),
         };
+
         (0..200).try_for_each(|_| simulation.step(true))?;
         simulation.crash();
+
         for _ in 0..4000 {
             let mut rows = simulation.rows.iter().flatten();
             if rows.all(|state| *state == State::Delivered) {
@@ -167,12 +169,14 @@ impl Simulation {
             self.poll = Some((Instant::now(), due));
             return;
         };
+
         if self.rng.random() {
             due.reverse();
         }
         if self.mutation == Some(Mutation::StaleRead) {
             read_at = Instant::now() + MAX_WAIT;
         }
+
         for (key, number) in due {
             offer(&mut self.keys, key, number, Some(read_at));
         }
@@ -181,11 +185,13 @@ impl Simulation {
     fn park(&mut self) {
         for id in self.parks.drain(..).map(|id| id.to_string()) {
             let (key, number) = id.split_once(' ').unwrap();
-            let (key, number): (usize, usize) = (key.parse().unwrap(), number.parse().unwrap());
+            let key: usize = key.parse().unwrap();
+            let number: usize = number.parse().unwrap();
             if self.rows[key][number - 1] == State::Due {
                 self.rows[key][number - 1] = State::Parked;
             }
         }
+
         let parked = self.keys.take_parked();
         self.keys.parked(parked.len());
         self.parks.extend(parked.into_iter().map(|(_, id)| id));
@@ -221,12 +227,14 @@ impl Simulation {
         if self.rng.random_ratio(1, 8) {
             return Found::Unreached;
         }
+
         let is_torn = self.mutation == Some(Mutation::TornRead) && self.rng.random_ratio(1, 20);
         let rows = (1..)
             .zip(&self.rows[key.parse::<usize>().unwrap()])
             .skip(after as usize);
         let outstanding = rows.filter(|(_, state)| **state != State::Delivered);
         let outstanding = Vec::from_iter(outstanding.skip(is_torn.into()));
+
         if let Some(&(number, State::BackingOff)) = outstanding.first() {
             let number = number as i64;
             let reason = String::new();
@@ -235,6 +243,7 @@ impl Simulation {
                 reason: reason.into(),
             };
         }
+
         let rows = outstanding
             .iter()
             .take(4)
@@ -249,7 +258,9 @@ impl Simulation {
         let Some((name, run)) = pop_run(&mut self.keys) else {
             return Ok(());
         };
-        let (key, mut states): (usize, _) = (name.parse().unwrap(), Vec::new());
+
+        let key: usize = name.parse().unwrap();
+        let mut states = Vec::new();
         for &number in &run {
             if number > self.received[key] + 1 {
                 return Err(Violation::Overtake);
@@ -263,6 +274,7 @@ impl Simulation {
             self.received[key] = self.received[key].max(number);
             states.push(State::Delivered);
         }
+
         if self.mutation == Some(Mutation::EarlyAck) && !states.contains(&State::BackingOff) {
             self.keys.finished(name);
         }
@@ -277,6 +289,7 @@ impl Simulation {
         for (number, state) in run.iter().zip(&states) {
             self.rows[key][number - 1] = *state;
         }
+
         if states.contains(&State::BackingOff) {
             self.keys.failed(name(key));
         } else if self.mutation != Some(Mutation::EarlyAck) {
@@ -311,8 +324,10 @@ fn row_offered_during_a_lookup_causes_another() {
     let mut keys = Keys::new(1, BUDGET, MAX_WAIT);
     offer(&mut keys, 0, 1, None);
     assert!(keys.start_lookup(1, |_| Some(())).is_some());
+
     offer(&mut keys, 0, 2, None);
     keys.loaded(name(0), Found::nothing());
+
     assert!(keys.start_lookup(1, |_| Some(())).is_some());
     keys.loaded(name(0), Found::nothing());
     assert!(!keys.needs_lookup());
@@ -328,6 +343,7 @@ fn only_an_unknown_head_or_a_gap_needs_a_lookup() {
         keys.finished(name(0));
         assert!(!keys.needs_lookup());
     }
+
     offer(&mut keys, 0, 6, read_at);
     offer(&mut keys, 1, 2, read_at);
     assert_eq!(pop_run(&mut keys), None);
@@ -340,10 +356,12 @@ fn key_sends_single_rows_after_a_failure() {
     offer(&mut keys, 0, 1, Some(Instant::now()));
     pop_run(&mut keys);
     keys.failed(name(0));
+
     keys.start_lookup(1, |_| Some(()));
     let rows = (1..=11).map(loaded).collect();
     let has_more = false;
     keys.loaded(name(0), Found::Rows { rows, has_more });
+
     let lengths = std::iter::from_fn(|| {
         let (key, run) = pop_run(&mut keys)?;
         keys.finished(key);

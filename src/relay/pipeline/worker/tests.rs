@@ -149,6 +149,7 @@ async fn single_requests_keep_up_with_slow_receiver() {
     let outbox = at_ceiling().start(accept);
     outbox.commit(1500, ms(20)).await;
     outbox.wait_delivered(1500, secs(1)).await;
+
     assert!(max_latency(&outbox, |_| true) < ms(250));
     assert_eq!(outbox.calls().len(), 1500);
 }
@@ -159,6 +160,7 @@ async fn lagging_sink_catches_up_unthrottled() {
     let outbox = single().start(|call| (ms(50), accept(call).1));
     outbox.seed(10_000);
     outbox.wait_delivered(5000, secs(9)).await;
+
     assert_eq!(outbox.driver().health_issues(), []);
     outbox.wait_delivered(10_000, secs(9)).await;
     assert_eq!(outbox.calls().len(), 10_000);
@@ -171,8 +173,10 @@ async fn batches_respect_size_bytes_and_concurrency() {
         let mut setup = Setup::new(10, 3).timeout(Duration::MAX);
         setup.limits.batch_bytes = batch_bytes;
         let outbox = setup.start(accept);
+
         outbox.seed(200);
         outbox.wait_delivered(200, secs(20)).await;
+
         let calls = outbox.calls();
         assert_eq!(calls.iter().map(|call| call.rows.len()).max(), Some(size));
         assert_eq!(calls[2].at, calls[0].at);
@@ -186,6 +190,7 @@ async fn hanging_requests_stop_at_the_concurrency_ceiling() {
     // Prompt responses raise the limit to its ceiling.
     outbox.seed(200);
     outbox.wait_delivered(200, secs(10)).await;
+
     outbox.seed(50);
     sleep(secs(1)).await;
     assert_eq!(outbox.calls().len(), 200 + 32);
@@ -205,12 +210,14 @@ async fn batches_catch_up_after_outage() {
         let outbox = batched().start(until(secs(120), fault));
         outbox.commit(6000, ms(20)).await;
         assert_eq!(outbox.driver().health_issues().len(), 1);
+
         // The errors may concern this event only, so its rows are postponed once, out of the way.
         let postponements = u32::from(max_attempts > 0);
         let rewritten = outbox.count(|row| row.updates > row.attempts + postponements);
         assert_eq!(rewritten, 0);
         assert!(outbox.attempts() as usize <= max_attempts);
         assert!(outbox.calls().len() < 60, "{}", outbox.calls().len());
+
         // The probe is then a postponed row, so it may wait for the pause after a poll in vain.
         let pause = REREAD_PAUSE * 6000 * postponements;
         outbox.wait_delivered(6000, secs(24) + pause).await;
@@ -224,6 +231,7 @@ async fn server_errors_cost_few_attempts_with_concurrency() {
     let outbox = single().options(options).start(until(secs(120), fail));
     outbox.seed(2000);
     sleep(secs(120)).await;
+
     // The requests in flight when the breaker opened, and one probe every five seconds.
     assert!(outbox.attempts() <= 32 + 5 + 30, "{}", outbox.attempts());
     outbox.wait_delivered(2000, secs(21)).await;
@@ -234,6 +242,7 @@ async fn probes_back_off_and_recovery_starts_slowly() {
     let outbox = at_ceiling().start(until(secs(30), unavailable));
     outbox.seed(500);
     outbox.wait_delivered(500, secs(45)).await;
+
     let times: Vec<Duration> = outbox.calls()[31..].iter().map(|call| call.at).collect();
     let (probes, later) = times.split_at(times.partition_point(|at| *at < secs(30)));
     for (doublings, pair) in probes.windows(2).enumerate() {
@@ -241,6 +250,7 @@ async fn probes_back_off_and_recovery_starts_slowly() {
         let gap = pair[1] - pair[0];
         assert!((backoff..=backoff + ms(150)).contains(&(gap - LATENCY)));
     }
+
     let rounds = later.chunk_by(|a, b| a == b).map(<[_]>::len);
     assert_eq!(rounds.take(7).collect::<Vec<_>>(), [1, 2, 4, 8, 16, 32, 32]);
 }
@@ -252,6 +262,7 @@ async fn throttling_without_delay_costs_no_attempts() {
         let outbox = setup.start(until(secs(10), |call| throttle(call, None)));
         outbox.commit(500, ms(20)).await;
         outbox.wait_delivered(500, secs(20)).await;
+
         assert_eq!(outbox.attempts(), 0);
         assert!(calls_before(&outbox, secs(10)) < 40);
     }
@@ -272,11 +283,13 @@ async fn successive_refusals_cost_no_attempts() {
             _ => (LATENCY, Err(BatchError::Overloaded("503".into()))),
         }
     });
+
     for round in 0..6 {
         let start = ROUND * round as u32;
         let rows = round * 6..(round + 1) * 6;
         outbox.commit(6, ms(10)).await;
         sleep(start + ROUND - outbox.now()).await;
+
         assert!(calls_before(&outbox, start + OUTAGE) > calls_before(&outbox, start) + 6);
         assert_eq!((outbox.delivered(), outbox.attempts()), (rows.end, 0));
         assert_eq!(rows_since(&outbox, start + OUTAGE), Vec::from_iter(rows));
@@ -298,6 +311,7 @@ async fn poison_exhausts_attempts_but_outage_does_not() {
             }
         }
     });
+
     outbox.commit(POISON + 1, ms(100)).await;
     sleep(LATENCY).await;
     assert_eq!((outbox.delivered(), outbox.attempts()), (POISON, 1));
@@ -323,6 +337,7 @@ async fn rare_failures_barely_slow_a_backlog() {
     let healthy = single().start(accept);
     healthy.seed(2000);
     let baseline = healthy.wait_delivered(2000, secs(14)).await;
+
     let outbox = single().start(poisoned(|row| row % 100 == 37, fail));
     outbox.seed(2000);
     outbox.wait_delivered(1980, baseline * 2).await;
@@ -337,8 +352,10 @@ async fn bisection_isolates_failure_panic_timeout_and_miscount() {
     for fault in faults {
         let setup = batched().options(retry(RetryPolicy::backoff().max_attempts(3)));
         let outbox = setup.start(poisoned(|row| row == 37, fault));
+
         outbox.seed(100);
         sleep(secs(600)).await;
+
         let poison = outbox.rows()[37];
         assert!(poison.is_dead && poison.attempts == 3, "{poison:?}");
         assert_eq!((outbox.delivered(), outbox.attempts()), (99, 3));
@@ -351,8 +368,10 @@ async fn timeout_shrinks_batches_for_good() {
     let slow = |call: &Call| (ms(120) * call.rows.len() as u32, accept(call).1);
     for timeout in [secs(10), secs(2)] {
         let outbox = batched().timeout(timeout).start(slow);
+
         outbox.seed(400);
         outbox.wait_delivered(400, secs(48 + 11)).await;
+
         let calls = outbox.calls();
         let times_out = |call: &Call| slow(call).0 > timeout;
         let mut later = calls.iter().skip_while(|call| times_out(call));
@@ -368,6 +387,7 @@ async fn concurrent_batch_timeouts_cost_no_attempts() {
     let outbox = Setup::new(40, 4).timeout(secs(2)).start(slow);
     outbox.seed(100);
     outbox.wait_delivered(100, secs(30)).await;
+
     assert_eq!(outbox.calls()[0].rows.len(), 40);
     assert_eq!(outbox.attempts(), 0);
 }
@@ -377,6 +397,7 @@ async fn batch_size_grows_back_slowly() {
     let outbox = batched().timeout(secs(10)).start(until(secs(15), hang));
     outbox.seed(2000);
     outbox.wait_delivered(2000, secs(30)).await;
+
     let sizes: Vec<usize> = outbox.calls().iter().map(|call| call.rows.len()).collect();
     assert_eq!(sizes[..6], [100, 50, 25, 29, 33, 38]);
     assert!(sizes[6..].contains(&100));
@@ -393,6 +414,7 @@ async fn rejections_are_dead_lettered_without_opening_the_breaker() {
     let outbox = single()
         .options(retry(RetryPolicy::forever()))
         .start(reject);
+
     outbox.seed(1);
     sleep(secs(600)).await;
     assert!(outbox.attempts() > 1 && !outbox.rows()[0].is_dead);
@@ -431,6 +453,7 @@ async fn few_poison_messages_do_not_hold_the_breaker_open() {
         outbox.seed(6);
         sleep(secs(120)).await;
         outbox.commit(300, secs(1)).await;
+
         // The first new message is the next probe, and later retries do not reopen the breaker.
         assert!(max_latency(&outbox, |row| row >= 6) < secs(7));
         assert!(max_latency(&outbox, |row| row >= 20) < secs(3));
@@ -441,10 +464,12 @@ async fn few_poison_messages_do_not_hold_the_breaker_open() {
 async fn thousand_poison_messages_do_not_hold_the_breaker_open() {
     let setup = single().options(retry(RetryPolicy::forever()));
     let outbox = setup.start(poisoned(|row| row < 1000, fail));
+
     outbox.seed(1000);
     sleep(secs(20)).await;
     outbox.commit(600, ms(500)).await;
     outbox.wait_delivered(600, secs(120)).await;
+
     assert!(max_latency(&outbox, |row| row >= 1000) < secs(240));
     // Once every poison message has failed, only the retries' share of the capacity is lost.
     assert!(outbox.rows()[..1000].iter().all(|row| row.attempts > 0));
@@ -460,9 +485,11 @@ async fn longest_retry_after_applies_to_all_requests() {
         [1] if call.at < secs(1) => (secs(2), slow_down(Some(secs(600))).1),
         _ => (secs(3), unavailable(call).1),
     }));
+
     outbox.commit(32, Duration::ZERO).await;
     outbox.seed(100);
     sleep(secs(600)).await;
+
     assert_eq!(outbox.calls().len(), 33);
     assert_eq!(outbox.driver().health_issues().len(), 1);
     assert_eq!(outbox.count(|row| row.updates > 0 || row.is_claimed), 0);
@@ -506,8 +533,10 @@ async fn retry_after_of_one_message_delays_only_that_message() {
                 _ => other.clone(),
             })
         });
+
         outbox.seed(10);
         sleep(secs(60)).await;
+
         assert_eq!(outbox.delivered(), 9);
         outbox.wait_delivered(10, secs(1)).await;
         assert_eq!(outbox.rows()[0].attempts, 0);
@@ -523,9 +552,11 @@ async fn rate_limit_covers_every_request() {
             at if at < secs(20) => unavailable(call),
             _ => poisoned(|row| row == 7, fail)(call),
         });
+
     outbox.seed(40);
     outbox.commit(60, secs(1)).await;
     outbox.wait_delivered(99, secs(120)).await;
+
     let calls = outbox.calls();
     assert!(calls.windows(6).all(|it| it[5].at >= it[0].at + secs(10)));
     assert!(outbox.attempts() > 0, "no retry was sent");
@@ -537,6 +568,7 @@ async fn rate_limit_caps_concurrent_requests() {
     let outbox = at_ceiling().options(options).start(accept);
     outbox.seed(20);
     sleep(secs(3592)).await;
+
     outbox.stop();
     sleep(secs(1)).await;
     assert_eq!((outbox.calls().len(), outbox.delivered()), (5, 5));
@@ -558,6 +590,7 @@ async fn requested_pause_lasts_until_stored_and_resumed() {
     outbox.seed(300);
     sleep(secs(60)).await;
     assert_eq!(outbox.driver().requested_pause().unwrap().circuit, "gone");
+
     // The registry does not know of the pause yet.
     outbox.driver().set_paused(false);
     sleep(secs(60)).await;
@@ -565,6 +598,7 @@ async fn requested_pause_lasts_until_stored_and_resumed() {
     sleep(secs(60)).await;
     assert_eq!(outbox.calls().len(), 1);
     assert_eq!(outbox.count(|row| row.updates > 0 || row.is_claimed), 0);
+
     outbox.driver().set_paused(false);
     outbox.wait_delivered(300, secs(1)).await;
 }
@@ -582,10 +616,12 @@ async fn backlog_waits_for_approval_after_outage() {
     for (mode, canaries) in [(AfterOutage::Canary, 1), (AfterOutage::Hold, 0)] {
         let setup = single().options(SinkOptions::new().after_outage(mode));
         let outbox = setup.start(until(secs(20), unavailable));
+
         outbox.seed(100);
         sleep(secs(120)).await;
         assert_eq!(outbox.delivered(), canaries);
         assert!(outbox.driver().requested_pause().is_some());
+
         resume(&outbox);
         outbox.wait_delivered(100, secs(3)).await;
         assert_eq!(outbox.driver().requested_pause(), None);
@@ -602,17 +638,21 @@ async fn batches_resume_according_to_the_outage_policy() {
         let options = retry(RetryPolicy::backoff().max_attempts(1)).after_outage(mode);
         let setup = Setup::new(100, 32).options(options);
         let outbox = setup.start(until(secs(20), unavailable));
+
         outbox.seed(20);
         sleep(secs(120)).await;
+
         if let Some(expected) = before_approval {
             let pause = outbox.driver().requested_pause().unwrap();
             assert!(pause.reason.contains("operator"), "{pause:?}");
             assert_eq!(outbox.delivered(), expected);
             resume(&outbox);
         }
+
         outbox.wait_delivered(20, secs(3)).await;
         assert_eq!(outbox.driver().requested_pause(), None);
         assert_eq!(rows_since(&outbox, secs(20)), Vec::from_iter(0..20));
+
         let calls = outbox
             .calls()
             .into_iter()
@@ -640,6 +680,7 @@ async fn resuming_ends_the_outage_on_every_instance() {
     let outbox = setup.start(until(secs(20), unavailable));
     outbox.seed(100);
     sleep(secs(19)).await;
+
     outbox.driver().set_paused(true);
     sleep(secs(60)).await;
     outbox.driver().set_paused(false);
@@ -652,12 +693,15 @@ async fn unready_sink_receives_nothing() {
     let mut setup = batched();
     setup.readiness = Some(readiness);
     let outbox = setup.start(accept);
+
     outbox.seed(300);
     sleep(LATENCY / 2).await;
+
     ready.send_replace(false);
     sleep(secs(61)).await;
     assert_eq!(outbox.delivered(), 100);
     assert_eq!(outbox.count(|row| row.updates > 0 || row.is_claimed), 0);
+
     ready.send_replace(true);
     outbox.wait_delivered(300, secs(1)).await;
 }
@@ -677,9 +721,11 @@ async fn faulty_partition_leaves_others_flowing() {
     for fault in faults {
         let setup = halves(Setup::new(100, 4)).timeout(Duration::MAX);
         let outbox = setup.start(poisoned(is_odd, fault));
+
         outbox.seed(2000);
         outbox.commit(600, ms(20)).await;
         sleep(secs(1)).await;
+
         let backlog = max_latency(&outbox, |row| !is_odd(row) && row < 2000);
         let fresh = max_latency(&outbox, |row| !is_odd(row) && row >= 2000);
         assert!(
@@ -695,12 +741,15 @@ async fn failing_partition_is_reported_and_recovers() {
     let outbox = halves(batched()).start(until(secs(600), fault));
     outbox.seed(200);
     sleep(secs(600)).await;
+
     let issues = outbox.driver().health_issues();
     let scopes: Vec<_> = issues.into_iter().map(|issue| issue.scope).collect();
     assert_eq!(scopes, [IssueScope::Partition("odd".into())]);
+
     // Each row is postponed once, and again if it has served as a probe.
     let updates: u32 = outbox.rows().iter().map(|row| row.updates).sum();
     assert!(updates as usize <= 100 + outbox.calls().len(), "{updates}");
+
     outbox.wait_delivered(200, secs(10)).await;
     assert_eq!(outbox.attempts(), 0);
     assert_eq!(outbox.driver().health_issues(), []);
@@ -725,8 +774,10 @@ async fn nearly_full_queue_is_not_flooded() {
                 Outcome::Delivered
             })
         });
+
         outbox.seed(100);
         sleep(secs(60)).await;
+
         let later = outbox.calls().into_iter().filter(|call| call.at > secs(1));
         let sent: usize = later.map(|call| call.rows.len()).sum();
         // One probe per second, and two more messages after each one that is accepted.
@@ -742,12 +793,15 @@ async fn queued_messages_are_released_when_the_lease_ends() {
         let outbox = batched().start(move |call| (latency, accept(call).1));
         outbox.seed(300);
         sleep(ms(10)).await;
+
         outbox.lease.revoke();
         sleep(secs(1)).await;
         assert!(outbox.count(|row| row.is_claimed) <= 100);
+
         sleep(secs(60)).await;
         assert_eq!((outbox.calls().len(), outbox.delivered()), (1, 100));
         assert_eq!(outbox.count(|row| row.updates > 0 || row.is_claimed), 0);
+
         outbox.renew_lease();
         outbox.wait_delivered(300, secs(30)).await;
     }
@@ -759,8 +813,10 @@ async fn messages_withheld_after_the_lease_ends_are_not_an_outage() {
     let outbox = batched().start(|call| throttle(call, None));
     outbox.seed(100);
     sleep(LATENCY / 2).await;
+
     outbox.lease.revoke();
     sleep(LATENCY).await;
+
     assert_eq!(outbox.calls().len(), 1);
     assert_eq!(outbox.driver().health_issues(), []);
 }
@@ -770,10 +826,12 @@ async fn abort_releases_everything_and_later_sends_work() {
     let outbox = batched().start(until(secs(1), hang));
     outbox.seed(300);
     sleep(secs(2)).await;
+
     outbox.driver().abort();
     sleep(ms(1)).await;
     assert_eq!((outbox.calls().len(), outbox.delivered()), (1, 0));
     assert_eq!(outbox.count(|row| row.updates > 0 || row.is_claimed), 0);
+
     outbox.wait_delivered(300, secs(5)).await;
 }
 
@@ -783,8 +841,10 @@ async fn stopping_drains_the_queue_but_does_not_wait_for_the_rate_limit() {
     let outbox = batched().options(options).start(accept);
     outbox.seed(300);
     sleep(ms(10)).await;
+
     outbox.stop();
     sleep(secs(1)).await;
+
     assert_eq!(outbox.delivered(), 200);
     assert_eq!(outbox.count(|row| row.is_claimed), 0);
 }

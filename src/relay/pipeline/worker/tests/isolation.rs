@@ -279,6 +279,7 @@ async fn unroutable_message_is_kept_if_its_partition_has_had_a_consumer() {
             }
         })
     });
+
     outbox.seed(2);
     sleep(secs(2)).await;
     outbox.seed(200);

@@ -73,6 +73,7 @@ async fn slow_receiver_gets_each_event_once() {
     ] {
         let receiver = Receiver::new(workers);
         let outbox = setup.start(move |call| receiver.serve(call, per_event));
+
         outbox.seed(events);
         let ideal = per_event * events as u32 / workers as u32;
         outbox.wait_delivered(events, ideal.mul_f64(1.05)).await;
@@ -91,10 +92,12 @@ async fn timeouts_from_overload_cost_no_attempts() {
             let is_fast = call.rows[0] < fast_rows;
             receiver.serve(call, if is_fast { ms(1) } else { per_event })
         });
+
         outbox.commit(fast_rows, ms(10)).await;
         outbox.seed(100);
         let limit = per_event * (105 + max_duplicates);
         outbox.wait_delivered(fast_rows + 100, limit).await;
+
         let duplicates = sent(&outbox) - fast_rows - 100;
         assert!(duplicates <= max_duplicates as usize, "{duplicates}");
     }
@@ -108,6 +111,7 @@ async fn gateway_timeouts_lower_the_limit() {
             (latency, _) if latency > secs(10) => refuse_after(secs(10)),
             response => response,
         });
+
     outbox.seed(200);
     outbox.wait_delivered(200, secs(280)).await;
 }
@@ -123,6 +127,7 @@ async fn load_shedding_lowers_the_limit_and_costs_no_attempts() {
                 receiver.serve(call, per_event)
             }
         });
+
         outbox.seed(500);
         let ideal = per_event * 500 / workers as u32;
         outbox.wait_delivered(500, ideal.mul_f64(1.2)).await;
@@ -141,6 +146,7 @@ async fn rate_limited_receiver_costs_no_attempts() {
                 (ms(5), receiver.serve(call, period).1)
             }
         });
+
         outbox.seed(100);
         outbox.wait_delivered(100, period * 300).await;
     }
@@ -152,6 +158,7 @@ async fn parallel_receiver_reaches_the_ceiling() {
         let outbox = single().start(move |call| (latency, accept(call).1));
         outbox.seed(700);
         outbox.wait_delivered(700, latency * 40).await;
+
         let calls = outbox.calls();
         let mut rounds = calls.chunk_by(|a, b| a.at == b.at).map(<[_]>::len);
         assert_eq!(rounds.next(), Some(4));
@@ -169,6 +176,7 @@ async fn poison_message_uses_attempts_and_delays_no_others() {
             let outbox = max_attempts(single(), 3).start(poisoned(|row| row == 0, fault));
             outbox.commit(60, period).await;
             sleep(secs(120)).await;
+
             let poison = outbox.rows()[0];
             assert!(poison.is_dead, "{period:?}: {poison:?}");
             assert_eq!(outbox.attempts(), 3);
@@ -190,6 +198,7 @@ async fn poison_messages_in_a_backlog_are_dead_lettered() {
             outbox.commit(30, secs(10)).await;
             outbox.wait_delivered(126, secs(1)).await;
             sleep(secs(120)).await;
+
             assert_eq!(outbox.count(|row| row.is_dead), 4);
             assert_eq!(outbox.attempts(), 8);
         }
@@ -202,6 +211,7 @@ async fn unavailable_message_uses_no_attempts_and_is_not_the_only_probe() {
         |row| row == 0,
         |call| (secs(15), unavailable(call).1),
     ));
+
     outbox.commit(60, ms(970)).await;
     assert!(max_latency(&outbox, |row| row > 0) < secs(1));
     assert_eq!(outbox.attempts(), 0);
@@ -221,10 +231,12 @@ async fn outage_costs_no_attempts() {
                 let is_down = (secs(10)..secs(600)).contains(&call.at);
                 if is_down { fault(call) } else { accept(call) }
             });
+
             outbox.commit(100, ms(100)).await;
             outbox.commit(events, ms(100)).await;
             sleep(secs(599) - outbox.now()).await;
             assert_eq!(outbox.driver().health_issues().len(), 1);
+
             // Each row is postponed once, and again if it has served as a probe.
             let updates: u32 = outbox.rows().iter().map(|row| row.updates).sum();
             let probes = outbox.calls().len() - calls_before(&outbox, secs(10));
@@ -238,12 +250,14 @@ async fn outage_costs_no_attempts() {
 async fn retry_request_ends_the_backoff_once() {
     let outbox = single().start(until(secs(100), |_| slow_down(Some(DAY))));
     outbox.seed(1);
+
     for _ in 0..2 {
         sleep(secs(60)).await;
         outbox.driver().set_retry_request(Date(1));
     }
     sleep(secs(60)).await;
     assert_eq!(outbox.calls().len(), 2);
+
     outbox.driver().set_retry_request(Date(2));
     outbox.wait_delivered(1, secs(1)).await;
 }

@@ -13,9 +13,12 @@ const LATENCY: Duration = Duration::from_millis(10);
 /// Accepts every row but `refused`.
 fn refuse(refused: usize) -> impl Fn(&Call) -> Response {
     move |call| {
-        let outcome = |&row| match row {
-            _ if row == refused => Outcome::Reject("invalid".into()),
-            _ => Outcome::Delivered,
+        let outcome = |&row| {
+            if row == refused {
+                Outcome::Reject("invalid".into())
+            } else {
+                Outcome::Delivered
+            }
         };
         (LATENCY, Ok(call.rows.iter().map(outcome).collect()))
     }
@@ -44,6 +47,7 @@ async fn bisection_keeps_the_order() {
             refuse(5)(call)
         }
     });
+
     assert_eq!(simulation.send_run(0..8).await, [0, 1, 2, 3, 4]);
     let mut accepted = batches(&simulation);
     accepted.retain(|rows| !rows.contains(&5));
@@ -54,8 +58,10 @@ async fn bisection_keeps_the_order() {
 async fn batch_spans_partitions_only_if_the_sink_promises_no_order() {
     for (keeps_order, calls) in [(true, 4), (false, 1)] {
         let mut setup = Setup::new(8, 8).partition(|row| ["a", "b"][row % 2]);
-        (setup.limits.mixes_partitions, setup.limits.keeps_order) = (true, keeps_order);
+        setup.limits.mixes_partitions = true;
+        setup.limits.keeps_order = keeps_order;
         let simulation = setup.start(refuse(usize::MAX));
+
         // Partitions are mixed only after each has succeeded.
         simulation.send_run(0..2).await;
         assert_eq!(simulation.send_run(2..6).await, [2, 3, 4, 5]);
@@ -72,9 +78,11 @@ async fn runs_behind_a_hanging_partition_leave_permits_to_the_others() {
             .partition(|row| if row % 500 == 0 { "hanging" } else { "other" });
         setup.payload.insert("text", "x".repeat(row_bytes));
         let simulation = setup.start(|call| (DAY, refuse(usize::MAX)(call).1));
+
         let runs = (0..5000).step_by(500);
         let runs = join_all(runs.map(|start| simulation.send_run(start..start + len)));
         assert!(timeout(Duration::from_secs(5), runs).await.is_err());
+
         let ready = simulation.worker.limit.ready(false);
         assert!(ready.now_or_never().is_some(), "runs of {len}");
     }

@@ -118,6 +118,7 @@ impl Sink for ScriptedSink {
             rows: batch.iter().map(index).collect(),
         };
         lock(&self.calls).push(call.clone());
+
         let (latency, result) = (self.script)(&call);
         sleep(latency).await;
         result
@@ -206,14 +207,17 @@ impl Setup {
             started_at: Instant::now(),
             calls: Mutex::default(),
         });
+
         let mut workers = Workers::default();
         workers.add("hook", sink.clone(), options, &settings);
         let (mut workers, stop) = workers.detach();
+
         let pots = Component::new("tea", "pots").labels([]);
         let routes = Arc::new(Routes {
             list: pots.sink_routes(&"hook".into(), &["*".into()]),
             ..Routes::default()
         });
+
         let worker = workers.remove(0);
         let (handle, completions) = connect(&worker, &routes);
         let simulation = Arc::new(Simulation {
@@ -227,6 +231,7 @@ impl Setup {
             stop: Mutex::new(Some(stop)),
         });
         simulation.renew_lease();
+
         // The pumps never yield while there are permits, so that the first batch is a full one.
         tokio::spawn(unconstrained(simulation.clone().pump(false)));
         tokio::spawn(unconstrained(simulation.clone().pump(true)));
@@ -326,6 +331,7 @@ impl Simulation {
             due_at: self.now() + delay,
             ..RowState::default()
         };
+
         let mut rows = lock(&self.rows);
         rows.extend(std::iter::repeat_n(row, count));
         rows.len() - count..rows.len()
@@ -338,6 +344,7 @@ impl Simulation {
         let mut wakeups = self.wakeups.subscribe();
         let mut availability = self.driver().availability();
         let lanes = LANES as usize;
+
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
@@ -347,6 +354,7 @@ impl Simulation {
             if !self.driver().is_available() || !self.lease.is_valid(ClockSample::now()) {
                 continue;
             }
+
             let now = self.now();
             let rows = self.rows();
             let first_lane = take(&mut start_lane);
@@ -356,6 +364,7 @@ impl Simulation {
             };
             let mut due: Vec<usize> = (0..rows.len()).filter(|&it| is_due(&rows[it])).collect();
             due.sort_by_key(|row| (row + lanes - first_lane) % lanes);
+
             for row in due {
                 if !self.wait_capacity().await {
                     start_lane = row % lanes;
@@ -366,6 +375,7 @@ impl Simulation {
                     self.offer(row, false);
                 }
             }
+
             let rereads = if polls_retries {
                 self.handle.rereads.swap(0, Relaxed) as u32
             } else {
@@ -389,12 +399,15 @@ impl Simulation {
 
     fn sendable(&self, row: usize, state: &RowState, is_fresh: bool) -> Sendable {
         let mut attempts = Attempts::default();
-        let mut attempt = Attempt::default();
-        attempt.attempts = state.attempts;
+        let attempt = Attempt {
+            attempts: state.attempts,
+            ..Attempt::default()
+        };
         attempts.add(0, attempt);
         if state.updates > 0 {
             attempts.waiting.insert(0);
         }
+
         Sendable {
             row: new_row(row, &self.sink.setup),
             attempts,
@@ -417,6 +430,7 @@ impl Simulation {
         job.end_run(len, &Ack::new(len).0);
         job.build().unwrap().send();
         drop(sink);
+
         let mut delivered = Vec::new();
         while let Some(completions) = receiver.recv().await {
             let done = completions.iter().filter(|it| it.outcome.done.contains(0));
@@ -456,8 +470,10 @@ impl Simulation {
 
     /// Releases a row and applies `update` to it. Returns the delay until it is due again.
     fn complete(&self, row: usize, update: Option<DeliveryUpdate>) -> Option<Duration> {
-        let (row, now) = (&mut lock(&self.rows)[row], self.now());
+        let now = self.now();
+        let row = &mut lock(&self.rows)[row];
         row.is_claimed = false;
+
         let (attempts, delay) = match update? {
             DeliveryUpdate::Parked
             | DeliveryUpdate::Delivered
@@ -470,6 +486,7 @@ impl Simulation {
             DeliveryUpdate::Failed { delay, .. } => (1, Some(delay)),
             DeliveryUpdate::Dead { .. } => (1, None),
         };
+
         row.attempts += attempts;
         row.updates += 1;
         row.is_dead = delay.is_none();
