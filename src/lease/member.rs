@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     LaneSubscriber, Revocation, SinkLanes, Subscriptions, UnhealthySinks,
     group::{self, GroupStoreRef, Owners, declaration_name, route_name},
-    protocol::{self, Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
+    protocol::{Epoch, GroupState, Input, Output, Ownership, Protocol, Route, Routes, Timing},
 };
 use crate::{
     model::sink::IssueScope,
@@ -343,11 +343,7 @@ impl GroupMember {
 ///
 /// A member yields if a peer serves any of them. Otherwise only the first member resumes, so that
 /// two unhealthy members do not pass the lanes back and forth.
-fn should_yield(
-    snapshot: &protocol::GroupState,
-    member_id: &str,
-    routes: &BTreeSet<Route>,
-) -> Option<bool> {
+fn should_yield(snapshot: &GroupState, member_id: &str, routes: &BTreeSet<Route>) -> Option<bool> {
     let is_shared = |route: &Route| routes.iter().any(|own| group::covers_route(own, route));
     let has_substitute = snapshot
         .members
@@ -368,7 +364,7 @@ fn should_yield(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lease::protocol::{GroupState, Member};
+    use crate::lease::protocol::Member;
 
     fn group(members: &[(&str, &[&str])]) -> GroupState {
         let member = |(id, routes): &(&str, &[&str])| Member {

@@ -158,7 +158,7 @@ use document::IdGenerator;
 use peers::Admission;
 use state::Membership;
 
-/// Ticks are at least the retry delay divided by this apart, so that the host never spins.
+/// The retry delay divided by this is the shortest time between ticks, so the host never spins.
 const MIN_TICK_DIVISOR: u32 = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -15,9 +15,8 @@ use std::time::Duration;
 use bson::{Bson, Document, doc};
 
 use crate::{
-    lease::{
-        protocol,
-        protocol::{Epoch, Member, PROTOCOL_VERSION, Request, Response, Routes, UniqueId},
+    lease::protocol::{
+        Epoch, GroupState, Member, PROTOCOL_VERSION, Request, Response, Routes, UniqueId,
     },
     util::clock::millis,
 };
@@ -103,7 +102,7 @@ pub(super) fn members(group: &Document) -> impl Iterator<Item = &Document> {
 ///
 /// Storing it is safe only if no member of any earlier version of the group is still running.
 pub(crate) fn empty_group(group: &str) -> Document {
-    let state = protocol::GroupState {
+    let state = GroupState {
         epoch: Epoch {
             number: 1,
             nonce: format!("{:016x}", rand::random::<u64>()).into(),
@@ -114,13 +113,13 @@ pub(crate) fn empty_group(group: &str) -> Document {
     encode_group(group, &state)
 }
 
-fn encode_group(group: &str, state: &protocol::GroupState) -> Document {
+fn encode_group(group: &str, state: &GroupState) -> Document {
     let mut document = doc! { "_id": group };
     document.extend(state.encode());
     document
 }
 
-impl protocol::GroupState {
+impl GroupState {
     pub(crate) fn encode(&self) -> Document {
         let members = self.members.iter().map(|member| {
             let mut document = doc! { "id": &*member.id, "heartbeat": to_i64(member.heartbeat) };
@@ -140,10 +139,10 @@ impl protocol::GroupState {
     }
 }
 
-pub(crate) fn decode(document: &Document) -> Result<protocol::GroupState, String> {
+pub(crate) fn decode(document: &Document) -> Result<GroupState, String> {
     let members = document.get_array("members").map_err(decode_error)?;
     protocol_version(document)?;
-    Ok(protocol::GroupState {
+    Ok(GroupState {
         epoch: parse_epoch(document.get_document("epoch").map_err(decode_error)?)?,
         members: members.iter().map(parse_member).collect::<Result<_, _>>()?,
     })

@@ -137,7 +137,10 @@ fn widest<'a>(group: &'a GroupState, outbox: &str) -> Vec<(&'a Member, Vec<Route
     let all: BTreeSet<&RouteId> = served.iter().flatten().collect();
 
     let coverage = |own: &Vec<RouteId>| {
-        let is_covered = |route: &RouteId| own.iter().any(|own| own == route || covers(own, route));
+        let is_covered = |route: &RouteId| {
+            own.iter()
+                .any(|served| served == route || covers(served, route))
+        };
         all.iter().filter(|route| is_covered(route)).count()
     };
     let counts: Vec<usize> = served.iter().map(coverage).collect();

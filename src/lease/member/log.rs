@@ -177,46 +177,32 @@ impl MembershipLog {
     /// Logs why the member has no lanes.
     fn on_unassigned(&self, reason: IdleReason, member_id: &str) {
         let sink = &*self.sink;
+        let explanation = match reason {
+            IdleReason::Joining => "joining the group",
+            IdleReason::Waiting => "created the group, waiting for earlier leases to expire",
+            IdleReason::Rebalancing => "rebalancing, waiting for all members to acknowledge",
+            IdleReason::Draining => "draining in-flight deliveries",
+            IdleReason::LeaseExpired => {
+                "lease expired, polling resumes when a heartbeat is acknowledged"
+            }
+            IdleReason::NoRoutes => {
+                "nothing to deliver until an outbox exists and a sink is available"
+            }
+            IdleReason::Spare => "128 other members own them all, delivering only local writes",
+            IdleReason::Incompatible(_) => {
+                "the group uses another protocol version; stop its members and delete its \
+                 document from outbox_members"
+            }
+            IdleReason::Left => "left the group",
+        };
+
         match reason {
-            IdleReason::Joining => tracing::debug!(sink, member_id, "no lanes: joining the group"),
-            IdleReason::Waiting => tracing::info!(
-                sink,
-                member_id,
-                "no lanes: created the group, waiting for earlier leases to expire"
-            ),
-            IdleReason::Rebalancing => tracing::info!(
-                sink,
-                member_id,
-                "no lanes: rebalancing, waiting for all members to acknowledge"
-            ),
-            IdleReason::Draining => {
-                tracing::info!(sink, member_id, "no lanes: draining in-flight deliveries");
+            IdleReason::Joining => tracing::debug!(sink, member_id, "no lanes: {explanation}"),
+            IdleReason::LeaseExpired => tracing::warn!(sink, member_id, "no lanes: {explanation}"),
+            IdleReason::Incompatible(version) => {
+                tracing::error!(sink, member_id, version, "no lanes: {explanation}");
             }
-            IdleReason::LeaseExpired => tracing::warn!(
-                sink,
-                member_id,
-                "no lanes: lease expired, polling resumes when a heartbeat is acknowledged"
-            ),
-            IdleReason::NoRoutes => tracing::info!(
-                sink,
-                member_id,
-                "no lanes: nothing to deliver until an outbox exists and a sink is available"
-            ),
-            IdleReason::Spare => tracing::info!(
-                sink,
-                member_id,
-                "no lanes: 128 other members own them all, delivering only local writes"
-            ),
-            IdleReason::Incompatible(version) => tracing::error!(
-                sink,
-                member_id,
-                version,
-                "no lanes: the group uses another protocol version; stop its members and delete \
-                 its document from outbox_members"
-            ),
-            IdleReason::Left => {
-                tracing::info!(sink, member_id, "no lanes: left the group")
-            }
+            _ => tracing::info!(sink, member_id, "no lanes: {explanation}"),
         }
     }
 

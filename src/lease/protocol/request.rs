@@ -65,6 +65,7 @@ impl GroupState {
 
         match request {
             Request::Read | Request::Create(_) => return None,
+
             Request::Join { member, nonce } => {
                 self.epoch = self.epoch.successor(nonce.clone());
                 self.members.push(Member {
@@ -72,8 +73,10 @@ impl GroupState {
                     ..member.clone()
                 });
             }
+
             Request::Heartbeat { id } => self.member_mut(id)?.heartbeat += 1,
             Request::Ack { id, epoch } => self.member_mut(id)?.acked_epoch = Some(epoch.clone()),
+
             Request::Renew {
                 id,
                 routes,
@@ -86,6 +89,7 @@ impl GroupState {
                 member.lease = *lease;
                 self.epoch = self.epoch.successor(nonce.clone());
             }
+
             Request::Evict { id, nonce, .. } | Request::Leave { id, nonce } => {
                 self.member(id)?;
                 self.members.retain(|member| member.id != *id);
