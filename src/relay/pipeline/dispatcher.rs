@@ -205,7 +205,10 @@ impl Dispatcher {
         let withheld = self.routes.ids(RouteSet::all().difference(served));
         let withheld: BTreeSet<&str> = withheld.iter().map(|route| &*route.sink).collect();
         let records = snapshot.records(outbox);
-        for record in records.iter().filter(|it| withheld.contains(&*it.sink)) {
+        for record in records
+            .iter()
+            .filter(|record| withheld.contains(&*record.sink))
+        {
             let sink = &record.sink;
             let remove = CliCommand::new("sinks remove")
                 .arg(sink)

@@ -251,7 +251,7 @@ impl<T> Keys<T> {
     }
 
     /// Queues the row if it directly follows the last one of its key. Otherwise the key is looked
-    /// up.
+    /// up. A polled row that has to wait long is *parked*, so that later polls do not read it.
     pub(crate) fn offer(&mut self, offer: Offer<'_, T>) {
         let Offer { lane, poll, .. } = offer;
         let name = &offer.sequence.key;
@@ -259,10 +259,9 @@ impl<T> Keys<T> {
         let is_new = !self.active.contains_key(name);
 
         if is_new {
-            if self
-                .blocked
-                .get(name)
-                .is_some_and(|head| head.number < number)
+            // A row behind the blocked head of its key has to wait.
+            if let Some(head) = self.blocked.get(name)
+                && head.number < number
             {
                 self.to_park
                     .extend(poll.map(|(_, to_ref)| (lane, to_ref())));
@@ -274,6 +273,7 @@ impl<T> Keys<T> {
             return;
         };
 
+        // The fast path needs no lookup.
         let is_next = key.last == Some(number - 1) && key.queue.len() < key.capacity();
         if is_next
             && let Some(row) = offer.row
