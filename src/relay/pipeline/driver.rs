@@ -186,6 +186,7 @@ impl Driver {
             ..limits
         };
         let timeout = limits.timeout.unwrap_or(settings.sink_timeout);
+
         let driver = Self {
             name: name.into(),
             limits,
@@ -222,6 +223,7 @@ impl Driver {
             consumer_found: Notify::new(),
             stats,
         };
+
         driver.notify();
         driver
     }
@@ -242,6 +244,7 @@ impl Driver {
     pub(crate) async fn monitor(&self) {
         let mut readiness = self.readiness.clone();
         let mut availability = self.availability();
+
         loop {
             let probe_at = self.notify();
             let readiness_changed = async { readiness.as_mut()?.changed().await.ok() };
@@ -261,6 +264,7 @@ impl Driver {
         let whole_sink = state.partitions.get(WHOLE_SINK);
         let probe_at = whole_sink.and_then(|it| it.breaker.open_until(Instant::now()));
         let is_available = !self.is_suspended() && probe_at.is_none();
+
         self.availability
             .send_if_modified(|current| std::mem::replace(current, is_available) != is_available);
         self.changes.send_replace(());
@@ -343,6 +347,7 @@ impl Driver {
         if self.is_suspended() {
             return Err(Blocked::Suspended);
         }
+
         let State {
             partitions,
             calls,
@@ -351,6 +356,7 @@ impl Driver {
         } = &mut *state;
         let shares_limit = partitions.get(WHOLE_SINK).is_some();
         let partition = partitions.entry(name);
+
         let mut messages = messages.peekable();
         let Some(&(head, _)) = messages.peek() else {
             return Err(Blocked::Busy(now));
@@ -404,6 +410,7 @@ impl Driver {
             calls.isolated += 1;
             calls.isolated_at = now;
         }
+
         Ok(Slot {
             driver: self,
             partition: name.to_owned(),
@@ -426,6 +433,7 @@ impl Driver {
                 Err(Blocked::Open(until) | Blocked::RateLimited(until)) => Some(until),
                 Err(Blocked::Suspended | Blocked::Busy(_)) => None,
             };
+
             tokio::select! {
                 _ = changes.changed() => {}
                 () = sleep_until_opt(retry_at) => {}
@@ -444,12 +452,14 @@ impl Driver {
             let partition = state.partitions.get(name);
             partition.is_some_and(|it| it.is_proven && !it.is_failing())
         };
+
         // With `mandatory`, any partition may return a message, which the others would overtake.
         let may_mix = self.limits.mixes_partitions
             && self.mandatory != Some(true)
             // A sink keeps the order of a run only within a partition.
             && (self.is_ordered || !self.limits.keeps_order)
             && is_proven(name);
+
         messages
             .map(Message::partition)
             .take_while(|&it| it == name || may_mix && is_proven(it))
@@ -566,6 +576,7 @@ impl Driver {
             let signal = partition.open_event(message, reason, Instant::now());
             self.report(&mut state, name, signal);
         }
+
         drop(state);
         self.notify();
     }
@@ -677,6 +688,7 @@ impl Driver {
         if !self.is_ready() {
             return issues;
         }
+
         let mut failing = lock(&self.state).partitions.issues(Instant::now());
         failing.retain(|issue| !issues.contains(issue));
         issues.append(&mut failing);
@@ -752,6 +764,7 @@ impl Driver {
             }
             self.pause_state.send_replace(PauseState::Running);
         }
+
         drop(state);
         self.notify();
     }
@@ -762,6 +775,7 @@ impl Driver {
         if *self.retry_request.borrow() == Some(requested_at) {
             return;
         }
+
         for partition in state.partitions.by_name.values_mut() {
             partition.skip_backoffs(Instant::now());
         }
@@ -779,6 +793,7 @@ impl Driver {
         if *self.pause_state.borrow() != PauseState::Running {
             return;
         }
+
         let sink = self.name();
         let circuit = &pause.circuit;
         tracing::error!(
@@ -801,6 +816,7 @@ impl Slot<'_> {
         let driver = self.driver;
         // The caller may have held the slot for a while.
         self.ticket.request.sent_at = Instant::now();
+
         {
             let consumers = &lock(&driver.state).consumers;
             for message in &mut *batch {
@@ -809,6 +825,7 @@ impl Slot<'_> {
                 message.is_ordered = driver.is_ordered;
             }
         }
+
         #[cfg(all(feature = "cli", feature = "opentelemetry"))]
         let spans = spans::Spans::start(driver.name(), batch);
         let result = tokio::select! {
@@ -816,11 +833,13 @@ impl Slot<'_> {
             _ = self.aborts.changed() => return BatchResult::Aborted,
             result = call::call(&*driver.sink, batch, driver.timeout) => result,
         };
+
         let result = self.record(batch, result);
         #[cfg(all(feature = "cli", feature = "opentelemetry"))]
         spans.end(&result);
         let outcomes = result.as_deref().unwrap_or_default();
         driver.stats.record_batch(&driver.name, batch, outcomes);
+
         match result {
             Ok(outcomes) => BatchResult::Outcomes(outcomes),
             Err(BatchError::Unavailable(reason)) => {

@@ -55,6 +55,7 @@ fn validate(batch: &[Message], mut outcomes: Vec<Outcome>) -> Result<Vec<Outcome
         let reason = format!("the sink returned {actual} for {expected}");
         return Err(BatchError::Failed(reason.into()));
     }
+
     for outcome in &mut outcomes {
         if let Outcome::Throttled { retry_after, .. } = outcome {
             clamp(retry_after);

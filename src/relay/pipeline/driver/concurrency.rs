@@ -66,6 +66,7 @@ impl Concurrency {
             (_, 1) => INITIAL_LIMIT,
             _ => INITIAL_BATCHED_LIMIT,
         };
+
         Self {
             limit: initial.min(limits.concurrency),
             ceiling: limits.concurrency,
@@ -127,6 +128,7 @@ impl Concurrency {
         }
         self.answered += 1;
         self.is_backlogged = false;
+
         let capacity = self.capacity(request, latency);
         let is_prompt = latency <= self.target_latency();
         let was_queued = self.last_prompt < request.number
@@ -134,6 +136,7 @@ impl Concurrency {
         if is_prompt {
             self.last_prompt = self.last_prompt.max(request.number);
         }
+
         if was_queued && capacity < self.limit as f64 {
             self.lower(capacity as usize);
         } else if is_prompt && capacity > self.limit as f64 {
@@ -153,6 +156,7 @@ impl Concurrency {
             }
             // One abandoned request is no backlog, or a hanging message would never use an attempt.
             self.is_backlogged |= self.in_flight > 0;
+
             let capacity = self.capacity(request, now - request.sent_at);
             self.lower((capacity as usize).min(request.limit / 2));
         } else if self.in_flight > 0 {
@@ -200,11 +204,13 @@ mod tests {
             ..Limits::default()
         };
         let mut concurrency = Concurrency::new(&limits, timeout);
+
         let [answered, hanging] = [(); 2].map(|()| concurrency.begin(now));
         concurrency.end();
         concurrency.on_response(&answered, now + Duration::from_millis(1));
         concurrency.end();
         concurrency.on_overload(&hanging, now + timeout);
+
         assert!(!hanging.is_alone && concurrency.begin(now + timeout).is_alone);
     }
 }

@@ -89,6 +89,7 @@ impl Flows {
 
     pub(super) fn begin(&mut self, id: FlowId, now: Instant) {
         self.has_several |= *self.first.get_or_insert(id) != id;
+
         let flow = self.active.entry(id).or_insert(Flow {
             requests: 0,
             began_at: now,

@@ -426,11 +426,13 @@ impl Partition {
         let request = &ended.request;
         let is_overtaken = self.concurrency.is_overtaken(request, now);
         ended.has_stalled = is_timeout && !is_overtaken;
+
         let since = if is_overtaken {
             request.number
         } else {
             self.concurrency.sent()
         };
+
         match self.suspect(batch, since, ended.is_probe) {
             // The request did not time out behind others of ours.
             _ if is_timeout && (is_overtaken || request.is_alone) => Cause::Message,
@@ -522,6 +524,7 @@ impl Partition {
         let mut signal = None;
         // The events whose breakers open, unless the rest of the batch delivers them.
         let mut failing = HashMap::new();
+
         let mut is_blocked = false;
         let mut is_refused = false;
         let mut failed_run = None;

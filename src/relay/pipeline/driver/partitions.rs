@@ -55,9 +55,11 @@ impl Partitions {
         if self.by_name.len() >= MAX_PARTITIONS && !self.by_name.contains_key(name) {
             self.evict();
         }
+
         self.by_name.entry(name.to_owned()).or_insert_with(|| {
             let mut new =
                 Partition::new(&self.limits, self.timeout, self.max_backoff, Instant::now());
+
             self.created += 1;
             new.has_metrics = self.created <= MAX_PARTITIONS;
             if new.has_metrics {
@@ -76,6 +78,7 @@ impl Partitions {
         let rank = |it: &Partition| (it.is_failing(), it.progress_at);
         let mut idle = Vec::from_iter(idle.map(|(name, it)| (rank(it), name.clone())));
         idle.sort_unstable();
+
         for (_, name) in idle.into_iter().take(MAX_PARTITIONS / 4) {
             if self.by_name.remove(&name).is_some_and(|it| it.has_metrics) {
                 metrics::set_circuit_open(&self.sink, &name, false);
@@ -92,6 +95,7 @@ impl Partitions {
         let is_success = result
             .as_ref()
             .is_ok_and(|outcomes| outcomes.iter().all(|it| it.error().is_none()));
+
         for run in batch.chunk_by(|a, b| a.partition() == b.partition()) {
             if let Some(partition) = self.by_name.get_mut(run[0].partition()) {
                 partition.is_proven = is_success;
@@ -147,15 +151,18 @@ mod tests {
         let second = Duration::from_secs(1);
         let now = Instant::now();
         let mut partitions = Partitions::new("sink", Limits::default(), second, second);
+
         let busy = partitions.entry("busy");
         busy.begin(&message("a", "{}"), 1, Default::default(), now);
         partitions
             .entry("failing")
             .open(&"refused".into(), None, now);
+
         for index in 0..MAX_PARTITIONS * 3 {
             partitions.entry(&index.to_string());
             assert!(partitions.by_name.len() <= MAX_PARTITIONS);
         }
+
         assert!(partitions.get("busy").is_some() && partitions.get("failing").is_some());
         assert!(!partitions.entry("late").has_metrics);
     }
@@ -165,11 +172,13 @@ mod tests {
         let second = Duration::from_secs(1);
         let now = Instant::now();
         let mut partitions = Partitions::new("sink", Limits::default(), second, second);
+
         for index in 0..MAX_ISSUES + 5 {
             partitions
                 .entry(&format!("t{index:03}"))
                 .set_issue(&"missing".into(), now);
         }
+
         let issues = partitions.issues(now);
         assert_eq!(issues.len(), MAX_ISSUES);
         assert_eq!(

@@ -22,6 +22,7 @@ impl Spans {
         let Some(tracer) = DeliveryTracer::get() else {
             return Self(Vec::new());
         };
+
         let spans = batch
             .iter()
             .map(|message| start(tracer, sink, message))
@@ -61,6 +62,7 @@ fn start(
     let parent = writer_context([message.row.event.headers(), message.headers()]);
     let writer = parent.span().span_context().clone();
     let links = writer.is_valid().then(|| Link::with_context(writer));
+
     // Named after the sink, because a templated destination has no bounded cardinality. Not a
     // producer span, because the message carries the writer's context instead of this one.
     let mut span = tracer
@@ -71,6 +73,7 @@ fn start(
     if !span.is_recording() {
         return span;
     }
+
     let system = match kinds.get(sink).copied().unwrap_or_default() {
         "amqp" => "rabbitmq",
         kind => kind,
@@ -86,6 +89,7 @@ fn start(
         KeyValue::new("toa.label", message.message_type.label.clone()),
         KeyValue::new("toa.attempt", i64::from(message.attempt())),
     ]);
+
     // The destination of a webhook is only the name of a partition.
     if system != "http" && !message.destination().is_empty() {
         let destination = message.destination().to_owned();

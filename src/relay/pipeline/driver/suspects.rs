@@ -56,6 +56,7 @@ impl Suspects {
         if self.by_message.len() == MAX_SUSPECTS {
             self.by_message.clear();
         }
+
         let suspect = self
             .by_message
             .entry(message)
@@ -64,6 +65,7 @@ impl Suspects {
         if self.last_delivery <= suspect.since.max(self.last_outage) {
             return Cause::Destination;
         }
+
         suspect.strikes = suspect.strikes.saturating_add(1);
         if suspect.strikes < MAX_STRIKES {
             Cause::Unknown
@@ -77,6 +79,7 @@ impl Suspects {
         if self.contains(message) {
             self.by_message.clear();
         }
+
         if std::mem::take(&mut self.is_outage_confirmed) {
             // Start over at the next failure of each.
             let unproven = self.by_message.values_mut().filter(|it| it.strikes == 0);
