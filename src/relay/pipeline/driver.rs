@@ -56,6 +56,7 @@ use crate::{
         lock::lock,
     },
 };
+use call::SendResult;
 use consumers::Consumers;
 use partition::{Ended, Partition, Signal, Ticket};
 use partitions::Partitions;
@@ -130,6 +131,43 @@ struct Calls {
     isolated_at: Instant,
 }
 
+/// The leading messages that fit in one batch.
+#[derive(Default)]
+struct Prefix {
+    len: usize,
+    body_bytes: usize,
+    /// What they take of the partition's share.
+    load: Load,
+}
+
+impl Calls {
+    /// Checks that the concurrency limit of the whole sink, `ceiling`, admits another call.
+    fn check_limit(&self, is_isolated: bool, ceiling: usize, now: Instant) -> Result<(), Blocked> {
+        if is_isolated && self.isolated >= ceiling.div_ceil(2) {
+            Err(Blocked::Busy(self.isolated_at))
+        } else if self.total >= ceiling {
+            Err(Blocked::Busy(now))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn begin(&mut self, is_isolated: bool, now: Instant) {
+        self.total += 1;
+        if is_isolated {
+            self.isolated += 1;
+            self.isolated_at = now;
+        }
+    }
+
+    fn end(&mut self, is_isolated: bool) {
+        self.total -= 1;
+        if is_isolated {
+            self.isolated -= 1;
+        }
+    }
+}
+
 /// Why no batch can be sent now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Blocked {
@@ -170,6 +208,8 @@ pub(crate) enum BatchResult {
 }
 
 impl Driver {
+    /// Creates the driver of `sink`. A batch size or concurrency of zero counts as one, and no
+    /// batch is larger than the rate limit admits.
     pub(crate) fn new(
         name: &str,
         sink: Arc<dyn DynSink>,
@@ -187,6 +227,20 @@ impl Driver {
         };
         let timeout = limits.timeout.unwrap_or(settings.sink_timeout);
 
+        let state = State {
+            partitions: Partitions::new(name, limits, timeout, settings.interval),
+            calls: Calls {
+                total: 0,
+                isolated: 0,
+                isolated_at: Instant::now(),
+            },
+            openings: 0,
+            consumers: Consumers::default(),
+            rate_limit: options.rate_limit.map(SlidingWindow::new),
+            log_throttle: LogThrottle::default(),
+            streak: Streak::default(),
+        };
+
         let driver = Self {
             name: name.into(),
             limits,
@@ -202,19 +256,7 @@ impl Driver {
             is_ordered: options.order.has_cursor(),
             readiness: sink.readiness(),
             sink,
-            state: Mutex::new(State {
-                partitions: Partitions::new(name, limits, timeout, settings.interval),
-                calls: Calls {
-                    total: 0,
-                    isolated: 0,
-                    isolated_at: Instant::now(),
-                },
-                openings: 0,
-                consumers: Consumers::default(),
-                rate_limit: options.rate_limit.map(SlidingWindow::new),
-                log_throttle: LogThrottle::default(),
-                streak: Streak::default(),
-            }),
+            state: Mutex::new(state),
             changes: watch::Sender::default(),
             availability: watch::Sender::default(),
             pause_state: watch::Sender::new(PauseState::Running),
@@ -262,7 +304,8 @@ impl Driver {
         // Hold the lock, so that concurrent calls publish in the order in which they looked.
         let state = lock(&self.state);
         let whole_sink = state.partitions.get(WHOLE_SINK);
-        let probe_at = whole_sink.and_then(|it| it.breaker.open_until(Instant::now()));
+        let probe_at =
+            whole_sink.and_then(|partition| partition.breaker.open_until(Instant::now()));
         let is_available = !self.is_suspended() && probe_at.is_none();
 
         self.availability
@@ -300,7 +343,9 @@ impl Driver {
 
     /// Returns `true` if `message` will be sent as a probe, unless a better one goes first.
     pub(super) fn needs_probe(&self, message: &Message) -> bool {
-        self.read_partition(message, |it| it.needs_probe(message, Instant::now()))
+        self.read_partition(message, |partition| {
+            partition.needs_probe(message, Instant::now())
+        })
     }
 
     /// Returns the attempt number that the next probe prefers: 2 periodically, unless that would
@@ -313,14 +358,14 @@ impl Driver {
 
     /// Returns `true` if `message` has recently failed alone, without using an attempt.
     pub(super) fn is_suspect(&self, message: &Message) -> bool {
-        self.read_partition(message, |it| it.is_suspect(message))
+        self.read_partition(message, |partition| partition.is_suspect(message))
     }
 
     pub(super) fn group(&self, message: &Message) -> Group {
-        self.read_partition(message, |it| it.group(message))
+        self.read_partition(message, |partition| partition.group(message))
     }
 
-    /// Returns how often a breaker has opened, which changes the [`group`](Self::group) of messages.
+    /// Returns how often a breaker has opened, which changes a message's [`group`](Self::group).
     pub(super) fn openings(&self) -> u64 {
         lock(&self.state).openings
     }
@@ -330,7 +375,8 @@ impl Driver {
     pub(super) fn can_fill_batch(&self, name: &str, messages: usize) -> bool {
         let state = lock(&self.state);
         let partition = state.partitions.get(name).filter(|_| name != WHOLE_SINK);
-        partition.is_some_and(|it| it.load.messages > 0 && messages < it.batch_size)
+        partition
+            .is_some_and(|partition| partition.load.messages > 0 && messages < partition.batch_size)
     }
 
     /// Reserves a slot in the partition `name` for as many of the leading `messages` as fit in one
@@ -343,92 +389,104 @@ impl Driver {
         name: &str,
         messages: impl Iterator<Item = (&'m Message, Load)>,
     ) -> Result<Slot<'_>, Blocked> {
-        let (mut state, now) = (lock(&self.state), Instant::now());
+        let state = &mut *lock(&self.state);
+        let now = Instant::now();
         if self.is_suspended() {
             return Err(Blocked::Suspended);
         }
 
-        let State {
-            partitions,
-            calls,
-            rate_limit,
-            ..
-        } = &mut *state;
-        let shares_limit = partitions.get(WHOLE_SINK).is_some();
-        let partition = partitions.entry(name);
-
+        let shares_limit = state.partitions.get(WHOLE_SINK).is_some();
+        let partition = state.partitions.entry(name);
         let mut messages = messages.peekable();
         let Some(&(head, _)) = messages.peek() else {
             return Err(Blocked::Busy(now));
         };
+
+        // The breakers.
         if let Some(until) = partition.open_until(head, now) {
             return Err(Blocked::Open(until));
         }
 
+        // The concurrency limits of the partition and of the whole sink.
         let ceiling = self.limits.concurrency;
         let capacity = partition.capacity(head, now);
-        let is_isolated = name != WHOLE_SINK || partition.failing_event(head).is_some();
         if capacity == 0 || partition.concurrency.in_flight() >= ceiling {
             return Err(Blocked::Busy(partition.stalled_since(head)));
         }
-        if shares_limit && is_isolated && calls.isolated >= ceiling.div_ceil(2) {
-            return Err(Blocked::Busy(calls.isolated_at));
-        }
-        if shares_limit && calls.total >= ceiling {
-            return Err(Blocked::Busy(now));
+        let is_isolated = name != WHOLE_SINK || partition.failing_event(head).is_some();
+        if shares_limit {
+            state.calls.check_limit(is_isolated, ceiling, now)?;
         }
 
-        let mut size = 0;
-        let mut bytes = 0;
-        let mut load = Load::default();
-        for (message, added) in messages.take(capacity) {
-            let used = partition.load + load;
-            let is_full = used.messages >= self.partition_share.messages
-                || used.messages > 0
-                    && used.bytes + message.size() as u64 > self.partition_share.bytes;
-            if name != WHOLE_SINK && added.messages > 0 && is_full {
-                break;
-            }
-            let is_too_large = bytes + message.body().len() > self.limits.batch_bytes;
-            let is_doubtful =
-                partition.is_suspect(message) || partition.failing_event(message).is_some();
-            if size > 0 && (is_too_large || is_doubtful) {
-                break;
-            }
-            (size, bytes, load) = (size + 1, bytes + message.body().len(), load + added);
-        }
-        if size == 0 {
+        // The size limits, and last the rate limit, because a reservation cannot be undone.
+        let prefix = self.fit_batch(name, partition, messages.take(capacity));
+        if prefix.len == 0 {
             return Err(Blocked::Busy(partition.progress_at));
         }
-        if let Some(window) = rate_limit {
-            let reserved = window.reserve(now, bytes as u64);
-            reserved.map_err(Blocked::RateLimited)?;
+        if let Some(window) = &mut state.rate_limit {
+            window
+                .reserve(now, prefix.body_bytes as u64)
+                .map_err(Blocked::RateLimited)?;
         }
 
-        calls.total += 1;
-        if is_isolated {
-            calls.isolated += 1;
-            calls.isolated_at = now;
-        }
-
+        state.calls.begin(is_isolated, now);
         Ok(Slot {
             driver: self,
             partition: name.to_owned(),
-            size,
-            ticket: partition.begin(head, size, load, now),
+            size: prefix.len,
+            ticket: partition.begin(head, prefix.len, prefix.load, now),
             is_isolated,
             has_ended: false,
             aborts: self.aborts.subscribe(),
         })
     }
 
+    /// Measures the leading `messages` that fit in a batch of the partition `name`. There are none
+    /// if it has used up its share. A message that is likely to fail joins no others.
+    fn fit_batch<'m>(
+        &self,
+        name: &str,
+        partition: &Partition,
+        messages: impl Iterator<Item = (&'m Message, Load)>,
+    ) -> Prefix {
+        let share = self.partition_share;
+        let mut prefix = Prefix::default();
+
+        for (message, load) in messages {
+            // A message without a load continues a run that has been admitted.
+            let used = partition.load + prefix.load;
+            let exceeds_bytes =
+                used.messages > 0 && used.bytes + message.size() as u64 > share.bytes;
+            let exceeds_share = used.messages >= share.messages || exceeds_bytes;
+            if name != WHOLE_SINK && load.messages > 0 && exceeds_share {
+                break;
+            }
+
+            let body_bytes = prefix.body_bytes + message.body().len();
+            let is_doubtful =
+                partition.is_suspect(message) || partition.failing_event(message).is_some();
+            if prefix.len > 0 && (body_bytes > self.limits.batch_bytes || is_doubtful) {
+                break;
+            }
+
+            prefix.len += 1;
+            prefix.body_bytes = body_bytes;
+            prefix.load = prefix.load + load;
+        }
+        prefix
+    }
+
     /// Waits for a slot for a prefix of `messages`, which must not be empty. Cancel safe.
     pub(crate) async fn acquire(&self, messages: &[impl std::borrow::Borrow<Message>]) -> Slot<'_> {
-        let (name, mut changes) = (messages[0].borrow().partition(), self.changes());
+        let name = messages[0].borrow().partition();
+        let mut changes = self.changes();
+
         loop {
-            let all = messages.iter().map(|it| it.borrow());
-            let prefix = all.clone().take(self.count_batchable(name, all));
-            let retry_at = match self.try_acquire(name, prefix.map(|it| (it, Load::of([it])))) {
+            let all = messages.iter().map(|message| message.borrow());
+            let len = self.count_batchable(name, all.clone());
+            let batchable = all.take(len).map(|message| (message, Load::of([message])));
+
+            let retry_at = match self.try_acquire(name, batchable) {
                 Ok(slot) => return slot,
                 Err(Blocked::Open(until) | Blocked::RateLimited(until)) => Some(until),
                 Err(Blocked::Suspended | Blocked::Busy(_)) => None,
@@ -449,8 +507,10 @@ impl Driver {
     ) -> usize {
         let state = lock(&self.state);
         let is_proven = |name: &str| {
-            let partition = state.partitions.get(name);
-            partition.is_some_and(|it| it.is_proven && !it.is_failing())
+            state
+                .partitions
+                .get(name)
+                .is_some_and(|partition| partition.is_proven && !partition.is_failing())
         };
 
         // With `mandatory`, any partition may return a message, which the others would overtake.
@@ -462,7 +522,7 @@ impl Driver {
 
         messages
             .map(Message::partition)
-            .take_while(|&it| it == name || may_mix && is_proven(it))
+            .take_while(|&other| other == name || (may_mix && is_proven(other)))
             .count()
     }
 
@@ -480,19 +540,7 @@ impl Driver {
         }
 
         let consumers = &mut state.consumers;
-        let mut has_news = false;
-        let mut previous: Option<&Message> = None;
-        for (message, outcome) in batch.iter().zip(&*outcomes) {
-            let is_repeat = previous.is_some_and(|it| {
-                it.label() == message.label()
-                    && it.component() == message.component()
-                    && it.partition() == message.partition()
-            });
-            if *outcome == Outcome::Delivered && !is_repeat {
-                has_news |= consumers.on_delivered(message);
-                previous = Some(message);
-            }
-        }
+        let mut has_news = consumers.on_batch(batch, outcomes);
 
         let mut kept = Vec::new();
         for (index, (message, outcome)) in batch.iter().zip(outcomes).enumerate() {
@@ -503,8 +551,8 @@ impl Driver {
             if self.mandatory.unwrap_or(has_had_consumer) {
                 *outcome = self.kept_outcome(message);
                 kept.push(index);
-            } else if self.mandatory.is_none() {
-                has_news |= consumers.on_skipped(message);
+            } else if self.mandatory.is_none() && consumers.on_skipped(message) {
+                has_news = true;
             }
         }
 
@@ -542,10 +590,11 @@ impl Driver {
     /// `None` means that the whole sink is unavailable. The row then needs no update, because the
     /// pumps read nothing until the sink recovers.
     pub(crate) fn deferral(&self, message: &Message) -> Option<Duration> {
-        let (mut state, now) = (lock(&self.state), Instant::now());
+        let mut state = lock(&self.state);
+        let now = Instant::now();
         let partition = state.partitions.entry(message.partition());
         let is_open = partition.breaker.open_until(now).is_some();
-        if self.is_suspended() || is_open && message.partition() == WHOLE_SINK {
+        if self.is_suspended() || (is_open && message.partition() == WHOLE_SINK) {
             return None;
         }
 
@@ -570,7 +619,8 @@ impl Driver {
 
     /// Opens the breaker of the event of `message`, for an outage that the caller has detected.
     pub(crate) fn report_outage(&self, message: &Message, reason: &Reason) {
-        let (mut state, name) = (lock(&self.state), message.partition());
+        let name = message.partition();
+        let mut state = lock(&self.state);
         let partition = state.partitions.entry(name);
         if partition.failing_event(message).is_none() {
             let signal = partition.open_event(message, reason, Instant::now());
@@ -583,8 +633,10 @@ impl Driver {
 
     /// Ends the backoffs in the partition of `message`, so that a second probe can follow at once.
     pub(crate) fn skip_backoff(&self, message: &Message) {
-        let (mut state, name) = (lock(&self.state), message.partition());
-        state.partitions.entry(name).skip_backoffs(Instant::now());
+        lock(&self.state)
+            .partitions
+            .entry(message.partition())
+            .skip_backoffs(Instant::now());
     }
 
     /// Logs a change of the breakers of the partition `name`, and applies `after_outage`.
@@ -604,6 +656,7 @@ impl Driver {
                 state.log_throttle.log(&key, |count| {
                     tracing::info!(sink, partition, count, "delivery recovered");
                 });
+
                 if std::mem::take(is_outage) && self.after_outage == AfterOutage::Canary {
                     self.pause(Pause::new(None, PAUSED_AFTER_CANARY.into(), None));
                 }
@@ -614,10 +667,14 @@ impl Driver {
                 retry_in,
             } => {
                 state.openings += 1;
+
                 // Thousands of failing partitions must not each have their own messages.
-                let key = has_metrics.then(|| format!("{name} {reason}"));
+                let key = if *has_metrics {
+                    format!("{name} {reason}")
+                } else {
+                    String::new()
+                };
                 let retry_in = Duration::from_millis(retry_in.as_millis() as u64);
-                let key = key.unwrap_or_default();
                 state.log_throttle.log_similar(&key, |count| {
                     tracing::warn!(
                         sink,
@@ -629,6 +686,7 @@ impl Driver {
                         "delivery failed, backing off"
                     );
                 });
+
                 if *is_outage && self.after_outage == AfterOutage::Hold {
                     self.pause(Pause::new(None, PAUSED_AFTER_OUTAGE.into(), None));
                 }
@@ -636,32 +694,8 @@ impl Driver {
         }
     }
 
-    /// Returns the `result` of a batch of `size` messages as it applies to them.
-    fn attribute(
-        &self,
-        result: Result<Vec<Outcome>, BatchError>,
-        cause: Option<Cause>,
-        size: usize,
-    ) -> Result<Vec<Outcome>, BatchError> {
-        let result = match result {
-            Err(BatchError::Overloaded(reason)) if cause == Some(Cause::Message) => {
-                Err(BatchError::Failed(reason))
-            }
-            result => result,
-        };
-        match result {
-            Err(BatchError::Failed(reason)) if size == 1 => Ok(vec![Outcome::Retry(reason)]),
-            result => result,
-        }
-    }
-
     /// Logs why a message in a batch of `size` was refused, if one was.
-    fn log_refusal(
-        &self,
-        state: &mut State,
-        result: &Result<Vec<Outcome>, BatchError>,
-        size: usize,
-    ) {
+    fn log_refusal(&self, state: &mut State, result: &SendResult, size: usize) {
         let is_throttled = |outcome: &&Outcome| matches!(outcome, Outcome::Throttled { .. });
         let refusal = match result {
             Ok(outcomes) => outcomes.iter().find(is_throttled).and_then(Outcome::error),
@@ -788,6 +822,24 @@ impl Driver {
         self.retry_request.subscribe()
     }
 
+    /// Requests the first pause that `outcomes` ask for. The caller must hold the state lock.
+    fn pause_if_requested(&self, outcomes: &[Outcome]) {
+        for outcome in outcomes {
+            if let Outcome::Pause {
+                reason,
+                circuit,
+                retry_after,
+            } = outcome
+            {
+                self.pause(Pause::new(
+                    circuit.clone(),
+                    reason.to_string(),
+                    *retry_after,
+                ));
+            }
+        }
+    }
+
     /// Requests a pause, unless the sink is paused already. The caller must hold the state lock.
     fn pause(&self, pause: Pause) {
         if *self.pause_state.borrow() != PauseState::Running {
@@ -816,15 +868,7 @@ impl Slot<'_> {
         let driver = self.driver;
         // The caller may have held the slot for a while.
         self.ticket.request.sent_at = Instant::now();
-
-        {
-            let consumers = &lock(&driver.state).consumers;
-            for message in &mut *batch {
-                message.has_had_consumer = consumers.has_had_consumer(message.partition());
-                message.mandatory = driver.mandatory;
-                message.is_ordered = driver.is_ordered;
-            }
-        }
+        self.annotate(batch);
 
         #[cfg(all(feature = "cli", feature = "opentelemetry"))]
         let spans = spans::Spans::start(driver.name(), batch);
@@ -840,51 +884,59 @@ impl Slot<'_> {
         let outcomes = result.as_deref().unwrap_or_default();
         driver.stats.record_batch(&driver.name, batch, outcomes);
 
+        self.to_batch_result(result, batch.len())
+    }
+
+    /// Sets the fields of the messages that tell the sink how to send them.
+    fn annotate(&self, batch: &mut [Message]) {
+        let consumers = &lock(&self.driver.state).consumers;
+        for message in batch {
+            message.has_had_consumer = consumers.has_had_consumer(message.partition());
+            message.mandatory = self.driver.mandatory;
+            message.is_ordered = self.driver.is_ordered;
+        }
+    }
+
+    /// Translates the result of a batch of `len` messages into what the caller has to do.
+    fn to_batch_result(&self, result: SendResult, len: usize) -> BatchResult {
+        let throttle_all =
+            |reason, delay| BatchResult::Outcomes(vec![Outcome::throttled(reason, delay); len]);
+
         match result {
             Ok(outcomes) => BatchResult::Outcomes(outcomes),
-            Err(BatchError::Unavailable(reason)) => {
-                BatchResult::Outcomes(vec![Outcome::throttled(reason, None); batch.len()])
-            }
+            Err(BatchError::Unavailable(reason)) => throttle_all(reason, None),
             Err(BatchError::Throttled {
                 reason,
                 retry_after,
             }) => {
                 // A refused message may have reached some of its consumers, so it is not the next
                 // probe. While the whole sink waits, its rows need no update.
-                let delay = (driver.interval / 2).max(retry_after.unwrap_or_default());
-                let delay = (self.partition != WHOLE_SINK).then_some(delay);
-                BatchResult::Outcomes(vec![Outcome::throttled(reason, delay); batch.len()])
+                let delay = (self.driver.interval / 2).max(retry_after.unwrap_or_default());
+                throttle_all(reason, (self.partition != WHOLE_SINK).then_some(delay))
             }
-            Err(BatchError::Overloaded(reason)) if batch.len() == 1 => {
-                BatchResult::Overloaded(reason)
-            }
+            Err(BatchError::Overloaded(reason)) if len == 1 => BatchResult::Overloaded(reason),
             Err(BatchError::Failed(_) | BatchError::Overloaded(_)) => BatchResult::Bisect,
         }
     }
 
     /// Ends the batch and applies its result in one step, so that no other batch starts in between.
     /// `result` is `None` after a timeout. Returns the result as it applies to the messages.
-    fn record(
-        &mut self,
-        batch: &[Message],
-        result: Option<Result<Vec<Outcome>, BatchError>>,
-    ) -> Result<Vec<Outcome>, BatchError> {
+    fn record(&mut self, batch: &[Message], result: Option<SendResult>) -> SendResult {
         let driver = self.driver;
         let now = Instant::now();
         let state = &mut *lock(&driver.state);
         let mut ended = self.end(state, now);
-        let name = &self.partition;
 
-        let is_timeout = result.is_none();
-        let mut result = result.unwrap_or_else(|| {
-            let reason = format!("timed out after {}", format_duration(driver.timeout));
-            Err(BatchError::Overloaded(reason.into()))
-        });
+        ended.is_timeout = result.is_none();
+        let mut result = result.unwrap_or_else(|| Err(timeout_error(driver.timeout)));
         let outcomes = result.as_deref_mut().unwrap_or_default();
         ended.kept = driver.keep_unroutable(state, batch, outcomes);
         state.partitions.record_proof(batch, &result);
 
-        let is_mixed = batch.iter().any(|it| it.partition() != name);
+        // The result of a mixed batch counts for no breaker.
+        let is_mixed = batch
+            .iter()
+            .any(|message| message.partition() != self.partition);
         if is_mixed && let Err(error) = &result {
             let sink = driver.name();
             let reason = error.to_string();
@@ -892,75 +944,82 @@ impl Slot<'_> {
             return Err(BatchError::Failed(reason.into()));
         }
 
-        let partition = state.partitions.entry(name);
-        let limit = partition.concurrency.limit();
-        let cause = partition.adapt(&mut ended, batch, &result, is_timeout, now);
-        if partition.has_metrics && partition.concurrency.limit() != limit {
-            metrics::set_concurrency_limit(&driver.name, name, partition.concurrency.limit());
-        }
-
-        let result = driver.attribute(result, cause, batch.len());
-        let outcomes = result.as_deref().unwrap_or_default();
+        // Adapt the concurrency, the breakers and the batch size of the partition.
+        let partition = state.partitions.entry(&self.partition);
+        let cause = self.adapt_concurrency(partition, &mut ended, batch, &result);
+        let result = attribute(result, cause, batch.len());
         let signal = if is_mixed {
             None
         } else {
-            partition.observe(&ended, batch, &result, cause, now)
+            partition.observe(&ended, batch, &result, cause)
         };
+        self.adapt_batch_size(partition, &ended, &result, &mut state.log_throttle);
 
-        if let Err(BatchError::Failed(reason) | BatchError::Overloaded(reason)) = &result
-            && batch.len() > 1
-        {
-            partition.shrink(batch.len());
-            let sink = driver.name();
-            let messages = batch.len();
-            let batch_size = partition.batch_size;
-            state.log_throttle.log_similar(reason, |count| {
-                tracing::warn!(
-                    sink,
-                    reason = &**reason,
-                    messages,
-                    batch_size,
-                    count,
-                    "batch failed, sending smaller batches"
-                );
-            });
-        } else if outcomes.iter().any(|outcome| outcome.error().is_none()) {
-            let latency = now - ended.request.sent_at;
-            partition.grow(batch.len(), latency.div_duration_f64(driver.timeout));
-        }
-
-        for (message, outcome) in batch.iter().zip(outcomes) {
-            match outcome {
-                Outcome::Delivered | Outcome::Unroutable => state.streak = Streak::DELIVERED,
-                Outcome::Retry(reason) | Outcome::Reject(reason) => {
-                    if message.attempt == 1 && !message.is_replay() && reason.fault.is_none() {
-                        state.streak = state.streak.then(Streak::failed(Date::now()));
-                    }
-                }
-                Outcome::Throttled { .. } => {}
-                Outcome::Pause {
-                    reason,
-                    circuit,
-                    retry_after,
-                } => driver.pause(Pause::new(
-                    circuit.clone(),
-                    reason.to_string(),
-                    *retry_after,
-                )),
-            }
-        }
-
+        // Apply what concerns the whole sink.
+        let outcomes = result.as_deref().unwrap_or_default();
+        state.streak = batch.iter().zip(outcomes).fold(state.streak, extend_streak);
+        driver.pause_if_requested(outcomes);
         match signal {
-            Some(signal) => driver.report(state, name, signal),
+            Some(signal) => driver.report(state, &self.partition, signal),
             None => driver.log_refusal(state, &result, batch.len()),
         }
+
         result
     }
 
+    /// Calls [`Partition::adapt`], and publishes the concurrency limit if it changes.
+    fn adapt_concurrency(
+        &self,
+        partition: &mut Partition,
+        ended: &mut Ended,
+        batch: &[Message],
+        result: &SendResult,
+    ) -> Option<Cause> {
+        let previous = partition.concurrency.limit();
+        let cause = partition.adapt(ended, batch, result);
+
+        let limit = partition.concurrency.limit();
+        if partition.has_metrics && limit != previous {
+            metrics::set_concurrency_limit(&self.driver.name, &self.partition, limit);
+        }
+        cause
+    }
+
+    /// Shrinks the partition's batches after one has failed as a whole, and grows them after a
+    /// delivery.
+    fn adapt_batch_size(
+        &self,
+        partition: &mut Partition,
+        ended: &Ended,
+        result: &SendResult,
+        log_throttle: &mut LogThrottle,
+    ) {
+        match result {
+            Err(BatchError::Failed(reason) | BatchError::Overloaded(reason)) if self.size > 1 => {
+                partition.shrink(self.size);
+                log_throttle.log_similar(reason, |count| {
+                    tracing::warn!(
+                        sink = self.driver.name(),
+                        reason = &**reason,
+                        messages = self.size,
+                        batch_size = partition.batch_size,
+                        count,
+                        "batch failed, sending smaller batches"
+                    );
+                });
+            }
+            Ok(outcomes) if outcomes.iter().any(|outcome| outcome.error().is_none()) => {
+                let latency = ended.at - ended.request.sent_at;
+                partition.grow(self.size, latency.div_duration_f64(self.driver.timeout));
+            }
+            Ok(_) | Err(_) => {}
+        }
+    }
+
+    /// Frees the capacity that the slot holds.
     fn end(&mut self, state: &mut State, now: Instant) -> Ended {
         self.has_ended = true;
-        state.calls.total -= 1;
-        state.calls.isolated -= usize::from(self.is_isolated);
+        state.calls.end(self.is_isolated);
 
         let partition = state.partitions.entry(&self.partition);
         partition.end(&self.ticket, self.size, now)
@@ -973,5 +1032,40 @@ impl Drop for Slot<'_> {
             self.end(&mut lock(&self.driver.state), Instant::now());
         }
         self.driver.notify();
+    }
+}
+
+fn timeout_error(timeout: Duration) -> BatchError {
+    BatchError::Overloaded(format!("timed out after {}", format_duration(timeout)).into())
+}
+
+/// Returns the `result` of a batch of `len` messages as it applies to them. An overload that a
+/// message has caused is a failure, and the failure of a single message uses an attempt.
+fn attribute(result: SendResult, cause: Option<Cause>, len: usize) -> SendResult {
+    let reason = match result {
+        Err(BatchError::Failed(reason)) => reason,
+        Err(BatchError::Overloaded(reason)) if cause == Some(Cause::Message) => reason,
+        other => return other,
+    };
+
+    if len == 1 {
+        Ok(vec![Outcome::Retry(reason)])
+    } else {
+        Err(BatchError::Failed(reason))
+    }
+}
+
+/// Returns `streak` after one more outcome. A delivery ends it. A failure extends it only if it is
+/// the first of its message, and comes from the destination.
+fn extend_streak(streak: Streak, (message, outcome): (&Message, &Outcome)) -> Streak {
+    let is_first_attempt = message.attempt == 1 && !message.is_replay();
+    match outcome {
+        Outcome::Delivered | Outcome::Unroutable => Streak::DELIVERED,
+        Outcome::Retry(reason) | Outcome::Reject(reason)
+            if is_first_attempt && reason.fault.is_none() =>
+        {
+            streak.then(Streak::failed(Date::now()))
+        }
+        _ => streak,
     }
 }

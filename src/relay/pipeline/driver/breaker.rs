@@ -78,7 +78,8 @@ impl Breaker {
     /// Returns `true` if a half-open breaker admits a message that has or has not failed before.
     pub(super) fn admits_probe(&self, has_failed: bool, now: Instant) -> bool {
         // A slow poison message that serves as the probe must not hold up a new message.
-        let is_slow = |it: Outage| it.is_probe_doubtful && now >= it.probe_at + SLOW_PROBE;
+        let is_slow =
+            |outage: Outage| outage.is_probe_doubtful && now >= outage.probe_at + SLOW_PROBE;
         let may_overtake = !has_failed && self.outage.is_some_and(is_slow);
         may_overtake || self.capacity() > 0
     }
@@ -133,7 +134,9 @@ impl Breaker {
     }
 
     fn next_backoff(&self, previous: Option<Outage>) -> Duration {
-        previous.map_or(MIN_BACKOFF, |it| self.max_backoff.min(it.backoff * 2))
+        previous.map_or(MIN_BACKOFF, |outage| {
+            self.max_backoff.min(outage.backoff * 2)
+        })
     }
 
     fn start_outage(&mut self, probe_at: Instant, backoff: Duration) {

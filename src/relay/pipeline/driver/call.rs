@@ -19,13 +19,16 @@ use crate::{
 /// Upper bound for a delay that a sink requests.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// What [`Sink::send`](crate::Sink::send) returns.
+pub(super) type SendResult = Result<Vec<Outcome>, BatchError>;
+
 /// Sends a batch, and returns `None` if it times out. `Ok` has one outcome per message, and
 /// requested delays are within their bounds.
 pub(super) async fn call(
     sink: &dyn DynSink,
     batch: &[Message],
     timeout: Duration,
-) -> Option<Result<Vec<Outcome>, BatchError>> {
+) -> Option<SendResult> {
     let mut send = PanicSafe(sink.send(batch));
     let send = AssertUnwindSafe(&mut send.0).catch_unwind();
     let result = tokio::time::timeout(timeout, send)
@@ -48,7 +51,7 @@ fn clamp(retry_after: &mut Option<Duration>) {
     *retry_after = retry_after.map(|delay| delay.clamp(MIN_BACKOFF, MAX_RETRY_AFTER));
 }
 
-fn validate(batch: &[Message], mut outcomes: Vec<Outcome>) -> Result<Vec<Outcome>, BatchError> {
+fn validate(batch: &[Message], mut outcomes: Vec<Outcome>) -> SendResult {
     if outcomes.len() != batch.len() {
         let actual = plural(outcomes.len(), "outcome");
         let expected = plural(batch.len(), "message");

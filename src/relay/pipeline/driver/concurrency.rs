@@ -155,7 +155,9 @@ impl Concurrency {
                 self.threshold = self.threshold.min(request.limit / 2);
             }
             // One abandoned request is no backlog, or a hanging message would never use an attempt.
-            self.is_backlogged |= self.in_flight > 0;
+            if self.in_flight > 0 {
+                self.is_backlogged = true;
+            }
 
             let capacity = self.capacity(request, now - request.sent_at);
             self.lower((capacity as usize).min(request.limit / 2));
@@ -205,7 +207,8 @@ mod tests {
         };
         let mut concurrency = Concurrency::new(&limits, timeout);
 
-        let [answered, hanging] = [(); 2].map(|()| concurrency.begin(now));
+        let answered = concurrency.begin(now);
+        let hanging = concurrency.begin(now);
         concurrency.end();
         concurrency.on_response(&answered, now + Duration::from_millis(1));
         concurrency.end();

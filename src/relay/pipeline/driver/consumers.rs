@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use crate::{registry::ConsumerHistory, routing::message::Message};
+use crate::{registry::ConsumerHistory, routing::message::Message, sink::Outcome};
 
 /// What the registry has stored, and what this instance has seen since. See [`ConsumerHistory`].
 #[derive(Default)]
@@ -22,8 +22,28 @@ impl Consumers {
         self.consumed.0.contains_key(partition)
     }
 
+    /// Records the delivered messages of a batch. Returns `true` if there is something new to
+    /// store.
+    pub(super) fn on_batch(&mut self, batch: &[Message], outcomes: &[Outcome]) -> bool {
+        let mut has_news = false;
+        let mut previous = None;
+        for (message, outcome) in batch.iter().zip(outcomes) {
+            // Neighbours are usually alike, and recording one allocates.
+            let kind = Some((message.label(), message.component(), message.partition()));
+            if *outcome != Outcome::Delivered || kind == previous {
+                continue;
+            }
+
+            previous = kind;
+            if self.on_delivered(message) {
+                has_news = true;
+            }
+        }
+        has_news
+    }
+
     /// Records a delivered message. Returns `true` if there is something new to store.
-    pub(super) fn on_delivered(&mut self, message: &Message) -> bool {
+    fn on_delivered(&mut self, message: &Message) -> bool {
         let partition = message.partition();
         let is_new_event = !partition.is_empty() && self.events.insert(&message.full_name());
         self.consumed.insert(partition) || is_new_event
@@ -78,8 +98,11 @@ impl Names {
     }
 
     fn unstored(&self) -> BTreeSet<String> {
-        let unstored = self.0.iter().filter(|(_, is_stored)| !**is_stored);
-        unstored.map(|(name, _)| name.clone()).collect()
+        self.0
+            .iter()
+            .filter(|(_, is_stored)| !**is_stored)
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 }
 

@@ -85,7 +85,9 @@ impl Events {
 
     /// Returns the events whose breakers are open or half-open.
     pub(super) fn failing(&self) -> impl Iterator<Item = &Event> {
-        self.by_id.values().filter(|it| !it.breaker.is_closed())
+        self.by_id
+            .values()
+            .filter(|event| !event.breaker.is_closed())
     }
 
     /// Returns the event of `message`, and starts to track it if necessary.
@@ -94,16 +96,17 @@ impl Events {
             self.by_id.clear();
         }
 
-        let entry = self.by_id.entry(EventId::of(message));
-        entry.or_insert_with(|| Event {
-            name: message.full_name(),
-            breaker: Breaker::new(self.max_backoff),
-            reason: Reason::default(),
-            admits_new: false,
-            samples: VecDeque::new(),
-            failures: 0,
-            min_failures: 0,
-        })
+        self.by_id
+            .entry(EventId::of(message))
+            .or_insert_with(|| Event {
+                name: message.full_name(),
+                breaker: Breaker::new(self.max_backoff),
+                reason: Reason::default(),
+                admits_new: false,
+                samples: VecDeque::new(),
+                failures: 0,
+                min_failures: 0,
+            })
     }
 
     /// Records a delivered message, and stops tracking its event once that is healthy.
@@ -141,9 +144,9 @@ impl Events {
         let event = self.entry(message);
         event.samples.clear();
         event.failures = 0;
-        match last_turn.filter(|_| take_turns) {
-            Some(previous) => event.breaker.open_after(previous, now),
-            None => event.breaker.open(now, None),
+        match last_turn {
+            Some(previous) if take_turns => event.breaker.open_after(previous, now),
+            _ => event.breaker.open(now, None),
         }
     }
 

@@ -69,7 +69,7 @@ impl Flows {
         let requests = own.map_or(0, |flow| flow.requests);
 
         // A burst can take every slot at once, so a flow counts as silent until its first answer.
-        let is_answered = own.is_some_and(|it| it.ended_at.is_some() && !it.is_silent(now));
+        let is_answered = own.is_some_and(|flow| flow.ended_at.is_some() && !flow.is_silent(now));
         let total: usize = self.active.values().map(|flow| flow.requests).sum();
         let free = self.ceiling.saturating_sub(total);
         if self.has_several && !is_answered && requests >= free * REQUESTS_PER_FREE {
@@ -88,7 +88,9 @@ impl Flows {
     }
 
     pub(super) fn begin(&mut self, id: FlowId, now: Instant) {
-        self.has_several |= *self.first.get_or_insert(id) != id;
+        if *self.first.get_or_insert(id) != id {
+            self.has_several = true;
+        }
 
         let flow = self.active.entry(id).or_insert(Flow {
             requests: 0,
@@ -99,7 +101,9 @@ impl Flows {
     }
 
     pub(super) fn end(&mut self, id: FlowId, now: Instant) {
-        if let Some(flow) = self.active.get_mut(&id).filter(|flow| flow.requests > 1) {
+        if let Some(flow) = self.active.get_mut(&id)
+            && flow.requests > 1
+        {
             flow.requests -= 1;
             flow.ended_at = Some(now);
         } else {

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::{
     breaker::Breaker,
+    call::SendResult,
     concurrency::{Concurrency, Request},
     events::{EventId, Events},
     flows::{FlowId, Flows},
@@ -82,9 +83,11 @@ pub(super) struct Ticket {
 /// A batch that has ended.
 pub(super) struct Ended {
     pub(super) request: Request,
+    pub(super) at: Instant,
     /// `false` if a breaker that admitted it has opened since.
     is_current: bool,
     is_probe: bool,
+    pub(super) is_timeout: bool,
     /// Whether it has timed out while no later request was answered.
     has_stalled: bool,
     /// The positions of the messages that failed because they are unroutable.
@@ -113,11 +116,13 @@ pub(crate) struct Load {
 
 impl Load {
     pub(crate) fn of<'a>(messages: impl IntoIterator<Item = &'a Message>) -> Self {
-        let loads = messages.into_iter().map(|it| Self {
-            messages: 1,
-            bytes: it.size() as u64,
-        });
-        loads.fold(Self::default(), Add::add)
+        messages
+            .into_iter()
+            .map(|message| Self {
+                messages: 1,
+                bytes: message.size() as u64,
+            })
+            .fold(Self::default(), Add::add)
     }
 }
 
@@ -215,31 +220,39 @@ impl Partition {
 
     /// Returns when the backoff of `message` ends, unless it has.
     pub(super) fn open_until(&self, message: &Message, now: Instant) -> Option<Instant> {
-        let breakers = self.tripped(message);
-        breakers.filter_map(|it| it.open_until(now)).max()
+        self.tripped(message)
+            .filter_map(|breaker| breaker.open_until(now))
+            .max()
     }
 
     /// Returns `true` if `message`, or one like it that has never failed, may be a probe now.
     pub(super) fn needs_probe(&self, message: &Message, now: Instant) -> bool {
         self.tripped(message).next().is_some()
             && self.open_until(message, now).is_none()
-            && self.tripped(message).all(|it| it.admits_probe(false, now))
+            && self
+                .tripped(message)
+                .all(|breaker| breaker.admits_probe(false, now))
     }
 
     /// Returns since when the batches that `message` has to wait for have made no progress.
     pub(super) fn stalled_since(&self, message: &Message) -> Instant {
-        let outages = self.tripped(message).filter_map(Breaker::outage);
-        let probed_at = outages.map(|outage| outage.probe_at).max();
-        probed_at.unwrap_or(self.progress_at)
+        self.tripped(message)
+            .filter_map(Breaker::outage)
+            .map(|outage| outage.probe_at)
+            .max()
+            .unwrap_or(self.progress_at)
     }
 
     /// Returns the most messages that a batch starting with `head` may have now, provided that its
     /// backoff has ended.
     pub(super) fn capacity(&self, head: &Message, now: Instant) -> usize {
         if self.tripped(head).next().is_some() {
+            // A probe is a batch of one message.
             let has_failed = self.has_failed(head);
-            let mut breakers = self.tripped(head);
-            return usize::from(breakers.all(|it| it.admits_probe(has_failed, now)));
+            let is_admitted = self
+                .tripped(head)
+                .all(|breaker| breaker.admits_probe(has_failed, now));
+            return if is_admitted { 1 } else { 0 };
         }
 
         let window = self.breaker.capacity().saturating_add(self.event_probes);
@@ -295,16 +308,22 @@ impl Partition {
 
         let mut ended = Ended {
             request: ticket.request,
+            at: now,
             is_current: self.breaker.release(ticket.generation, messages),
             is_probe: !self.breaker.is_closed(),
+            is_timeout: false,
             has_stalled: false,
             kept: Vec::new(),
         };
         if let Some((id, generation)) = ticket.event {
             self.event_probes -= 1;
             if let Some(event) = self.events.by_id.get_mut(&id) {
-                ended.is_current &= event.breaker.release(generation, messages);
-                ended.is_probe |= !event.breaker.is_closed();
+                if !event.breaker.release(generation, messages) {
+                    ended.is_current = false;
+                }
+                if !event.breaker.is_closed() {
+                    ended.is_probe = true;
+                }
             }
         } else {
             self.flows.end(ticket.flow, now);
@@ -339,7 +358,9 @@ impl Partition {
     ) -> Signal {
         let was_closed = self.events.entry(message).breaker.is_closed();
         let retry_in = self.events.open(message, self.is_down, now);
-        self.is_down |= was_closed;
+        if was_closed {
+            self.is_down = true;
+        }
         self.is_outage = true;
         self.suspects.on_outage(self.concurrency.sent());
         if self.is_down {
@@ -391,14 +412,10 @@ impl Partition {
         &mut self,
         ended: &mut Ended,
         batch: &[Message],
-        result: &Result<Vec<Outcome>, BatchError>,
-        is_timeout: bool,
-        now: Instant,
+        result: &SendResult,
     ) -> Option<Cause> {
         match result.as_deref() {
-            Err(BatchError::Overloaded(_)) => {
-                return Some(self.on_overload(ended, batch, is_timeout, now));
-            }
+            Err(BatchError::Overloaded(_)) => return Some(self.on_overload(ended, batch)),
             // These never use an attempt, but another message makes a better probe.
             Err(BatchError::Unavailable(_) | BatchError::Throttled { .. })
             | Ok([Outcome::Throttled { .. }]) => {
@@ -406,49 +423,50 @@ impl Partition {
             }
             Err(BatchError::Failed(_)) => {}
             Ok(outcomes) => {
-                let is_final =
-                    |it: &Outcome| it.error().is_none() || matches!(it, Outcome::Reject(_));
+                let is_final = |outcome: &Outcome| {
+                    outcome.error().is_none() || matches!(outcome, Outcome::Reject(_))
+                };
                 if outcomes.iter().any(is_final) {
-                    self.concurrency.on_response(&ended.request, now);
+                    self.concurrency.on_response(&ended.request, ended.at);
                 }
             }
         }
         None
     }
 
-    fn on_overload(
-        &mut self,
-        ended: &mut Ended,
-        batch: &[Message],
-        is_timeout: bool,
-        now: Instant,
-    ) -> Cause {
+    /// Returns the likely cause of a timeout or refusal, and lowers the concurrency limit if that
+    /// may be the load.
+    fn on_overload(&mut self, ended: &mut Ended, batch: &[Message]) -> Cause {
         let request = &ended.request;
-        let is_overtaken = self.concurrency.is_overtaken(request, now);
-        ended.has_stalled = is_timeout && !is_overtaken;
+        let is_overtaken = self.concurrency.is_overtaken(request, ended.at);
+        ended.has_stalled = ended.is_timeout && !is_overtaken;
 
         let since = if is_overtaken {
             request.number
         } else {
             self.concurrency.sent()
         };
+        let cause = self.suspect(batch, since, ended.is_probe);
 
-        match self.suspect(batch, since, ended.is_probe) {
-            // The request did not time out behind others of ours.
-            _ if is_timeout && (is_overtaken || request.is_alone) => Cause::Message,
-            Cause::Message => Cause::Message,
-            _ if is_overtaken => Cause::Unknown,
-            // The message was refused before, so this says little about the load.
-            Cause::Unknown if !is_timeout => Cause::Unknown,
-            // The probe of a failing event must not slow down the events that are delivered.
-            _ if ended.is_probe && !self.is_down => Cause::Unknown,
-            cause => {
-                self.concurrency.on_overload(request, now);
-                cause
-            }
+        // The request did not time out behind others of ours.
+        let has_hung = ended.is_timeout && (is_overtaken || request.is_alone);
+        if has_hung || cause == Cause::Message {
+            return Cause::Message;
         }
+
+        // A message that was refused before says little about the load.
+        let is_refused_again = cause == Cause::Unknown && !ended.is_timeout;
+        // The probe of a failing event must not slow down the events that are delivered.
+        let is_event_probe = ended.is_probe && !self.is_down;
+        if is_overtaken || is_refused_again || is_event_probe {
+            return Cause::Unknown;
+        }
+
+        self.concurrency.on_overload(request, ended.at);
+        cause
     }
 
+    /// Makes the message of a failed batch a suspect, if it was the only one.
     fn suspect(&mut self, batch: &[Message], since: u64, is_probe: bool) -> Cause {
         match batch {
             [message] => self.suspects.on_failure(hash(message), since, is_probe),
@@ -470,15 +488,15 @@ impl Partition {
         }
     }
 
-    /// Feeds the result of a batch to the breakers.
+    /// Feeds the result of a batch to the breakers. Returns a signal if one opens or closes.
     pub(super) fn observe(
         &mut self,
         ended: &Ended,
         batch: &[Message],
-        result: &Result<Vec<Outcome>, BatchError>,
+        result: &SendResult,
         cause: Option<Cause>,
-        now: Instant,
     ) -> Option<Signal> {
+        let now = ended.at;
         if !ended.is_current {
             // The breaker already knows of the outage, but must still honor a longer delay.
             if let Err(BatchError::Throttled { retry_after, .. }) = result {
@@ -488,7 +506,7 @@ impl Partition {
         }
 
         match result {
-            Ok(outcomes) => self.observe_outcomes(ended, batch, outcomes, now),
+            Ok(outcomes) => self.observe_outcomes(ended, batch, outcomes),
             Err(BatchError::Unavailable(reason)) => {
                 self.is_outage = true;
                 Some(self.open(reason, None, now))
@@ -498,7 +516,9 @@ impl Partition {
                 retry_after,
             }) => {
                 // A single request to slow down is not an outage that an operator has to review.
-                self.is_outage |= ended.is_probe;
+                if ended.is_probe {
+                    self.is_outage = true;
+                }
                 Some(self.open(reason, *retry_after, now))
             }
             Err(BatchError::Overloaded(reason)) => {
@@ -506,7 +526,7 @@ impl Partition {
                 let is_last = self.concurrency.in_flight() == self.event_probes;
                 let head = &batch[0];
                 let is_new = is_last && self.events.holding(head).is_none();
-                let is_failing = ended.is_probe || is_new && cause == Some(Cause::Destination);
+                let is_failing = ended.is_probe || (is_new && cause == Some(Cause::Destination));
                 is_failing.then(|| self.open_event(head, reason, now))
             }
             // Bisection will show which messages fail.
@@ -514,41 +534,34 @@ impl Partition {
         }
     }
 
+    /// Closes the breakers that a delivered probe has passed, and opens those of failing events.
+    /// Returns the last of these changes.
     fn observe_outcomes(
         &mut self,
         ended: &Ended,
         batch: &[Message],
         outcomes: &[Outcome],
-        now: Instant,
     ) -> Option<Signal> {
+        let now = ended.at;
         let mut signal = None;
         // The events whose breakers open, unless the rest of the batch delivers them.
         let mut failing = HashMap::new();
-
-        let mut is_blocked = false;
+        let mut follows_rejection = false;
         let mut is_refused = false;
-        let mut failed_run = None;
-        for (index, (message, outcome)) in batch.iter().zip(outcomes).enumerate() {
-            // What follows a failure within a run says nothing about the destination.
-            if message.run_key().is_some() && message.run_key() == failed_run {
-                continue;
-            }
-            failed_run = message.run_key().filter(|_| outcome.error().is_some());
 
+        for (index, (message, outcome)) in informative(batch, outcomes) {
             let is_kept = ended.kept.contains(&index);
             match outcome {
                 Outcome::Delivered | Outcome::Unroutable => {
+                    self.on_delivery(message, ended);
                     if ended.is_probe {
-                        self.close(message, now);
                         signal = Some(Signal::Recovered);
-                    } else {
-                        self.breaker.on_success();
                     }
-                    self.on_delivery(message, &ended.request);
                     if !failing.is_empty() {
                         failing.remove(&EventId::of(message));
                     }
                 }
+
                 // The delay concerns this message only.
                 Outcome::Throttled {
                     retry_after: Some(_),
@@ -556,19 +569,23 @@ impl Partition {
                 } => {}
                 // The sink may have withheld the message because its lease ended, or so that it
                 // does not overtake a rejected one.
-                Outcome::Throttled { .. } if is_blocked || !message.deadline.is_valid() => {}
+                Outcome::Throttled { .. } if follows_rejection || !message.deadline.is_valid() => {}
                 // The message is routed by its content, which the others need not share.
                 Outcome::Retry(_) if is_kept => {}
+
                 Outcome::Retry(reason) | Outcome::Throttled { reason, .. } => {
-                    is_refused |= matches!(outcome, Outcome::Throttled { .. });
+                    if matches!(outcome, Outcome::Throttled { .. }) {
+                        is_refused = true;
+                    }
                     // Sampling more timeouts would hold up the other events for minutes.
                     let has_stalled = ended.has_stalled && message.attempt == 1;
                     if ended.is_probe || has_stalled || self.on_failure(message, outcome, now) {
                         failing.insert(EventId::of(message), (message, reason, is_kept));
                     }
                 }
+
                 // The destination responds, but that does not show that it can accept messages.
-                Outcome::Reject(_) => is_blocked = message.is_ordered,
+                Outcome::Reject(_) => follows_rejection = message.is_ordered,
                 Outcome::Pause { .. } => {}
             }
         }
@@ -577,6 +594,7 @@ impl Partition {
         if is_refused && batch.len() > 1 && ended.kept.is_empty() && self.breaker.is_closed() {
             self.breaker.start_slowly();
         }
+
         for (message, reason, is_kept) in failing.into_values() {
             signal = Some(self.open_event(message, reason, now));
             self.events.entry(message).admits_new = is_kept;
@@ -584,10 +602,16 @@ impl Partition {
         signal
     }
 
-    fn on_delivery(&mut self, message: &Message, request: &Request) {
+    fn on_delivery(&mut self, message: &Message, ended: &Ended) {
+        if ended.is_probe {
+            self.close(message, ended.at);
+        } else {
+            self.breaker.on_success();
+        }
+
         let hash = hash(message);
         self.events.on_success(message, hash);
-        self.suspects.on_delivery(hash, request.number);
+        self.suspects.on_delivery(hash, ended.request.number);
         self.is_down = false;
         self.issue = None;
     }
@@ -629,6 +653,27 @@ impl Partition {
         let of_event = self.events.holding(message).map(|event| &event.reason);
         of_event.or(self.issue(now))
     }
+}
+
+/// Returns the messages of a batch with their positions and outcomes. Leaves out what follows a
+/// failure within a run, which says nothing about the destination.
+fn informative<'a>(
+    batch: &'a [Message],
+    outcomes: &'a [Outcome],
+) -> impl Iterator<Item = (usize, (&'a Message, &'a Outcome))> {
+    let mut failed_run = None;
+    batch
+        .iter()
+        .zip(outcomes)
+        .enumerate()
+        .filter(move |&(_, (message, outcome))| {
+            let run = message.run_key();
+            if run.is_some() && run == failed_run {
+                return false;
+            }
+            failed_run = run.filter(|_| outcome.error().is_some());
+            true
+        })
 }
 
 fn hash(message: &Message) -> u64 {

@@ -4,11 +4,14 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{WHOLE_SINK, partition::Partition};
+use super::{WHOLE_SINK, call::SendResult, partition::Partition};
 use crate::{
-    model::sink::{HealthIssue, IssueScope},
+    model::{
+        failure::Reason,
+        sink::{HealthIssue, IssueScope},
+    },
     routing::message::Message,
-    sink::{BatchError, Limits, Outcome},
+    sink::Limits,
     telemetry::metrics,
     util::text::plural,
 };
@@ -71,30 +74,30 @@ impl Partitions {
 
     /// Evicts a quarter of the partitions: the healthy ones first, and those idle for longest.
     fn evict(&mut self) {
-        let idle = self
+        let mut idle: Vec<_> = self
             .by_name
             .iter()
-            .filter(|(name, it)| *name != WHOLE_SINK && it.concurrency.in_flight() == 0);
-        let rank = |it: &Partition| (it.is_failing(), it.progress_at);
-        let mut idle = Vec::from_iter(idle.map(|(name, it)| (rank(it), name.clone())));
+            .filter(|(name, partition)| {
+                *name != WHOLE_SINK && partition.concurrency.in_flight() == 0
+            })
+            .map(|(name, partition)| (partition.is_failing(), partition.progress_at, name.clone()))
+            .collect();
         idle.sort_unstable();
 
-        for (_, name) in idle.into_iter().take(MAX_PARTITIONS / 4) {
-            if self.by_name.remove(&name).is_some_and(|it| it.has_metrics) {
+        for (_, _, name) in idle.into_iter().take(MAX_PARTITIONS / 4) {
+            if let Some(partition) = self.by_name.remove(&name)
+                && partition.has_metrics
+            {
                 metrics::set_circuit_open(&self.sink, &name, false);
             }
         }
     }
 
     /// Records whether the partitions of `batch` may share the next one.
-    pub(super) fn record_proof(
-        &mut self,
-        batch: &[Message],
-        result: &Result<Vec<Outcome>, BatchError>,
-    ) {
+    pub(super) fn record_proof(&mut self, batch: &[Message], result: &SendResult) {
         let is_success = result
             .as_ref()
-            .is_ok_and(|outcomes| outcomes.iter().all(|it| it.error().is_none()));
+            .is_ok_and(|outcomes| outcomes.iter().all(|outcome| outcome.error().is_none()));
 
         for run in batch.chunk_by(|a, b| a.partition() == b.partition()) {
             if let Some(partition) = self.by_name.get_mut(run[0].partition()) {
@@ -104,7 +107,9 @@ impl Partitions {
     }
 
     pub(super) fn update_circuit_metric(&self, name: &str) {
-        if let Some(partition) = self.get(name).filter(|it| it.has_metrics) {
+        if let Some(partition) = self.get(name)
+            && partition.has_metrics
+        {
             metrics::set_circuit_open(&self.sink, name, partition.is_failing());
         }
     }
@@ -115,6 +120,7 @@ impl Partitions {
         for (name, partition) in &self.by_name {
             match partition.issue(now) {
                 Some(reason) => failing.push((&**name, reason)),
+                // The failing events of the whole sink are listed by their own names.
                 None if name == WHOLE_SINK => failing.extend(partition.event_issues(now)),
                 None => {
                     let first = partition.event_issues(now).min();
@@ -125,19 +131,27 @@ impl Partitions {
         failing.sort_unstable();
 
         let omitted = failing.len().saturating_sub(MAX_ISSUES);
-        let issues = failing.iter().take(MAX_ISSUES).enumerate();
-        let issues = issues.map(|(index, &(name, reason))| match name {
-            WHOLE_SINK => HealthIssue::new(reason.clone()),
-            _ => HealthIssue {
+        let to_issue = |(index, (name, reason)): (usize, (&str, &Reason))| {
+            if name == WHOLE_SINK {
+                return HealthIssue::new(reason.clone());
+            }
+
+            let text = if omitted > 0 && index + 1 == MAX_ISSUES {
+                format!("{name} and {}: {reason}", plural(omitted, "other"))
+            } else {
+                format!("{name}: {reason}")
+            };
+            HealthIssue {
                 scope: IssueScope::Partition(name.to_owned()),
-                reason: reason.with_text(if omitted > 0 && index + 1 == MAX_ISSUES {
-                    format!("{name} and {}: {reason}", plural(omitted, "other"))
-                } else {
-                    format!("{name}: {reason}")
-                }),
-            },
-        });
-        issues.collect()
+                reason: reason.with_text(text),
+            }
+        };
+        failing
+            .into_iter()
+            .take(MAX_ISSUES)
+            .enumerate()
+            .map(to_issue)
+            .collect()
     }
 }
 

@@ -8,6 +8,7 @@ use opentelemetry::{
 };
 use opentelemetry_sdk::trace::Span;
 
+use super::call::SendResult;
 use crate::{
     routing::message::Message,
     sink::{BatchError, Outcome, http::without_excerpt},
@@ -31,7 +32,7 @@ impl Spans {
         Self(spans.collect())
     }
 
-    pub(super) fn end(mut self, result: &Result<Vec<Outcome>, BatchError>) {
+    pub(super) fn end(mut self, result: &SendResult) {
         for (index, span) in self.0.drain(..) {
             let (outcome, reason) = match result {
                 Ok(outcomes) => (name(&outcomes[index]), outcomes[index].error()),
@@ -54,6 +55,7 @@ impl Drop for Spans {
     }
 }
 
+/// Starts the span of one message, as a child of the span in which its row was written.
 fn start(
     DeliveryTracer { tracer, kinds, .. }: &DeliveryTracer,
     sink: &str,
@@ -68,7 +70,7 @@ fn start(
     let mut span = tracer
         .span_builder(format!("send {sink}"))
         .with_kind(SpanKind::Client)
-        .with_links(Vec::from_iter(links))
+        .with_links(links.into_iter().collect())
         .start_with_context(tracer, &parent);
     if !span.is_recording() {
         return span;

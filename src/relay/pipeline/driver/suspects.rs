@@ -52,7 +52,9 @@ impl Suspects {
 
     /// Records a failure of `message`. If it is the first, requests after `since` are evidence.
     pub(super) fn on_failure(&mut self, message: u64, since: u64, is_probe: bool) -> Cause {
-        self.is_outage_confirmed |= is_probe && !self.contains(message);
+        if is_probe && !self.contains(message) {
+            self.is_outage_confirmed = true;
+        }
         if self.by_message.len() == MAX_SUSPECTS {
             self.by_message.clear();
         }
@@ -82,8 +84,11 @@ impl Suspects {
 
         if std::mem::take(&mut self.is_outage_confirmed) {
             // Start over at the next failure of each.
-            let unproven = self.by_message.values_mut().filter(|it| it.strikes == 0);
-            unproven.for_each(|suspect| suspect.since = u64::MAX);
+            for suspect in self.by_message.values_mut() {
+                if suspect.strikes == 0 {
+                    suspect.since = u64::MAX;
+                }
+            }
         }
     }
 
