@@ -10,13 +10,12 @@
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
-    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     time::Duration,
 };
 
 use tokio::time::Instant;
 
-use super::breaker::Breaker;
+use super::{breaker::Breaker, hash_of};
 use crate::{model::failure::Reason, routing::message::Message};
 
 /// How many distinct recent messages the failure rate covers, at least and at most.
@@ -36,7 +35,7 @@ pub(crate) struct EventId(u64);
 impl EventId {
     pub(super) fn of(message: &Message) -> Self {
         let name = (message.component(), message.label());
-        Self(BuildHasherDefault::<DefaultHasher>::default().hash_one(name))
+        Self(hash_of(name))
     }
 }
 

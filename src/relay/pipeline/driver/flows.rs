@@ -6,14 +6,11 @@
 //!
 //! A sink that sends batches has only one flow, because separate flows would not fill them.
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
-    time::Duration,
-};
+use std::{collections::HashMap, time::Duration};
 
 use tokio::time::Instant;
 
+use super::hash_of;
 use crate::{routing::message::Message, sink::Limits};
 
 /// A flow is silent if none of its requests has ended for this long.
@@ -60,7 +57,7 @@ impl Flows {
         }
 
         let name = (message.component(), message.label(), message.destination());
-        FlowId(BuildHasherDefault::<DefaultHasher>::default().hash_one(name))
+        FlowId(hash_of(name))
     }
 
     /// Returns `true` if the flow `id` may send a request under the adaptive `limit`.

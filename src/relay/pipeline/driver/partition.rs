@@ -9,12 +9,7 @@
 //! | Fails, or names a delay, for one message | That message |
 //! | Is slow to answer the messages of a flow | That [flow](super::flows) |
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
-    ops::Add,
-    time::Duration,
-};
+use std::{collections::HashMap, ops::Add, time::Duration};
 
 use tokio::time::Instant;
 
@@ -24,6 +19,7 @@ use super::{
     concurrency::{Concurrency, Request},
     events::{EventId, Events},
     flows::{FlowId, Flows},
+    hash_of,
     suspects::{Cause, Suspects},
 };
 use crate::{
@@ -678,7 +674,10 @@ fn informative<'a>(
 
 fn hash(message: &Message) -> u64 {
     // The id alone may belong to another row after a failover or truncation.
-    let stamp = message.row.stamp.map_or(message.row.pending, |it| it.0);
+    let stamp = message
+        .row
+        .stamp
+        .map_or(message.row.pending, |stamp| stamp.0);
     let identity = (message.row_id(), stamp, message.label());
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(identity)
+    hash_of(identity)
 }

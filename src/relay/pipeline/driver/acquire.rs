@@ -1,0 +1,228 @@
+//! Grants a [`Slot`] once the pause state, the breakers and all limits allow a batch.
+
+use std::borrow::Borrow;
+
+use tokio::time::Instant;
+
+use super::{Driver, Load, Partition, Slot, WHOLE_SINK};
+use crate::{
+    routing::message::Message,
+    util::{clock::sleep_until_opt, lock::lock},
+};
+
+/// Why no batch can be sent now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Blocked {
+    /// The sink is paused or not ready.
+    Suspended,
+    /// The breaker of the partition or of the event is open until the given time.
+    Open(Instant),
+    /// The partition is at its concurrency limit, and has finished no batch since the given time.
+    Busy(Instant),
+    /// The rate limit is exhausted until the given time.
+    RateLimited(Instant),
+}
+
+/// The leading messages that fit in one batch.
+#[derive(Default)]
+struct Prefix {
+    len: usize,
+    body_bytes: usize,
+    /// What they take of the partition's share.
+    load: Load,
+}
+
+impl Driver {
+    /// Reserves a slot in the partition `name` for as many of the leading `messages` as fit in one
+    /// batch. They must be allowed to share one, and there must be at least one.
+    ///
+    /// Each message comes with what it takes of the partition's share. The first message of a run
+    /// stands for all of it, because even those that are not in the batch keep their permits.
+    pub(crate) fn try_acquire<'m>(
+        &self,
+        name: &str,
+        messages: impl Iterator<Item = (&'m Message, Load)>,
+    ) -> Result<Slot<'_>, Blocked> {
+        let state = &mut *lock(&self.state);
+        let now = Instant::now();
+        if self.is_suspended() {
+            return Err(Blocked::Suspended);
+        }
+
+        let shares_limit = state.partitions.get(WHOLE_SINK).is_some();
+        let partition = state.partitions.entry(name);
+        let mut messages = messages.peekable();
+        let Some(&(head, _)) = messages.peek() else {
+            return Err(Blocked::Busy(now));
+        };
+
+        // The breakers.
+        if let Some(until) = partition.open_until(head, now) {
+            return Err(Blocked::Open(until));
+        }
+
+        // The concurrency limits of the partition and of the whole sink.
+        let ceiling = self.limits.concurrency;
+        let capacity = partition.capacity(head, now);
+        if capacity == 0 || partition.concurrency.in_flight() >= ceiling {
+            return Err(Blocked::Busy(partition.stalled_since(head)));
+        }
+        let is_isolated = name != WHOLE_SINK || partition.failing_event(head).is_some();
+        if shares_limit {
+            state.calls.check_limit(is_isolated, ceiling, now)?;
+        }
+
+        // The size limits, and last the rate limit, because a reservation cannot be undone.
+        let prefix = self.fit_batch(name, partition, messages.take(capacity));
+        if prefix.len == 0 {
+            return Err(Blocked::Busy(partition.progress_at));
+        }
+        if let Some(window) = &mut state.rate_limit {
+            window
+                .reserve(now, prefix.body_bytes as u64)
+                .map_err(Blocked::RateLimited)?;
+        }
+
+        state.calls.begin(is_isolated, now);
+        Ok(Slot {
+            driver: self,
+            partition: name.to_owned(),
+            size: prefix.len,
+            ticket: partition.begin(head, prefix.len, prefix.load, now),
+            is_isolated,
+            has_ended: false,
+            aborts: self.aborts.subscribe(),
+        })
+    }
+
+    /// Measures the leading `messages` that fit in a batch of the partition `name`. There are none
+    /// if it has used up its share. A message that is likely to fail joins no others.
+    fn fit_batch<'m>(
+        &self,
+        name: &str,
+        partition: &Partition,
+        messages: impl Iterator<Item = (&'m Message, Load)>,
+    ) -> Prefix {
+        let share = self.partition_share;
+        let mut prefix = Prefix::default();
+
+        for (message, load) in messages {
+            // A message without a load continues a run that has been admitted.
+            let used = partition.load + prefix.load;
+            let exceeds_bytes =
+                used.messages > 0 && used.bytes + message.size() as u64 > share.bytes;
+            let exceeds_share = used.messages >= share.messages || exceeds_bytes;
+            if name != WHOLE_SINK && load.messages > 0 && exceeds_share {
+                break;
+            }
+
+            let body_bytes = prefix.body_bytes + message.body().len();
+            let is_doubtful =
+                partition.is_suspect(message) || partition.failing_event(message).is_some();
+            if prefix.len > 0 && (body_bytes > self.limits.batch_bytes || is_doubtful) {
+                break;
+            }
+
+            prefix.len += 1;
+            prefix.body_bytes = body_bytes;
+            prefix.load = prefix.load + load;
+        }
+        prefix
+    }
+
+    /// Waits for a slot for a prefix of `messages`, which must not be empty. Cancel safe.
+    pub(crate) async fn acquire(&self, messages: &[impl Borrow<Message>]) -> Slot<'_> {
+        let name = messages[0].borrow().partition();
+        let mut changes = self.changes();
+
+        loop {
+            let all = messages.iter().map(Borrow::borrow);
+            let len = self.count_batchable(name, all.clone());
+            let batchable = all.take(len).map(|message| (message, Load::of([message])));
+
+            let retry_at = match self.try_acquire(name, batchable) {
+                Ok(slot) => return slot,
+                Err(Blocked::Open(until) | Blocked::RateLimited(until)) => Some(until),
+                Err(Blocked::Suspended | Blocked::Busy(_)) => None,
+            };
+
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = sleep_until_opt(retry_at) => {}
+            }
+        }
+    }
+
+    /// Returns how many of the leading `messages` may share a batch of the partition `name`.
+    pub(crate) fn count_batchable<'m>(
+        &self,
+        name: &str,
+        messages: impl Iterator<Item = &'m Message>,
+    ) -> usize {
+        let state = lock(&self.state);
+        let is_proven = |name: &str| {
+            state
+                .partitions
+                .get(name)
+                .is_some_and(|partition| partition.is_proven && !partition.is_failing())
+        };
+
+        // With `mandatory`, any partition may return a message, which the others would overtake.
+        let may_mix = self.limits.mixes_partitions
+            && self.mandatory != Some(true)
+            // A sink keeps the order of a run only within a partition.
+            && (self.is_ordered || !self.limits.keeps_order)
+            && is_proven(name);
+
+        messages
+            .map(Message::partition)
+            .take_while(|&other| other == name || (may_mix && is_proven(other)))
+            .count()
+    }
+}
+
+/// The calls in flight to all partitions.
+pub(super) struct Calls {
+    total: usize,
+    /// Those to a named partition, and the probes of failing events. If they share the concurrency
+    /// limit of the whole sink, they get half of it, because they are likely to hang.
+    isolated: usize,
+    /// When the latest of those began.
+    isolated_at: Instant,
+}
+
+impl Calls {
+    pub(super) fn new() -> Self {
+        Self {
+            total: 0,
+            isolated: 0,
+            isolated_at: Instant::now(),
+        }
+    }
+
+    /// Checks that the concurrency limit of the whole sink, `ceiling`, admits another call.
+    fn check_limit(&self, is_isolated: bool, ceiling: usize, now: Instant) -> Result<(), Blocked> {
+        if is_isolated && self.isolated >= ceiling.div_ceil(2) {
+            Err(Blocked::Busy(self.isolated_at))
+        } else if self.total >= ceiling {
+            Err(Blocked::Busy(now))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn begin(&mut self, is_isolated: bool, now: Instant) {
+        self.total += 1;
+        if is_isolated {
+            self.isolated += 1;
+            self.isolated_at = now;
+        }
+    }
+
+    pub(super) fn end(&mut self, is_isolated: bool) {
+        self.total -= 1;
+        if is_isolated {
+            self.isolated -= 1;
+        }
+    }
+}
