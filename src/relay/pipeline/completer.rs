@@ -106,7 +106,9 @@ impl Completer {
         let mut buffer = Vec::with_capacity(BATCH_SIZE);
 
         loop {
-            let is_drained = drained.is_cancelled() && receiver.is_empty();
+            // Read once, or a cancellation during this iteration would wake no branch below.
+            let is_closing = drained.is_cancelled();
+            let is_drained = is_closing && receiver.is_empty();
             let is_flushing = is_drained || *self.flush_rx.borrow_and_update();
             let (partial_linger, batch_linger) = if is_flushing {
                 (Duration::ZERO, Duration::ZERO)
@@ -151,7 +153,7 @@ impl Completer {
                     self.enqueue(&mut batch, buffer.drain(..).flatten());
                 }
                 () = sleep_until_opt(deadline) => {}
-                () = drained.cancelled(), if !drained.is_cancelled() => {}
+                () = drained.cancelled(), if !is_closing => {}
                 Ok(()) = self.flush_rx.changed() => {}
             }
         }
