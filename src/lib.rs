@@ -157,13 +157,14 @@ pub use error::{AsStdError, BoxError, Error, Result};
 pub use model::{
     backlog_limit::BacklogLimit,
     entity_fields::EntityFields,
+    event::Change,
     failure::Reason,
     issue::{Issue, Severity},
     lane::LANES,
     rate_limit::RateLimit,
     retention::Retention,
     retry::RetryPolicy,
-    row::{Change, RowId},
+    row::RowId,
     sink::HealthIssue,
 };
 pub use relay::ShutdownReport;

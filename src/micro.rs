@@ -6,8 +6,9 @@ use bson::Document;
 
 use crate::{
     model::{
+        event::{EventData, NamedEvent},
         raw_event::RawEvent,
-        row::{EventData, NamedEvent, Row, RowId, RowRef},
+        row::{Row, RowId, RowRef},
     },
     relay::pipeline::in_flight::{Attempts, InFlight, Source},
     routing::{encoding::Encoding, routes::RouteSet},

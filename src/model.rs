@@ -3,6 +3,7 @@
 pub(crate) mod backlog_limit;
 pub(crate) mod canonical;
 pub(crate) mod entity_fields;
+pub(crate) mod event;
 pub(crate) mod extended_json;
 pub(crate) mod failure;
 pub(crate) mod issue;
@@ -17,6 +18,5 @@ pub(crate) mod retry;
 pub(crate) mod route;
 pub(crate) mod row;
 pub(crate) mod sink;
-pub(crate) mod source_record;
 pub(crate) mod stats;
 pub(crate) mod transition;

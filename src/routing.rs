@@ -1,5 +1,6 @@
 //! Selects the routes of an event and renders a message for each.
 
+pub(crate) mod address;
 #[cfg(feature = "cel")]
 pub(crate) mod cel;
 #[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
@@ -7,6 +8,7 @@ pub(crate) mod cloud_event;
 pub(crate) mod component;
 pub(crate) mod encoding;
 pub(crate) mod envelope;
+pub(crate) mod filter;
 pub(crate) mod format;
 pub(crate) mod label;
 pub(crate) mod message;

@@ -24,9 +24,9 @@ use crate::{
         snapshot::{Group, MembershipSnapshot},
     },
     model::{
+        event::EventKind,
         lane::LANES,
         route::{NAMED_PREFIX, RouteId, retain_used},
-        row::EventKind,
     },
     registry::RegistrySnapshot,
     routing::{label::Label, outbox_name::OutboxName},

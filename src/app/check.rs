@@ -18,7 +18,7 @@ use crate::{
         probe::{OutboxProbe, Probe, StartupFailure},
     },
     lease::group::snapshot::MembershipSnapshot,
-    model::{route::RouteId, row::EventKind},
+    model::{event::EventKind, route::RouteId},
     registry::RegistrySnapshot,
     relay::attach::check::{CheckedOutbox, DryRun},
     routing::outbox_name::OutboxNames,

@@ -16,7 +16,7 @@ use tokio::sync::OnceCell;
 
 use crate::{
     error::{Error, Result},
-    model::row::EventKind,
+    model::event::EventKind,
     registry::RegistrySnapshot,
     routing::{
         component::{Component, Origin},

@@ -9,8 +9,9 @@ use super::value::Value;
 use crate::{
     error::{BoxError, Result},
     model::{
+        event::{Change, EventData, NamedEvent, event_name_error},
         payload::check_content_type,
-        row::{Change, EventData, NamedEvent, RowId, event_name_error, now_millis},
+        row::{RowId, now_millis},
     },
     routing::{component::Component, redact::Redact},
     telemetry::trace,

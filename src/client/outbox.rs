@@ -24,8 +24,9 @@ use crate::{
     error::{BoxError, Error, Result},
     model::{
         canonical,
+        event::EventData,
         raw_event::RawEvent,
-        row::{EventData, Row, RowId, Sequence, now_millis, random_lane},
+        row::{Row, RowId, Sequence, now_millis, random_lane},
     },
     operations::Operations,
     relay::{

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     admin::Admin,
     error::{BoxError, Error, Result},
-    model::row::{EventData, RowId},
+    model::{event::EventData, row::RowId},
     operations::Operations,
     relay::ShutdownReport,
     routing::component::Component,

@@ -5,7 +5,7 @@
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN};
 use bson::{Bson, Document, JavaScriptCodeWithScope, RawDocumentBuf, doc};
 
-use crate::model::row::EventData;
+use crate::model::event::EventData;
 
 /// Encodes an event with its headers. Fails on invalid BSON, such as a key with a null character.
 pub(crate) fn encode_event(event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
@@ -30,6 +30,11 @@ pub(crate) fn digest(bytes: &[u8]) -> [u8; SHA256_OUTPUT_LEN] {
     let mut digest = [0; SHA256_OUTPUT_LEN];
     digest.copy_from_slice(aws_lc_rs::digest::digest(&SHA256, bytes).as_ref());
     digest
+}
+
+/// Returns a short digest by which instances compare their configuration.
+pub(crate) fn short_digest(text: &str) -> String {
+    hex::encode(&digest(text.as_bytes())[..4])
 }
 
 fn encode_document(document: &Document) -> Result<Vec<u8>, bson::error::Error> {
@@ -63,7 +68,7 @@ mod tests {
     use proptest::{collection, prelude::*};
 
     use super::*;
-    use crate::model::row::{Change, NamedEvent};
+    use crate::model::event::{Change, NamedEvent};
 
     fn bytes(change: &Change) -> Vec<u8> {
         encode_event(&change.clone().into()).unwrap()

@@ -20,10 +20,12 @@ use bson::{
 
 use super::{
     entity_fields::EntityFields,
+    event::{
+        Change, EventData, EventKind, MAX_NAME_LEN, NamedEvent, event_name_error,
+        source_record::SourceRecord,
+    },
     json,
     payload::Payload,
-    row::{Change, EventData, EventKind, MAX_NAME_LEN, NamedEvent, event_name_error},
-    source_record::SourceRecord,
 };
 use crate::util::lock::lock;
 use crate::util::text::abbreviate;

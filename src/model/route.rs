@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use serde::{Serialize, Serializer, ser::SerializeStruct};
 
-use super::{canonical, row::EventKind};
+use super::{canonical, event::EventKind};
 
 /// Starts the label of a route for named events: `*` matches all names, and `*:<pattern>` some.
 /// The label of a change cannot contain it.

@@ -1,4 +1,4 @@
-//! Outbox rows and their events, independent of the storage format.
+//! Outbox rows and their ids, independent of the storage format.
 
 use std::{
     fmt,
@@ -6,140 +6,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
+use bson::{Bson, DateTime, oid::ObjectId};
 use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
 use super::{lane::LANES, raw_event::RawEvent};
 use crate::telemetry::log::Escaped;
-
-/// An entity change, the input of a label's condition and payload.
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct Change {
-    /// The complete entity before the change, or `None` if it was just created.
-    pub origin: Option<Document>,
-    /// The entity after the change, including its [version](crate::EntityFields).
-    pub state: Document,
-    /// Extra data that the operation attached to the event. Not stored in the entity.
-    pub trailers: Bson,
-    /// The input of the operation.
-    pub input: Bson,
-    /// Headers for every message rendered from this change.
-    pub headers: Document,
-}
-
-impl Change {
-    pub(crate) fn created(state: Document) -> Self {
-        Self {
-            origin: None,
-            state,
-            trailers: Bson::Null,
-            input: Bson::Null,
-            headers: Document::new(),
-        }
-    }
-
-    pub(crate) fn changed(origin: Document, state: Document) -> Self {
-        Self {
-            origin: Some(origin),
-            ..Self::created(state)
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct NamedEvent {
-    /// Used as the message's label.
-    pub(crate) name: String,
-    pub(crate) payload: Bson,
-    /// Set if the payload is opaque bytes. It is then a [`Bson::Binary`].
-    pub(crate) content_type: Option<String>,
-    /// The id of the related entity, or null.
-    pub(crate) key: Bson,
-    pub(crate) headers: Document,
-}
-
-/// In characters. Leaves room for the component prefix in an exchange name.
-pub(crate) const MAX_NAME_LEN: usize = 128;
-
-/// The characters that [`event_name_error`] refuses, for the databases to refuse them too.
-pub(crate) const NOT_IN_NAME: &str = "*/ \t\n\u{b}\u{c}\r\u{85}\u{a0}\u{1680}\u{2000}\u{2001}\
-    \u{2002}\u{2003}\u{2004}\u{2005}\u{2006}\u{2007}\u{2008}\u{2009}\u{200a}\u{2028}\u{2029}\
-    \u{202f}\u{205f}\u{3000}";
-
-pub(crate) fn event_name_error(name: &str) -> Option<&'static str> {
-    match name {
-        "" => Some("it is empty"),
-        _ if name.contains(char::is_whitespace) => Some("it contains whitespace"),
-        _ if name.contains('*') => Some("it contains `*`, which is the wildcard in patterns"),
-        _ if name.contains('/') => Some("it contains `/`, which separates sink and label"),
-        _ if name.chars().count() > MAX_NAME_LEN => Some("it is longer than 128 characters"),
-        _ => None,
-    }
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum EventData {
-    Change(Change),
-    Named(NamedEvent),
-}
-
-/// The top-level fields available to CEL expressions and redaction paths.
-pub(crate) const EVENT_FIELDS: [&str; 7] = [
-    "origin", "state", "trailers", "input", "payload", "key", "headers",
-];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum EventKind {
-    Change,
-    Named,
-}
-
-impl From<Change> for EventData {
-    fn from(change: Change) -> Self {
-        Self::Change(change)
-    }
-}
-
-impl EventData {
-    pub(crate) fn headers(&self) -> &Document {
-        match self {
-            Self::Change(change) => &change.headers,
-            Self::Named(named) => &named.headers,
-        }
-    }
-
-    pub(crate) fn headers_mut(&mut self) -> &mut Document {
-        match self {
-            Self::Change(change) => &mut change.headers,
-            Self::Named(named) => &mut named.headers,
-        }
-    }
-
-    /// Returns all fields except the headers, in the order in which they are published.
-    pub(crate) fn into_document(self) -> Document {
-        match self {
-            Self::Change(change) => doc! {
-                "origin": change.origin,
-                "state": change.state,
-                "trailers": change.trailers,
-                "input": change.input,
-            },
-            Self::Named(named) => {
-                let mut fields = doc! {
-                    "name": named.name,
-                    "payload": named.payload,
-                    "key": named.key,
-                };
-                if let Some(content_type) = named.content_type {
-                    fields.insert("contentType", content_type);
-                }
-                fields
-            }
-        }
-    }
-}
 
 /// An event as stored in the outbox. Messages are rendered from it at delivery time.
 #[derive(Debug)]

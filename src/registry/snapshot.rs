@@ -20,10 +20,11 @@ use super::{
 };
 use crate::{
     model::{
+        event::EventKind,
         failure::Streak,
         pause::Pause,
         route::RouteId,
-        row::{Date, EventKind},
+        row::Date,
         sink::Order,
         transition::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
     },

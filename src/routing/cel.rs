@@ -43,6 +43,7 @@
 //!
 //! An evaluation also fails if it exceeds its [budget].
 
+mod ast;
 mod budget;
 mod decimal;
 mod expression;

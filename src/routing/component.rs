@@ -5,9 +5,10 @@ use std::{collections::BTreeSet, fmt, slice, sync::Arc};
 use crate::{
     error::{Error, Result},
     model::{
+        canonical::short_digest,
         entity_fields::{EntityFields, TOA_FIELDS},
+        event::event_name_error,
         route::NAMED_PREFIX,
-        row::event_name_error,
     },
     routing::{
         label::{
@@ -17,7 +18,7 @@ use crate::{
         message::MessageType,
         naming,
         redact::Redact,
-        routes::{Route, short_digest},
+        routes::Route,
     },
 };
 

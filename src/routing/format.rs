@@ -1,17 +1,18 @@
 //! Where a sink's messages go, and in what form.
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::collections::BTreeSet;
 
-use bson::{Bson, Document, spec::BinarySubtype};
+use bson::{Bson, spec::BinarySubtype};
 
 use super::{
+    address::{Address, Headers},
     encoding::{Encoding, to_text},
     envelope::Envelope,
+    filter::Filter,
     message::Message,
-    routes::short_digest,
     template::Template,
 };
-use crate::{error::BoxError, util::panic::catch_panic};
+use crate::{error::BoxError, model::canonical::short_digest};
 
 /// The template of an event's full name.
 pub(crate) const EVENT_NAME: &str = "{namespace}.{name}.{label}";
@@ -123,62 +124,6 @@ impl Format {
     }
 }
 
-/// The evaluated templates of a [`Format`].
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Address {
-    pub(crate) destination: String,
-    pub(crate) routing_key: Option<String>,
-    /// The bytes that `routing_key` encodes, if the template has yielded bytes.
-    pub(super) binary_key: Option<Box<[u8]>>,
-    /// `None` if the sink adds no headers.
-    pub(super) headers: Option<Box<Headers>>,
-}
-
-#[derive(Clone, Debug)]
-pub(super) struct Headers {
-    pub(super) merged: Document,
-    /// The names that the sink has set.
-    own: Vec<String>,
-    /// In bytes.
-    size: usize,
-}
-
-impl Address {
-    /// Returns the approximate memory use in bytes. A template can copy much of the payload.
-    pub(super) fn size(&self) -> usize {
-        let key = self.routing_key.as_ref().map_or(0, String::len);
-        let key = key + self.binary_key.as_deref().map_or(0, <[u8]>::len);
-        self.destination.len() + key + self.headers.as_ref().map_or(0, |it| it.size)
-    }
-
-    pub(super) fn sets_header(&self, name: &str) -> bool {
-        let own = self.headers.iter().flat_map(|headers| &headers.own);
-        own.into_iter().any(|own| own == name)
-    }
-}
-
-type FilterFn = dyn Fn(&Message) -> Result<bool, BoxError> + Send + Sync;
-
-/// The condition under which a sink gets a message.
-#[derive(Clone)]
-pub(crate) struct Filter {
-    pub(crate) condition: Arc<FilterFn>,
-    /// The CEL expression, or `None` for a function.
-    pub(crate) source: Option<String>,
-}
-
-impl Filter {
-    pub(super) fn matches(&self, message: &Message) -> Result<bool, BoxError> {
-        catch_panic(|| (self.condition)(message)).map_err(|error| format!("filter: {error}").into())
-    }
-}
-
-impl fmt::Debug for Filter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Filter")
-    }
-}
-
 /// What a sink contributes to [rendering](super::routes::Route::render) a row.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Renderer {
@@ -217,7 +162,7 @@ mod tests {
     use bson::doc;
 
     use super::*;
-    use crate::{model::row::Change, sink::fixtures::event_message};
+    use crate::{model::event::Change, sink::fixtures::event_message};
 
     fn constant(value: impl Into<Bson>) -> Template {
         let value = value.into();

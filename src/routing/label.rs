@@ -10,8 +10,8 @@ use crate::{
     error::BoxError,
     model::{
         entity_fields::EntityFields,
+        event::{Change, EventData},
         raw_event::RawEvent,
-        row::{Change, EventData},
     },
     util::panic::catch_panic,
 };

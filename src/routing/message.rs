@@ -7,16 +7,17 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::{
+    address::Address,
     encoding::{Encoding, to_text},
-    format::Address,
 };
 use crate::{
     error::BoxError,
     model::{
         entity_fields::EntityFields,
+        event::Change,
         extended_json,
         payload::{Payload, is_sendable},
-        row::{Change, Date, Row},
+        row::{Date, Row},
     },
     util::clock::LeaseDeadline,
 };

@@ -1,6 +1,6 @@
 //! Derives the component name of an outbox that has no stored one.
 
-use crate::model::row::event_name_error;
+use crate::model::event::event_name_error;
 
 const SUFFIX: &str = "_outbox";
 

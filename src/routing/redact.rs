@@ -10,7 +10,7 @@ use crate::{
     model::{
         canonical,
         entity_fields::EntityFields,
-        row::{EVENT_FIELDS, EventData},
+        event::{EVENT_FIELDS, EventData},
     },
 };
 
@@ -282,7 +282,7 @@ mod tests {
     use bson::doc;
 
     use super::*;
-    use crate::model::row::{Change, NamedEvent};
+    use crate::model::event::{Change, NamedEvent};
 
     const KEY: &str = "a key of sixteen";
 

@@ -8,18 +8,20 @@ use std::{
 use crate::{
     error::{BoxError, Error, Result},
     model::{
-        canonical,
+        canonical::short_digest,
         entity_fields::EntityFields,
+        event::EventKind,
         payload::to_shared,
         raw_event::{RawEvent, to_raw},
         route::{NAMED_PREFIX, RouteId},
-        row::{EventKind, Row},
+        row::Row,
         sink::Order,
         transition::Attempt,
     },
     routing::{
+        address::Address,
         envelope,
-        format::{Address, Renderer},
+        format::Renderer,
         label::{Label, pattern},
         message::{Message, MessageType},
     },
@@ -34,11 +36,6 @@ pub(crate) struct Routes {
     /// A digest of the component's declaration, or `None` if the outbox was discovered.
     pub(crate) declaration: Option<String>,
     pub(crate) entity_fields: EntityFields,
-}
-
-/// Returns a short digest by which instances compare their configuration.
-pub(crate) fn short_digest(text: &str) -> String {
-    hex::encode(&canonical::digest(text.as_bytes())[..4])
 }
 
 /// Connects one label, or one pattern of named events, to one sink.

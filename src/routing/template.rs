@@ -335,9 +335,9 @@ mod tests {
     use super::*;
     use crate::{
         model::{
+            event::{Change, EventData, NamedEvent},
             payload::Payload,
             raw_event::RawEvent,
-            row::{Change, EventData, NamedEvent},
         },
         sink::fixtures::event_message as message,
     };

@@ -6,12 +6,13 @@ use bson::doc;
 
 use crate::{
     model::{
+        event::Change,
         raw_event::RawEvent,
-        row::{Change, Row, RowId, Sequence},
+        row::{Row, RowId, Sequence},
     },
     routing::{
+        address::Address,
         encoding::Encoding,
-        format::Address,
         message::{Message, MessageType},
     },
     util::clock::LeaseDeadline,

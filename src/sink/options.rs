@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     error::BoxError,
     model::{rate_limit::RateLimit, retry::RetryPolicy, sink::Order},
-    routing::{format::Filter, message::Message},
+    routing::{filter::Filter, message::Message},
 };
 
 /// Why a sink without a cursor cannot start now.

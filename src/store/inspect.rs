@@ -15,8 +15,9 @@ use super::{Fetched, StoredId, evidence::Evidence};
 use crate::{
     error::Result,
     model::{
+        event::EventKind,
         route::{NAMED_PREFIX, RouteId},
-        row::{Date, EventKind},
+        row::Date,
         transition::{DeadDelivery, PARKED, PendingDelivery, SkipCause, SkippedDelivery},
     },
 };

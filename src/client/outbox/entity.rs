@@ -8,7 +8,7 @@ use mongodb::options::{ReturnDocument, WriteConcern};
 use super::Outbox;
 use crate::{
     error::{Error, Result},
-    model::{entity_fields::EntityFields, row::Change},
+    model::{entity_fields::EntityFields, event::Change},
     store::mongo::primary,
 };
 

@@ -11,10 +11,11 @@ use crate::{
     error::Result,
     lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::{
+        event::EventKind,
         failure::{Fault, Streak},
         pause::Pause,
         route::{RouteId, events_of, retain_used},
-        row::{Date, EventKind},
+        row::Date,
         sink::Order,
         transition::SkipCause,
     },

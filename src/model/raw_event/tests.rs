@@ -64,7 +64,7 @@ fn only_bytes_with_a_content_type_are_binary() {
 #[test]
 fn databases_know_the_characters_that_a_name_must_not_contain() {
     let is_refused = |c: &char| event_name_error(c.encode_utf8(&mut [0; 4])).is_some();
-    let mut listed = Vec::from_iter(crate::model::row::NOT_IN_NAME.chars());
+    let mut listed = Vec::from_iter(crate::model::event::NOT_IN_NAME.chars());
     listed.sort_unstable();
     assert_eq!(
         listed,

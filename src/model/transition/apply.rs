@@ -5,11 +5,7 @@ use super::{
     RegisteredRoutes, SkipCause, SkippedDelivery, Transition,
 };
 use crate::{
-    model::{
-        failure::Reason,
-        route::RouteId,
-        row::{Date, EventKind},
-    },
+    model::{event::EventKind, failure::Reason, route::RouteId, row::Date},
     util::clock::millis,
 };
 

@@ -1,7 +1,7 @@
 //! What a comparison with a server cannot show: exact times, and the code that both sides share.
 
 use super::{apply::RowState, *};
-use crate::{model::row::EventKind, util::clock::millis};
+use crate::{model::event::EventKind, util::clock::millis};
 
 fn route(sink: &str) -> RouteId {
     RouteId::new(sink, "*")

@@ -38,8 +38,9 @@ use super::{
 use crate::{
     error::Result,
     model::{
+        event::EventKind,
         route::RouteId,
-        row::{EventKind, RowRef},
+        row::RowRef,
         transition::{Transition, UpdateGroup},
     },
     operations::Operation,

@@ -5,8 +5,9 @@ use std::collections::{BTreeSet, HashMap};
 use crate::{
     error::Result,
     model::{
+        event::EventKind,
         route::RouteId,
-        row::{Date, EventKind, RowRef},
+        row::{Date, RowRef},
         transition::{SkipCause, Transition},
     },
     registry::{Registry, RegistrySnapshot, SinkRecord},

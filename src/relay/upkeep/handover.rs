@@ -16,8 +16,9 @@ use super::cleanup::reassign_route;
 use crate::{
     error::Result,
     model::{
+        event::EventKind,
         route::{RouteId, events_of},
-        row::{Date, EventKind},
+        row::Date,
         transition::REGISTRY_MAX_AGE,
     },
     operations::{Operation, Operations},

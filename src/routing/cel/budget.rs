@@ -27,8 +27,8 @@ use tokio::{
 };
 
 use super::{
-    functions::CallResult,
-    scope::{OPTIONAL_NAMESPACE, children, children_mut},
+    ast::{OPTIONAL_NAMESPACE, children, children_mut},
+    value::CallResult,
 };
 
 /// The budget is this many steps, plus [`INPUT_FACTOR`] times the size of what the expression reads

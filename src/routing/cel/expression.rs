@@ -19,7 +19,7 @@ use cel::{
 };
 
 use super::{
-    budget,
+    ast, budget,
     decimal::DECIMAL_TYPE,
     functions::{STDLIB, redirect},
     regex, scope, value,
@@ -27,8 +27,8 @@ use super::{
 use crate::{
     model::{
         entity_fields::EntityFields,
+        event::{Change, EventData},
         raw_event::{Decoded, RawEvent},
-        row::{Change, EventData},
     },
     routing::message::Message,
     util::text::abbreviate,
@@ -70,7 +70,7 @@ fn parse_and_check(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
         .map_err(|errors| format_parse_error(&errors))?;
     scope::check_names(&parsed, extra)?;
     budget::meter(&mut parsed);
-    let depth = scope::depth(&parsed);
+    let depth = ast::depth(&parsed);
     if depth > MAX_DEPTH {
         return Err(format!(
             "expected at most {MAX_DEPTH} levels of nesting, found {depth}"

@@ -27,14 +27,13 @@ use cel::{
 };
 
 use super::{
+    ast::children_mut,
     budget::{self, BYTES_PER_STEP, shallow_size},
     decimal::{self, DECIMAL_TYPE, Decimal, is_decimal},
     regex,
-    scope::children_mut,
+    value::CallResult,
 };
 use crate::model::row::Date;
-
-pub(super) type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
 
 const MATCHES: &str = "matches";
 const STRING: &str = "string";

@@ -9,7 +9,7 @@ use super::{
     payload::eval_payload,
     scope::{self, MESSAGE_FIELDS},
 };
-use crate::routing::{format::Filter, message::Message};
+use crate::routing::{filter::Filter, message::Message};
 
 /// Compiles a sink's filter. A constant one must be a boolean.
 pub(crate) fn compile_filter(source: &str) -> Result<Filter, String> {
@@ -86,10 +86,11 @@ fn is_path(source: &str) -> bool {
 /// Returns a template with a default for `source`, or for an example unless that is a plain path.
 fn with_default(source: &str) -> String {
     let path = if is_path(source) { source } else { "payload.a" };
-    let guard = path
-        .contains('.')
-        .then(|| format!("has({path}) && "))
-        .unwrap_or_default();
+    let guard = if path.contains('.') {
+        format!("has({path}) && ")
+    } else {
+        String::new()
+    };
     format!("{{{guard}{path} != null ? {path} : 'none'}}")
 }
 

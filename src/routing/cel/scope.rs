@@ -2,13 +2,14 @@
 
 use cel::{
     Context, ExecutionError, Value,
-    common::ast::{CallExpr, EntryExpr, Expr, IdedExpr, MapExpr, StructExpr},
+    common::ast::{CallExpr, Expr, IdedExpr},
 };
 
-use super::functions::STDLIB;
-use crate::model::row::EVENT_FIELDS;
-
-pub(super) const OPTIONAL_NAMESPACE: &str = "optional";
+use super::{
+    ast::{OPTIONAL_NAMESPACE, children},
+    functions::STDLIB,
+};
+use crate::model::event::EVENT_FIELDS;
 
 /// The variables that filters and templates have in addition to the fields of the event.
 pub(super) const MESSAGE_FIELDS: [&str; 3] = ["id", "component", "label"];
@@ -43,11 +44,6 @@ pub(super) fn depends_only_on_name(expression: &IdedExpr) -> bool {
     let variables = References::new(expression).variables;
     let is_content = |name: &&str| EVENT_FIELDS.contains(name) || *name == "id";
     !variables.iter().any(is_content)
-}
-
-pub(super) fn depth(expression: &IdedExpr) -> usize {
-    let depths = children(expression).into_iter().map(depth);
-    1 + depths.max().unwrap_or(0)
 }
 
 #[derive(Default)]
@@ -89,60 +85,6 @@ impl<'e> References<'e> {
         }
         children.into_iter().for_each(|child| self.visit(child));
         self.bound.truncate(outer_len);
-    }
-}
-
-/// Returns the direct subexpressions in source order.
-pub(super) fn children(expression: &IdedExpr) -> Vec<&IdedExpr> {
-    match &expression.expr {
-        Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => Vec::new(),
-        Expr::Call(call) => {
-            let target = call.target.as_deref().into_iter();
-            target.chain(&call.args).collect()
-        }
-        Expr::Comprehension(comprehension) => vec![
-            &comprehension.iter_range,
-            &comprehension.accu_init,
-            &comprehension.loop_cond,
-            &comprehension.loop_step,
-            &comprehension.result,
-        ],
-        Expr::List(list) => list.elements.iter().collect(),
-        Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => {
-            let children = entries.iter().flat_map(|entry| match &entry.expr {
-                EntryExpr::StructField(field) => vec![&field.value],
-                EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
-            });
-            children.collect()
-        }
-        Expr::Select(select) => vec![&select.operand],
-    }
-}
-
-/// Like [`children`], for changing them.
-pub(super) fn children_mut(expression: &mut IdedExpr) -> Vec<&mut IdedExpr> {
-    match &mut expression.expr {
-        Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => Vec::new(),
-        Expr::Call(call) => {
-            let target = call.target.as_deref_mut().into_iter();
-            target.chain(&mut call.args).collect()
-        }
-        Expr::Comprehension(comprehension) => vec![
-            &mut comprehension.iter_range,
-            &mut comprehension.accu_init,
-            &mut comprehension.loop_cond,
-            &mut comprehension.loop_step,
-            &mut comprehension.result,
-        ],
-        Expr::List(list) => list.elements.iter_mut().collect(),
-        Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => {
-            let children = entries.iter_mut().flat_map(|entry| match &mut entry.expr {
-                EntryExpr::StructField(field) => vec![&mut field.value],
-                EntryExpr::MapEntry(entry) => vec![&mut entry.key, &mut entry.value],
-            });
-            children.collect()
-        }
-        Expr::Select(select) => vec![&mut *select.operand],
     }
 }
 

@@ -2,7 +2,7 @@ use bson::{Binary, DateTime, Document, Timestamp, doc, oid::ObjectId, spec::Bina
 
 use super::*;
 use crate::{
-    model::{entity_fields::EntityFields, raw_event::RawEvent, row::Change},
+    model::{entity_fields::EntityFields, event::Change, raw_event::RawEvent},
     sink::fixtures::event_message,
 };
 

@@ -4,19 +4,22 @@ use std::{collections::HashMap, sync::Arc};
 
 use bson::{Binary, Bson, Document, spec::BinarySubtype};
 use cel::{
-    Value,
+    ExecutionError, Value,
     common::{
         types::{
             CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelOptional,
             CelString, CelTimestamp, Kind,
         },
-        value::Val,
+        value::{CowVal, Val},
     },
     objects::Key,
 };
 use chrono::{DateTime, Datelike};
 
 use super::decimal::Decimal;
+
+/// The result of a function that an expression calls.
+pub(super) type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
 
 type BoxVal<'a> = Box<dyn Val + 'a>;
 

@@ -2,10 +2,10 @@ use bson::doc;
 
 use super::*;
 use crate::{
-    model::{payload::Payload, row::Change},
+    model::{event::Change, payload::Payload},
     routing::{
         component::Component,
-        format::Filter,
+        filter::Filter,
         selector::{Selector, build_routes},
     },
     sink::fixtures::event_message,

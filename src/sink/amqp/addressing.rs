@@ -245,7 +245,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        model::row::Change,
+        model::event::Change,
         sink::fixtures::{keyed_message, message},
     };
 

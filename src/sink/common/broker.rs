@@ -7,7 +7,7 @@ use bson::Bson;
 use super::metadata;
 use crate::{
     error::BoxError,
-    model::source_record::CONTENT_TYPE,
+    model::event::source_record::CONTENT_TYPE,
     routing::{cloud_event::binary_headers, encoding::to_text, message::Message},
 };
 
@@ -58,7 +58,7 @@ mod tests {
     use bson::doc;
 
     use super::*;
-    use crate::{model::row::Change, sink::fixtures::event_message};
+    use crate::{model::event::Change, sink::fixtures::event_message};
 
     #[test]
     fn event_cannot_override_metadata() {

@@ -87,7 +87,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        model::row::Change,
+        model::event::Change,
         sink::fixtures::{encoded_message, keyed_message, message},
     };
 

@@ -13,7 +13,8 @@ use std::{
 
 use super::templates::Templates;
 use crate::{
-    routing::{message::Message, routes::short_digest, template::Template},
+    model::canonical::short_digest,
+    routing::{message::Message, template::Template},
     sink::{BatchError, Outcome},
     util::lock::lock,
 };
@@ -194,7 +195,7 @@ mod tests {
     use futures::{FutureExt, future};
 
     use super::*;
-    use crate::{model::row::Change, sink::fixtures::event_message};
+    use crate::{model::event::Change, sink::fixtures::event_message};
 
     const HOUR: Duration = Duration::from_secs(3600);
 

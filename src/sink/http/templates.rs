@@ -133,7 +133,7 @@ mod tests {
     use bson::doc;
 
     use super::*;
-    use crate::{model::row::Change, sink::fixtures::event_message};
+    use crate::{model::event::Change, sink::fixtures::event_message};
 
     #[test]
     fn event_data_cannot_leave_its_part_of_the_url() {

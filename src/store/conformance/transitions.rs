@@ -8,8 +8,9 @@ use test_support::seeds;
 use super::*;
 use crate::{
     model::{
+        event::EventKind,
         failure::{Fault, Reason},
-        row::{EventKind, Row},
+        row::Row,
         transition::{DeadDelivery, PendingDelivery, UpdateGroup, apply::RowState},
     },
     store::{ReadLimit, RemainingRoutes},

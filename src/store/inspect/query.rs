@@ -14,8 +14,9 @@ use serde::Serialize;
 use super::{RouteState, RowSummary, cause};
 use crate::{
     model::{
+        event::EventKind,
         route::RouteId,
-        row::{Date, EventKind, RowRef},
+        row::{Date, RowRef},
         transition::{SkipCause, SkippedDelivery},
     },
     routing::routes::matches_name,

@@ -277,7 +277,10 @@ fn decode_event(raw: &RawDocument) -> Result<RawEvent, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::row::{Change, EventData, NamedEvent, RowId};
+    use crate::model::{
+        event::{Change, EventData, NamedEvent},
+        row::RowId,
+    };
     use bson::{doc, oid::ObjectId};
 
     fn decode(raw: &RawDocument) -> Result<Row, Box<Malformed>> {

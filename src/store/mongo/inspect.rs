@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{extended_json, route::RouteId, row::EventKind},
+    model::{event::EventKind, extended_json, route::RouteId},
     store::{
         StoredId,
         backlog::RowFilter,

@@ -31,7 +31,7 @@ LAYERS = {
     ],
     ("relay",): ["attach", "standalone supervisor upkeep", "source", "pipeline"],
 }
-ACYCLIC = {"app", "client", "relay", "settings", "sink", "store"}
+ACYCLIC = {"app", "client", "model", "relay", "routing", "settings", "sink", "store"}
 WITHOUT_SIDECAR = {"model", "store"}
 MAX_FILES = 20
 

@@ -7,9 +7,9 @@ use crate::{
     app::config::Config,
     error::Result,
     model::{
+        event::source_record::{CONTENT_TYPE, is_reserved},
         json,
         payload::check_content_type,
-        source_record::{CONTENT_TYPE, is_reserved},
     },
     store::copy_trigger::{CopyTrigger, Header, Identifier, PayloadFormat, SourceTable},
 };

@@ -25,8 +25,8 @@ use crate::{
         protocol::Member,
     },
     model::{
+        event::EventKind,
         route::{RouteId, events_of},
-        row::EventKind,
     },
     registry::{RegistrationId, Registry, RegistrySnapshot},
     relay::upkeep::cleanup::route_backlog,

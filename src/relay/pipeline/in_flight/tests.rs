@@ -1,7 +1,7 @@
 use futures::FutureExt;
 
 use super::*;
-use crate::model::row::{Change, RowId};
+use crate::model::{event::Change, row::RowId};
 
 const FIRST: usize = 0;
 const SECOND: usize = 1;

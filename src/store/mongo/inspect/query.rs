@@ -20,8 +20,9 @@ use super::{
 use crate::{
     error::Result,
     model::{
+        event::EventKind,
         route::{NAMED_PREFIX, RouteId},
-        row::{EventKind, RowRef, Stamp, now_millis},
+        row::{RowRef, Stamp, now_millis},
         transition::SkipCause,
     },
     routing::routes::matches_name,

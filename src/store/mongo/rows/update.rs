@@ -10,9 +10,10 @@ use mongodb::options::UpdateModifications;
 
 use crate::{
     model::{
+        event::EventKind,
         failure::{ABANDONED, Fault, Reason},
         route::RouteId,
-        row::{EventKind, RowRef, Stamp},
+        row::{RowRef, Stamp},
         transition::{
             Attempt, DeadDelivery, DeliveryUpdate, PARKED, REGISTRY_MAX_AGE, RegisteredRoute,
             RegisteredRoutes, SkipCause, Transition, UpdateGroup,

@@ -9,8 +9,9 @@ use mongodb::{IndexModel, options::IndexOptions};
 
 use crate::{
     model::{
+        event::{MAX_NAME_LEN, NOT_IN_NAME},
         lane::LANES,
-        row::{MAX_KEY_LEN, MAX_NAME_LEN, NOT_IN_NAME},
+        row::MAX_KEY_LEN,
     },
     store::{
         evidence::FINISHED_ELSEWHERE_AT,

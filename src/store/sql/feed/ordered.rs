@@ -18,8 +18,9 @@ use super::{MAX_POLL_DELAY, MIN_POLL_DELAY, inserts};
 use crate::{
     error::{Error, Result},
     model::{
+        event::EventKind,
         route::RouteId,
-        row::{EventKind, RowRef, Stamp, now_millis},
+        row::{RowRef, Stamp, now_millis},
         transition::Transition,
     },
     store::{

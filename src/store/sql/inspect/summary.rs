@@ -4,10 +4,7 @@ use bson::{Bson, Document, doc, spec::BinarySubtype};
 use serde_json::Value;
 
 use crate::{
-    model::{
-        extended_json,
-        row::{Date, EventKind},
-    },
+    model::{event::EventKind, extended_json, row::Date},
     store::{
         Fetched,
         inspect::{Diagnosis, RowDescription, RowMatch, RowSummary, state_problem},

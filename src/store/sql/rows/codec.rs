@@ -12,12 +12,13 @@ use super::copied;
 use crate::{
     model::{
         canonical,
+        event::EventKind,
         failure::Reason,
         lane::LANES,
         payload::Payload,
         raw_event::RawEvent,
         route::RouteId,
-        row::{Date, EventKind, MAX_KEY_LEN, Row, RowRef, Sequence, Stamp},
+        row::{Date, MAX_KEY_LEN, Row, RowRef, Sequence, Stamp},
         transition::{PendingDelivery, apply::RowState},
     },
     store::{

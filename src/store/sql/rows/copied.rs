@@ -7,9 +7,9 @@ use bson::{Bson, Document, RawBson, RawDocument};
 
 use crate::{
     model::{
+        event::source_record::{CONTENT_TYPE, SourceRecord, UNMAPPED_HEADERS, is_reserved},
         json,
         payload::{Payload, to_shared},
-        source_record::{CONTENT_TYPE, SourceRecord, UNMAPPED_HEADERS, is_reserved},
     },
     store::sql::{column_type::ColumnType, dialect::Dialect, schema::columns::COPY_NOTES},
 };

@@ -2,7 +2,7 @@
 
 use super::columns::{DELIVERY_COLUMNS, OUTBOX_COLUMNS};
 use crate::{
-    model::row::NOT_IN_NAME,
+    model::event::NOT_IN_NAME,
     store::{
         migration::Migration,
         sql::{connection::driver::list, dialect::Dialect},

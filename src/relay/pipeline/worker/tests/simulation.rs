@@ -23,8 +23,9 @@ use tokio_util::sync::DropGuard;
 use crate::{
     lease::Lease,
     model::{
+        event::{EventData, NamedEvent},
         lane::LANES,
-        row::{EventData, NamedEvent, Row, RowId},
+        row::{Row, RowId},
     },
     relay::{
         pipeline::{

@@ -5,7 +5,7 @@
 //! the relay converts when it reads the row.
 
 use crate::{
-    model::row::{MAX_KEY_LEN, MAX_NAME_LEN},
+    model::{event::MAX_NAME_LEN, row::MAX_KEY_LEN},
     store::{
         copy_trigger::{CopyTrigger, Identifier, PayloadFormat},
         sql::{
@@ -141,7 +141,7 @@ impl Values<'_> {
         format!("nullif(least(greatest(ceil({due}), {now}), {MAX_TIME}), {now})")
     }
 
-    /// Replaces what [`event_name_error`](crate::model::row::event_name_error) would refuse.
+    /// Replaces what [`event_name_error`](crate::model::event::event_name_error) would refuse.
     fn name(&self) -> String {
         let Some(column) = &self.trigger.name else {
             return format!("'{DEFAULT_NAME}'");

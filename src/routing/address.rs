@@ -1,0 +1,37 @@
+//! The destination, routing key and headers of one message.
+
+use bson::Document;
+
+/// The evaluated templates of a [`Format`](super::format::Format).
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Address {
+    pub(crate) destination: String,
+    pub(crate) routing_key: Option<String>,
+    /// The bytes that `routing_key` encodes, if the template has yielded bytes.
+    pub(super) binary_key: Option<Box<[u8]>>,
+    /// `None` if the sink adds no headers.
+    pub(super) headers: Option<Box<Headers>>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Headers {
+    pub(super) merged: Document,
+    /// The names that the sink has set.
+    pub(super) own: Vec<String>,
+    /// In bytes.
+    pub(super) size: usize,
+}
+
+impl Address {
+    /// Returns the approximate memory use in bytes. A template can copy much of the payload.
+    pub(super) fn size(&self) -> usize {
+        let key = self.routing_key.as_ref().map_or(0, String::len);
+        let key = key + self.binary_key.as_deref().map_or(0, <[u8]>::len);
+        self.destination.len() + key + self.headers.as_ref().map_or(0, |it| it.size)
+    }
+
+    pub(super) fn sets_header(&self, name: &str) -> bool {
+        let own = self.headers.iter().flat_map(|headers| &headers.own);
+        own.into_iter().any(|own| own == name)
+    }
+}
