@@ -1,7 +1,10 @@
 //! Payload serialization.
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use bson::{Bson, RawBsonRef, spec::BinarySubtype};
+use bson::{
+    Bson, Decimal128, RawArray, RawBinaryRef, RawBsonRef, RawDocument, RawRegexRef,
+    spec::BinarySubtype,
+};
 use bytes::Bytes;
 use serde::ser::{Error as _, Serialize, SerializeMap, SerializeSeq, Serializer};
 
@@ -175,26 +178,10 @@ struct PlainValue<'a>(RawBsonRef<'a>, StoredFormat);
 
 impl Serialize for PlainValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // MessagePack writes the length first, which takes an extra pass.
-        let needs_len = !serializer.is_human_readable();
-        match self.0 {
-            RawBsonRef::Document(document) => {
-                let len = needs_len.then(|| document.iter_elements().count());
-                let mut map = serializer.serialize_map(len)?;
-                for field in document {
-                    let (key, value) = field.map_err(S::Error::custom)?;
-                    map.serialize_entry(key.as_str(), &PlainValue(value, self.1))?;
-                }
-                map.end()
-            }
-            RawBsonRef::Array(values) => {
-                let len = needs_len.then(|| values.into_iter().count());
-                let mut seq = serializer.serialize_seq(len)?;
-                for value in values {
-                    seq.serialize_element(&PlainValue(value.map_err(S::Error::custom)?, self.1))?;
-                }
-                seq.end()
-            }
+        let Self(value, format) = *self;
+        match value {
+            RawBsonRef::Document(document) => serialize_document(document, format, serializer),
+            RawBsonRef::Array(values) => serialize_array(values, format, serializer),
             RawBsonRef::String(text)
             | RawBsonRef::Symbol(text)
             | RawBsonRef::JavaScriptCode(text) => serializer.serialize_str(text),
@@ -202,56 +189,103 @@ impl Serialize for PlainValue<'_> {
             RawBsonRef::Boolean(value) => serializer.serialize_bool(value),
             RawBsonRef::Int32(value) => serializer.serialize_i32(value),
             RawBsonRef::Int64(value) => serializer.serialize_i64(value),
-            // JavaScript drivers store large integers as doubles.
-            RawBsonRef::Double(value)
-                if serializer.is_human_readable()
-                    && value.fract() == 0.0
-                    && value.abs() < MAX_SAFE_INTEGER =>
-            {
-                serializer.serialize_i64(value as i64)
-            }
-            RawBsonRef::Double(value) if value.is_finite() => serializer.serialize_f64(value),
+            RawBsonRef::Double(value) => serialize_double(value, serializer),
             RawBsonRef::ObjectId(id) => serializer.collect_str(&id),
             RawBsonRef::DateTime(date) => match Date::from(date).to_rfc3339() {
                 Some(text) => serializer.serialize_str(&text),
                 None => serializer.serialize_i64(date.timestamp_millis()),
             },
-            RawBsonRef::Decimal128(value) => {
-                let text = value.to_string();
-                match text.parse() {
-                    Ok(integer) if self.1 == StoredFormat::Json => {
-                        serializer.serialize_u64(integer)
-                    }
-                    _ => serializer.serialize_str(&text),
-                }
-            }
-            RawBsonRef::Binary(binary) => {
-                match (binary.subtype, uuid::Uuid::from_slice(binary.bytes)) {
-                    (BinarySubtype::Uuid, Ok(uuid)) => serializer.collect_str(&uuid),
-                    _ if serializer.is_human_readable() => {
-                        serializer.serialize_str(&BASE64.encode(binary.bytes))
-                    }
-                    _ => serializer.serialize_bytes(binary.bytes),
-                }
-            }
+            RawBsonRef::Decimal128(value) => serialize_decimal(value, format, serializer),
+            RawBsonRef::Binary(binary) => serialize_binary(binary, serializer),
             RawBsonRef::Timestamp(ts) => {
                 serializer.collect_map([("t", ts.time), ("i", ts.increment)])
             }
-            RawBsonRef::RegularExpression(regex) => {
-                let mut options: Vec<char> = regex.options.as_str().chars().collect();
-                options.sort_unstable();
-                let pattern = regex.pattern.as_str();
-                let options = String::from_iter(options);
-                serializer.collect_str(&format_args!("/{pattern}/{options}"))
-            }
+            RawBsonRef::RegularExpression(regex) => serializer.serialize_str(&format_regex(regex)),
             RawBsonRef::MinKey => serializer.serialize_str("MinKey"),
             RawBsonRef::MaxKey => serializer.serialize_str("MaxKey"),
-            RawBsonRef::Double(_)
-            | RawBsonRef::Null
-            | RawBsonRef::Undefined
-            | RawBsonRef::DbPointer(_) => serializer.serialize_unit(),
+            RawBsonRef::Null | RawBsonRef::Undefined | RawBsonRef::DbPointer(_) => {
+                serializer.serialize_unit()
+            }
         }
     }
+}
+
+fn serialize_document<S: Serializer>(
+    document: &RawDocument,
+    format: StoredFormat,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    // MessagePack writes the length first, which takes an extra pass.
+    let len = (!serializer.is_human_readable()).then(|| document.iter_elements().count());
+
+    let mut map = serializer.serialize_map(len)?;
+    for field in document {
+        let (key, value) = field.map_err(S::Error::custom)?;
+        map.serialize_entry(key.as_str(), &PlainValue(value, format))?;
+    }
+    map.end()
+}
+
+fn serialize_array<S: Serializer>(
+    values: &RawArray,
+    format: StoredFormat,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let len = (!serializer.is_human_readable()).then(|| values.into_iter().count());
+
+    let mut seq = serializer.serialize_seq(len)?;
+    for value in values {
+        seq.serialize_element(&PlainValue(value.map_err(S::Error::custom)?, format))?;
+    }
+    seq.end()
+}
+
+fn serialize_double<S: Serializer>(value: f64, serializer: S) -> Result<S::Ok, S::Error> {
+    // JavaScript drivers store large integers as doubles.
+    let is_integer = value.fract() == 0.0 && value.abs() < MAX_SAFE_INTEGER;
+    if is_integer && serializer.is_human_readable() {
+        serializer.serialize_i64(value as i64)
+    } else if value.is_finite() {
+        serializer.serialize_f64(value)
+    } else {
+        serializer.serialize_unit()
+    }
+}
+
+/// Writes a string, unless the decimal stands for a JSON integer that is too large for an `i64`.
+fn serialize_decimal<S: Serializer>(
+    value: Decimal128,
+    format: StoredFormat,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let text = value.to_string();
+    match text.parse() {
+        Ok(integer) if format == StoredFormat::Json => serializer.serialize_u64(integer),
+        _ => serializer.serialize_str(&text),
+    }
+}
+
+fn serialize_binary<S: Serializer>(
+    binary: RawBinaryRef<'_>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    if binary.subtype == BinarySubtype::Uuid
+        && let Ok(uuid) = uuid::Uuid::from_slice(binary.bytes)
+    {
+        serializer.collect_str(&uuid)
+    } else if serializer.is_human_readable() {
+        serializer.serialize_str(&BASE64.encode(binary.bytes))
+    } else {
+        serializer.serialize_bytes(binary.bytes)
+    }
+}
+
+/// Returns `/pattern/options`, with the options in alphabetical order.
+fn format_regex(regex: RawRegexRef<'_>) -> String {
+    let mut options: Vec<char> = regex.options.as_str().chars().collect();
+    options.sort_unstable();
+    let options: String = options.into_iter().collect();
+    format!("/{}/{options}", regex.pattern.as_str())
 }
 
 /// 2^53. A double represents every smaller integer exactly.
