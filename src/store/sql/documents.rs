@@ -65,11 +65,14 @@ async fn jitter() {
 
 /// Returns the condition for the registry documents that decide the routes of `outbox`.
 fn decides_routes(outbox: &str, params: &mut Params) -> String {
-    let [declared, discovered] = [Some(outbox), None].map(|scope| {
+    let mut has_scope = |scope: Option<&str>| {
+        // A name is the JSON of an `_id`, whose first field is the scope.
         let prefix = record_name(&doc! { "collection": scope }).replace('}', ",");
         let length = prefix.chars().count();
         format!("substr(name, 1, {length}) = {}", params.bind(prefix))
-    });
+    };
+    let declared = has_scope(Some(outbox));
+    let discovered = has_scope(None);
 
     let record = params.bind(record_name(&outbox_id(outbox)));
     // A name that is a digest may belong to any document.

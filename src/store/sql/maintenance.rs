@@ -126,7 +126,7 @@ impl Schema for Table {
         retry_conflicts(|| self.database.create_key_index(&self.name)).await
     }
 
-    /// Reports problems with the tables and the triggers. Only a complete outbox is examined further.
+    /// Reports problems with the tables and triggers. Only a complete outbox is examined further.
     async fn drift(&self, _: Option<Retention>) -> Result<Vec<Drift>> {
         let database = &self.database;
         let name = self.name.as_str();

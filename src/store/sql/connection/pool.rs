@@ -192,8 +192,8 @@ impl Pool {
         }
     }
 
-    /// Returns the semaphore that limits the requests to `table`. It leaves out the reserved permit,
-    /// and one for the other tables.
+    /// Returns the semaphore that limits the requests to `table`. It leaves out the reserved
+    /// permit, and one for the other tables.
     fn share(&self, table: String) -> Arc<Semaphore> {
         let mut state = lock(&self.state);
         let size = state.max_connections.saturating_sub(2).max(1);

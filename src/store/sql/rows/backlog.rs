@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use super::{
     codec::{self, Projection, column},
-    scan::{Scan, entry},
+    scan::{Place, Scan, entry},
     table::Table,
 };
 use crate::{
@@ -36,9 +36,6 @@ const OPERATION: &str = "reading backlog statistics";
 
 /// Finished rows are not counted beyond this.
 const MAX_FINISHED: u64 = 1_000_000;
-
-/// The time since which a row has been due, and its id.
-type DueSince = (i64, i64);
 
 /// An entry of [`Table::list_outstanding`].
 struct Outstanding {
@@ -198,23 +195,25 @@ impl Table {
     /// Counts the rows that are outstanding on `sink`, and finds the oldest.
     async fn sink_stats(&self, sink: &str, max: u64) -> Result<BacklogStats> {
         let deliveries = self.list_each_label(sink, max).await?;
-        let failures = || {
-            deliveries
-                .iter()
-                .filter(|delivery| delivery.error.is_some())
-        };
 
         // A row has a delivery for each of the sink's patterns that selects it.
-        let rows: HashSet<_> = deliveries.iter().map(|delivery| delivery.row_id).collect();
-        let failed: HashSet<_> = failures().map(|delivery| delivery.row_id).collect();
-        let error = failures()
-            .filter_map(|delivery| delivery.error.as_ref())
-            .max()
-            .cloned();
+        let mut rows = HashSet::new();
+        let mut failed = HashSet::new();
+        for delivery in &deliveries {
+            rows.insert(delivery.row_id);
+            if delivery.error.is_some() {
+                failed.insert(delivery.row_id);
+            }
+        }
+
         let oldest = deliveries
             .iter()
             .filter_map(|delivery| Some((delivery.since?, delivery.row_id)))
             .min();
+        let error = deliveries
+            .into_iter()
+            .filter_map(|delivery| delivery.error)
+            .max();
 
         Ok(BacklogStats {
             rows: max.min(rows.len() as u64),
@@ -227,7 +226,7 @@ impl Table {
     }
 
     /// Looks up the `oldest` row. Returns `None` if there is none, or it was deleted meanwhile.
-    async fn read_oldest(&self, oldest: Option<DueSince>) -> Result<Option<OldestRow>> {
+    async fn read_oldest(&self, oldest: Option<Place>) -> Result<Option<OldestRow>> {
         let Some((since, id)) = oldest else {
             return Ok(None);
         };
@@ -333,6 +332,7 @@ impl Backlog for Table {
         Ok(self.measure(&self.scans(kind).await?, max).await?.1)
     }
 
+    /// Counts the unpublished, scheduled, dead and finished rows, each up to `max`.
     async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
         let max = max.unwrap_or(u64::MAX);
         let mut backlog = LaneBacklog::default();

@@ -115,7 +115,7 @@ mod tests {
     fn remembers_the_latest_skipped_ids() {
         let mut tail = Tail::default();
         [1, 2, 6, 4].into_iter().for_each(|id| tail.observe(id));
-        assert_eq!(Vec::from_iter(tail.gaps.keys().copied()), [3, 5]);
+        assert_eq!(tail.gaps.keys().copied().collect::<Vec<_>>(), [3, 5]);
 
         tail.observe(i64::MAX);
         assert!(

@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn search_merges_runs_and_compares_stamps_of_equal_ids() {
         let select =
-            |values: &[(Key, i64)]| select_value(values.iter().copied(), |it| it.to_string());
+            |values: &[(Key, i64)]| select_value(values.iter().copied(), |value| value.to_string());
         assert_eq!(select(&[((1, 10), 7), ((2, 20), 7)]), "7");
 
         assert_eq!(

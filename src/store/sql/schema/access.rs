@@ -15,7 +15,7 @@ use crate::{
 /// Roles that stand for anyone on the internet: everyone, and those of Supabase and PostgREST.
 const PUBLIC_ROLES: [&str; 5] = ["PUBLIC", "anon", "authenticated", "anonymous", "web_anon"];
 
-/// Returns a query for the roles that can write to any of `tables`, or only for `PUBLIC` if all can.
+/// Returns a query for the roles that can write to any of `tables`, or just `PUBLIC` if all can.
 fn postgres_writers(tables: &str) -> String {
     // These functions follow role memberships, and accept `public` as a role.
     format!(
