@@ -84,8 +84,10 @@ impl Outbox {
     /// background task, and ignores the RabbitMQ settings. Labels and sinks are the relay's to
     /// configure.
     ///
-    /// A user who may not read `outbox_sinks` cannot look the collection up by the component's
-    /// name. Set [`Component::outbox`] then, unless the collection has the default name.
+    /// It needs the `insert` privilege on the outbox, and `find` for events with their own id. An
+    /// [ordered](Component::ordered) outbox also updates its counters. A user who may not read
+    /// `outbox_sinks` cannot look the collection up by the component's name, so set
+    /// [`Component::outbox`] then, unless the collection has the default name.
     ///
     /// ```no_run
     /// # use toa_outbox::{Component, Event, Outbox, Result, Settings, bson::doc};
@@ -179,6 +181,9 @@ impl Builder<Database> {
                 let Err(error) = outbox.transaction(body).await else {
                     return Ok(());
                 };
+
+                // The check may be slow, and must not keep a dropped outbox running.
+                drop(outbox);
 
                 // Only a failure of the handler itself costs the message an attempt.
                 if is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
