@@ -96,6 +96,8 @@ pub(crate) struct UnboundSink {
 /// Turns observations into issues, and derives the state of each sink from those.
 pub(crate) fn assess(observed: Observations) -> Report {
     let mut report = Report::default();
+
+    // The order matters, because a rule omits an issue that an earlier one explains.
     for probe in &observed.probes {
         probe.assess(&mut report);
     }
@@ -107,30 +109,30 @@ pub(crate) fn assess(observed: Observations) -> Report {
     for status in &observed.sinks {
         status.assess(&observed, &mut report);
     }
-    let mut unbound = Vec::new();
     for sink in &observed.configured {
-        let is_bound = observed.sinks.iter().any(|it| it.sink == sink.name);
-        sink.assess(is_bound, observed.is_new_database, &mut report);
-        unbound.extend((!is_bound).then(|| sink.name.clone()));
+        sink.assess(&observed, &mut report);
     }
-    let rank = |issue: &Issue| {
+
+    report.issues.sort_by_key(|issue| {
         let is_no_relay = issue.kind == IssueKind::NoRelay;
         Reverse((issue.severity, is_no_relay, issue.urgency()))
-    };
-    report.issues.sort_by_key(rank);
+    });
+
+    for sink in &observed.configured {
+        if !observed.is_bound(&sink.name) {
+            let (state, issues) = report.of_sink(&sink.name, None);
+            report.unbound.push(UnboundSink {
+                sink: sink.name.clone(),
+                state: state.max(SinkState::Idle),
+                issues,
+            });
+        }
+    }
     for status in observed.sinks {
         let (state, issues) = report.of_sink(&status.sink, Some(&status.outbox));
         report.sinks.push(SinkHealth {
             status,
             state,
-            issues,
-        });
-    }
-    for sink in unbound {
-        let (state, issues) = report.of_sink(&sink, None);
-        report.unbound.push(UnboundSink {
-            sink,
-            state: state.max(SinkState::Idle),
             issues,
         });
     }
@@ -154,38 +156,63 @@ impl Observations {
 
     /// Returns `true` if any live instance serves a route.
     fn is_serving(&self) -> bool {
-        let mut members = self.membership.live_members();
-        members.any(|it| !it.routes.is_empty())
+        self.membership
+            .live_members()
+            .any(|member| !member.routes.is_empty())
+    }
+
+    /// Returns `true` if `sink` is registered for any outbox.
+    fn is_bound(&self, sink: &str) -> bool {
+        self.sinks.iter().any(|status| status.sink == sink)
+    }
+
+    /// Returns the sinks that are registered for the outbox in `table`.
+    fn sinks_of(&self, table: &str) -> impl Iterator<Item = &SinkStatus> {
+        self.sinks.iter().filter(move |sink| sink.outbox == table)
+    }
+
+    fn has_sink(&self, table: &str) -> bool {
+        self.sinks_of(table).next().is_some()
     }
 }
 
 impl Report {
     /// Returns `true` if any issue is an error.
     pub(crate) fn has_errors(&self) -> bool {
-        self.issues.iter().any(|it| it.severity == Severity::Error)
+        self.issues
+            .iter()
+            .any(|issue| issue.severity == Severity::Error)
     }
 
     fn has_error_in(&self, outbox: &str) -> bool {
-        let mut errors = self
-            .issues
-            .iter()
-            .filter(|it| it.severity == Severity::Error);
-        errors.any(|it| it.outbox.as_deref() == Some(outbox))
+        self.issues.iter().any(|issue| {
+            issue.severity == Severity::Error && issue.outbox.as_deref() == Some(outbox)
+        })
     }
 
+    /// Returns the state of `sink` in `outbox`, and the issues that affect it there.
     fn of_sink(&self, sink: &str, outbox: Option<&str>) -> (SinkState, Vec<Issue>) {
-        let issues = self.issues.iter().filter(|it| it.affects(sink, outbox));
-        let state = issues.clone().map(Issue::state).max();
-        (
-            state.unwrap_or(SinkState::Healthy),
-            issues.cloned().collect(),
-        )
+        let issues: Vec<_> = self
+            .issues
+            .iter()
+            .filter(|issue| issue.affects(sink, outbox))
+            .cloned()
+            .collect();
+        let state = issues.iter().map(Issue::state).max();
+        (state.unwrap_or(SinkState::Healthy), issues)
     }
 
     /// Adds `issue`, unless another outbox or sink has already led to it.
     fn add(&mut self, issue: Issue) {
         if !self.issues.contains(&issue) {
             self.issues.push(issue);
+        }
+    }
+
+    /// Adds the result of a check, which is an `Option` or an iterator.
+    fn add_all(&mut self, issues: impl IntoIterator<Item = Issue>) {
+        for issue in issues {
+            self.add(issue);
         }
     }
 

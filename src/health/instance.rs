@@ -47,52 +47,72 @@ pub(crate) struct LocalSink {
 }
 
 impl Instance {
+    /// Reports whatever keeps this instance from delivering, and passes what is in order.
     pub(super) fn assess(&self, report: &mut Report) {
         if self.has_crashed {
             let cause = "a task of the relay has died, so this instance delivers nothing";
             let remedy = "restart the process; rows stay in the outbox, and the log has the cause";
             return report.add(error(IssueKind::Crashed, "relay", cause, remedy));
         }
-        self.sinks.iter().for_each(|sink| sink.assess(report));
+
+        for sink in &self.sinks {
+            sink.assess(report);
+        }
         if let Some((duration, reason)) = &self.outage {
-            let cause = format!(
-                "unreachable for {}: {reason}",
-                format_secs(duration.as_secs())
-            );
+            let duration = format_secs(duration.as_secs());
+            let cause = format!("unreachable for {duration}: {reason}");
             report.add(error(IssueKind::Database, self.database, cause, RESUMES));
         } else {
             report.pass(self.database, "reachable");
         }
+        self.assess_startup(report);
+
+        for cause in &self.failures {
+            report.add(error(IssueKind::OperationFailing, "relay", cause, RESUMES));
+        }
+        for cause in &self.warnings {
+            report.add(warning(
+                IssueKind::Database,
+                "maintenance",
+                cause,
+                DELIVERY_GOES_ON,
+            ));
+        }
+
+        if self.is_draining {
+            let cause = "shutting down";
+            let remedy = "other instances take over its lanes";
+            report.add(error(IssueKind::Draining, "draining", cause, remedy));
+        }
+    }
+
+    /// Reports whether the sinks are active, the lanes leased and the outboxes attached.
+    fn assess_startup(&self, report: &mut Report) {
         if !self.is_active {
             report.add(error(IssueKind::Starting, "sinks", "not active yet", WAIT));
         }
-        match self.lanes {
-            _ if !self.has_leased => {
-                report.add(error(IssueKind::Starting, "lanes", "no lease yet", WAIT));
-            }
-            Some(lanes) => report.pass("lanes", format!("{lanes} of {LANES}")),
-            None => report.pass("lanes", "none: no outbox is attached yet"),
+
+        if !self.has_leased {
+            report.add(error(IssueKind::Starting, "lanes", "no lease yet", WAIT));
+        } else if let Some(lanes) = self.lanes {
+            report.pass("lanes", format!("{lanes} of {LANES}"));
+        } else {
+            report.pass("lanes", "none: no outbox is attached yet");
         }
+
         let severity = match self.attached {
             0 => Severity::Error,
             _ => Severity::Warning,
         };
         for cause in &self.attach_errors {
-            let kind = IssueKind::Unattached;
             let remedy = "run `toa-outbox check`";
-            report.add(Issue::new(kind, severity, "outboxes", cause, remedy));
-        }
-        for cause in &self.failures {
-            report.add(error(IssueKind::OperationFailing, "relay", cause, RESUMES));
-        }
-        for cause in &self.warnings {
-            let kind = IssueKind::Database;
-            report.add(warning(kind, "maintenance", cause, DELIVERY_GOES_ON));
-        }
-        if self.is_draining {
-            let cause = "shutting down";
-            let remedy = "other instances take over its lanes";
-            report.add(error(IssueKind::Draining, "draining", cause, remedy));
+            report.add(Issue::new(
+                IssueKind::Unattached,
+                severity,
+                "outboxes",
+                cause,
+                remedy,
+            ));
         }
     }
 }
@@ -101,18 +121,21 @@ impl LocalSink {
     /// Only a missing connection is an error. With a failing exchange or webhook, the instance
     /// still delivers everything else, and a slow broker still delivers.
     fn assess(&self, report: &mut Report) {
-        let mut problems = self.problems.clone();
-        let is_slow = problems.iter().any(|it| it.0 == IssueScope::Throughput)
-            && problems.iter().all(|it| it.0 != IssueScope::Sink);
+        if self.problems.is_empty() && self.is_connected {
+            return report.pass(format!("sink {}", self.name), "ready");
+        }
+
+        let has_problem = |scope| self.problems.iter().any(|(other, _)| *other == scope);
+        let is_slow = has_problem(IssueScope::Throughput) && !has_problem(IssueScope::Sink);
         let severity = if self.is_connected || is_slow {
             Severity::Warning
         } else {
             Severity::Error
         };
-        match (problems.is_empty(), self.is_connected) {
-            (true, true) => report.pass(format!("sink {}", self.name), "ready"),
-            (true, false) => problems.push((IssueScope::Sink, "not connected".into())),
-            (false, _) => {}
+
+        let mut problems = self.problems.clone();
+        if problems.is_empty() {
+            problems.push((IssueScope::Sink, "not connected".into()));
         }
         for (scope, reason) in &problems {
             report.add(Issue {

@@ -1,6 +1,6 @@
 //! Issues of the instances and their groups.
 
-use super::{Observations, Report, error, warning};
+use super::{Observations, Report, error, outbox::ObservedOutbox, warning};
 use crate::{
     lease::group::snapshot::Group,
     model::issue::{Issue, IssueKind},
@@ -22,81 +22,103 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
             "use the same toa-outbox version as the running instances",
         ));
     }
-    // A member without routes may be about to serve any outbox.
-    let has_idle_member = membership.live_members().any(|it| it.routes.is_empty());
+
     for outbox in &observed.outboxes {
-        let subject = if observed.is_running() {
-            outbox.name.to_string()
-        } else {
-            "instances".into()
-        };
-        // A discovering relay counts as serving an empty outbox that it has yet to attach, or one
-        // that it leaves to a declaration.
-        let mut sinks = observed.sinks.iter();
-        let is_served =
-            sinks.any(|it| it.outbox == outbox.name.table && (it.is_served || it.has_successor));
-        let is_wanted = !outbox.unregistered_routes.is_empty()
-            || observed
-                .sinks
-                .iter()
-                .any(|it| it.outbox == outbox.name.table);
-        match membership.instance_counts(&outbox.name.table) {
-            (0, 0) if is_served || has_idle_member || !membership.parse_errors.is_empty() => {}
-            // Reported as an outbox without a sink.
-            (0, 0) if observed.is_running() && !is_wanted => {}
-            (0, 0) => report.add(warning(
-                IssueKind::NoRelay,
-                subject,
-                "no relay is running, so no rows are delivered",
-                observed.unless_stalled(
-                    "run `toa-outbox run`, or start a service that embeds the relay",
-                ),
-            )),
-            (0, instances) => report.add(error(
-                IssueKind::NoRelay,
-                subject,
-                format!("no instance is alive ({instances} registered), so no rows are delivered"),
-                observed.unless_stalled("start a relay, or read its log if one is already running"),
-            )),
-            _ => {}
-        }
+        report.add_all(missing_relay(outbox, observed));
     }
-    let is_unserved = |name: &str| {
-        let mut sinks = observed.sinks.iter();
-        sinks.any(|sink| sink.sink == name && !sink.is_served)
-    };
+
     // A registered sink without a live member is reported as unserved.
-    let groups = membership.groups.iter();
-    for (sink, group) in groups.filter(|(_, group)| group.live_count() > 0) {
-        if is_unserved(sink) && !observed.is_serving() {
-            report.add(idle_instances(sink, observed));
+    for (sink, group) in &membership.groups {
+        if group.live_count() > 0 {
+            report.add_all(idle_instances(sink, observed));
+            assess_group(sink, group, report);
         }
-        assess_group(sink, group, report);
     }
 }
 
-/// Explains why the live instances of `sink` serve no route.
-fn idle_instances(sink: &str, observed: &Observations) -> Issue {
-    let configured = observed.configured.iter().find(|it| it.name == sink);
-    let patterns = configured.map_or(&[][..], |it| &it.patterns);
-    if !patterns.is_empty() && patterns.iter().all(|pattern| !pattern.has_match) {
-        return error(
+/// Returns an issue if no live instance serves `outbox`, and one should.
+fn missing_relay(outbox: &ObservedOutbox, observed: &Observations) -> Option<Issue> {
+    let subject = if observed.is_running() {
+        outbox.name.to_string()
+    } else {
+        "instances".into()
+    };
+
+    match observed.membership.instance_counts(&outbox.name.table) {
+        (0, 0) if lacks_relay(outbox, observed) => Some(warning(
+            IssueKind::NoRelay,
+            subject,
+            "no relay is running, so no rows are delivered",
+            observed
+                .unless_stalled("run `toa-outbox run`, or start a service that embeds the relay"),
+        )),
+        (0, registered @ 1..) => Some(error(
+            IssueKind::NoRelay,
+            subject,
+            format!("no instance is alive ({registered} registered), so no rows are delivered"),
+            observed.unless_stalled("start a relay, or read its log if one is already running"),
+        )),
+        _ => None,
+    }
+}
+
+/// Returns `true` if nothing else explains why no instance has claimed `outbox`.
+fn lacks_relay(outbox: &ObservedOutbox, observed: &Observations) -> bool {
+    let table = &outbox.name.table;
+    let membership = &observed.membership;
+
+    // A discovering relay counts as serving an empty outbox that it has yet to attach, or one that
+    // it leaves to a declaration.
+    let is_served = observed
+        .sinks_of(table)
+        .any(|sink| sink.is_served || sink.has_successor);
+    // A member without routes may be about to serve any outbox.
+    let has_idle_member = membership
+        .live_members()
+        .any(|member| member.routes.is_empty());
+    if is_served || has_idle_member || !membership.parse_errors.is_empty() {
+        return false;
+    }
+
+    // While relays run, an outbox that no sink wants is reported as an outbox without a sink.
+    let is_wanted = !outbox.unregistered_routes.is_empty() || observed.has_sink(table);
+    is_wanted || !observed.is_running()
+}
+
+/// Returns an issue if `sink` is unserved because no live instance serves any route.
+fn idle_instances(sink: &str, observed: &Observations) -> Option<Issue> {
+    let is_unserved = observed
+        .sinks
+        .iter()
+        .any(|status| status.sink == sink && !status.is_served);
+    if !is_unserved || observed.is_serving() {
+        return None;
+    }
+
+    let configured = observed
+        .configured
+        .iter()
+        .find(|configured| configured.name == sink);
+    if configured.is_some_and(|configured| configured.matches_nothing()) {
+        return Some(error(
             IssueKind::NoRelay,
             "instances",
             format!("instances are alive, but their `events` for sink {sink} match no outbox"),
             "correct the sink's `events`, and restart them",
-        );
+        ));
     }
-    error(
+    Some(error(
         IssueKind::NoRelay,
         "instances",
         "instances are alive but none is able to deliver, so no lane is owned",
         "read their logs; they may be unable to attach an outbox, or their `events` may match none",
-    )
+    ))
 }
 
+/// Reports the members that keep the group of `sink` from owning all lanes.
 fn assess_group(sink: &str, group: &Group, report: &mut Report) {
     let subject = format!("group {sink}");
+
     for member in &group.state.members {
         let id = &member.id;
         let issue = if !group.is_alive(member) {
@@ -121,8 +143,8 @@ fn assess_group(sink: &str, group: &Group, report: &mut Report) {
             ..issue
         });
     }
-    let members = group.state.members.len();
+
     let alive = group.live_count();
-    let members = plural(members, "instance");
+    let members = plural(group.state.members.len(), "instance");
     report.pass(subject, format!("{alive} of {members} alive"));
 }

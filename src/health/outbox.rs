@@ -48,112 +48,170 @@ pub(crate) struct ObservedOutbox {
 }
 
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
-    let mut names = HashMap::new();
+    let mut tables_by_name = HashMap::new();
     for outbox in &observed.outboxes {
-        let name = &outbox.name.to_string();
         let table = &outbox.name.table;
+
         // A known defect, such as a missing table, explains why the rows cannot be counted.
-        if let Some(cause) = &outbox.error
-            && !report.has_error_in(table)
+        if !report.has_error_in(table)
+            && let Some(issue) = outbox.uncounted()
         {
-            let remedy =
-                "run `toa-outbox check` and fix the cause; until then, the backlog is unknown";
-            report.add_in(table, error(IssueKind::Unobservable, name, cause, remedy));
+            report.add_in(table, issue);
         }
         for source in &outbox.detached_sources {
-            let cause = format!(
-                "the trigger that copies from {source} is missing or disabled, there or in a table \
-                 that inherits from it, so new events in that table are not delivered"
-            );
-            let repeat = CliCommand::init(table).option("--from", source);
-            let remove = CliCommand::new("init")
-                .option("--from", source)
-                .flags("--remove");
-            let remedy = format!(
-                "repeat `{repeat}` with its options, and select the missed rows with --unsent; if \
-                 that table is retired, run `{remove}`"
-            );
-            report.add_in(
-                table,
-                error(
-                    IssueKind::SourceDetached,
-                    outbox.name.with_table(),
-                    cause,
-                    remedy,
-                ),
-            );
+            report.add_in(table, outbox.detached_source(source));
         }
-        for Hazard { cause, remedy } in &outbox.hazards {
-            report.add_in(
-                table,
-                error(
-                    IssueKind::RowsAtRisk,
-                    outbox.name.with_table(),
-                    cause,
-                    remedy,
-                ),
-            );
+        for hazard in &outbox.hazards {
+            report.add_in(table, outbox.hazard(hazard));
         }
-        if let Some(cause) = &outbox.newer_format {
-            report.add(error(IssueKind::Skipped, name, cause, "upgrade toa-outbox"));
+
+        report.add_all(outbox.unsupported_format());
+        if let Some(other) = tables_by_name.insert(&outbox.name.name, table) {
+            report.add(outbox.name_conflict(other));
         }
-        if let Some(other) = names.insert(&outbox.name.name, table) {
-            report.add(warning(
-                IssueKind::NameConflict,
-                name,
-                format!(
-                    "its name is {}, like that of {other}, so their events cannot be told apart",
-                    outbox.name.name
-                ),
-                "unless that is intended, rename one with `toa-outbox init OUTBOX --name NAME`",
-            ));
-        }
-        if outbox.is_unadopted {
-            report.add(warning(
-                IssueKind::Unadopted,
-                name,
-                "it had finished rows but no manifest, like a copy, so none of its rows expire",
-                format!(
-                    "choose a retention, or `forever`: `{}`",
-                    CliCommand::init(table).flags("--retention DURATION")
-                ),
-            ));
-        }
+        report.add_all(outbox.unadopted());
+
         for (sink, &count) in &outbox.unregistered_dead {
             report.add(unregistered_dead_letters(sink, &outbox.name, count));
         }
-        let has_sink = observed.sinks.iter().any(|it| it.outbox == *table);
-        let mut sinks = observed.sinks.iter();
-        let is_awaited = sinks.any(|it| it.outbox == *table && it.outstanding > 0);
-        if has_sink && !is_awaited && outbox.oldest_age > LAG_AGE && !report.has_error_in(table) {
-            let age = format_secs(outbox.oldest_age.as_secs());
-            report.add(warning(
-                IssueKind::UnknownRoute,
-                name,
-                format!("a row has been due for {age}, but for no registered sink"),
-                "run `toa-outbox check`, which names the sink",
-            ));
+        if !report.has_error_in(table) {
+            report.add_all(outbox.unawaited_rows(observed));
         }
-        if observed.is_serving() && !outbox.unregistered_routes.is_empty() {
-            let routes: Vec<_> = outbox
-                .unregistered_routes
-                .iter()
-                .map(RouteId::to_string)
-                .collect();
-            let cause = format!("no instance serves {}", routes.join(", "));
-            report.add(warning(IssueKind::Unregistered, name, cause, START_RELAY));
-        } else if observed.is_running() && !has_sink {
-            let severity = match outbox.unpublished {
-                0 => Severity::Note,
-                _ => Severity::Warning,
-            };
-            report.add(Issue::new(
-                IssueKind::NoSink,
-                severity,
-                name,
-                "no sink gets its events, so its rows are not delivered",
-                "add a sink, or a pattern to the `events` of one",
-            ));
+        report.add_all(
+            outbox
+                .unregistered(observed)
+                .or_else(|| outbox.without_sink(observed)),
+        );
+    }
+}
+
+/// The checks. Each returns the issue that it is named after.
+impl ObservedOutbox {
+    fn uncounted(&self) -> Option<Issue> {
+        let cause = self.error.as_ref()?;
+        let remedy = "run `toa-outbox check` and fix the cause; until then, the backlog is unknown";
+        Some(error(
+            IssueKind::Unobservable,
+            self.name.to_string(),
+            cause,
+            remedy,
+        ))
+    }
+
+    fn detached_source(&self, source: &str) -> Issue {
+        let cause = format!(
+            "the trigger that copies from {source} is missing or disabled, there or in a table \
+             that inherits from it, so new events in that table are not delivered"
+        );
+
+        let repeat = CliCommand::init(&self.name.table).option("--from", source);
+        let remove = CliCommand::new("init")
+            .option("--from", source)
+            .flags("--remove");
+        let remedy = format!(
+            "repeat `{repeat}` with its options, and select the missed rows with --unsent; if \
+             that table is retired, run `{remove}`"
+        );
+        error(
+            IssueKind::SourceDetached,
+            self.name.with_table(),
+            cause,
+            remedy,
+        )
+    }
+
+    fn hazard(&self, Hazard { cause, remedy }: &Hazard) -> Issue {
+        error(IssueKind::RowsAtRisk, self.name.with_table(), cause, remedy)
+    }
+
+    fn unsupported_format(&self) -> Option<Issue> {
+        let cause = self.newer_format.as_ref()?;
+        Some(error(
+            IssueKind::Skipped,
+            self.name.to_string(),
+            cause,
+            "upgrade toa-outbox",
+        ))
+    }
+
+    fn name_conflict(&self, other: &str) -> Issue {
+        let name = &self.name.name;
+        warning(
+            IssueKind::NameConflict,
+            self.name.to_string(),
+            format!(
+                "its name is {name}, like that of {other}, so their events cannot be told apart"
+            ),
+            "unless that is intended, rename one with `toa-outbox init OUTBOX --name NAME`",
+        )
+    }
+
+    fn unadopted(&self) -> Option<Issue> {
+        if !self.is_unadopted {
+            return None;
         }
+
+        let init = CliCommand::init(&self.name.table).flags("--retention DURATION");
+        Some(warning(
+            IssueKind::Unadopted,
+            self.name.to_string(),
+            "it had finished rows but no manifest, like a copy, so none of its rows expire",
+            format!("choose a retention, or `forever`: `{init}`"),
+        ))
+    }
+
+    /// A row is overdue, although none of the outbox's sinks has an outstanding one.
+    fn unawaited_rows(&self, observed: &Observations) -> Option<Issue> {
+        let table = &self.name.table;
+        let is_awaited = observed.sinks_of(table).any(|sink| sink.outstanding > 0);
+        if !observed.has_sink(table) || is_awaited || self.oldest_age <= LAG_AGE {
+            return None;
+        }
+
+        let age = format_secs(self.oldest_age.as_secs());
+        Some(warning(
+            IssueKind::UnknownRoute,
+            self.name.to_string(),
+            format!("a row has been due for {age}, but for no registered sink"),
+            "run `toa-outbox check`, which names the sink",
+        ))
+    }
+
+    /// Relays are serving, but not all routes of the local configuration.
+    fn unregistered(&self, observed: &Observations) -> Option<Issue> {
+        if !observed.is_serving() || self.unregistered_routes.is_empty() {
+            return None;
+        }
+
+        let routes: Vec<_> = self
+            .unregistered_routes
+            .iter()
+            .map(RouteId::to_string)
+            .collect();
+        let cause = format!("no instance serves {}", routes.join(", "));
+        Some(warning(
+            IssueKind::Unregistered,
+            self.name.to_string(),
+            cause,
+            START_RELAY,
+        ))
+    }
+
+    fn without_sink(&self, observed: &Observations) -> Option<Issue> {
+        if !observed.is_running() || observed.has_sink(&self.name.table) {
+            return None;
+        }
+
+        let severity = match self.unpublished {
+            0 => Severity::Note,
+            _ => Severity::Warning,
+        };
+        Some(Issue::new(
+            IssueKind::NoSink,
+            severity,
+            self.name.to_string(),
+            "no sink gets its events, so its rows are not delivered",
+            "add a sink, or a pattern to the `events` of one",
+        ))
     }
 }

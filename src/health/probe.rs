@@ -110,10 +110,12 @@ impl Probe {
             Self::Outbox(probe) => probe.unreadable.as_ref(),
             _ => None,
         };
-        let probe = probe.filter(|it| it.name.table == outbox);
-        probe.map_or(0, |it| it.report.count())
+        probe
+            .filter(|probe| probe.name.table == outbox)
+            .map_or(0, |probe| probe.report.count())
     }
 
+    /// Adds what the probe has found to `report`, as issues or as passed checks.
     pub(super) fn assess(&self, report: &mut Report) {
         match self {
             Self::Server {
@@ -123,57 +125,29 @@ impl Probe {
             } => match result {
                 Ok(server) => assess_server(kind, server, report),
                 Err(cause) => {
-                    let cause = cause.to_string();
                     let remedy = wording.check_connection;
-                    report.add(error(IssueKind::Database, *kind, cause, remedy));
+                    report.add(error(IssueKind::Database, *kind, cause.to_string(), remedy));
                 }
             },
             Self::Failed { subject, error } => report.add(unobservable(subject, error)),
-            Self::NoStream(cause) => report.add(warning(
-                IssueKind::Database,
-                "change stream",
-                cause.to_string(),
-                "a relay polls instead, and `tail` is unavailable",
-            )),
+            Self::NoStream(cause) => report.add(no_stream(cause)),
+
+            Self::NoOutbox { database } => report.add(no_outbox(database)),
+            Self::Skipped { name, reason } => report.add(skipped(name, reason)),
+            Self::Outbox(outbox) => outbox.assess(report),
             Self::Unreadable(probe) => {
                 for issue in probe.issues() {
                     report.add_in(&probe.name.table, issue);
                 }
             }
-            Self::NoOutbox { database } => report.add(warning(
-                IssueKind::NoOutbox,
-                database,
-                "no component is configured and no outbox exists",
-                "start your service to create one, or run `toa-outbox init OUTBOX`",
-            )),
-            Self::Skipped { name, reason } => {
-                let (severity, remedy) = match reason {
-                    _ if reason.is_error() => (Severity::Error, WAITING),
-                    _ if reason.needs_action() => (Severity::Warning, WAITING),
-                    _ => (Severity::Note, "no action is needed if that is intended"),
-                };
-                let kind = IssueKind::Skipped;
-                let cause = format!("skipped: {reason}");
-                report.add(Issue::new(kind, severity, name, cause, remedy));
-            }
-            Self::UnusedVariable(name) => report.add(warning(
-                IssueKind::Unmatched,
-                name,
-                "the variable matches no component and is ignored",
-                "rename it to TOA_EVENTS_<NAMESPACE>_<NAME>, or unset it",
-            )),
-            Self::Outbox(outbox) => outbox.assess(report),
+
+            Self::UnusedVariable(name) => report.add(unused_variable(name)),
             Self::Startup { outboxes, failures } => assess_startup(*outboxes, failures, report),
+
             Self::NoBroker => {
                 report.pass("broker", "not configured; messages go only to other sinks");
             }
-            Self::NoLocalSink => report.add(Issue::new(
-                IssueKind::NoSink,
-                Severity::Note,
-                "configuration",
-                "it has no sink, so only the database and the registered sinks were checked",
-                "to check whether `run` can start, pass its configuration",
-            )),
+            Self::NoLocalSink => report.add(no_local_sink()),
             Self::Broker { sink, nodes } => assess_broker(sink, nodes, report),
             Self::Sink(findings) => {
                 for finding in findings {
@@ -187,6 +161,56 @@ impl Probe {
     }
 }
 
+fn no_stream(cause: &Error) -> Issue {
+    let remedy = "a relay polls instead, and `tail` is unavailable";
+    warning(
+        IssueKind::Database,
+        "change stream",
+        cause.to_string(),
+        remedy,
+    )
+}
+
+fn no_outbox(database: &str) -> Issue {
+    warning(
+        IssueKind::NoOutbox,
+        database,
+        "no component is configured and no outbox exists",
+        "start your service to create one, or run `toa-outbox init OUTBOX`",
+    )
+}
+
+fn skipped(name: &str, reason: &SkipReason) -> Issue {
+    let cause = format!("skipped: {reason}");
+    if reason.is_error() {
+        error(IssueKind::Skipped, name, cause, WAITING)
+    } else if reason.needs_action() {
+        warning(IssueKind::Skipped, name, cause, WAITING)
+    } else {
+        let remedy = "no action is needed if that is intended";
+        Issue::new(IssueKind::Skipped, Severity::Note, name, cause, remedy)
+    }
+}
+
+fn unused_variable(name: &str) -> Issue {
+    warning(
+        IssueKind::Unmatched,
+        name,
+        "the variable matches no component and is ignored",
+        "rename it to TOA_EVENTS_<NAMESPACE>_<NAME>, or unset it",
+    )
+}
+
+fn no_local_sink() -> Issue {
+    Issue::new(
+        IssueKind::NoSink,
+        Severity::Note,
+        "configuration",
+        "it has no sink, so only the database and the registered sinks were checked",
+        "to check whether `run` can start, pass its configuration",
+    )
+}
+
 fn unobservable(subject: &str, cause: &Error) -> Issue {
     let remedy = "fix the cause, such as a missing privilege, then run the check again";
     error(IssueKind::Unobservable, subject, cause.to_string(), remedy)
@@ -194,6 +218,7 @@ fn unobservable(subject: &str, cause: &Error) -> Issue {
 
 fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
     report.pass(kind, server.description);
+
     for (process, seconds) in &server.old_snapshots {
         report.add(warning(
             IssueKind::OldSnapshot,
@@ -205,12 +230,14 @@ fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
             "end its transaction; until then, vacuum cannot clean up and polls get slower",
         ));
     }
+
     let offset = server.skew.offset_ms;
     let margin = server.skew.margin_ms;
     if !server.skew.is_large() {
         let millis = offset.abs().max(1);
         return report.pass("clock", format!("within {millis}ms of the server clock"));
     }
+
     let seconds = offset.abs() as f64 / 1000.0;
     let direction = if offset > 0 { "ahead of" } else { "behind" };
     report.add(warning(
@@ -226,9 +253,10 @@ fn assess_startup(outboxes: usize, failures: &[StartupFailure], report: &mut Rep
         let kind = failure.kind;
         let outbox = failure.outbox.as_deref();
         // The outbox's own probe describes a defect of its schema in more detail.
-        if kind == IssueKind::Schema && outbox.is_some_and(|it| report.has_error_in(it)) {
+        if kind == IssueKind::Schema && outbox.is_some_and(|outbox| report.has_error_in(outbox)) {
             continue;
         }
+
         let subject = match kind {
             IssueKind::Privileges => "privileges",
             _ => "startup",
@@ -239,18 +267,24 @@ fn assess_startup(outboxes: usize, failures: &[StartupFailure], report: &mut Rep
             ..error(kind, subject, &failure.cause, remedy)
         });
     }
+
     // Without an outbox, as after a failed discovery, most privileges were not checked.
-    if outboxes > 0 && failures.iter().all(|it| it.kind != IssueKind::Privileges) {
+    let has_privileges = failures
+        .iter()
+        .all(|failure| failure.kind != IssueKind::Privileges);
+    if outboxes > 0 && has_privileges {
         report.pass("privileges", "no required privilege is missing");
     }
 }
 
+/// Reports on each node of a broker. One that is down is an error only if none is reachable.
 fn assess_broker(sink: &str, nodes: &[NodeStatus], report: &mut Report) {
     let severity = if nodes.iter().any(NodeStatus::is_reachable) {
         Severity::Warning
     } else {
         Severity::Error
     };
+
     for NodeStatus { address, state } in nodes {
         match state {
             NodeState::Up => report.pass(address, format!("connected (sink {sink})")),
@@ -279,131 +313,177 @@ fn assess_broker(sink: &str, nodes: &[NodeStatus], report: &mut Report) {
 }
 
 impl OutboxProbe {
+    /// Reports the defects of the outbox, or that it has none.
     fn assess(&self, report: &mut Report) {
-        let name = &self.name.to_string();
-        let with_table = &self.name.with_table();
-        let conflicts = self.toa_conflicts.iter().flatten();
-        let mut issues = Vec::from_iter(conflicts.map(|sink| toa_conflict(sink, &self.name)));
-        if let Some(sink) = &self.ordered_across_shards {
-            issues.push(warning(
-                IssueKind::Sharding,
-                name,
-                format!("transactions that span shards can reach sink {sink} out of order"),
-                "keep the entities on the outbox's shard, or open the outbox as ordered in every writer; see docs/stores/sharding.md",
-            ));
-        }
-        for drift in &self.drift {
-            let severity = match drift.kind {
-                DriftKind::Broken => Severity::Error,
-                _ => Severity::Warning,
-            };
-            let cause = &drift.message;
-            let remedy = &drift.remedy;
-            issues.push(Issue::new(
-                IssueKind::Schema,
-                severity,
-                with_table,
-                cause,
-                remedy,
-            ));
-        }
         if let Some(writers) = &self.writers {
-            let names = writers.names.iter().map(String::as_str);
-            let names = Vec::from_iter(names.chain([writers.unlisted])).join(", ");
-            report.pass("writers", format!("{with_table} can be written by {names}"));
+            let names: Vec<_> = writers
+                .names
+                .iter()
+                .map(String::as_str)
+                .chain([writers.unlisted])
+                .collect();
+            let outbox = self.name.with_table();
+            report.pass(
+                "writers",
+                format!("{outbox} can be written by {}", names.join(", ")),
+            );
         }
-        if let Some(writers) = self.writers.as_ref().filter(|it| !it.public.is_empty()) {
-            issues.push(warning(
-                IssueKind::Privileges,
-                with_table,
-                format!("{} can forge or delete events", writers.public.join(", ")),
-                "revoke that access, or move the outbox to a private schema; see docs/stores/sql.md",
-            ));
-        }
-        if let Some(id) = &self.postdated {
-            issues.push(warning(
-                IssueKind::PostdatedRows,
-                name,
-                format!("row {id} is not scheduled, but its `pending` time is in the future"),
-                "such rows may wait until then; check the writer's clock, and that it writes Unix milliseconds",
-            ));
-        }
-        if let Some(unreadable) = &self.unreadable {
-            issues.extend(unreadable.issues());
-            if !unreadable.report.is_complete && unreadable.report.count() == 0 {
-                issues.push(warning(
-                    IssueKind::Unobservable,
-                    name,
-                    "the scan for unreadable rows timed out after 10s without finding any",
-                    "run the check again when the backlog is smaller",
-                ));
-            }
-        }
-        for (route, count) in &self.unknown_routes {
-            let discard = CliCommand::new("discard --state outstanding")
-                .option("--sink", &route.sink)
-                .option("--event", &route.label)
-                .option("--outbox", self.name.selector())
-                .flags("--limit 0");
-            let rows = counted(count, "row is", "rows are");
-            issues.push(error(
-                IssueKind::UnknownRoute,
-                name,
-                format!("{rows} outstanding for unknown route {route}"),
-                format!(
-                    "run a relay that serves this route, or drop the deliveries with `{discard}`"
-                ),
-            ));
-        }
-        issues.extend(self.error.iter().map(|cause| unobservable(name, cause)));
+
+        let issues = self.issues();
         if issues.is_empty() && !self.is_at_risk {
             let verdict = match self.toa_conflicts {
                 Some(_) => "Toa manages its rows and indexes",
                 None => self.wording.valid_outbox,
             };
-            report.pass(name, verdict);
+            report.pass(self.name.to_string(), verdict);
         }
         for issue in issues {
             report.add_in(&self.name.table, issue);
         }
     }
+
+    fn issues(&self) -> Vec<Issue> {
+        let mut issues = Vec::new();
+        for sink in self.toa_conflicts.iter().flatten() {
+            issues.push(toa_conflict(sink, &self.name));
+        }
+        issues.extend(self.sharding_issue());
+        issues.extend(self.drift.iter().map(|drift| self.drift_issue(drift)));
+        issues.extend(self.public_writers_issue());
+
+        issues.extend(self.postdated_issue());
+        if let Some(unreadable) = &self.unreadable {
+            issues.extend(unreadable.issues());
+            issues.extend(unreadable.timeout_issue());
+        }
+        for (route, count) in &self.unknown_routes {
+            issues.push(self.unknown_route_issue(route, *count));
+        }
+
+        if let Some(cause) = &self.error {
+            issues.push(unobservable(&self.name.to_string(), cause));
+        }
+        issues
+    }
+
+    fn sharding_issue(&self) -> Option<Issue> {
+        let sink = self.ordered_across_shards.as_ref()?;
+        Some(warning(
+            IssueKind::Sharding,
+            self.name.to_string(),
+            format!("transactions that span shards can reach sink {sink} out of order"),
+            "keep the entities on the outbox's shard, or open the outbox as ordered in every \
+             writer; see docs/stores/sharding.md",
+        ))
+    }
+
+    fn drift_issue(&self, drift: &Drift) -> Issue {
+        let severity = match drift.kind {
+            DriftKind::Broken => Severity::Error,
+            _ => Severity::Warning,
+        };
+        Issue::new(
+            IssueKind::Schema,
+            severity,
+            self.name.with_table(),
+            &drift.message,
+            &drift.remedy,
+        )
+    }
+
+    fn public_writers_issue(&self) -> Option<Issue> {
+        let public = &self.writers.as_ref()?.public;
+        if public.is_empty() {
+            return None;
+        }
+
+        Some(warning(
+            IssueKind::Privileges,
+            self.name.with_table(),
+            format!("{} can forge or delete events", public.join(", ")),
+            "revoke that access, or move the outbox to a private schema; see docs/stores/sql.md",
+        ))
+    }
+
+    fn postdated_issue(&self) -> Option<Issue> {
+        let id = self.postdated.as_ref()?;
+        Some(warning(
+            IssueKind::PostdatedRows,
+            self.name.to_string(),
+            format!("row {id} is not scheduled, but its `pending` time is in the future"),
+            "such rows may wait until then; check the writer's clock, and that it writes Unix \
+             milliseconds",
+        ))
+    }
+
+    fn unknown_route_issue(&self, route: &RouteId, count: u64) -> Issue {
+        let rows = counted(count, "row is", "rows are");
+        let discard = CliCommand::new("discard --state outstanding")
+            .option("--sink", &route.sink)
+            .option("--event", &route.label)
+            .option("--outbox", self.name.selector())
+            .flags("--limit 0");
+        error(
+            IssueKind::UnknownRoute,
+            self.name.to_string(),
+            format!("{rows} outstanding for unknown route {route}"),
+            format!("run a relay that serves this route, or drop the deliveries with `{discard}`"),
+        )
+    }
 }
 
 impl UnreadableProbe {
+    /// Returns an issue for the malformed rows, and one for the altered rows, if there are any.
     fn issues(&self) -> impl Iterator<Item = Issue> {
+        let fix_malformed = (self.wording.fix_malformed)(&self.name.table);
+        let malformed = self.issue(
+            &self.report.malformed,
+            "row is malformed",
+            "rows are malformed",
+            &format!(", {fix_malformed}; `discard` takes the same filter"),
+        );
+        let altered = self.issue(
+            &self.report.altered,
+            "row was modified after it was written",
+            "rows were modified after they were written",
+            "; they will not be sent, so restore or delete them",
+        );
+        malformed.into_iter().chain(altered)
+    }
+
+    /// `one` and `many` describe the `invalid` rows, and `advice` follows the command that lists
+    /// them.
+    fn issue(&self, invalid: &InvalidRows, one: &str, many: &str, advice: &str) -> Option<Issue> {
+        if invalid.rows == 0 {
+            return None;
+        }
+
+        let count = if self.report.is_complete {
+            invalid.rows.to_string()
+        } else {
+            at_least(invalid.rows.min(MAX_UNREADABLE), true)
+        };
+        let examples = invalid.examples.join("; ");
         let list =
             CliCommand::new("list --state unreadable").option("--outbox", self.name.selector());
-        let unreadable = &self.report;
-        let issue = |invalid: &InvalidRows, [one, many]: [&str; 2], remedy: &str| {
-            let count = match invalid.rows {
-                0 => return None,
-                rows if unreadable.is_complete => rows.to_string(),
-                rows => at_least(rows.min(MAX_UNREADABLE), true),
-            };
-            let examples = invalid.examples.join("; ");
-            Some(error(
-                IssueKind::UnreadableRows,
-                self.name.to_string(),
-                format!("{}, such as {examples}", counted(count, one, many)),
-                format!("list them with `{list}`{remedy}"),
-            ))
-        };
-        let fix_malformed = (self.wording.fix_malformed)(&self.name.table);
-        let issues = [
-            issue(
-                &unreadable.malformed,
-                ["row is malformed", "rows are malformed"],
-                &format!(", {fix_malformed}; `discard` takes the same filter"),
-            ),
-            issue(
-                &unreadable.altered,
-                [
-                    "row was modified after it was written",
-                    "rows were modified after they were written",
-                ],
-                "; they will not be sent, so restore or delete them",
-            ),
-        ];
-        issues.into_iter().flatten()
+        Some(error(
+            IssueKind::UnreadableRows,
+            self.name.to_string(),
+            format!("{}, such as {examples}", counted(count, one, many)),
+            format!("list them with `{list}`{advice}"),
+        ))
+    }
+
+    fn timeout_issue(&self) -> Option<Issue> {
+        if self.report.is_complete || self.report.count() > 0 {
+            return None;
+        }
+
+        Some(warning(
+            IssueKind::Unobservable,
+            self.name.to_string(),
+            "the scan for unreadable rows timed out after 10s without finding any",
+            "run the check again when the backlog is smaller",
+        ))
     }
 }

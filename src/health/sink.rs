@@ -2,7 +2,7 @@
 
 pub(super) mod status;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use super::{DELIVERY_GOES_ON, Observations, RESUMES, Report, START_RELAY, warning};
 use crate::{
@@ -15,10 +15,12 @@ use crate::{
         sink::IssueScope,
         transition::SkipCause,
     },
+    registry::HealthIssue,
     routing::outbox_name::OutboxName,
+    store::backlog::OldestRow,
     telemetry::command::CliCommand,
     util::{
-        clock::{format_millis, format_secs},
+        clock::format_secs,
         text::{at_least, counted, plural},
     },
 };
@@ -33,157 +35,206 @@ pub(crate) const LAG_AGE: Duration = Duration::from_secs(60);
 const ORPHAN_ERROR_AGE: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl SinkStatus {
+    /// Runs the checks of a sink in one outbox. Those that may find nothing return an `Option`.
     pub(super) fn assess(&self, observed: &Observations, report: &mut Report) {
-        let name = &self.sink;
         if let Some(pause) = &self.paused {
-            report.add(paused(name, pause));
+            report.add(paused(&self.sink, pause));
         }
-        let is_idle = |it: &Self| it.sink != *name || it.outstanding == 0;
         for entry in &self.reported {
-            let mut issue = Issue {
-                outbox: entry.outbox.clone(),
-                since: entry.since,
-                ..reported(name, &entry.scope, &entry.reason, entry.fault)
-            };
-            if entry.outbox.is_some() {
-                issue.subject += &format!(" of {}", self.title);
-            }
-            // Only a cursor has no reporter, and it reports the row that it cannot pass.
-            if entry.scope == IssueScope::Sink && entry.reporters.is_empty() {
-                issue.remedy += &format!("; {}", skip_row(name));
-            }
-            // Without a message to send, an instance cannot notice that the destination is back.
-            if matches!(entry.scope, IssueScope::Sink | IssueScope::Partition(_))
-                && observed.sinks.iter().all(is_idle)
-            {
-                issue.remedy += "; no row is waiting, so if it is already fixed, this clears with \
-                                 the next delivery or within two minutes";
-            }
-            report.add(issue);
+            report.add(self.reported_issue(entry, observed));
         }
         for instance in &self.silent {
-            report.add(of_sink(
-                name,
-                IssueKind::Unverified,
-                format!("{instance} holds a lease, but has no current health report in the database"),
-                "unless it has just started or stopped, read its log; its database requests may be hanging or denied",
-            ));
+            report.add(self.silent_issue(instance));
         }
-        let age = self.oldest.as_ref().map_or(0, |oldest| oldest.age.max(0));
-        if !self.orphaned.is_empty() {
-            let mut issue = if self.is_served {
-                self.orphaned_issue()
-            } else {
-                self.unserved_issue(observed)
-            };
-            if Duration::from_millis(age.unsigned_abs()) >= ORPHAN_ERROR_AGE {
-                issue.severity = Severity::Error;
-                issue.cause += &format!("; the oldest row has waited for {}", format_millis(age));
-            }
-            report.add(issue);
-        }
-        if self.declarations > 1 {
-            let effect = if self.order.has_cursor() {
-                "; only one of them delivers to an ordered sink, so events that it lacks arrive out of order"
-            } else {
-                ""
-            };
-            let count = self.declarations;
-            report.add(self.issue(
-                IssueKind::DeclarationConflict,
-                format!("running instances have {count} different declarations or `events`{effect}"),
-                "this is normal during a rolling deploy; otherwise give all instances the same component and sink settings",
-            ));
-        }
-        if self.retrying > 0 {
-            let error = self.error.as_deref().unwrap_or("no error was recorded");
-            let count = at_least(self.retrying, self.retrying_more);
-            let failed = counted(count, "delivery failed and is", "deliveries failed and are");
-            let issue = self.issue(
-                IssueKind::Retrying,
-                format!("{failed} being retried: {error}"),
-                format!(
-                    "{}; retries continue automatically, and {}",
-                    fix(self.fault),
-                    retry_now(name)
-                ),
-            );
-            report.add(Issue {
-                fault: self.fault,
-                ..issue
-            });
-        }
-        if self.abandoned > 0 {
-            report.add(self.abandoned_issue());
-        }
-        if self.dead > 0 {
-            let count = at_least(self.dead, self.dead_more);
-            let list = CliCommand::new("list --state dead").option("--sink", name);
-            report.add(self.issue(
-                IssueKind::DeadLetters,
-                counted(count, "delivery is", "deliveries are") + " dead-lettered",
-                format!("list them with `{list}`, fix the cause, then replay or discard them"),
-            ));
-        }
+        report.add_all(self.coverage_issue(observed));
+        report.add_all(self.declaration_issue());
+
+        report.add_all(self.retrying_issue());
+        report.add_all(self.abandoned_issue());
+        report.add_all(self.dead_letter_issue());
         for (partition, &rows) in &self.unroutable {
             report.add(self.unroutable_issue(partition, rows));
         }
-        if self.unconfirmed > 0 {
-            report.add(self.unconfirmed_issue());
-        }
-        self.assess_toa(Duration::from_millis(age.unsigned_abs()), report);
-        if Duration::from_millis(age.unsigned_abs()) > LAG_AGE || self.outstanding_more {
-            self.assess_lag(age, observed, report);
-        }
+        report.add_all(self.unconfirmed_issue());
+        report.add_all(self.toa_issue());
+
+        // This comes last, because the other issues may explain the lag.
+        report.add_all(self.lag_issue(observed, report));
     }
 
-    /// Reports the lag, unless other issues account for the whole backlog. `age` is in milliseconds.
-    fn assess_lag(&self, age: i64, observed: &Observations, report: &mut Report) {
-        let (state, issues) = report.of_sink(&self.sink, Some(&self.outbox));
-        let probes = observed.probes.iter();
-        let unreadable: u64 = probes.map(|it| it.unreadable_rows(&self.outbox)).sum();
-        let is_all_stuck = (1..=self.retrying + unreadable).contains(&self.outstanding);
-        if state >= SinkState::Down || is_all_stuck && !self.outstanding_more {
-            return;
+    /// Returns how long the oldest outstanding row has been due.
+    fn age(&self) -> Duration {
+        self.oldest
+            .as_ref()
+            .map(OldestRow::due_for)
+            .unwrap_or_default()
+    }
+
+    /// Returns the issue for a problem that an instance or the sink's cursor reports.
+    fn reported_issue(&self, entry: &HealthIssue, observed: &Observations) -> Issue {
+        let mut issue = Issue {
+            outbox: entry.outbox.clone(),
+            since: entry.since,
+            ..reported(&self.sink, &entry.scope, &entry.reason, entry.fault)
+        };
+        if entry.outbox.is_some() {
+            issue.subject += &format!(" of {}", self.title);
         }
+
+        // Only a cursor has no reporter, and it reports the row that it cannot pass.
+        if entry.scope == IssueScope::Sink && entry.reporters.is_empty() {
+            issue.remedy += &format!("; {}", skip_row(&self.sink));
+        }
+
+        // Without a message to send, an instance cannot notice that the destination is back.
+        let has_backlog = observed
+            .sinks
+            .iter()
+            .any(|other| other.sink == self.sink && other.outstanding > 0);
+        if matches!(entry.scope, IssueScope::Sink | IssueScope::Partition(_)) && !has_backlog {
+            issue.remedy += "; no row is waiting, so if it is already fixed, this clears with the \
+                             next delivery or within two minutes";
+        }
+        issue
+    }
+
+    fn silent_issue(&self, instance: &str) -> Issue {
+        of_sink(
+            &self.sink,
+            IssueKind::Unverified,
+            format!("{instance} holds a lease, but has no current health report in the database"),
+            "unless it has just started or stopped, read its log; its database requests may be \
+             hanging or denied",
+        )
+    }
+
+    /// Checks that an instance serves every registered route.
+    fn coverage_issue(&self, observed: &Observations) -> Option<Issue> {
+        if self.orphaned.is_empty() {
+            return None;
+        }
+
+        let mut issue = if self.is_served {
+            self.orphaned_issue()
+        } else {
+            self.unserved_issue(observed)
+        };
+        if self.age() >= ORPHAN_ERROR_AGE {
+            let age = format_secs(self.age().as_secs());
+            issue.severity = Severity::Error;
+            issue.cause += &format!("; the oldest row has waited for {age}");
+        }
+        Some(issue)
+    }
+
+    fn declaration_issue(&self) -> Option<Issue> {
+        let count = self.declarations;
+        if count <= 1 {
+            return None;
+        }
+
+        let mut cause =
+            format!("running instances have {count} different declarations or `events`");
+        if self.order.has_cursor() {
+            cause += "; only one of them delivers to an ordered sink, so events that it lacks \
+                      arrive out of order";
+        }
+        let remedy = "this is normal during a rolling deploy; otherwise give all instances the \
+                      same component and sink settings";
+        Some(self.issue(IssueKind::DeclarationConflict, cause, remedy))
+    }
+
+    fn retrying_issue(&self) -> Option<Issue> {
+        if self.retrying == 0 {
+            return None;
+        }
+
+        let count = at_least(self.retrying, self.retrying_more);
+        let failed = counted(count, "delivery failed and is", "deliveries failed and are");
+        let error = self.error.as_deref().unwrap_or("no error was recorded");
+        let cause = format!("{failed} being retried: {error}");
+        let remedy = format!(
+            "{}; retries continue automatically, and {}",
+            fix(self.fault),
+            retry_now(&self.sink)
+        );
+        Some(Issue {
+            fault: self.fault,
+            ..self.issue(IssueKind::Retrying, cause, remedy)
+        })
+    }
+
+    fn dead_letter_issue(&self) -> Option<Issue> {
+        if self.dead == 0 {
+            return None;
+        }
+
+        let count = at_least(self.dead, self.dead_more);
+        let list = CliCommand::new("list --state dead").option("--sink", &self.sink);
+        Some(self.issue(
+            IssueKind::DeadLetters,
+            counted(count, "delivery is", "deliveries are") + " dead-lettered",
+            format!("list them with `{list}`, fix the cause, then replay or discard them"),
+        ))
+    }
+
+    /// Checks for an old or large backlog that the issues in `report` do not fully account for.
+    fn lag_issue(&self, observed: &Observations, report: &Report) -> Option<Issue> {
+        if self.age() <= LAG_AGE && !self.outstanding_more {
+            return None;
+        }
+
+        let (state, issues) = report.of_sink(&self.sink, Some(&self.outbox));
+        let unreadable: u64 = observed
+            .probes
+            .iter()
+            .map(|probe| probe.unreadable_rows(&self.outbox))
+            .sum();
+        let stuck = self.retrying + unreadable;
+        let is_all_stuck = (1..=stuck).contains(&self.outstanding) && !self.outstanding_more;
+        if state >= SinkState::Down || is_all_stuck {
+            return None;
+        }
+
+        let rows = plural(at_least(self.outstanding, self.outstanding_more), "row");
+        let age = format_secs(self.age().as_secs());
+        let cause = format!("lagging: {rows} and {age} behind");
+
         let remedy = if issues.iter().any(Issue::may_delay_rows) {
             "fix the other issues of this sink first"
         } else if self.order.has_cursor() {
-            "inspect the oldest row with `toa-outbox show ID`; if rows move but too slowly, raise the sink's `batch_size` or any `rate_limit`"
+            "inspect the oldest row with `toa-outbox show ID`; if rows move but too slowly, raise \
+             the sink's `batch_size` or any `rate_limit`"
         } else {
-            "inspect the oldest row with `toa-outbox show ID`; if rows move but too slowly, raise the sink's `concurrency` or any `rate_limit`, or add instances"
+            "inspect the oldest row with `toa-outbox show ID`; if rows move but too slowly, raise \
+             the sink's `concurrency` or any `rate_limit`, or add instances"
         };
-        let rows = plural(at_least(self.outstanding, self.outstanding_more), "row");
-        let cause = format!("lagging: {rows} and {} behind", format_millis(age));
-        report.add(self.issue(IssueKind::Lagging, cause, remedy));
+        Some(self.issue(IssueKind::Lagging, cause, remedy))
     }
 
-    /// `age` is that of the oldest outstanding row.
-    fn assess_toa(&self, age: Duration, report: &mut Report) {
+    /// Checks that the sink gets the rows that Toa manages, before Toa deletes them.
+    fn toa_issue(&self) -> Option<Issue> {
         match self.toa {
-            ToaRows::None => {}
-            ToaRows::Unreadable => report.add(toa_conflict(&self.sink, &self.title)),
-            ToaRows::Missed(rows) => report.add(self.issue(
+            ToaRows::Unreadable => Some(toa_conflict(&self.sink, &self.title)),
+            ToaRows::Missed(rows) => Some(self.issue(
                 IssueKind::ToaManaged,
-                format!(
-                    "{} published by Toa, and not to this sink",
-                    counted(at_least(rows, is_truncated(rows)), "row was", "rows were")
-                ),
+                format!("{} published by Toa, and not to this sink", rows_were(rows)),
                 "keep Toa from publishing; this warning ends when those rows expire",
             )),
-            ToaRows::Expiring(retention) if age * 2 > retention => {
+            ToaRows::Expiring(retention) if self.age() * 2 > retention => {
                 let cause = format!(
-                    "it is {} behind, and Toa deletes its rows after {}, even if they are undelivered",
-                    format_secs(age.as_secs()),
+                    "it is {} behind, and Toa deletes its rows after {}, even if they are \
+                     undelivered",
+                    format_secs(self.age().as_secs()),
                     format_secs(retention.as_secs())
                 );
                 let remedy = "get the sink to catch up, or raise Toa's `outbox.retention`";
-                report.add(Issue {
+                Some(Issue {
                     severity: Severity::Error,
                     ..self.issue(IssueKind::RowsAtRisk, cause, remedy)
-                });
+                })
             }
-            ToaRows::Expiring(_) => {}
+            ToaRows::None | ToaRows::Expiring(_) => None,
         }
     }
 
@@ -196,18 +247,21 @@ impl SinkStatus {
         }
     }
 
-    fn abandoned_issue(&self) -> Issue {
-        let count = at_least(self.abandoned, is_truncated(self.abandoned));
-        let count = counted(count, "row was", "rows were");
+    fn abandoned_issue(&self) -> Option<Issue> {
+        if self.abandoned == 0 {
+            return None;
+        }
+
+        let count = rows_were(self.abandoned);
         let replay = self.replay_skipped(SkipCause::Abandoned, self.abandoned);
-        self.issue(
+        Some(self.issue(
             IssueKind::Abandoned,
             format!("{count} skipped as abandoned, because no instance ran the handler"),
             format!(
                 "once it runs, and before they expire, run `{replay}`; or `discard` them with that \
                  filter"
             ),
-        )
+        ))
     }
 
     /// Returns the command that replays the `rows` that were skipped for `cause`.
@@ -226,6 +280,7 @@ impl SinkStatus {
         let replay = with_approval(replay_unroutable(&self.sink, partition), rows);
         let partition = Some(partition).filter(|name| !name.is_empty());
         let target = partition.map_or(String::new(), |name| format!(" to {name}"));
+
         let issue = self.issue(
             IssueKind::Unroutable,
             counted(
@@ -244,24 +299,28 @@ impl SinkStatus {
         }
     }
 
-    fn unconfirmed_issue(&self) -> Issue {
-        let count = at_least(self.unconfirmed, is_truncated(self.unconfirmed));
-        let count = counted(count, "row was", "rows were");
+    fn unconfirmed_issue(&self) -> Option<Issue> {
+        if self.unconfirmed == 0 {
+            return None;
+        }
+
+        let count = rows_were(self.unconfirmed);
         let replay = self.replay_skipped(SkipCause::Unconfirmed, self.unconfirmed);
-        self.issue(
+        Some(self.issue(
             IssueKind::Unconfirmed,
             format!(
-                "{count} marked as finished by another pump or by hand, with no record of a delivery to this sink"
+                "{count} marked as finished by another pump or by hand, with no record of a \
+                 delivery to this sink"
             ),
             format!(
                 "stop whatever finishes them and, before they expire, run `{replay}`; \
                  or `discard` them with that filter"
             ),
-        )
+        ))
     }
 
-    fn unserved_issue(&self, observed: &Observations) -> Issue {
-        let name = &self.sink;
+    /// Says what happens to the rows of a sink that no instance serves.
+    fn describe_unserved_rows(&self) -> String {
         let rows = match self.outstanding {
             0 => "new rows are".to_owned(),
             count => {
@@ -269,7 +328,8 @@ impl SinkStatus {
                 counted(count, "outstanding row is", "outstanding rows are")
             }
         };
-        let outcome = match (self.toa, self.grace) {
+
+        match (self.toa, self.grace) {
             (ToaRows::Expiring(_), _) => format!("{rows} kept only for Toa's retention"),
             (_, Some(_)) if self.is_abandoned => "it is abandoned, so new rows are skipped".into(),
             (_, Some(grace)) => {
@@ -277,12 +337,20 @@ impl SinkStatus {
                 format!("{rows} kept for it, and dead-lettered once it has been absent for {grace}")
             }
             (_, None) => format!("{rows} kept for it"),
-        };
+        }
+    }
+
+    /// Returns the issue of a sink none of whose routes is served.
+    fn unserved_issue(&self, observed: &Observations) -> Issue {
+        let cause = format!(
+            "no instance serves this sink; {}",
+            self.describe_unserved_rows()
+        );
 
         let start = "start a relay that serves this sink";
         // Limit the command to this outbox. Others may still use a sink with this name.
         let remove = CliCommand::new("sinks remove")
-            .arg(name)
+            .arg(&self.sink)
             .option("--outbox", self.title.selector())
             .flags("--yes");
         let remedy = if self.is_deselected {
@@ -299,25 +367,22 @@ impl SinkStatus {
             // Without any live instance, nothing suggests that the sink was retired.
             observed.unless_stalled(start).to_owned()
         };
-        let cause = format!("no instance serves this sink; {outcome}");
         self.issue(IssueKind::Unserved, cause, remedy)
     }
 
+    /// Returns the issue of a sink some of whose routes are not served.
     fn orphaned_issue(&self) -> Issue {
-        let list = |labels: &[&String]| {
-            let events: BTreeSet<_> = labels.iter().map(|label| events_of(label)).collect();
-            Vec::from_iter(events).join(", ")
-        };
-        let labels: Vec<_> = self.orphaned.iter().collect();
-        let mut used = labels.clone();
+        // Name only the events that the outbox appears to have, unless that leaves none.
+        let orphaned: Vec<_> = self.orphaned.iter().collect();
+        let mut used = orphaned.clone();
         used.retain(|label| self.events.contains(events_of(label)));
-        let mut events = list(if used.is_empty() { &labels } else { &used });
+        let mut events = list_events(if used.is_empty() { &orphaned } else { &used });
 
         // An orphaned pattern may overlap with those that are served.
         let is_pattern = |label: &&String| label.starts_with(NAMED_PREFIX);
         let served: Vec<_> = self.served_routes.iter().filter(is_pattern).collect();
-        if labels.iter().any(is_pattern) && !served.is_empty() {
-            events += &format!(" (other than {})", list(&served));
+        if orphaned.iter().any(is_pattern) && !served.is_empty() {
+            events += &format!(" (other than {})", list_events(&served));
         }
 
         let narrow = self.narrow_command();
@@ -327,6 +392,19 @@ impl SinkStatus {
             format!("start a relay that selects them or, to drop only those, run `{narrow}`"),
         )
     }
+}
+
+/// Returns `1 row was`, `2 rows were` or `10000 or more rows were`.
+fn rows_were(count: u64) -> String {
+    counted(at_least(count, is_truncated(count)), "row was", "rows were")
+}
+
+/// Returns the sorted, distinct events that the `labels` of routes stand for.
+fn list_events(labels: &[&String]) -> String {
+    let mut events: Vec<_> = labels.iter().map(|label| events_of(label)).collect();
+    events.sort_unstable();
+    events.dedup();
+    events.join(", ")
 }
 
 /// A sink that the local configuration or the registry knows.
@@ -346,57 +424,67 @@ pub(crate) struct Pattern {
 }
 
 impl ConfiguredSink {
-    /// `is_bound` tells whether the sink is registered for any outbox.
-    pub(super) fn assess(&self, is_bound: bool, is_new_database: bool, report: &mut Report) {
+    pub(super) fn assess(&self, observed: &Observations, report: &mut Report) {
         if let Some(pause) = &self.paused {
             report.add(paused(&self.name, pause));
         }
 
-        let mut add = |kind, severity, cause: &str, remedy: &str| {
-            report.add(Issue {
-                severity,
-                ..of_sink(&self.name, kind, cause.to_owned(), remedy)
-            });
-        };
-        if is_new_database {
-            let cause = "there is no outbox to get events from yet";
+        if observed.is_new_database {
+            let cause = "there is no outbox to get events from yet".into();
             let remedy = "start your service, or run `toa-outbox init`";
-            return add(IssueKind::Unmatched, Severity::Note, cause, remedy);
+            return report.add(Issue {
+                severity: Severity::Note,
+                ..of_sink(&self.name, IssueKind::Unmatched, cause, remedy)
+            });
         }
+
         for pattern in &self.patterns {
-            let text = &pattern.text;
-            let (severity, cause) = match (pattern.has_match, &pattern.suggestion) {
-                (true, None) => continue,
-                (true, Some(_)) => (Severity::Note, "matches only named events"),
-                (false, _) => (Severity::Warning, "matches no event of any outbox"),
-            };
-            let remedy = match &pattern.suggestion {
-                Some(suggestion) => &format!("did you mean {suggestion}?"),
-                None => {
-                    "use the form <namespace>.<name>.<event> with an outbox that `toa-outbox status` lists, or give an outbox that name with `toa-outbox init OUTBOX --name NAME`"
-                }
-            };
-            let cause = format!("pattern {text:?} {cause}");
-            add(IssueKind::Unmatched, severity, &cause, remedy);
+            report.add_all(pattern.issue(&self.name));
         }
-        let is_unmatched =
-            !self.patterns.is_empty() && self.patterns.iter().all(|it| !it.has_match);
-        if is_bound || is_unmatched {
-            return;
+        if !observed.is_bound(&self.name) && !self.matches_nothing() {
+            report.add(self.unbound_issue());
         }
+    }
+
+    /// Returns `true` if the sink has patterns, and none of them matches an event.
+    pub(super) fn matches_nothing(&self) -> bool {
+        !self.patterns.is_empty() && self.patterns.iter().all(|pattern| !pattern.has_match)
+    }
+
+    /// Returns the issue of a sink that is registered for no outbox.
+    fn unbound_issue(&self) -> Issue {
         if self.is_registered {
-            let cause = "it gets the events of no outbox";
+            let cause = "it gets the events of no outbox".into();
             let remedy = "compare its `events` with the outboxes that `toa-outbox status` lists";
-            add(IssueKind::Unmatched, Severity::Warning, cause, remedy);
+            of_sink(&self.name, IssueKind::Unmatched, cause, remedy)
         } else {
-            let cause = "it is configured but not registered, so nothing is sent to it";
-            add(
-                IssueKind::Unregistered,
-                Severity::Warning,
-                cause,
-                START_RELAY,
-            );
+            let cause = "it is configured but not registered, so nothing is sent to it".into();
+            of_sink(&self.name, IssueKind::Unregistered, cause, START_RELAY)
         }
+    }
+}
+
+impl Pattern {
+    /// Checks that the pattern matches an event, and is unlikely to be a misspelling.
+    fn issue(&self, sink: &str) -> Option<Issue> {
+        let (severity, problem) = match (self.has_match, &self.suggestion) {
+            (true, None) => return None,
+            (true, Some(_)) => (Severity::Note, "matches only named events"),
+            (false, _) => (Severity::Warning, "matches no event of any outbox"),
+        };
+        let cause = format!("pattern {:?} {problem}", self.text);
+
+        let remedy = match &self.suggestion {
+            Some(suggestion) => &format!("did you mean {suggestion}?"),
+            None => {
+                "use the form <namespace>.<name>.<event> with an outbox that `toa-outbox status` \
+                 lists, or give an outbox that name with `toa-outbox init OUTBOX --name NAME`"
+            }
+        };
+        Some(Issue {
+            severity,
+            ..of_sink(sink, IssueKind::Unmatched, cause, remedy)
+        })
     }
 }
 
@@ -411,6 +499,7 @@ fn of_sink(sink: &str, kind: IssueKind, cause: String, remedy: impl Into<String>
 pub(super) fn unregistered_dead_letters(sink: &str, outbox: &OutboxName, count: u64) -> Issue {
     let count = plural(at_least(count, is_truncated(count)), "dead letter");
     let cause = format!("it is not registered, but has {count}");
+
     // Limit the command to this outbox. Others may still use a sink with this name.
     let discard = CliCommand::new("discard --state dead")
         .option("--sink", sink)
@@ -419,6 +508,7 @@ pub(super) fn unregistered_dead_letters(sink: &str, outbox: &OutboxName, count: 
     let remedy = format!(
         "start a relay with this sink and replay them or, if it is retired, run `{discard}`"
     );
+
     Issue {
         subject: format!("sink {sink} of {outbox}"),
         outbox: Some(outbox.table.clone()),
@@ -447,6 +537,7 @@ fn paused(sink: &str, pause: &Pause) -> Issue {
         let delay = format_secs(seconds);
         cause += &format!("; the destination asked to retry after {delay}");
     }
+
     let remedy = format!("resume it with `{}`", pause.resume_command(sink));
     Issue {
         since: Some(pause.since),
@@ -496,80 +587,85 @@ fn skip_row(sink: &str) -> String {
     format!("as a last resort, skip a blocking row: `{discard}`")
 }
 
-/// Classifies a problem that an instance or a cursor reports.
+/// Returns the issue for a problem that an instance or a cursor reports.
 pub(super) fn reported(
     sink: &str,
     scope: &IssueScope,
     reason: &str,
     fault: Option<Fault>,
 ) -> Issue {
-    const IN_DATABASE: &str = "fix the cause in the database; the relay then recovers by itself";
-    let (kind, remedy): (_, &str) = match scope {
-        IssueScope::Sink => (
-            IssueKind::SinkFailing,
-            &format!(
-                "{}; delivery then resumes automatically, and {}",
-                fix(fault),
-                retry_now(sink)
-            ),
-        ),
-        IssueScope::Outbox(_) => (IssueKind::PollFailing, IN_DATABASE),
-        IssueScope::Results(_) => (IssueKind::RecordingFailing, IN_DATABASE),
-        IssueScope::Coordination | IssueScope::Maintenance(_) => (IssueKind::Database, IN_DATABASE),
-        IssueScope::Auxiliary => (IssueKind::Database, DELIVERY_GOES_ON),
-        IssueScope::Unattached(_) => (IssueKind::Unattached, RESUMES),
-        IssueScope::Partition(_) => (IssueKind::PartitionFailing, RESUMES),
-        IssueScope::Sharding(_) => (IssueKind::Sharding, "see docs/stores/sharding.md"),
-        IssueScope::Dropping(partition) => (
-            IssueKind::Dropping,
-            &format!(
-                "bind a queue, then resend the dropped messages: `{}`",
-                replay_unroutable(sink, partition)
-            ),
-        ),
-        IssueScope::Throughput => (
-            IssueKind::Broker,
-            "fix the cause; delivery is slower until then",
-        ),
-        IssueScope::Credentials => (
-            IssueKind::Broker,
-            "fix the cause before the previous credentials expire",
-        ),
-        IssueScope::Limits => (
-            IssueKind::Privileges,
-            "grant the permission; until then, limit the size of messages at the destination",
-        ),
-        IssueScope::Order => (
-            IssueKind::OrderLost,
-            "check whether the destination needs repair, and size the oplog for the longest outage; this warning ends 24 hours after commit order is restored",
-        ),
-        IssueScope::Deleted => (
-            IssueKind::RowsAtRisk,
-            "repair the destination from the entities, and raise Toa's `outbox.retention`; this error ends after 24 hours",
-        ),
-        IssueScope::Unnumbered => (
-            IssueKind::Unnumbered,
-            "this warning ends ten minutes after the last such row",
-        ),
-        IssueScope::Key => (
-            IssueKind::KeyBlocked,
-            &format!(
-                "other keys are not affected; {}, then {}; {}",
-                fix(fault),
-                retry_now(sink),
-                skip_row(sink)
-            ),
-        ),
+    let severity = match scope {
+        // Many labels have no consumer on purpose. If one is expected, `Unroutable` counts its
+        // losses.
+        IssueScope::Dropping(_) | IssueScope::Auxiliary => Severity::Note,
+        IssueScope::Deleted => Severity::Error,
+        _ => Severity::Warning,
     };
-    let mut issue = of_sink(sink, kind, reason.to_owned(), remedy);
-    issue.fault = fault;
-    // Many labels have no consumer on purpose. If one is expected, `Unroutable` counts its losses.
-    if kind == IssueKind::Dropping || *scope == IssueScope::Auxiliary {
-        issue.severity = Severity::Note;
-    } else if kind == IssueKind::RowsAtRisk {
-        issue.severity = Severity::Error;
+
+    let remedy = reported_remedy(sink, scope, fault);
+    Issue {
+        severity,
+        fault,
+        ..of_sink(sink, reported_kind(scope), reason.to_owned(), remedy)
     }
-    issue
+}
+
+fn reported_kind(scope: &IssueScope) -> IssueKind {
+    use IssueScope::*;
+    match scope {
+        Sink => IssueKind::SinkFailing,
+        Outbox(_) => IssueKind::PollFailing,
+        Results(_) => IssueKind::RecordingFailing,
+        Coordination | Maintenance(_) | Auxiliary => IssueKind::Database,
+        Unattached(_) => IssueKind::Unattached,
+        Partition(_) => IssueKind::PartitionFailing,
+        Sharding(_) => IssueKind::Sharding,
+        Dropping(_) => IssueKind::Dropping,
+        Throughput | Credentials => IssueKind::Broker,
+        Limits => IssueKind::Privileges,
+        Order => IssueKind::OrderLost,
+        Deleted => IssueKind::RowsAtRisk,
+        Unnumbered => IssueKind::Unnumbered,
+        Key => IssueKind::KeyBlocked,
+    }
+}
+
+/// Returns what an operator should do about a reported problem in `scope`.
+fn reported_remedy(sink: &str, scope: &IssueScope, fault: Option<Fault>) -> String {
+    use IssueScope::*;
+    let fix = fix(fault);
+    let retry = retry_now(sink);
+
+    let remedy: &str = match scope {
+        Sink => &format!("{fix}; delivery then resumes automatically, and {retry}"),
+        Key => &format!(
+            "other keys are not affected; {fix}, then {retry}; {}",
+            skip_row(sink)
+        ),
+        Dropping(partition) => &format!(
+            "bind a queue, then resend the dropped messages: `{}`",
+            replay_unroutable(sink, partition)
+        ),
+        Outbox(_) | Results(_) | Coordination | Maintenance(_) => {
+            "fix the cause in the database; the relay then recovers by itself"
+        }
+        Auxiliary => DELIVERY_GOES_ON,
+        Unattached(_) | Partition(_) => RESUMES,
+        Sharding(_) => "see docs/stores/sharding.md",
+        Throughput => "fix the cause; delivery is slower until then",
+        Credentials => "fix the cause before the previous credentials expire",
+        Limits => "grant the permission; until then, limit the size of messages at the destination",
+        Order => {
+            "check whether the destination needs repair, and size the oplog for the longest \
+             outage; this warning ends 24 hours after commit order is restored"
+        }
+        Deleted => {
+            "repair the destination from the entities, and raise Toa's `outbox.retention`; this \
+             error ends after 24 hours"
+        }
+        Unnumbered => "this warning ends ten minutes after the last such row",
+    };
+    remedy.to_owned()
 }
 
 /// Adds the approval that a command needs to replay this many `rows`, if any.

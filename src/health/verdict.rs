@@ -17,21 +17,31 @@ pub(crate) struct Verdict {
 
 impl Report {
     pub(crate) fn verdict(&self) -> Verdict {
-        let worst = self.issues.iter().map(|it| it.urgency().0).max();
-        let severity = worst.filter(|it| *it > Severity::Note);
-        let text = match (severity, self.sink_states().len()) {
-            (Some(_), _) => self.describe_worst(),
-            _ if self.sinks.is_empty() => "No issues found. No outbox has a sink yet.".into(),
-            (None, 1) => "No issues found. The sink is healthy.".into(),
-            (None, _) if !self.unbound.is_empty() => "No issues found.".into(),
-            (None, count) => format!("No issues found. All {count} sinks are healthy."),
+        let worst = self.issues.iter().map(|issue| issue.urgency().0).max();
+        let severity = worst.filter(|&severity| severity > Severity::Note);
+
+        let sinks = self.sink_states().len();
+        let text = if severity.is_some() {
+            self.describe_worst()
+        } else if self.sinks.is_empty() {
+            "No issues found. No outbox has a sink yet.".into()
+        } else if sinks == 1 {
+            "No issues found. The sink is healthy.".into()
+        } else if self.unbound.is_empty() {
+            format!("No issues found. All {sinks} sinks are healthy.")
+        } else {
+            "No issues found.".into()
         };
         Verdict { severity, text }
     }
 
     /// Returns the state of each sink in the outbox where it is worst.
     pub(crate) fn sink_states(&self) -> BTreeMap<&str, SinkState> {
-        let mut states = BTreeMap::from_iter(self.unbound.iter().map(|it| (&*it.sink, it.state)));
+        let mut states: BTreeMap<_, _> = self
+            .unbound
+            .iter()
+            .map(|unbound| (&*unbound.sink, unbound.state))
+            .collect();
         for sink in &self.sinks {
             let state = states.entry(&*sink.status.sink).or_insert(sink.state);
             *state = sink.state.max(*state);
@@ -41,44 +51,62 @@ impl Report {
 
     /// Returns `true` if no sink is served, because there is no relay that could.
     pub(crate) fn is_stopped(&self) -> bool {
-        self.issues.iter().any(|it| it.kind == IssueKind::NoRelay)
-            && self.sinks.iter().all(|it| !it.status.is_served)
+        self.issues
+            .iter()
+            .any(|issue| issue.kind == IssueKind::NoRelay)
+            && self.sinks.iter().all(|sink| !sink.status.is_served)
     }
 
     /// Counts the errors and warnings: `1 error and 2 warnings`. Empty if there are none.
     pub(crate) fn tally(&self) -> String {
-        let counts = [Severity::Error, Severity::Warning].map(|severity| {
-            let issues = self.issues.iter().filter(|it| it.severity == severity);
-            let count = issues.count();
-            (count > 0).then(|| plural(count, &severity.to_string()))
-        });
-        Vec::from_iter(counts.into_iter().flatten()).join(" and ")
+        let mut counts = Vec::new();
+        for severity in [Severity::Error, Severity::Warning] {
+            let count = self
+                .issues
+                .iter()
+                .filter(|issue| issue.severity == severity)
+                .count();
+            if count > 0 {
+                counts.push(plural(count, &severity.to_string()));
+            }
+        }
+        counts.join(" and ")
     }
 
+    /// Summarizes a report that has a warning or an error.
     fn describe_worst(&self) -> String {
-        if self.is_stopped() {
-            return "Nothing is being delivered.".into();
-        }
-        let is_all = |kinds: &[IssueKind]| {
-            let mut issues = self.issues.iter();
-            issues.all(|it| it.severity == Severity::Note || kinds.contains(&it.kind))
+        let has_only = |kinds: &[IssueKind]| {
+            self.issues
+                .iter()
+                .all(|issue| issue.severity == Severity::Note || kinds.contains(&issue.kind))
         };
-        if is_all(&[IssueKind::Rebalancing]) {
-            return "Relays are starting or rebalancing.".into();
+
+        if self.is_stopped() {
+            "Nothing is being delivered.".into()
+        } else if has_only(&[IssueKind::Rebalancing]) {
+            "Relays are starting or rebalancing.".into()
+        } else if has_only(&[IssueKind::NoOutbox, IssueKind::Rebalancing]) {
+            "There is no outbox yet.".into()
+        } else {
+            self.describe_worst_sinks()
         }
-        if is_all(&[IssueKind::NoOutbox, IssueKind::Rebalancing]) {
-            return "There is no outbox yet.".into();
-        }
+    }
+
+    /// Names the sinks in the worst state, or the subject of the worst issue if all are healthy.
+    fn describe_worst_sinks(&self) -> String {
         let mut states = self.sink_states();
         states.retain(|_, state| *state != SinkState::Healthy);
-        let ranked = states
+
+        // A sink that is down is more urgent than one that is paused.
+        let worst = states
             .values()
-            .max_by_key(|it| (**it == SinkState::Down, **it));
-        let Some(&worst) = ranked else {
-            // The issues are sorted, and there is one at least.
-            let subject = self.issues.first().map_or("", |it| &it.subject);
+            .copied()
+            .max_by_key(|&state| (state == SinkState::Down, state));
+        let Some(worst) = worst else {
+            let subject = self.issues.first().map_or("", |issue| &issue.subject);
             return format!("Attention is needed for {subject}.");
         };
+
         let names: Vec<_> = states
             .keys()
             .filter(|name| states[*name] == worst)
@@ -87,6 +115,7 @@ impl Report {
             [name] => format!("Sink {name} is"),
             _ => format!("{} sinks are", names.len()),
         };
+
         match states.len() - names.len() {
             0 => format!("{subject} {worst}."),
             others => {

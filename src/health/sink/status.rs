@@ -20,7 +20,7 @@ use crate::{
         transition::SkipCause,
     },
     registry::{HealthIssue, Registration, RegistrySnapshot, SinkRecord},
-    routing::{outbox_name::OutboxName, routes::matches_name},
+    routing::{outbox_name::OutboxName, routes::carries},
     store::{
         StoreRef,
         backlog::{BacklogStats, OldestRow, RowFilter},
@@ -122,6 +122,20 @@ pub(crate) enum ToaRows {
     Missed(u64),
 }
 
+impl ToaRows {
+    /// Returns what `sink` misses. `finished` are the rows that someone else has finished.
+    fn without_cursor(sink: &SinkRecord, has_toa_rows: bool, finished: &[UnconfirmedRow]) -> Self {
+        if has_toa_rows {
+            return Self::Unreadable;
+        }
+
+        match count_skipped(finished, sink, SkipCause::ToaManaged) {
+            0 => Self::None,
+            rows => Self::Missed(rows),
+        }
+    }
+}
+
 /// Whether a sink is registered for the outbox by name, or for all discovered outboxes.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -163,47 +177,53 @@ impl OutboxCounts {
     ) -> Result<Self> {
         let mut total = store.stats(RowFilter::New, max).await?;
         let toa = store.toa_outbox().await?;
-        // Each of the other counts would scan all the rows that Toa retains.
-        let is_indexed = toa.is_none_or(|it| it.has_our_indexes);
+
+        // Without our indexes, each of the other counts would scan all the rows that Toa retains.
+        let is_indexed = toa.is_none_or(|toa| toa.has_our_indexes);
         let mut partial = BacklogStats::default();
         let mut unregistered_dead = BTreeMap::new();
         if is_indexed {
             partial = store.stats(RowFilter::Partial, max).await?;
             unregistered_dead = count_unregistered_dead(store, sinks).await?;
         }
-        let routes = sinks.iter().flat_map(|sink| &sink.routes);
-        let unconfirmed = match routes.map(|it| it.since).min() {
+
+        let first_registered = sinks
+            .iter()
+            .flat_map(|sink| &sink.routes)
+            .map(|route| route.since)
+            .min();
+        let unconfirmed = match first_registered {
             Some(since) if toa.is_none() => store.find_unconfirmed(since, MAX_COUNT).await?,
             _ => Vec::new(),
         };
+
         let mut counts = Vec::new();
         for sink in sinks {
-            let mut count = SinkCounts::default();
-            if is_indexed {
-                count = SinkCounts::load_routed(store, registry, sink, partial.rows > 0).await?;
-            }
+            let mut count = if is_indexed {
+                SinkCounts::load_routed(store, registry, sink, partial.rows > 0).await?
+            } else {
+                SinkCounts::default()
+            };
             // A row without `deliveries` is outstanding for every registered sink.
             if !sink.is_removed() {
                 count.outstanding.merge(total.clone());
             }
             count.unconfirmed = count_skipped(&unconfirmed, sink, SkipCause::Unconfirmed);
-            count.toa = match (
-                toa,
-                count_skipped(&unconfirmed, sink, SkipCause::ToaManaged),
-            ) {
-                (Some(toa), _) if sink.has_cursor() => {
-                    let after = registry.last_toa_row(&sink.outbox, &sink.sink);
-                    let rows = store.toa_stats(after, MAX_COUNT).await?;
-                    count.outstanding.merge(rows);
-                    toa.retention.map_or(ToaRows::None, ToaRows::Expiring)
-                }
-                _ if sink.has_cursor() => ToaRows::None,
-                _ if toa.is_some() || total.toa_rows > 0 => ToaRows::Unreadable,
-                (_, 0) => ToaRows::None,
-                (_, rows) => ToaRows::Missed(rows),
-            };
+
+            // Only a sink with a cursor can follow the rows that Toa manages.
+            if !sink.has_cursor() {
+                let has_toa_rows = toa.is_some() || total.toa_rows > 0;
+                count.toa = ToaRows::without_cursor(sink, has_toa_rows, &unconfirmed);
+            } else if let Some(toa) = toa {
+                let after = registry.last_toa_row(&sink.outbox, &sink.sink);
+                count
+                    .outstanding
+                    .merge(store.toa_stats(after, MAX_COUNT).await?);
+                count.toa = toa.retention.map_or(ToaRows::None, ToaRows::Expiring);
+            }
             counts.push(count);
         }
+
         total.merge(partial);
         Ok(Self {
             total,
@@ -227,6 +247,7 @@ impl SinkCounts {
             counts.outstanding = store.stats(filter, MAX_COUNT).await?;
         }
         counts.dead = store.count_dead(&sink.sink, MAX_COUNT).await?;
+
         if sink.grace.is_some() {
             let dropped = store.count_dropped(&sink.sink, &[""], MAX_COUNT).await?;
             counts.abandoned = dropped.iter().map(|(_, rows)| rows).sum();
@@ -241,15 +262,21 @@ async fn count_unregistered_dead(
     store: &StoreRef,
     sinks: &[&SinkRecord],
 ) -> Result<BTreeMap<String, u64>> {
-    let registered = sinks.iter().filter(|it| !it.is_removed());
-    let registered = Vec::from_iter(registered.map(|it| &*it.sink));
-    let mut counts = BTreeMap::new();
-    for sink in store
+    let registered: Vec<_> = sinks
+        .iter()
+        .filter(|sink| !sink.is_removed())
+        .map(|sink| &*sink.sink)
+        .collect();
+    let unregistered = store
         .unregistered_dead_sinks(&registered, MAX_COUNT)
-        .await?
-    {
+        .await?;
+
+    let mut counts = BTreeMap::new();
+    for sink in unregistered {
         let count = store.count_dead(&sink, MAX_COUNT).await?;
-        counts.extend((count > 0).then_some((sink, count)));
+        if count > 0 {
+            counts.insert(sink, count);
+        }
     }
     Ok(counts)
 }
@@ -258,12 +285,11 @@ async fn count_unregistered_dead(
 fn count_skipped(rows: &[UnconfirmedRow], sink: &SinkRecord, cause: SkipCause) -> u64 {
     let is_missed = |row: &&UnconfirmedRow| {
         sink.routes.iter().any(|Registration { route, since, .. }| {
+            let is_before_start =
+                cause == SkipCause::ToaManaged && row.evidence.finished_at < *since;
             row.evidence.skip_cause(route, *since) == Some(cause)
-                && (cause != SkipCause::ToaManaged || row.evidence.finished_at >= *since)
-                && match &row.name {
-                    Some(name) => matches_name(route, name),
-                    None => route.kind() == EventKind::Change,
-                }
+                && !is_before_start
+                && carries(route, row.name.as_deref())
         })
     };
     rows.iter().filter(is_missed).count() as u64
@@ -286,11 +312,92 @@ async fn count_unroutable(
         .map(|name| sanitize_error(name))
         .collect();
     let partitions: Vec<_> = expected.iter().map(|name| &**name).chain([""]).collect();
-    let counts = store.count_dropped(&sink.sink, &partitions, MAX_COUNT);
-    Ok(BTreeMap::from_iter(counts.await?))
+    let counts = store
+        .count_dropped(&sink.sink, &partitions, MAX_COUNT)
+        .await?;
+    Ok(counts.into_iter().collect())
+}
+
+/// Returns the registered routes of `sink`, sorted. Omits the labels that no row can have, unless
+/// the sink would then appear to have no route.
+fn visible_routes(sink: &SinkRecord, has_entities: bool) -> Vec<RouteId> {
+    let mut routes: Vec<_> = sink
+        .routes
+        .iter()
+        .map(|registration| registration.route.clone())
+        .collect();
+
+    let is_named = |route: &RouteId| route.kind() == EventKind::Named;
+    if !has_entities && routes.iter().any(is_named) {
+        routes.retain(is_named);
+    }
+    routes.sort();
+    routes
+}
+
+/// Which live instances serve the routes of a sink in one outbox.
+#[derive(Default)]
+struct Coverage<'a> {
+    members: BTreeSet<&'a str>,
+    /// The labels of the routes that an instance serves.
+    served: Vec<String>,
+    /// The labels of the routes whose events no instance delivers.
+    orphaned: Vec<String>,
+}
+
+impl<'a> Coverage<'a> {
+    /// `is_unused` tells whether the outbox has never had a row.
+    fn new(
+        sink: &SinkRecord,
+        routes: &[RouteId],
+        membership: &'a MembershipSnapshot,
+        is_unused: bool,
+    ) -> Self {
+        let mut coverage = Self::default();
+
+        // A discovering sidecar claims the routes of a new outbox only once it has a row. Until
+        // then, all members of the sink's group count as serving them.
+        if is_unused
+            && !sink.is_declared()
+            && let Some(group) = membership.groups.get(&sink.sink)
+        {
+            coverage
+                .members
+                .extend(group.live().map(|member| &*member.id));
+        }
+        let awaits_first_row = !coverage.members.is_empty();
+
+        for route in routes {
+            let members = membership.served_by(&sink.outbox, route);
+            let is_covered = membership.is_covered(&sink.outbox, route);
+            // A covered route without members was replaced by a wider one, and is in neither list.
+            let is_replaced = is_covered && members.is_empty();
+            if !is_covered && !awaits_first_row {
+                coverage.orphaned.push(route.label.to_string());
+            } else if !is_replaced {
+                coverage.served.push(route.label.to_string());
+            }
+            coverage.members.extend(members);
+        }
+        coverage
+    }
+}
+
+/// Returns `true` if live instances discover outboxes for `sink`, but none selects its outbox.
+fn is_deselected(
+    sink: &SinkRecord,
+    membership: &MembershipSnapshot,
+    snapshot: &RegistrySnapshot,
+) -> bool {
+    let selectors = snapshot.live_selectors(&sink.sink, membership);
+    let is_selected = selectors
+        .iter()
+        .any(|selector| snapshot.selects(selector, &sink.outbox));
+    !sink.is_declared() && !selectors.is_empty() && !is_selected
 }
 
 impl SinkStatus {
+    /// Combines the registration of `sink` with the instances that serve it and its row `counts`.
     pub(crate) fn new(
         sink: &SinkRecord,
         title: OutboxName,
@@ -299,47 +406,30 @@ impl SinkStatus {
         counts: SinkCounts,
     ) -> Self {
         let outstanding = counts.outstanding;
-        let mut routes = sink.routes.clone();
-        // Hide the labels that no row can have, unless the sink would then appear to have no route.
-        let is_named = |registration: &Registration| registration.route.kind() == EventKind::Named;
-        if !snapshot.has_entities && routes.iter().any(is_named) {
-            routes.retain(is_named);
-        }
-        routes.sort_by(|a, b| a.route.cmp(&b.route));
-        let mut orphaned: Vec<String> = routes
-            .iter()
-            .filter(|entry| !membership.is_covered(&sink.outbox, &entry.route))
-            .map(|entry| entry.route.label.to_string())
-            .collect();
-        let mut serving: BTreeSet<&str> = routes
-            .iter()
-            .flat_map(|registration| membership.served_by(&sink.outbox, &registration.route))
-            .collect();
-        // A discovering sidecar claims the routes of a new outbox only once it has a row.
+        let mut routes = visible_routes(sink, snapshot.has_entities);
+
         let record = snapshot.outbox(&sink.outbox);
-        let is_unused = outstanding.rows == 0 && record.is_none_or(|it| !it.is_used());
-        let group = membership.groups.get(&sink.sink);
-        if let Some(group) = group.filter(|group| group.live_count() > 0)
-            && is_unused
-            && !sink.is_declared()
-        {
-            serving.extend(group.live().map(|member| &*member.id));
-            orphaned.clear();
-        }
-        let instances = serving.iter().map(|member| instance_of(member));
-        let silent = instances.filter(|instance| !snapshot.has_report(&sink.sink, instance));
-        let labels = routes.iter().map(|it| &*it.route.label);
-        let is_served = |label: &&str| {
-            let route = RouteId::new(&sink.sink, label);
-            let is_replaced = membership.served_by(&sink.outbox, &route).is_empty()
-                && membership.is_covered(&sink.outbox, &route);
-            !is_replaced && orphaned.iter().all(|it| it != label)
-        };
-        let reported = snapshot.issues(&sink.outbox, &sink.sink, membership);
-        let mut used: Vec<_> = routes.iter().map(|it| it.route.clone()).collect();
-        retain_used(&mut used, &counts.unused);
-        let selectors = snapshot.live_selectors(&sink.sink, membership);
-        let is_selected = |selector: &&RouteId| snapshot.selects(selector, &sink.outbox);
+        let is_unused = outstanding.rows == 0 && record.is_none_or(|record| !record.is_used());
+        let coverage = Coverage::new(sink, &routes, membership, is_unused);
+        let is_served = coverage.orphaned.len() < routes.len();
+        let silent = coverage
+            .members
+            .iter()
+            .map(|member| instance_of(member))
+            .filter(|instance| !snapshot.has_report(&sink.sink, instance))
+            .map(str::to_owned)
+            .collect();
+        let has_discoverer = snapshot
+            .discoverers(&sink.sink, &sink.outbox)
+            .next()
+            .is_some();
+
+        retain_used(&mut routes, &counts.unused);
+        let events = routes
+            .iter()
+            .map(|route| events_of(&route.label).into())
+            .collect();
+
         Self {
             sink: sink.sink.clone(),
             outbox: sink.outbox.clone(),
@@ -352,23 +442,17 @@ impl SinkStatus {
             } else {
                 Scope::Discovered
             },
-            events: used.iter().map(|it| events_of(&it.label).into()).collect(),
-            served_routes: labels.filter(is_served).map(str::to_owned).collect(),
+            events,
+            served_routes: coverage.served,
             since: sink.since,
             active_at: sink.active_at,
-            is_served: orphaned.len() < routes.len(),
-            silent: silent.map(str::to_owned).collect(),
-            served_by: serving.into_iter().map(str::to_owned).collect(),
+            is_served,
+            silent,
+            served_by: coverage.members.into_iter().map(str::to_owned).collect(),
             declarations: membership.declarations(&sink.outbox, &sink.sink),
-            orphaned,
-            is_deselected: !sink.is_declared()
-                && !selectors.is_empty()
-                && !selectors.iter().any(is_selected),
-            has_successor: sink.is_declared()
-                && snapshot
-                    .discoverers(&sink.sink, &sink.outbox)
-                    .next()
-                    .is_some(),
+            orphaned: coverage.orphaned,
+            is_deselected: is_deselected(sink, membership, snapshot),
+            has_successor: sink.is_declared() && has_discoverer,
             grace: sink.grace,
             is_abandoned: sink.is_abandoned,
             paused: snapshot.paused.get(&sink.sink).cloned(),
@@ -380,7 +464,10 @@ impl SinkStatus {
             fault: outstanding.error.as_ref().and_then(|error| error.fault),
             error: outstanding.error.as_deref().map(str::to_owned),
             streak: snapshot.streak(&sink.sink),
-            reported: reported.cloned().collect(),
+            reported: snapshot
+                .issues(&sink.outbox, &sink.sink, membership)
+                .cloned()
+                .collect(),
             dead: counts.dead,
             dead_more: is_truncated(counts.dead),
             abandoned: counts.abandoned,
