@@ -40,73 +40,71 @@ impl Transition<'_> {
         if row.is_toa_managed || !self.matches(row, now) {
             return None;
         }
+
         let mut row = row.clone();
-        row.route(self.registry(), now);
+        if let Some(registry) = self.registry()
+            && !row.is_routed()
+        {
+            row.route(registry, now);
+        }
+        self.change(&mut row, now);
+        if !matches!(self, Self::RenewTtl) {
+            row.finalize(now);
+        }
+        Some(row)
+    }
+
+    /// Makes the change that is specific to this transition, in a routed row that it matches.
+    fn change(&self, row: &mut RowState, now: Date) {
         match *self {
+            // The relay's transitions.
             Self::Publish { .. } => row.deliveries = None,
             Self::Complete { updates, .. } => {
                 for (route, update) in updates {
                     row.record(route, update, now);
                 }
             }
-            Self::DeadLetterAbandoned { route, .. } => {
-                if let Some(entry) = row.take_delivery(route) {
-                    let error = entry.error.unwrap_or_else(Reason::abandoned);
-                    row.dead_letter(route, entry.attempt, error, now);
-                }
-            }
+            Self::DeadLetterAbandoned { route, .. } => row.abandon(route, now),
             Self::AddRoutes { routes, .. } => routes.iter().for_each(|route| row.add_route(route)),
             Self::Reassign { from, to } => row.reassign(from, to),
             Self::Cancel { route, .. } => row.skip_delivery(route, SkipCause::Cancelled, now),
+            Self::SkipOutstanding { route, cause, .. } => row.skip_delivery(route, cause, now),
             Self::PruneDead {
                 sink,
                 before,
                 cause,
-            } => {
-                row.skip_dead(
-                    |dead| *dead.route.sink == *sink && dead.at < before,
-                    cause,
-                    now,
-                );
-            }
-            Self::RenewTtl => {
-                row.published_at = Some(now);
-                return Some(row);
-            }
+            } => row.skip_dead(|dead| dead.predates(sink, before), cause, now),
+            Self::RenewTtl => row.published_at = Some(now),
             Self::Schedule(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
                     entry.next_attempt_at = Some(now.0);
                 }
             }
+
+            // An operator sends a delivery again.
             Self::Replay(DeadDelivery { route, .. })
             | Self::Reopen(route)
             | Self::ReopenUnconfirmed(route) => row.reopen(route, now),
-            Self::DiscardUnconfirmed(route) => {
-                row.clear(route);
-                row.skip(route.clone(), 0, SkipCause::Discarded, now);
-            }
-            Self::Discard(letter) => {
-                row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
-            }
-            Self::DiscardDropped(route) => {
-                let replays = row.dropped(route).map_or(0, |entry| entry.replays);
-                row.skip(route.clone(), replays, SkipCause::Discarded, now);
-            }
-            Self::DiscardRow(routes) => {
-                (row.deliveries, row.dead) = (None, Vec::new());
-                for route in routes {
-                    row.skip(route.clone(), 0, SkipCause::Discarded, now);
-                }
-            }
-            Self::SkipOutstanding { route, cause, .. } => row.skip_delivery(route, cause, now),
             Self::ClearBackoff(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
                     entry.next_attempt_at = entry.next_attempt_at.min(Some(now.0));
                 }
             }
+
+            // An operator gives a delivery up.
+            Self::Discard(letter) => {
+                row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
+            }
+            Self::DiscardUnconfirmed(route) => {
+                row.clear(route);
+                row.skip(route.clone(), 0, SkipCause::Discarded, now);
+            }
+            Self::DiscardDropped(route) => {
+                let replays = row.dropped(route).map_or(0, |entry| entry.replays);
+                row.skip(route.clone(), replays, SkipCause::Discarded, now);
+            }
+            Self::DiscardRow(routes) => row.discard_all(routes, now),
         }
-        row.finalize(now);
-        Some(row)
     }
 
     fn registry(&self) -> Option<&RegisteredRoutes> {
@@ -120,19 +118,23 @@ impl Transition<'_> {
         }
     }
 
+    /// Returns `true` if the transition applies to `row` at `now`.
     fn matches(&self, row: &RowState, now: Date) -> bool {
         let is_fresh = |read_at: i64| now.0 < read_at + millis(REGISTRY_MAX_AGE);
-        if self
-            .registry()
-            .is_some_and(|registry| !is_fresh(registry.read_at))
+        if let Some(registry) = self.registry()
+            && !is_fresh(registry.read_at)
         {
             return false;
         }
-        let has_ended_any = !row.dead.is_empty() || !row.skipped.is_empty();
+
+        // Before its time, a scheduled row can only be discarded.
         let is_early = !row.is_routed() && row.not_before.is_some_and(|due| due > now);
+        if is_early && !matches!(self, Self::DiscardRow(_)) {
+            return false;
+        }
+
+        let has_ended_any = !row.dead.is_empty() || !row.skipped.is_empty();
         match *self {
-            Self::DiscardRow(_) => !row.is_published || row.published_at.is_none(),
-            _ if is_early => false,
             Self::Publish { .. } => !row.is_routed() && !has_ended_any && !row.has_malformed_dead,
             Self::Complete { .. } | Self::DeadLetterAbandoned { .. } => {
                 !row.is_published || has_ended_any
@@ -140,38 +142,64 @@ impl Transition<'_> {
             Self::AddRoutes { .. } => true,
             Self::Reassign { from, .. } => row.delivery(from).is_some(),
             Self::Cancel { route, read_at } => is_fresh(read_at) && row.delivery(route).is_some(),
+            Self::SkipOutstanding { route, .. } => {
+                !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
+            }
             Self::PruneDead { sink, before, .. } => {
-                let is_old = |dead: &DeadDelivery| *dead.route.sink == *sink && dead.at < before;
-                row.is_routed() && row.dead.iter().any(is_old)
+                row.is_routed() && row.dead.iter().any(|dead| dead.predates(sink, before))
             }
-            Self::RenewTtl => {
-                let is_finished = row.is_published && row.deliveries.is_none();
-                is_finished && row.dead.is_empty() && row.published_at.is_some()
-            }
+            Self::RenewTtl => row.is_finished(),
             Self::Schedule(route) => {
                 let is_unscheduled = |entry: &PendingDelivery| entry.next_attempt_at.is_none();
                 !row.is_published && row.delivery(route).is_some_and(is_unscheduled)
             }
+
             Self::Replay(letter) | Self::Discard(letter) => {
                 let is_same =
                     |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
                 row.is_routed() && row.dead.iter().any(is_same)
             }
-            Self::SkipOutstanding { route, .. } => {
-                !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
-            }
-            Self::DiscardDropped(route) => row.is_routed() && row.dropped(route).is_some(),
             Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
             Self::ReopenUnconfirmed(route) | Self::DiscardUnconfirmed(route) => {
-                row.is_routed() && row.dead.iter().all(|dead| dead.route != *route)
+                row.is_routed() && !row.is_dead(route)
             }
             Self::ClearBackoff(route) => {
-                let has_failed = |entry: &PendingDelivery| {
-                    entry.error.is_some() && entry.next_attempt_at.is_some()
-                };
-                !row.is_published && row.delivery(route).is_some_and(has_failed)
+                !row.is_published
+                    && row
+                        .delivery(route)
+                        .is_some_and(PendingDelivery::is_backing_off)
             }
+            Self::DiscardDropped(route) => row.is_routed() && row.dropped(route).is_some(),
+            Self::DiscardRow(_) => !row.is_published || row.published_at.is_none(),
         }
+    }
+}
+
+impl Attempt {
+    /// Returns the attempt that follows a failure of this one.
+    fn next(self) -> Self {
+        Self {
+            attempts: self.attempts + 1,
+            ..self
+        }
+    }
+}
+
+impl PendingDelivery {
+    fn is_backing_off(&self) -> bool {
+        self.error.is_some() && self.next_attempt_at.is_some()
+    }
+
+    fn back_off(&mut self, until: i64, error: &Reason) {
+        self.next_attempt_at = Some(until);
+        self.error = Some(error.clone());
+    }
+}
+
+impl DeadDelivery {
+    /// Returns `true` for a dead letter of `sink` that is older than `time`.
+    fn predates(&self, sink: &str, time: Date) -> bool {
+        *self.route.sink == *sink && self.at < time
     }
 }
 
@@ -180,13 +208,26 @@ impl RowState {
         self.is_published || self.deliveries.is_some()
     }
 
+    fn is_finished(&self) -> bool {
+        self.is_published
+            && self.deliveries.is_none()
+            && self.dead.is_empty()
+            && self.published_at.is_some()
+    }
+
+    /// Returns `true` if the delivery on `route` is outstanding or dead.
     pub(crate) fn is_unfinished(&self, route: &RouteId) -> bool {
-        self.delivery(route).is_some() || self.dead.iter().any(|dead| dead.route == *route)
+        self.delivery(route).is_some() || self.is_dead(route)
+    }
+
+    fn is_dead(&self, route: &RouteId) -> bool {
+        self.dead.iter().any(|dead| dead.route == *route)
     }
 
     fn dropped(&self, route: &RouteId) -> Option<&SkippedDelivery> {
-        let mut skipped = self.skipped.iter();
-        skipped.find(|entry| entry.route == *route && SkipCause::DROPPED.contains(&entry.cause))
+        self.skipped
+            .iter()
+            .find(|entry| entry.route == *route && SkipCause::DROPPED.contains(&entry.cause))
     }
 
     fn delivery(&self, route: &RouteId) -> Option<&PendingDelivery> {
@@ -201,6 +242,14 @@ impl RowState {
             .iter_mut()
             .flatten()
             .find(|entry| entry.route == *route)
+    }
+
+    /// Returns the delivery on `route`, unless it has moved on since `attempt` was made.
+    fn delivery_at(&mut self, route: &RouteId, attempt: Attempt) -> Option<&mut PendingDelivery> {
+        // The stored count may be lower, because an ordered sink counts attempts in its cursor.
+        self.delivery_mut(route).filter(|entry| {
+            entry.attempt.replays == attempt.replays && entry.attempt.attempts <= attempt.attempts
+        })
     }
 
     fn take_delivery(&mut self, route: &RouteId) -> Option<PendingDelivery> {
@@ -231,11 +280,9 @@ impl RowState {
     }
 
     /// Makes a new row outstanding on the registered routes for its kind of event.
-    fn route(&mut self, registry: Option<&RegisteredRoutes>, now: Date) {
-        let Some(registry) = registry.filter(|_| !self.is_routed()) else {
-            return;
-        };
+    fn route(&mut self, registry: &RegisteredRoutes, now: Date) {
         self.routed = Some(registry.fingerprints());
+
         let pending = self.pending.unwrap_or(now.0);
         for entry in &registry.routes {
             if self.kind.is_none_or(|kind| kind == entry.route.kind()) {
@@ -244,54 +291,64 @@ impl RowState {
                 } else {
                     pending
                 };
+                // A cursor skips scheduled rows, so the pump must find those.
                 let is_polled = !entry.has_cursor || self.not_before.is_some();
                 self.push_delivery(&entry.route, is_polled.then_some(due), 0);
             }
         }
     }
 
+    /// Records the result of a delivery. Only a success applies if its attempt is outdated.
     fn record(&mut self, route: &RouteId, update: &DeliveryUpdate, now: Date) {
-        let attempt = match *update {
-            DeliveryUpdate::Delivered => return self.clear(route),
-            DeliveryUpdate::Parked => return self.park(route),
-            DeliveryUpdate::Failed { attempt, .. }
-            | DeliveryUpdate::Dead { attempt, .. }
-            | DeliveryUpdate::Unroutable { attempt, .. }
-            | DeliveryUpdate::Filtered { attempt }
-            | DeliveryUpdate::Postponed { attempt, .. } => attempt,
-        };
-        // The stored count may be lower, because an ordered sink counts attempts in its cursor.
-        let is_current = |entry: &&mut PendingDelivery| {
-            entry.attempt.replays == attempt.replays && entry.attempt.attempts <= attempt.attempts
-        };
-        let Some(entry) = self.delivery_mut(route).filter(is_current) else {
-            return;
-        };
-        let next = Attempt {
-            attempts: attempt.attempts + 1,
-            ..attempt
-        };
         match update {
-            DeliveryUpdate::Failed { delay, error, .. }
-            | DeliveryUpdate::Postponed { delay, error, .. } => {
-                entry.next_attempt_at = Some(now.0 + millis(*delay));
-                entry.error = Some(error.clone());
-                if matches!(update, DeliveryUpdate::Failed { .. }) {
-                    entry.attempt = next;
+            DeliveryUpdate::Delivered => self.clear(route),
+            DeliveryUpdate::Parked => self.park(route),
+
+            // The delivery stays outstanding.
+            DeliveryUpdate::Failed {
+                attempt,
+                delay,
+                error,
+            } => {
+                if let Some(entry) = self.delivery_at(route, *attempt) {
+                    entry.back_off(now.0 + millis(*delay), error);
+                    entry.attempt = attempt.next();
                 }
             }
-            DeliveryUpdate::Dead { error, .. } => {
-                self.take_delivery(route);
-                self.dead_letter(route, next, error.clone(), now);
-            }
-            DeliveryUpdate::Unroutable { partition, .. } => {
-                self.skip_delivery(route, SkipCause::Unroutable, now);
-                if let Some(entry) = self.skipped.last_mut() {
-                    entry.partition = Some(partition.to_string());
+            DeliveryUpdate::Postponed {
+                attempt,
+                delay,
+                error,
+            } => {
+                if let Some(entry) = self.delivery_at(route, *attempt) {
+                    entry.back_off(now.0 + millis(*delay), error);
                 }
             }
-            DeliveryUpdate::Filtered { .. } => self.skip_delivery(route, SkipCause::Filtered, now),
-            DeliveryUpdate::Delivered | DeliveryUpdate::Parked => {}
+
+            // The delivery ends without reaching a consumer.
+            DeliveryUpdate::Dead { attempt, error } => {
+                if self.delivery_at(route, *attempt).is_some() {
+                    self.take_delivery(route);
+                    self.dead_letter(route, attempt.next(), error.clone(), now);
+                }
+            }
+            DeliveryUpdate::Unroutable { attempt, partition } => {
+                if self.delivery_at(route, *attempt).is_some() {
+                    self.skip_unroutable(route, partition, now);
+                }
+            }
+            DeliveryUpdate::Filtered { attempt } => {
+                if self.delivery_at(route, *attempt).is_some() {
+                    self.skip_delivery(route, SkipCause::Filtered, now);
+                }
+            }
+        }
+    }
+
+    fn abandon(&mut self, route: &RouteId, now: Date) {
+        if let Some(entry) = self.take_delivery(route) {
+            let error = entry.error.unwrap_or_else(Reason::abandoned);
+            self.dead_letter(route, entry.attempt, error, now);
         }
     }
 
@@ -305,11 +362,9 @@ impl RowState {
     }
 
     fn dead_letter(&mut self, route: &RouteId, attempt: Attempt, error: Reason, at: Date) {
-        let route = route.clone();
-
-        self.dead.retain(|dead| dead.route != route);
+        self.dead.retain(|dead| dead.route != *route);
         self.dead.push(DeadDelivery {
-            route,
+            route: route.clone(),
             attempt,
             error,
             at,
@@ -333,9 +388,25 @@ impl RowState {
         }
     }
 
+    fn skip_unroutable(&mut self, route: &RouteId, partition: &str, now: Date) {
+        self.skip_delivery(route, SkipCause::Unroutable, now);
+        if let Some(entry) = self.skipped.last_mut() {
+            entry.partition = Some(partition.to_owned());
+        }
+    }
+
     fn skip_dead(&mut self, selects: impl Fn(&DeadDelivery) -> bool, cause: SkipCause, now: Date) {
-        for dead in Vec::from_iter(self.dead.extract_if(.., |dead| selects(dead))) {
+        let selected: Vec<_> = self.dead.extract_if(.., |dead| selects(dead)).collect();
+        for dead in selected {
             self.skip(dead.route, dead.attempt.replays, cause, now);
+        }
+    }
+
+    fn discard_all(&mut self, routes: &[RouteId], now: Date) {
+        self.deliveries = None;
+        self.dead.clear();
+        for route in routes {
+            self.skip(route.clone(), 0, SkipCause::Discarded, now);
         }
     }
 
@@ -343,6 +414,7 @@ impl RowState {
         if self.kind.unwrap_or(EventKind::Change) != route.kind() || self.is_unfinished(route) {
             return;
         }
+
         self.clear(route);
         self.push_delivery(route, None, 0);
         if self.reopened.iter().all(|(other, _)| other != route) {
@@ -350,10 +422,12 @@ impl RowState {
         }
     }
 
+    /// See [`Transition::Reassign`].
     fn reassign(&mut self, from: &RouteId, to: &[RouteId]) {
         let Some(entry) = self.delivery(from).cloned() else {
             return;
         };
+
         for route in to {
             if self.delivery(route).is_some() {
                 continue;
@@ -370,29 +444,50 @@ impl RowState {
         if !to.contains(from) {
             self.take_delivery(from);
         }
+
         let is_same = |route: &RouteId| route.sink == from.sink && route.kind() == EventKind::Named;
         self.dead.retain(|dead| !is_same(&dead.route));
         self.skipped.retain(|skipped| !is_same(&skipped.route));
     }
 
+    /// Makes the route due now, with one replay more than any of its entries has.
     fn reopen(&mut self, route: &RouteId, now: Date) {
-        let deliveries = self.deliveries.iter().flatten();
-        let outstanding = deliveries.map(|it| (&it.route, it.attempt.replays));
-        let dead = self.dead.iter().map(|it| (&it.route, it.attempt.replays));
-        let skipped = self.skipped.iter().map(|it| (&it.route, it.replays));
-        let reopened = self.reopened.iter().map(|(route, count)| (route, *count));
-        let counts = outstanding
-            .chain(dead)
-            .chain(skipped)
-            .chain(reopened)
-            .filter_map(|(other, count)| (other == route).then_some(count));
-        let replays = counts.max().unwrap_or(0) + 1;
+        let replays = self.replays(route) + 1;
+
         self.clear(route);
         self.push_delivery(route, Some(now.0), replays);
         self.reopened.retain(|(other, _)| other != route);
         self.reopened.push((route.clone(), replays));
     }
 
+    /// Returns the highest replay count among the route's entries in all lists.
+    fn replays(&self, route: &RouteId) -> u32 {
+        let outstanding = self
+            .deliveries
+            .iter()
+            .flatten()
+            .map(|entry| (&entry.route, entry.attempt.replays));
+        let dead = self
+            .dead
+            .iter()
+            .map(|entry| (&entry.route, entry.attempt.replays));
+        let skipped = self
+            .skipped
+            .iter()
+            .map(|entry| (&entry.route, entry.replays));
+        let reopened = self.reopened.iter().map(|(route, count)| (route, *count));
+
+        outstanding
+            .chain(dead)
+            .chain(skipped)
+            .chain(reopened)
+            .filter(|(other, _)| *other == route)
+            .map(|(_, count)| count)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Derives `is_published` and `published_at` from the lists.
     fn finalize(&mut self, now: Date) {
         self.deliveries.take_if(|deliveries| deliveries.is_empty());
         self.has_malformed_dead = false;
