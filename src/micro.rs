@@ -60,6 +60,7 @@ fn in_flight_step() -> Step {
     let in_flight = InFlight::new(10_000);
     let routes = RouteSet::single(0);
     let attempts = Attempts::first(routes);
+
     Box::new(move || {
         let id = RowRef::any(RowId::new());
         let read = in_flight.begin_read();

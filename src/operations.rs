@@ -105,6 +105,7 @@ impl Operations {
             sinks,
             state: Mutex::default(),
         });
+
         let mut records = lock(&self.0);
         records.retain(|record| record.strong_count() > 0);
         records.push(Arc::downgrade(&record));
@@ -117,30 +118,35 @@ impl Operations {
 
     /// Describes every failing or stalled operation that delivery depends on.
     pub(crate) fn failures(&self) -> Vec<String> {
-        let records = self.records().into_iter().filter(|it| it.is_essential());
-        records.filter_map(|it| it.failure()).collect()
+        self.records()
+            .iter()
+            .filter(|record| record.is_essential())
+            .filter_map(|record| record.failure())
+            .collect()
     }
 
     /// Describes the other failing operations. A sidecar lists its unattached outboxes itself.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let records = self
-            .records()
-            .into_iter()
-            .filter(|it| !it.is_essential())
-            .filter(|it| !matches!(it.scope, Some(IssueScope::Unattached(_))));
-        records.filter_map(|it| it.failure()).collect()
+        self.records()
+            .iter()
+            .filter(|record| !record.is_essential())
+            .filter(|record| !matches!(record.scope, Some(IssueScope::Unattached(_))))
+            .filter_map(|record| record.failure())
+            .collect()
     }
 
     /// Returns the failures that affect `sink`.
     pub(crate) fn failures_of(&self, sink: &Arc<str>) -> Vec<(IssueScope, String)> {
         let mut failures: Vec<(IssueScope, String)> = Vec::new();
         for record in self.records() {
-            if let Some(scope) = record.scope_for(sink)
-                && let Some(failure) = record.failure()
-                // The readers of an outbox fail together, so the first speaks for all.
-                && !(matches!(scope, IssueScope::Outbox(_))
-                    && failures.iter().any(|(known, _)| known == scope))
-            {
+            let Some(scope) = record.scope_for(sink) else {
+                continue;
+            };
+
+            // The readers of an outbox fail together, so only the first failure is reported.
+            let is_repeated = matches!(scope, IssueScope::Outbox(_))
+                && failures.iter().any(|(known, _)| known == scope);
+            if !is_repeated && let Some(failure) = record.failure() {
                 failures.push((scope.clone(), failure));
             }
         }
@@ -149,33 +155,39 @@ impl Operations {
 
     /// Returns the longest time for which results of `sink` have been waiting in any outbox.
     pub(crate) fn recording_delay(&self, sink: &Arc<str>) -> Duration {
-        let records = self.records().into_iter();
-        let recording =
-            records.filter(|it| matches!(it.scope_for(sink), Some(IssueScope::Results(_))));
-        let delays = recording.map(|record| lock(&record.state).delay());
-        delays.max().unwrap_or_default()
+        self.records()
+            .iter()
+            .filter(|record| matches!(record.scope_for(sink), Some(IssueScope::Results(_))))
+            .map(|record| lock(&record.state).delay())
+            .max()
+            .unwrap_or_default()
     }
 }
 
 impl Record {
+    /// Returns the part of `sink` that depends on the operation, if any.
     fn scope_for(&self, sink: &Arc<str>) -> Option<&IssueScope> {
-        let is_dependent = self.sinks.as_ref().is_none_or(|it| it.contains(sink));
+        let is_dependent = self.sinks.as_ref().is_none_or(|sinks| sinks.contains(sink));
         self.scope.as_ref().filter(|_| is_dependent)
     }
 
+    /// Returns `true` if delivery depends on the operation.
     fn is_essential(&self) -> bool {
         use IssueScope::{Auxiliary, Maintenance, Unattached};
         !matches!(self.scope, Some(Maintenance(_) | Auxiliary | Unattached(_)))
     }
 
+    /// Returns the latest error, or else says that the operation is stalled, if it is.
     fn failure(&self) -> Option<String> {
         let state = lock(&self.state);
-        let stalled = || {
+        if state.error.is_none() && state.delay() > STALL_TIMEOUT {
             let timeout = format_duration(STALL_TIMEOUT);
-            format!("{} has made no progress for over {timeout}", self.name)
-        };
-        let is_stalled = state.delay() > STALL_TIMEOUT;
-        state.error.clone().or_else(|| is_stalled.then(stalled))
+            return Some(format!(
+                "{} has made no progress for over {timeout}",
+                self.name
+            ));
+        }
+        state.error.clone()
     }
 }
 
@@ -202,11 +214,14 @@ impl Operation {
 
     /// Like [`set_error`](Self::set_error), and appends `advice` to the error.
     pub(crate) fn fail(&self, error: &Error, advice: &str) {
-        let (cause, mut state) = (error.to_string(), lock(&self.0.state));
+        let cause = error.to_string();
+        let mut state = lock(&self.0.state);
+
         let previous = state.failed_at.replace(Instant::now());
         if previous.is_some_and(|at| at.elapsed() > LOG_RESET) {
             state.log_throttle = LogThrottle::default();
         }
+
         let error = format!("{cause}{advice}");
         state.log_throttle.log_similar(&cause, |count| {
             tracing::warn!(%error, count, "{} failed, retrying", self.0.name);
@@ -271,7 +286,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn operation_without_progress_is_stalled() {
         let operations = Operations::default();
-        let [polling, other] = ["polling", "other"].map(|name| operations.add(name.into()));
+        let polling = operations.add("polling".into());
+        let other = operations.add("other".into());
+
         polling.expect_within(Duration::ZERO);
         let suspension = polling.suspend();
         advance(STALL_TIMEOUT * 2).await;
@@ -292,12 +309,14 @@ mod tests {
         let operations = Operations::default();
         let scope = IssueScope::Maintenance(None);
         let pruning = operations.add_for_all("pruning".into(), scope.clone());
+
         pruning.set_error(Some(&Error::store("deleting", "shop.outbox", "refused")));
         let expected = "deleting on shop.outbox: refused";
         assert_eq!(operations.failures(), [""; 0]);
         assert_eq!(operations.warnings(), [expected]);
         let sink = "hook".into();
         assert_eq!(operations.failures_of(&sink), [(scope, expected.into())]);
+
         pruning.set_error(None);
         assert_eq!(operations.failures_of(&sink), []);
     }

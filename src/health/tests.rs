@@ -134,6 +134,7 @@ fn rows_without_an_instance_are_an_error_after_a_day() {
             let mut sink = idle_sink("pots");
             orphan(&mut sink, is_served);
             set_age(&mut sink, hours * 3600);
+
             let report = assess(Observations {
                 sinks: vec![sink],
                 ..Observations::default()
@@ -166,13 +167,16 @@ fn concurrency_is_advised_only_for_unexplained_lag() {
             sinks: vec![sink],
             ..Observations::default()
         });
+
         let mut issues = report.issues.iter();
         let lag = issues.find(|it| it.kind == IssueKind::Lagging)?;
         Some(lag.remedy.contains("concurrency"))
     };
+
     assert_eq!(advises_concurrency(|sink| sink.dead = 1), Some(true));
     assert_eq!(advises_concurrency(|sink| sink.retrying = 3), None);
     assert_eq!(advises_concurrency(|sink| orphan(sink, false)), None);
+
     let changes: [Change; 4] = [
         |sink| sink.retrying = 1,
         |sink| sink.order = Order::Commit,
@@ -200,6 +204,7 @@ fn uncounted_backlog_degrades_its_sinks() {
         sinks: vec![idle_sink("pots")],
         ..Observations::default()
     });
+
     assert_eq!(report.sinks[0].state, Degraded);
 }
 
@@ -220,6 +225,7 @@ fn unmatched_pattern_is_only_a_note_in_a_new_database() {
             }],
             ..Observations::default()
         });
+
         let issues: Vec<_> = report
             .issues
             .iter()

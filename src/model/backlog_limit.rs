@@ -40,6 +40,7 @@ impl BacklogLimit {
         }
     }
 
+    /// Returns how much a row of `size` bytes counts towards the limit.
     pub(crate) fn weight(self, size: usize) -> u64 {
         match self {
             Self::Rows(_) => 1,
@@ -52,8 +53,13 @@ impl FromStr for BacklogLimit {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let bytes = || Some(Self::Bytes(text.parse::<ByteSize>().ok()?.as_u64()));
-        let limit = text.parse().ok().map(Self::Rows).or_else(bytes);
+        let limit = match text.parse() {
+            Ok(rows) => Some(Self::Rows(rows)),
+            Err(_) => text
+                .parse::<ByteSize>()
+                .ok()
+                .map(|size| Self::Bytes(size.as_u64())),
+        };
         limit
             .filter(|limit| limit.is_valid())
             .ok_or_else(|| Error::parse("backlog_limit", text, EXPECTED))
@@ -80,6 +86,7 @@ mod tests {
         assert_eq!(parse("64MiB"), Some(BacklogLimit::Bytes(64 << 20)));
         assert_eq!(parse("1 GiB"), Some(BacklogLimit::Bytes(1 << 30)));
         assert_eq!(parse("3KiB"), Some(BacklogLimit::Bytes(3072)));
+
         for text in [
             "",
             "0",

@@ -88,8 +88,9 @@ mod tests {
     fn digest_matches_golden_value() {
         let pot = doc! { "_id": 1, "material": "clay", "b": [2_i64, doc! { "z": 0.5, "a": null }], "é": true };
         let bytes = bytes(&with_input(Change::created(pot), "in"));
-        assert_eq!(hex::encode(&bytes), GOLDEN_BYTES,);
+        assert_eq!(hex::encode(&bytes), GOLDEN_BYTES);
         assert_eq!(hex::encode(digest(&bytes)), GOLDEN_DIGEST);
+
         let example = Change::created(doc! { "_id": 1, "material": "clay" });
         let example = encode_event(&with_input(example, "in").into()).unwrap();
         let example = hex::encode(digest(&example));
@@ -108,6 +109,7 @@ mod tests {
             let code = "f".to_owned();
             Bson::from(JavaScriptCodeWithScope { code, scope })
         };
+
         let a = Change::created(
             doc! { "a": 1, "b": { "c": f64::NAN, "d": [1, doc! { "e": 1, "f": 2 }] } },
         );
@@ -115,6 +117,7 @@ mod tests {
             doc! { "b": { "d": [1, doc! { "f": 2, "e": 1 }], "c": f64::NAN }, "a": 1 },
         );
         assert!(is_same(&a, &b));
+
         let a = with_input(a, scope(doc! { "a": 1, "b": 2 }));
         let b = with_input(b, scope(doc! { "b": 2, "a": 1 }));
         assert!(is_same(&a, &b));
@@ -201,6 +204,7 @@ mod tests {
             }))
             .unwrap()
         };
+
         assert_eq!(named("a", 1, 1), named("a", 1, 1));
         for other in [named("b", 1, 1), named("a", 2, 1), named("a", 1, 2)] {
             assert_ne!(named("a", 1, 1), other);

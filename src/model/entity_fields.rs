@@ -98,9 +98,11 @@ impl EntityFields {
         let id = &*self.id;
         let version = &*self.version;
         let deleted = &*self.deleted;
+
         let is_reserved = |c: char| c.is_whitespace() || ".$\0".contains(c);
         let is_name = |name: &str| !name.is_empty() && !name.contains(is_reserved);
         let is_identity = |name: &str| name == id || name == PRIMARY_KEY;
+
         [id, version, deleted].into_iter().all(is_name)
             && ![version, deleted].into_iter().any(is_identity)
             && version != deleted
@@ -112,12 +114,15 @@ impl EntityFields {
         if entity.contains_key(&*self.id) {
             return entity;
         }
+
         let rename = |name: String| match name.as_str() {
             PRIMARY_KEY => self.id.to_string(),
             _ => name,
         };
-        let fields = entity.into_iter();
-        fields.map(|(name, value)| (rename(name), value)).collect()
+        entity
+            .into_iter()
+            .map(|(name, value)| (rename(name), value))
+            .collect()
     }
 }
 

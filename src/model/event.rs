@@ -59,14 +59,20 @@ pub(crate) const NOT_IN_NAME: &str = "*/ \t\n\u{b}\u{c}\r\u{85}\u{a0}\u{1680}\u{
     \u{2002}\u{2003}\u{2004}\u{2005}\u{2006}\u{2007}\u{2008}\u{2009}\u{200a}\u{2028}\u{2029}\
     \u{202f}\u{205f}\u{3000}";
 
+/// Returns why `name` is not a valid event name, if it is not.
 pub(crate) fn event_name_error(name: &str) -> Option<&'static str> {
-    match name {
-        "" => Some("it is empty"),
-        _ if name.contains(char::is_whitespace) => Some("it contains whitespace"),
-        _ if name.contains('*') => Some("it contains `*`, which is the wildcard in patterns"),
-        _ if name.contains('/') => Some("it contains `/`, which separates sink and label"),
-        _ if name.chars().count() > MAX_NAME_LEN => Some("it is longer than 128 characters"),
-        _ => None,
+    if name.is_empty() {
+        Some("it is empty")
+    } else if name.contains(char::is_whitespace) {
+        Some("it contains whitespace")
+    } else if name.contains('*') {
+        Some("it contains `*`, which is the wildcard in patterns")
+    } else if name.contains('/') {
+        Some("it contains `/`, which separates sink and label")
+    } else if name.chars().count() > MAX_NAME_LEN {
+        Some("it is longer than 128 characters")
+    } else {
+        None
     }
 }
 

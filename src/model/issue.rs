@@ -240,8 +240,11 @@ impl Issue {
     /// Returns the state that this issue causes in the sinks that it affects.
     pub(crate) fn state(&self) -> SinkState {
         use IssueKind::*;
+        if self.severity == Severity::Note {
+            return SinkState::Healthy;
+        }
+
         match self.kind {
-            _ if self.severity == Severity::Note => SinkState::Healthy,
             Unmatched | DeclarationConflict => SinkState::Healthy,
             Lagging => SinkState::Lagging,
             SinkFailing | Unserved | Unregistered | PollFailing | RecordingFailing => {

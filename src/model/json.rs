@@ -29,7 +29,8 @@ pub(crate) fn minify(json: &mut Vec<u8>) {
         if read > written {
             json.copy_within(read..end, written);
         }
-        (read, written) = (end + 1, written + (end - read));
+        written += end - read;
+        read = end + 1;
     }
     json.truncate(written);
 }
@@ -49,6 +50,7 @@ pub(crate) fn count_values(json: &[u8]) -> usize {
 fn find_unquoted(json: &[u8], is_match: impl Fn(&u8) -> bool) -> usize {
     let mut index = 0;
     while index < json.len() && !is_match(&json[index]) {
+        // Skip to the closing quote of a string.
         if json[index] == b'"' {
             index += 1;
             while index < json.len() && json[index] != b'"' {
@@ -73,30 +75,38 @@ fn parse_number(text: &str) -> RawBson {
     if let Ok(number) = text.parse::<i64>() {
         return i32::try_from(number).map_or(number.into(), RawBson::Int32);
     }
-    let double = text.parse().ok().filter(|_| text.contains(['.', 'e', 'E']));
-    match double {
-        Some(double) if is_printed_as(double, text) => RawBson::Double(double),
-        _ => text
-            .parse::<Decimal128>()
-            .map_or_else(|_| text.into(), RawBson::Decimal128),
+
+    if text.contains(['.', 'e', 'E'])
+        && let Ok(double) = text.parse()
+        && is_printed_as(double, text)
+    {
+        return RawBson::Double(double);
     }
+    text.parse::<Decimal128>()
+        .map_or_else(|_| text.into(), RawBson::Decimal128)
 }
 
 /// Returns `true` if `text` is `double` in its shortest form, or at the precision of `text`.
 fn is_printed_as(double: f64, text: &str) -> bool {
     /// Enough to identify any double.
     const MAX_DIGITS: usize = 17;
-    let digits = |text: &str| {
-        let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
-        mantissa
-            .replace(['-', '.'], "")
-            .trim_matches('0')
-            .to_owned()
-    };
-    let expected = digits(text);
-    digits(&format!("{double:e}")) == expected
-        || (1..=MAX_DIGITS).contains(&expected.len())
-            && digits(&format!("{double:.*e}", expected.len() - 1)) == expected
+
+    let expected = significant_digits(text);
+    if significant_digits(&format!("{double:e}")) == expected {
+        return true;
+    }
+
+    (1..=MAX_DIGITS).contains(&expected.len())
+        && significant_digits(&format!("{double:.*e}", expected.len() - 1)) == expected
+}
+
+/// Returns the digits of a number's mantissa, without leading and trailing zeros.
+fn significant_digits(number: &str) -> String {
+    let mantissa = number.split(['e', 'E']).next().unwrap_or_default();
+    mantissa
+        .replace(['-', '.'], "")
+        .trim_matches('0')
+        .to_owned()
 }
 
 /// Any value that BSON can represent. Its contents are discarded.
@@ -275,10 +285,12 @@ mod tests {
         for (text, double) in [("1.10", 1.1), ("0.10000000000000001", 0.1), ("0.0", 0.0)] {
             assert_eq!(parse_number(text), RawBson::Double(double));
         }
+
         for text in ["18446744073709551615", "999999999999999.99", "1E-400"] {
             let decimal = RawBson::Decimal128(text.parse().unwrap());
             assert_eq!(parse_number(text), decimal);
         }
+
         let text = i128::MAX.to_string();
         assert_eq!(parse_number(&text), RawBson::String(text));
     }

@@ -78,18 +78,22 @@ impl SlidingWindow {
     /// Reserves capacity for a request. If the window is full, returns when its oldest request
     /// expires, which is the earliest time to try again.
     pub(crate) fn reserve(&mut self, now: Instant, bytes: u64) -> Result<(), Instant> {
-        while let Some(&(expires_at, size)) = self.sent.front() {
-            if now < expires_at {
-                let is_full = self.sent.len() as u64 >= self.limit.requests
-                    || self.bytes + bytes > self.limit.bytes;
-                if is_full {
-                    return Err(expires_at);
-                }
-                break;
-            }
+        while let Some(&(expires_at, size)) = self.sent.front()
+            && expires_at <= now
+        {
             self.sent.pop_front();
             self.bytes -= size;
         }
+
+        // An empty window admits any request, even one that is too large.
+        if let Some(&(expires_at, _)) = self.sent.front() {
+            let is_full = self.sent.len() as u64 >= self.limit.requests
+                || self.bytes + bytes > self.limit.bytes;
+            if is_full {
+                return Err(expires_at);
+            }
+        }
+
         self.sent.push_back((now + self.limit.window, bytes));
         self.bytes += bytes;
         Ok(())
@@ -108,6 +112,7 @@ mod tests {
     fn oversized_request_gets_a_window_of_its_own() {
         let mut window = SlidingWindow::new(RateLimit::per(WINDOW).bytes(10));
         let start = Instant::now();
+
         assert_eq!(window.reserve(start, 1), Ok(()));
         assert_eq!(window.reserve(start, 99), Err(start + WINDOW));
         assert_eq!(window.reserve(start + WINDOW, 99), Ok(()));

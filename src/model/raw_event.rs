@@ -27,8 +27,7 @@ use super::{
     json,
     payload::Payload,
 };
-use crate::util::lock::lock;
-use crate::util::text::abbreviate;
+use crate::util::{lock::lock, text::abbreviate};
 
 /// The assumed size of decoded headers, as a multiple of their BSON.
 const DECODED_SIZE_FACTOR: usize = 16;
@@ -59,8 +58,8 @@ impl RawEvent {
     /// Encodes `event`. Fails on data that BSON cannot represent, such as a NUL in a key.
     pub(crate) fn encode(event: &EventData) -> Result<Self, BsonError> {
         let headers = RawDocumentBuf::try_from(event.headers())?;
-        let mut fields = RawDocumentBuf::new();
-        let name = match event {
+
+        match event {
             EventData::Named(NamedEvent {
                 name,
                 payload: Bson::Binary(binary),
@@ -72,29 +71,17 @@ impl RawEvent {
                     content_type: content_type.as_str().into(),
                     data: binary.bytes.clone().into(),
                 };
-                return Self::new(Some(name), payload, to_raw(key)?, Some(&headers));
-            }
-            EventData::Change(change) => {
-                let origin = change
-                    .origin
-                    .as_ref()
-                    .map(RawDocumentBuf::try_from)
-                    .transpose()?
-                    .map_or(RawBson::Null, RawBson::Document);
-                fields.append(cstr!("origin"), origin);
-                fields.append(cstr!("state"), RawDocumentBuf::try_from(&change.state)?);
-                fields.append(cstr!("trailers"), to_raw(&change.trailers)?);
-                fields.append(cstr!("input"), to_raw(&change.input)?);
-                None
+                Self::new(Some(name), payload, to_raw(key)?, Some(&headers))
             }
             EventData::Named(named) => {
-                fields.append(cstr!("name"), named.name.as_str());
-                fields.append(cstr!("payload"), to_raw(&named.payload)?);
-                fields.append(cstr!("key"), to_raw(&named.key)?);
-                Some(named.name.as_str())
+                let payload = Payload::Bson(encode_named(named)?);
+                Self::new(Some(&named.name), payload, RawBson::Null, Some(&headers))
             }
-        };
-        Self::new(name, Payload::Bson(fields), RawBson::Null, Some(&headers))
+            EventData::Change(change) => {
+                let payload = Payload::Bson(encode_change(change)?);
+                Self::new(None, payload, RawBson::Null, Some(&headers))
+            }
+        }
     }
 
     /// Validates and copies a row's `event` and `headers`. The error describes the problem.
@@ -104,6 +91,7 @@ impl RawEvent {
     ) -> Result<Self, String> {
         validate(RawBsonRef::Document(fields))
             .map_err(|error| format!("event is invalid BSON: {error}"))?;
+
         let name = match get(fields, "state") {
             RawBsonRef::Document(_) => match get(fields, "origin") {
                 RawBsonRef::Document(_) | RawBsonRef::Null => None,
@@ -112,15 +100,18 @@ impl RawEvent {
             RawBsonRef::Null => Some(parse_name(get(fields, "name"))?),
             _ => return Err("event.state is not a document".into()),
         };
+
+        // Only a named event with bytes and a content type has a binary payload.
         let binary = name.and_then(|_| get(fields, "payload").as_binary());
-        let (payload, key) = match binary.map(|it| (it.bytes, get(fields, "contentType"))) {
-            Some((data, RawBsonRef::String(content_type))) => {
-                let payload = Payload::binary(content_type, data.to_vec())?;
+        let (payload, key) = match (binary, get(fields, "contentType")) {
+            (None, _) | (_, RawBsonRef::Null) => (Payload::Bson(fields.to_owned()), RawBson::Null),
+            (Some(binary), RawBsonRef::String(content_type)) => {
+                let payload = Payload::binary(content_type, binary.bytes.to_vec())?;
                 (payload, get(fields, "key").into())
             }
-            None | Some((_, RawBsonRef::Null)) => (Payload::Bson(fields.to_owned()), RawBson::Null),
-            Some(_) => return Err("event.contentType is not a string".into()),
+            (Some(_), _) => return Err("event.contentType is not a string".into()),
         };
+
         // The event is valid, so only the headers can fail.
         Self::new(name, payload, key, headers)
             .map_err(|error| format!("headers is invalid BSON: {error}"))
@@ -134,20 +125,22 @@ impl RawEvent {
         headers_json: Option<&str>,
     ) -> Result<Self, String> {
         let headers = headers_json
-            .map(|it| json::parse(it.as_bytes()))
-            .transpose();
-        let headers = headers.map_err(|error| format!("headers is unsupported JSON: {error}"))?;
+            .map(|text| json::parse(text.as_bytes()))
+            .transpose()
+            .map_err(|error| format!("headers is unsupported JSON: {error}"))?;
         let headers = match &headers {
             None | Some(RawBson::Null) => None,
             Some(RawBson::Document(headers)) => Some(&**headers),
             Some(_) => return Err("headers is neither a document nor null".into()),
         };
+
         let name = parse_name(RawBsonRef::String(name))?;
         let key = key.map_or(RawBson::Null, RawBson::from);
         Self::new(Some(name), payload, key, headers)
             .map_err(|error| format!("headers is invalid BSON: {error}"))
     }
 
+    /// Decodes `headers`, which is all that can fail, and estimates the memory use of the event.
     fn new(
         name: Option<&str>,
         payload: Payload,
@@ -155,7 +148,6 @@ impl RawEvent {
         headers: Option<&RawDocument>,
     ) -> Result<Self, BsonError> {
         let headers_size = headers.map_or(0, |headers| headers.as_bytes().len());
-        let headers = headers.map(Document::try_from).transpose()?;
         let key_size = match &key {
             RawBson::Null => 0,
             RawBson::String(key) => key.len(),
@@ -164,15 +156,18 @@ impl RawEvent {
                 .len(),
         };
         let texts_size = name.map_or(0, str::len) + payload.content_type().map_or(0, str::len);
+        let size =
+            payload.as_bytes().len() + key_size + texts_size + headers_size * DECODED_SIZE_FACTOR;
+
         Ok(Self {
             name: name.map(Arc::from),
-            size: payload.as_bytes().len()
-                + key_size
-                + texts_size
-                + headers_size * DECODED_SIZE_FACTOR,
+            size,
             payload,
             key,
-            headers: headers.unwrap_or_default(),
+            headers: headers
+                .map(Document::try_from)
+                .transpose()?
+                .unwrap_or_default(),
             source: None,
             shared: Mutex::default(),
             retained: OnceLock::new(),
@@ -226,12 +221,16 @@ impl RawEvent {
 
     /// Returns `true` if decoding the event would produce more than about `limit` values.
     pub(crate) fn has_more_values_than(&self, limit: usize) -> bool {
-        self.size > limit
-            && match &self.payload {
-                Payload::Json(text) => json::count_values(text) > limit,
-                Payload::Bson(fields) => count_values(RawBsonRef::Document(fields)) > limit,
-                Payload::Binary { .. } => false,
-            }
+        // Each value takes at least one byte.
+        if self.size <= limit {
+            return false;
+        }
+
+        match &self.payload {
+            Payload::Json(text) => json::count_values(text) > limit,
+            Payload::Bson(fields) => count_values(RawBsonRef::Document(fields)) > limit,
+            Payload::Binary { .. } => false,
+        }
     }
 
     /// Returns the key of a named event, or null.
@@ -308,6 +307,7 @@ impl RawEvent {
             let fields = CHANGE_FIELDS.map(|key| (key, get(fields, key.as_str())));
             return fields.into_iter().collect();
         }
+
         let mut fields = RawDocumentBuf::new();
         fields.append(cstr!("name"), self.name.as_deref().unwrap_or_default());
         self.with_bson_payload(|payload| fields.append(cstr!("payload"), payload));
@@ -350,6 +350,7 @@ impl RawEvent {
                 headers,
             });
         }
+
         let fields = self.fields();
         let value = |key| Bson::try_from(get(&fields, key)).unwrap_or_default();
         let document = |key| Document::try_from(self.change_field(key)?).ok();
@@ -377,6 +378,28 @@ impl fmt::Debug for RawEvent {
     }
 }
 
+fn encode_named(named: &NamedEvent) -> Result<RawDocumentBuf, BsonError> {
+    let mut fields = RawDocumentBuf::new();
+    fields.append(cstr!("name"), named.name.as_str());
+    fields.append(cstr!("payload"), to_raw(&named.payload)?);
+    fields.append(cstr!("key"), to_raw(&named.key)?);
+    Ok(fields)
+}
+
+fn encode_change(change: &Change) -> Result<RawDocumentBuf, BsonError> {
+    let origin = match &change.origin {
+        Some(origin) => RawBson::Document(RawDocumentBuf::try_from(origin)?),
+        None => RawBson::Null,
+    };
+
+    let mut fields = RawDocumentBuf::new();
+    fields.append(cstr!("origin"), origin);
+    fields.append(cstr!("state"), RawDocumentBuf::try_from(&change.state)?);
+    fields.append(cstr!("trailers"), to_raw(&change.trailers)?);
+    fields.append(cstr!("input"), to_raw(&change.input)?);
+    Ok(fields)
+}
+
 /// Converts a value to raw BSON, without cloning it first if it is a document.
 pub(crate) fn to_raw(value: &Bson) -> Result<RawBson, BsonError> {
     match value {
@@ -394,7 +417,11 @@ fn get<'a>(document: &'a RawDocument, key: &str) -> RawBsonRef<'a> {
 fn count_values(value: RawBsonRef<'_>) -> usize {
     1 + match value {
         RawBsonRef::Array(values) => values.into_iter().flatten().map(count_values).sum(),
-        RawBsonRef::Document(fields) => fields.iter().flatten().map(|it| count_values(it.1)).sum(),
+        RawBsonRef::Document(fields) => fields
+            .iter()
+            .flatten()
+            .map(|(_, value)| count_values(value))
+            .sum(),
         _ => 0,
     }
 }
@@ -418,7 +445,9 @@ fn parse_name(name: RawBsonRef<'_>) -> Result<&str, String> {
 /// Fails if decoding `value` would fail. The server limits the depth of the recursion.
 pub(crate) fn validate(value: RawBsonRef<'_>) -> Result<(), BsonError> {
     let document = match value {
-        RawBsonRef::Array(values) => return values.into_iter().try_for_each(|it| validate(it?)),
+        RawBsonRef::Array(values) => {
+            return values.into_iter().try_for_each(|item| validate(item?));
+        }
         RawBsonRef::Document(document) => document,
         RawBsonRef::JavaScriptCodeWithScope(code) => code.scope,
         _ => return Ok(()),

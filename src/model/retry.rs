@@ -73,7 +73,7 @@ impl RetryPolicy {
     pub fn schedule(delays: impl IntoIterator<Item = Duration>) -> Self {
         let delays: Vec<Duration> = delays
             .into_iter()
-            .map(|it| it.min(MAX_SCHEDULED_DELAY))
+            .map(|delay| delay.min(MAX_SCHEDULED_DELAY))
             .collect();
         Self {
             max_attempts: u32::try_from(delays.len() + 1).unwrap_or(u32::MAX),
@@ -146,9 +146,11 @@ impl RetryPolicy {
 
 /// Has no jitter, so that rows that failed together can be rescheduled in one update.
 fn exponential(attempts: u32, max_delay: Duration) -> Duration {
-    MIN_DELAY
-        .saturating_mul(1 << attempts.saturating_sub(1).min(16))
-        .min(max_delay)
+    /// Exceeds every `max_delay`, and keeps the shift from overflowing.
+    const MAX_DOUBLINGS: u32 = 16;
+
+    let doublings = attempts.saturating_sub(1).min(MAX_DOUBLINGS);
+    MIN_DELAY.saturating_mul(1 << doublings).min(max_delay)
 }
 
 impl Default for RetryPolicy {
@@ -172,6 +174,7 @@ mod tests {
             assert_eq!(policy.after_failure(attempt), RetryDecision::Retry(delay));
             total += delay;
         }
+
         assert_eq!(
             policy.after_failure(DEFAULT_MAX_ATTEMPTS),
             RetryDecision::Dead
@@ -193,6 +196,7 @@ mod tests {
                 RetryDecision::Retry(Duration::from_secs(seconds))
             );
         }
+
         assert_eq!(policy.after_failure(8), RetryDecision::Dead);
         assert_eq!(policy.retention(), Some(Duration::from_secs(7_776_000)));
     }

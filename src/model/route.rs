@@ -55,8 +55,10 @@ impl RouteId {
 
 /// Returns the events that a route's `label` stands for: a pattern of names, or an entity label.
 pub(crate) fn events_of(label: &str) -> &str {
-    let pattern = label.strip_prefix(NAMED_PREFIX);
-    pattern.and_then(|it| it.strip_prefix(':')).unwrap_or(label)
+    label
+        .strip_prefix(NAMED_PREFIX)
+        .and_then(|rest| rest.strip_prefix(':'))
+        .unwrap_or(label)
 }
 
 /// Removes the `unused` routes from a list that is displayed, unless that would leave none.

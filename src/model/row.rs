@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    ops::RangeInclusive,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -178,9 +179,11 @@ impl Date {
     ///
     /// Returns `None` outside the years 0 to 9999, which RFC 3339 cannot represent.
     pub(crate) fn to_rfc3339(self) -> Option<String> {
-        if !(-62_167_219_200_000..=253_402_300_799_999).contains(&self.0) {
+        const YEARS_0_TO_9999: RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
+        if !YEARS_0_TO_9999.contains(&self.0) {
             return None;
         }
+
         let millis = self.0.rem_euclid(1000);
         let seconds = DateTime::from_millis(self.0 - millis)
             .try_to_rfc3339_string()

@@ -285,13 +285,19 @@ pub(crate) struct RegisteredRoutes {
 
 impl RegisteredRoutes {
     pub(crate) fn fingerprints(&self) -> Vec<i32> {
-        let routes = self.routes.iter();
-        routes.map(|entry| entry.route.fingerprint()).collect()
+        self.routes
+            .iter()
+            .map(|entry| entry.route.fingerprint())
+            .collect()
     }
 
     pub(crate) fn routes_to(&self, sink: &str) -> Vec<RouteId> {
-        let routes = self.routes.iter().map(|entry| &entry.route);
-        routes.filter(|it| *it.sink == *sink).cloned().collect()
+        self.routes
+            .iter()
+            .map(|entry| &entry.route)
+            .filter(|route| *route.sink == *sink)
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn for_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {

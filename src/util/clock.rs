@@ -14,7 +14,8 @@ use tokio::sync::watch;
 
 use super::text::plural;
 
-const DAY_SECS: u64 = 86_400;
+const HOUR_SECS: u64 = 3600;
+const DAY_SECS: u64 = 24 * HOUR_SECS;
 
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
@@ -67,6 +68,7 @@ pub(crate) fn ticker(period: Duration) -> tokio::time::Interval {
 /// that wait for it wake together, so a store can combine their requests.
 pub(crate) fn next_tick(after: tokio::time::Instant, period: Duration) -> tokio::time::Instant {
     static ORIGIN: OnceLock<tokio::time::Instant> = OnceLock::new();
+
     let elapsed = after.duration_since(*ORIGIN.get_or_init(|| after));
     let phase = elapsed.as_nanos().checked_rem(period.as_nanos());
     after + (period - Duration::from_nanos_u128(phase.unwrap_or(0)))
@@ -159,10 +161,13 @@ pub(crate) fn format_duration(duration: Duration) -> String {
     let days = duration.as_secs() / DAY_SECS;
     let rest = duration - Duration::from_secs(days * DAY_SECS);
     let time = humantime::format_duration(rest);
-    match days {
-        0 => time.to_string(),
-        _ if rest.is_zero() => plural(days, "day"),
-        _ => format!("{} {time}", plural(days, "day")),
+
+    if days == 0 {
+        time.to_string()
+    } else if rest.is_zero() {
+        plural(days, "day")
+    } else {
+        format!("{} {time}", plural(days, "day"))
     }
 }
 
@@ -170,9 +175,9 @@ pub(crate) fn format_duration(duration: Duration) -> String {
 pub(crate) fn format_millis(millis: i64) -> String {
     let seconds = u64::try_from(millis / 1000).unwrap_or(0);
     let precision = match seconds {
-        0..3600 => 1,
-        3600..DAY_SECS => 60,
-        _ => 3600,
+        0..HOUR_SECS => 1,
+        HOUR_SECS..DAY_SECS => 60,
+        _ => HOUR_SECS,
     };
     format_duration(Duration::from_secs(seconds - seconds % precision))
 }
@@ -199,6 +204,7 @@ mod tests {
     fn deadline_ends_on_expiry_revoke_or_clock_jump() {
         let deadline = SharedDeadline::new(HEARTBEAT);
         assert!(!deadline.is_valid(sample_at(0, 0)), "not yet extended");
+
         deadline.extend(BootInstant(Duration::from_secs(10)), sample_at(6, 500));
         assert!(deadline.is_valid(sample_at(9, 500)));
         assert!(!deadline.is_valid(sample_at(10, 500)), "expired");
@@ -211,6 +217,7 @@ mod tests {
             !deadline.is_valid(sample_at(9, 2_500)),
             "the wall clock jumped ahead"
         );
+
         deadline.revoke();
         assert!(!deadline.is_valid(sample_at(9, 500)));
     }

@@ -42,8 +42,10 @@ mod tests {
         let path = dir.path().join("lock");
         let lock = FileLock::try_acquire(&path).unwrap();
         let _inherited = lock.0.try_clone().unwrap();
+
         let second = FileLock::try_acquire(&path);
         assert!(matches!(second, Err(TryLockError::WouldBlock)));
+
         drop(lock);
         FileLock::try_acquire(&path).unwrap();
     }

@@ -12,7 +12,9 @@ use crate::error::BoxError;
 ///
 /// `call` must not change the relay's own state, which a panic could leave inconsistent.
 pub(crate) fn catch_panic<T>(call: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxError> {
-    let result = catch_unwind(AssertUnwindSafe(|| call().map_err(|it| it.to_string())));
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        call().map_err(|error| error.to_string())
+    }));
     Ok(result.unwrap_or_else(|panic| Err(describe(&*panic)))?)
 }
 

@@ -13,10 +13,14 @@ pub(crate) fn abbreviate(text: &str, max_chars: usize) -> Cow<'_, str> {
 
 /// Returns `count` and a regular `noun` that agrees with it: `1 row`, `2 deliveries`.
 pub(crate) fn plural(count: impl Display, noun: &str) -> String {
-    let many = match noun.strip_suffix('y') {
-        Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{stem}ies"),
-        _ if noun.ends_with(['s', 'x']) || noun.ends_with("ch") => format!("{noun}es"),
-        _ => format!("{noun}s"),
+    let many = if let Some(stem) = noun.strip_suffix('y')
+        && !stem.ends_with(['a', 'e', 'o', 'u'])
+    {
+        format!("{stem}ies")
+    } else if noun.ends_with(['s', 'x']) || noun.ends_with("ch") {
+        format!("{noun}es")
+    } else {
+        format!("{noun}s")
     };
     counted(count, noun, &many)
 }

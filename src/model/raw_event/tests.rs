@@ -47,6 +47,7 @@ fn only_bytes_with_a_content_type_are_binary() {
     let binary = |content_type: bson::Bson| {
         doc! { "payload": bytes(), "contentType": content_type }
     };
+
     for (fields, expected) in [
         (binary("a/b".into()), Some(true)),
         (doc! { "payload": bytes() }, Some(false)),
@@ -64,18 +65,18 @@ fn only_bytes_with_a_content_type_are_binary() {
 #[test]
 fn databases_know_the_characters_that_a_name_must_not_contain() {
     let is_refused = |c: &char| event_name_error(c.encode_utf8(&mut [0; 4])).is_some();
-    let mut listed = Vec::from_iter(crate::model::event::NOT_IN_NAME.chars());
+    let refused: Vec<_> = ('\0'..='\u{ffff}').filter(is_refused).collect();
+    let mut listed: Vec<_> = crate::model::event::NOT_IN_NAME.chars().collect();
     listed.sort_unstable();
-    assert_eq!(
-        listed,
-        Vec::from_iter(('\0'..='\u{ffff}').filter(is_refused))
-    );
+
+    assert_eq!(listed, refused);
 }
 
 #[test]
 fn json_event_decodes_like_a_bson_event() {
     let payload = Payload::json(r#"{ "a": [1] }"#.into()).unwrap();
     let event = RawEvent::named("placed", Some("k"), payload, Some("null")).unwrap();
+
     assert_eq!(event.payload().as_bytes(), br#"{"a":[1]}"#);
     assert_eq!(
         event,
@@ -87,9 +88,11 @@ fn json_event_decodes_like_a_bson_event() {
 fn decoded_copy_lives_as_long_as_its_handles() {
     let event = RawEvent::from(Change::created(doc! { "_id": 7 }));
     let outer = event.decoded();
+
     assert!(outer.event.get().is_none(), "decoding is lazy");
     assert!(event.decoded().headers().is_empty());
     assert!(outer.event.get().is_some(), "handles share one copy");
+
     drop(outer);
     assert!(event.decoded().event.get().is_none());
 }

@@ -52,6 +52,7 @@ fn row_is_published_from_its_due_time_until_the_snapshot_is_stale() {
             .apply(&row, Date(now))
             .is_some()
     };
+
     let stale_at = registry.read_at + millis(REGISTRY_MAX_AGE);
     assert!(!matches(1099) && matches(1100));
     assert!(matches(stale_at - 1) && !matches(stale_at));
@@ -92,6 +93,7 @@ fn row_can_be_discarded_until_it_is_finished() {
             .apply(&row, Date(2000))
             .is_some()
     };
+
     let attempt = Attempt::default();
     let error = "HTTP 422".into();
     assert!(matches(DeliveryUpdate::Parked) && matches(DeliveryUpdate::Dead { attempt, error }));
@@ -110,6 +112,7 @@ fn only_an_unroutable_delivery_is_discarded_as_one() {
         (route("log"), DeliveryUpdate::Filtered { attempt }),
     ];
     let row = complete(&registry(), &updates);
+
     let discard = |sink| Transition::DiscardDropped(&route(sink)).apply(&row, Date(2000));
     let causes: Vec<_> = discard("hook")
         .unwrap()
@@ -117,6 +120,7 @@ fn only_an_unroutable_delivery_is_discarded_as_one() {
         .iter()
         .map(|it| it.cause)
         .collect();
+
     assert_eq!(causes, [SkipCause::Filtered, SkipCause::Discarded]);
     assert_eq!(discard("log"), None);
 }
