@@ -132,7 +132,7 @@ impl Inbox {
                 "cannot create the inbox's TTL index; ask an administrator to run: \
                  db.getCollection('{}').createIndex({{ at: 1 }}, {{ expireAfterSeconds: {} }}); \
                  if the index exists, grant this user the listIndexes privilege",
-                self.records.name(),
+                self.records.name().escape_debug(),
                 RETENTION.as_secs(),
             ),
         })
