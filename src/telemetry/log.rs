@@ -49,8 +49,10 @@ impl LogThrottle {
         if self.counts.len() >= MAX_KEYS && !self.counts.contains_key(key) {
             self.counts.clear();
         }
+
         let count = self.counts.entry(key.to_owned()).or_default();
         *count += 1;
+
         if *count == 10_u64.pow(count.ilog10()) {
             emit(*count);
         }
@@ -72,6 +74,7 @@ fn fingerprint(text: &str) -> String {
             false
         })
         .collect();
+
     let words = stripped.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c));
     let stable: Vec<&str> = words.filter(|word| !is_number(word)).collect();
     stable.join(" ")
@@ -102,6 +105,7 @@ mod tests {
         for _ in 0..1000 {
             throttle.log("x", |count| logged.push(count));
         }
+
         assert_eq!(logged, [1, 10, 100, 1000]);
     }
 
@@ -113,6 +117,7 @@ mod tests {
                  $clusterTime: {{ clusterTime: Timestamp({time}, 4), hash: BinData(0, {id}) }} }}, for {id} after {time}ms"
             )
         };
+
         let first = fingerprint(&error(1_797_499_241, "a07c7a5d-f449-4897"));
         assert_eq!(first, fingerprint(&error(1_797_499_242, "018431db-65d0")));
         assert!(first.contains("pots_1") && first.contains("not authorized"));

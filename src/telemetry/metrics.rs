@@ -119,6 +119,7 @@ impl SinkMetrics {
         if let Some(counters) = self.counters(route, name) {
             counters.published.increment(1);
         }
+
         // The age is negative if the writer's clock is ahead, so clamp it to zero.
         if let Some(age) = age {
             let age = Duration::from_millis(age.try_into().unwrap_or(0));
@@ -174,12 +175,14 @@ impl NameMetrics {
 
     fn get(&self, name: &str) -> &LabelMetrics {
         let register = |label: &str| LabelMetrics::new(&self.tags, label);
+
         for slot in &self.slots {
             let entry = slot.get_or_init(|| Box::new((name.to_owned(), register(name))));
             if entry.0 == name {
                 return &entry.1;
             }
         }
+
         self.other.get_or_init(|| register(OTHER_EVENT_NAMES))
     }
 }
@@ -316,6 +319,7 @@ impl SinkBacklogMetrics {
             let tags = [&tags[..], &[("state", state.clone())]].concat();
             (state, gauge!(SINK_STATE, &tags))
         };
+
         Self {
             outstanding: gauge!(SINK_BACKLOG, &tags),
             oldest: gauge!(SINK_OLDEST, &tags),
@@ -359,6 +363,7 @@ mod tests {
     fn alerts_and_dashboard_name_metrics_that_exist() {
         let is_name_char = |c: char| c.is_ascii_lowercase() || c == '_';
         let mut count = 0;
+
         for text in EXAMPLES {
             for (start, _) in text.match_indices("toa_outbox_") {
                 let end = text[start..].find(|c| !is_name_char(c));
@@ -371,6 +376,7 @@ mod tests {
                 count += 1;
             }
         }
+
         assert!(count > 20, "{count}");
     }
 }

@@ -94,6 +94,7 @@ mod tests {
         let page = include_str!("../../../docs/reference/metrics.md");
         let lines = include_str!("catalog.rs").lines();
         let entries = lines.filter_map(|line| line.strip_prefix("    describe_"));
+
         let mut count = 0;
         for entry in entries {
             let (kind, _) = entry.split_once(' ').unwrap();
@@ -101,6 +102,7 @@ mod tests {
             assert!(page.contains(&format!("| `{name}` | {kind} |")), "{name}");
             count += 1;
         }
+
         assert!(count > 30, "{count}");
     }
 }

@@ -16,11 +16,13 @@ use rustix::time::{ClockId, clock_gettime};
 pub(crate) fn render(started_at: SystemTime) -> String {
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
     let start = started_at.duration_since(UNIX_EPOCH).ok();
+
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let bytes = |field| parse_field(&status, field).map(|kib| kib * 1024.0);
     // The listing includes its own descriptor.
     let open_fds = fs::read_dir("/dev/fd").map(|fds| fds.count().saturating_sub(1) as f64);
+
     let metrics = [
         (
             "process_cpu_seconds_total",
@@ -65,6 +67,7 @@ pub(crate) fn render(started_at: SystemTime) -> String {
             parse_field(&status, "Threads:"),
         ),
     ];
+
     let families = metrics.into_iter().filter_map(|(name, kind, help, value)| {
         value.map(|value| format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n\n"))
     });

@@ -46,34 +46,41 @@ mod tests {
                 "amqp",
                 ["created", "boiled"].map(Some).into_iter(),
             );
+
             let backlog = BacklogMetrics::new("tea.pots");
             backlog.unpublished.set(3);
             backlog.oldest.set(Duration::from_millis(1500));
+
             sink.record_published(1, None, Some(40));
             sink.record_published(0, None, Some(-7));
             sink.record_failed(1, None, FailureKind::Rejected);
             sink.deduplicated.increment(1);
             sink.record_completed(2);
             sink.malformed.increment(1);
+
             let mut kept = sink.track_in_flight();
             let mut dropped = sink.track_in_flight();
             kept.resize(1);
             dropped.resize(3);
             drop((dropped, sink.time_poll()));
+
             sink.unassigned.increment(1);
             sink.set_lanes(128);
             sink.retried.increment(1);
             sink.dead_lettered.increment(1);
+
             streamed_counter("tea.pots").increment(1);
             record_reopen();
             set_members("amqp", 2);
             set_failed_outboxes(1);
+
             let connection = ConnectionMetrics::new();
             connection.adjust(1, 1);
             connection.adjust(0, -1);
             connection
                 .publish_latency
                 .record(Duration::from_micros(1500));
+
             recorder.handle().render()
         })
     }
@@ -117,6 +124,7 @@ mod tests {
                 sink.record_published(0, Some(&format!("event-{number}")), None);
             }
         });
+
         let text = recorder.handle().render();
         let series: Vec<_> = text
             .lines()

@@ -20,6 +20,7 @@ pub(crate) fn init<'a>(sinks: impl Iterator<Item = (&'a str, &'static str)>) {
     if !is_requested() {
         return;
     }
+
     if let Err(error) = start(sinks) {
         tracing::error!(error, "cannot export traces, delivering without them");
     }
@@ -30,14 +31,17 @@ fn is_requested() -> bool {
     if Variable::get("OTEL_SDK_DISABLED").is_some_and(|it| it.is_true()) {
         return false;
     }
+
     let Some(exporters) = Variable::get("OTEL_TRACES_EXPORTER") else {
         return Variable::otlp("ENDPOINT").is_some();
     };
+
     let names = exporters.value.to_ascii_lowercase();
     let names: Vec<_> = names.split(',').map(str::trim).collect();
     if names.iter().any(|name| !["otlp", "none"].contains(name)) {
         exporters.warn("the only exporters are `otlp` and `none`; others are ignored");
     }
+
     names.contains(&"otlp")
 }
 

@@ -39,15 +39,18 @@ pub(crate) fn inject(headers: &mut Document) {
     if headers.contains_key(TRACEPARENT) {
         return;
     }
+
     let span = tracing::Span::current().context();
     let context = if span.span().span_context().is_valid() {
         span
     } else {
         Context::current()
     };
+
     let mut carrier = Document::new();
     TraceContextPropagator::new().inject_context(&context, &mut Headers(&mut carrier));
     BaggagePropagator::new().inject_context(&context, &mut Headers(&mut carrier));
+
     for (name, value) in carrier {
         headers.entry(name).or_insert(value);
     }
@@ -72,8 +75,10 @@ pub(crate) fn in_trace<F: Future>(
     let headers = Headers(headers);
     let parent = TraceContextPropagator::new().extract(&headers);
     let parent = BaggagePropagator::new().extract_with_context(&parent, &headers);
+
     let span = tracing::info_span!("handle", otel.kind = "consumer", label, row);
     // Fails if `tracing` spans are not exported. `with_context` still propagates the parent.
     let _ = span.set_parent(parent.clone());
+
     future.instrument(span).with_context(parent)
 }

@@ -60,9 +60,11 @@ impl Exporter {
         let url = endpoint(is_grpc)?;
         let tls = Tls::from_env()?;
         check_remaining_options();
+
         let timeout = Variable::otlp("TIMEOUT")
             .and_then(Variable::millis)
             .unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
+
         let network_error = NetworkError::default();
         let (protocol, inner) = if is_grpc {
             ("grpc", grpc_exporter(&url, tls, timeout))
@@ -71,8 +73,10 @@ impl Exporter {
             ("http/protobuf", exporter)
         };
         let inner = inner.map_err(|error| root_cause(&*error))?;
+
         let collector = url.origin().ascii_serialization();
         tracing::info!(collector, protocol, "exporting traces");
+
         let timeout = Variable::get("OTEL_BSP_EXPORT_TIMEOUT").and_then(Variable::millis);
         Ok(Self {
             inner,
@@ -95,6 +99,7 @@ impl trace::SpanExporter for Exporter {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("timed out after {}", format_duration(self.timeout)),
         };
+
         let error = lock(&self.network_error).take().unwrap_or(error);
         lock(&self.log_throttle).log_similar(&error, |count| {
             tracing::warn!(
@@ -135,6 +140,7 @@ fn endpoint(is_grpc: bool) -> Result<Url, String> {
         name: "default endpoint".into(),
         value: format!("http://localhost:{port}"),
     });
+
     let scheme = if !is_grpc || endpoint.value.contains("://") {
         ""
     } else if Variable::otlp("INSECURE").is_some_and(|it| it.is_true()) {
@@ -142,14 +148,17 @@ fn endpoint(is_grpc: bool) -> Result<Url, String> {
     } else {
         "https://"
     };
+
     let url = Url::parse(&format!("{scheme}{}", endpoint.value))
         .ok()
         .filter(|url| ["http", "https"].contains(&url.scheme()));
     let expected = format!("expected a URL such as http://collector:{port}");
     let mut url = url.ok_or_else(|| endpoint.error(expected))?;
+
     if !url.username().is_empty() || url.password().is_some() {
         return Err(endpoint.error("move the credentials to OTEL_EXPORTER_OTLP_HEADERS"));
     }
+
     if !is_grpc && endpoint.name != OTEL_EXPORTER_OTLP_TRACES_ENDPOINT {
         url.set_path(&format!("{}/v1/traces", url.path().trim_end_matches('/')));
     }
@@ -163,6 +172,7 @@ fn check_remaining_options() {
             HeaderName::try_from(name).is_ok() && HeaderValue::try_from(value).is_ok()
         });
     }
+
     if let Some(compression) = Variable::otlp("COMPRESSION")
         && !compression.is("gzip")
         && !compression.is("none")
@@ -188,6 +198,7 @@ impl Tls {
                         OTEL_EXPORTER_OTLP_CLIENT_KEY, or neither"
                 .into());
         }
+
         Ok(Self {
             ca: read_pem::<CertificateDer<'_>>("CERTIFICATE", "certificates")?,
             identity: cert.zip(key),
@@ -200,10 +211,12 @@ fn read_pem<T: PemObject>(option: &str, what: &str) -> Result<Option<Vec<u8>>, S
     let read = |path: Variable| {
         let expected = format!("expected the path of a PEM file with {what}");
         let pem = fs::read(&path.value).map_err(|it| path.error(format!("{expected}: {it}")))?;
+
         // Omit the parser's error, which may quote a key.
         T::from_pem_slice(&pem).map_err(|_| path.error(expected))?;
         Ok(pem)
     };
+
     Variable::otlp(option).map(read).transpose()
 }
 
@@ -220,6 +233,7 @@ fn grpc_exporter(url: &Url, tls: Tls, timeout: Duration) -> Result<SpanExporter,
         }
         builder = builder.with_tls_config(config);
     }
+
     let builder = builder.with_endpoint(url.as_str()).with_timeout(timeout);
     Ok(builder.build()?)
 }
@@ -232,6 +246,7 @@ fn http_exporter(
 ) -> Result<SpanExporter, BoxError> {
     // reqwest is built without a provider of its own. An error means that one is installed.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+
     // A redirect would pass the headers on to another host.
     let client = Client::builder().redirect(redirect::Policy::none());
     let mut client = match tls.ca {
@@ -243,10 +258,12 @@ fn http_exporter(
     if let Some((cert, key)) = tls.identity {
         client = client.identity(Identity::from_pem(&[cert, key].join(&b'\n'))?);
     }
+
     let client = ReportingClient {
         client: client.timeout(timeout).build()?,
         network_error,
     };
+
     let builder = SpanExporter::builder()
         .with_http()
         .with_http_client(client)

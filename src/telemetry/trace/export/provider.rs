@@ -47,6 +47,7 @@ pub(super) fn start<'a>(
         .with_span_processor(processor.with_batch_config(batch_config()).build())
         .with_resource(resource())
         .build();
+
     let scope = InstrumentationScope::builder(NAME).with_version(VERSION);
     TRACER.get_or_init(|| DeliveryTracer {
         tracer: provider.tracer_with_scope(scope.build()),
@@ -61,6 +62,7 @@ pub(crate) async fn flush() {
     let Some(tracer) = DeliveryTracer::get() else {
         return;
     };
+
     // The exporter logs its own failures.
     let shutdown = spawn_blocking(|| tracer.provider.shutdown());
     if timeout(FLUSH_TIMEOUT, shutdown).await.is_err() {
@@ -74,6 +76,7 @@ fn batch_config() -> BatchConfig {
         size.unwrap_or(default) as usize
     };
     let delay = Variable::get("OTEL_BSP_SCHEDULE_DELAY").and_then(Variable::millis);
+
     BatchConfigBuilder::default()
         .with_max_queue_size(size("OTEL_BSP_MAX_QUEUE_SIZE", QUEUE_SIZE))
         .with_max_export_batch_size(size("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", EXPORT_BATCH_SIZE))
@@ -88,6 +91,7 @@ fn resource() -> Resource {
         .into_iter()
         .flatten();
     let name = Variable::get("OTEL_SERVICE_NAME");
+
     Resource::builder_empty()
         .with_detector(Box::new(TelemetryResourceDetector))
         .with_service_name(NAME)

@@ -65,11 +65,13 @@ impl Variable {
             let value = value.decode_utf8().ok()?;
             (!key.is_empty() && is_valid(key, &value)).then(|| (key.into(), value.into()))
         };
+
         let entries = self.value.split(',').filter(|it| !it.trim().is_empty());
         let pairs = Vec::from_iter(entries.map(parse));
         if pairs.contains(&None) {
             self.warn("expected `key=value` pairs, separated by commas; ignoring other entries");
         }
+
         pairs.into_iter().flatten().collect()
     }
 }
