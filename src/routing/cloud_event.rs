@@ -39,6 +39,7 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
         ("source".into(), (*escape(message.component())).into()),
         ("type".into(), kind.into()),
     ];
+
     // CloudEvents does not allow an empty subject.
     let subject = message.entity_text().filter(|id| !id.is_empty());
     attrs.extend(subject.map(|subject| ("subject".into(), subject.into())));
@@ -49,12 +50,14 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
         attrs.push(("partitionkey".into(), key.into()));
         attrs.push(("sequence".into(), format!("{sequence:020}").into()));
     }
+
     attrs.extend([
         ("toarow".into(), message.row_id().into()),
         ("toalabel".into(), message.label().into()),
         ("toaattempt".into(), message.attempt().into()),
         ("toadelivery".into(), delivery_kind(message).into()),
     ]);
+
     let custom = extensions(message)?.into_iter();
     attrs.extend(custom.map(|(name, value)| (name.into(), value.into())));
     Ok(attrs)
@@ -74,6 +77,7 @@ pub(crate) fn binary_headers(message: &Message, prefix: &str) -> Result<Document
         .into_iter()
         .filter(|(name, _)| !is_forged(name))
         .collect();
+
     for (name, value) in attributes(message)? {
         // The bindings carry every attribute as a string.
         headers.insert(format!("{prefix}{name}"), to_text(&Bson::try_from(value)?)?);
@@ -88,6 +92,7 @@ fn extensions(message: &Message) -> Result<BTreeMap<String, String>, BoxError> {
     for (name, value) in message.row.event.headers() {
         let letters = name.chars().filter(char::is_ascii_alphanumeric);
         let name: String = letters.map(|c| c.to_ascii_lowercase()).collect();
+
         let is_reserved =
             name.is_empty() || name.starts_with("toa") || RESERVED_ATTRIBUTES.contains(&&*name);
         if !is_reserved && *value != Bson::Null {

@@ -142,6 +142,7 @@ impl Component {
         let mut labels = Vec::from(Label::toa_defaults());
         labels.retain(|label| custom.iter().all(|it| it.name() != label.name()));
         labels.extend(custom);
+
         self.was_taken_over = true;
         self.entity_fields(TOA_FIELDS.clone()).labels(labels)
     }
@@ -305,6 +306,7 @@ impl Component {
         if labels.contains(&name) {
             return None;
         }
+
         // Toa has no named events, so this is a custom event that would be lost.
         if self.was_taken_over {
             return Some(format!("it is not one of the labels {labels:?}"));
@@ -380,6 +382,7 @@ impl Component {
         if !pattern::is_well_formed(pattern) {
             prefixes.extend([id.clone(), self.name.clone(), self.outbox_name()]);
         }
+
         let strip = |prefix: &String| match pattern.strip_prefix(prefix)? {
             "" | "." => Some("*"),
             rest => rest.strip_prefix('.'),
@@ -394,6 +397,7 @@ impl Component {
         let Coverage::Exact(name) = pattern::coverage(pattern, &format!("{id}.")) else {
             return None;
         };
+
         let distance = |label: &&str| strsim::damerau_levenshtein(label, name);
         let nearest = self.labels.iter().map(Label::name).min_by_key(distance)?;
         let is_typo = (1..=MAX_TYPO_DISTANCE).contains(&distance(&nearest));
@@ -424,9 +428,11 @@ impl Component {
             let component = self.id();
             Err(Error::Component { component, problem })
         };
+
         if self.namespace.is_empty() || self.name.is_empty() {
             return invalid("namespace and name must not be empty".into());
         }
+
         for name in [self.entity_collection(), self.outbox_name()] {
             if let Some(problem) = collection_name_error(&name) {
                 return invalid(format!("invalid collection name {name:?}: {problem}"));
@@ -435,12 +441,14 @@ impl Component {
         if self.outbox_name() == self.entity_collection() {
             return invalid("rows and entities must be in different collections".into());
         }
+
         if self.labels.len() > MAX_LABELS {
             return invalid(format!(
                 "found {} labels, expected at most {MAX_LABELS}",
                 self.labels.len()
             ));
         }
+
         let fields = self.fields();
         if !fields.is_valid() {
             let expected = EntityFields::EXPECTED;
@@ -448,6 +456,7 @@ impl Component {
                 "invalid entity fields \"{fields}\": expected {expected}"
             ));
         }
+
         if let Some((path, problem)) = Redact::find_invalid(&self.redactions, fields) {
             return invalid(format!("{path:?} cannot be redacted: {problem}"));
         }
@@ -458,6 +467,7 @@ impl Component {
                 "{path:?} cannot be removed: an ordered outbox needs it as the key; hash it instead"
             ));
         }
+
         let mut seen = std::collections::HashSet::new();
         for name in self.labels.iter().map(Label::name) {
             if let Some(problem) = event_name_error(name) {
@@ -467,6 +477,7 @@ impl Component {
                 return invalid(format!("label {name:?} is declared twice"));
             }
         }
+
         Ok(())
     }
 }
@@ -619,6 +630,7 @@ mod tests {
             Some("tea.pots.created")
         );
         assert_eq!(suggest_prefix("tea_pots.*").as_deref(), Some("tea.pots.*"));
+
         let suggest_label = |pattern| pots().suggest_label(pattern);
         for pattern in ["tea.pots.create", "tea.pots.craeted"] {
             assert_eq!(
@@ -627,6 +639,7 @@ mod tests {
                 "{pattern}"
             );
         }
+
         for pattern in [
             "tea.pots.created",
             "tea.pots.placed",
@@ -659,6 +672,7 @@ mod tests {
             let problem = pattern_form_error(pattern, &[]).unwrap();
             assert!(problem.contains("such as"), "{problem}");
         }
+
         for pattern in ["*", "*.placed", "tea.urns.placed", "pots.lids.*"] {
             assert_eq!(pattern_form_error(pattern, &known), None);
         }
@@ -669,6 +683,7 @@ mod tests {
         let fields = EntityFields::new("id", "VERSION", "DELETED");
         let digest = |component: &Component| label_routes(component, None).unwrap().digest();
         let discovered = Component::discovered("tea.pots", "tea_pots_outbox").unwrap();
+
         for default in [pots(), discovered] {
             let renamed = default.clone().entity_fields(fields.clone());
             assert_ne!(digest(&renamed), digest(&default));
@@ -680,6 +695,7 @@ mod tests {
         let fields = EntityFields::new("id", "VERSION", "DELETED");
         let pots = pots().entity_fields(fields).ordered(true);
         let without = |path: &str| pots.clone().redact([Redact::remove(path)]);
+
         assert!(error(&without("state.id"), None).contains("hash it instead"));
         assert!(error(&without("state.DELETED"), None).contains("deletion field"));
         for path in ["state._id", "state._deleted"] {
@@ -695,6 +711,7 @@ mod tests {
             let text = error(&pots().labels([Label::new(name)]), None);
             assert!(text.contains("invalid label name"), "{text}");
         }
+
         assert!(error(&pots().outbox("tea_pots"), None).contains("different"));
         for name in ["", "a$b", "system.x", ".a", "a."] {
             assert!(
@@ -702,12 +719,14 @@ mod tests {
                 "{name}"
             );
         }
+
         let text = error(&pots().redact([Redact::remove("email")]), None);
         assert!(text.contains("\"email\""), "{text}");
         for path in ["key", "state._id", "origin._id"] {
             let text = error(&pots().ordered(true).redact([Redact::remove(path)]), None);
             assert!(text.contains("hash it instead"), "{text}");
         }
+
         let labels = (0..65).map(|n| Label::new(format!("label-{n}")));
         assert!(error(&Component::new("a", "b").labels(labels), None).contains("65"));
     }

@@ -98,6 +98,7 @@ impl Encoding {
             let format = StoredFormat::of(event.payload());
             return self.encode_from(RawBsonRef::Document(&event.to_document()), format);
         };
+
         let name = serde_json::to_vec(&event.name().map(|name| &**name))?;
         let key = self.encode_raw(event.key())?;
         let parts: [&[u8]; 7] = [
@@ -119,6 +120,7 @@ impl Encoding {
     fn encode_from(self, value: RawBsonRef<'_>, format: StoredFormat) -> Result<Vec<u8>, BoxError> {
         let document = value.as_document().map(|document| document.as_bytes());
         let mut body = Vec::with_capacity(document.map_or(0, <[u8]>::len));
+
         match self {
             Self::Json => serde_json::to_writer(&mut body, &PlainValue(value, format))?,
             Self::MessagePack => rmp_serde::encode::write(&mut body, &PlainValue(value, format))?,
@@ -336,6 +338,7 @@ mod tests {
             let body = Encoding::Json.encode(&Date(millis).into()).unwrap();
             assert_eq!(body, format!("{text:?}").as_bytes());
         }
+
         let dates = doc! { "at": [DateTime::from_millis(0), DateTime::from_millis(-1)] };
         let body = Encoding::RelaxedJson.encode_document(&dates).unwrap();
         let expected =
@@ -358,6 +361,7 @@ mod tests {
         let value: serde_json::Value = rmp_serde::from_slice(&body).unwrap_or_default();
         // `serde_json::Value` cannot represent MessagePack bytes.
         assert!(value.is_null());
+
         let mut document = sample();
         document.remove("bytes");
         let body = Encoding::MessagePack.encode_document(&document).unwrap();

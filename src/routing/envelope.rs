@@ -51,6 +51,7 @@ pub(super) fn wrap(message: &Message) -> Result<Bytes, BoxError> {
         );
         return Err(problem.into());
     }
+
     let event = message.full_name();
     let id = message_id(message.row_id(), &event);
     let mut body = format!(r#"{{"id":"{}","payload":"#, id.simple()).into_bytes();
@@ -63,6 +64,7 @@ pub(super) fn wrap(message: &Message) -> Result<Bytes, BoxError> {
         body.extend_from_slice(br#","telemetry":"#);
         serde_json::to_writer(&mut body, context)?;
     }
+
     body.push(b'}');
     Ok(to_shared(body))
 }
@@ -74,6 +76,7 @@ fn message_id(row: &str, event: &str) -> Uuid {
     for part in [row, event] {
         hash.update(format!("{}:{part}", part.encode_utf16().count()).as_bytes());
     }
+
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&hash.finish().as_ref()[..16]);
     Builder::from_sha1_bytes(bytes).into_uuid()

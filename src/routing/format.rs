@@ -80,6 +80,7 @@ impl Format {
 
     pub(super) fn address(&self, message: &Message) -> Result<Address, BoxError> {
         let mut address = Address::default();
+
         if let Some(template) = &self.destination {
             address.destination = template.render(message)?;
             let length = address.destination.len();
@@ -89,6 +90,7 @@ impl Format {
                 )));
             }
         }
+
         if let Some(template) = &self.routing_key {
             let key = template.eval(message)?;
             if let Bson::Binary(binary) = &key
@@ -102,15 +104,18 @@ impl Format {
                 key => Some(to_text(&key)?),
             };
         }
+
         if !self.headers.is_empty() {
             address.headers = Some(Box::new(self.merge_headers(message)?));
         }
+
         Ok(address)
     }
 
     fn merge_headers(&self, message: &Message) -> Result<Headers, BoxError> {
         let mut merged = message.headers().clone();
         let mut own = Vec::new();
+
         for (name, template) in &self.headers {
             let value = template.eval(message);
             match value.map_err(|error| format!("header {name}: {error}"))? {
@@ -119,6 +124,7 @@ impl Format {
             };
             own.push(name.clone());
         }
+
         let size = bson::RawDocumentBuf::try_from(&merged)?.as_bytes().len();
         Ok(Headers { merged, own, size })
     }
@@ -144,6 +150,7 @@ impl Renderer {
             encoding,
             envelope,
         } = &self.format;
+
         let destination = destination.as_ref().map(Template::outline);
         let settings = (
             self.filter.as_ref().map(|filter| &filter.source),
@@ -153,6 +160,7 @@ impl Renderer {
             *encoding,
             *envelope == Envelope::Toa,
         );
+
         (settings != Default::default()).then(|| short_digest(&format!("{settings:?}")))
     }
 }
@@ -179,6 +187,7 @@ mod tests {
             .header("replaced", constant("b"))
             .header("removed", constant(Bson::Null))
             .header("added", "{label}".parse().unwrap());
+
         message.address = format.address(&message).unwrap();
         let expected = doc! { "kept": 1, "replaced": "b", "added": "created" };
         assert_eq!(message.headers(), &expected);
@@ -194,6 +203,7 @@ mod tests {
             .digest()
         };
         let to = |name: &str| Format::default().destination(name.parse().unwrap());
+
         assert_eq!(digest(to(EVENT_NAME)), None);
         let formats = [
             Format::default(),
@@ -203,6 +213,7 @@ mod tests {
             to("a.{label}").header("tenant", constant(1)),
             to("a.{label}").encoding(Encoding::Bson),
         ];
+
         let count = formats.len();
         assert_eq!(BTreeSet::from(formats.map(digest)).len(), count);
     }

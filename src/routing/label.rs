@@ -175,6 +175,7 @@ mod tests {
                 Change::changed(doc! {}, doc! { "_deleted": 1_i64 }),
             ),
         ];
+
         for (name, event) in events {
             let matching: Vec<_> = Label::defaults()
                 .into_iter()
@@ -198,6 +199,7 @@ mod tests {
     fn closure_error_or_panic_keeps_its_message() {
         let failing = Label::new("failing").payload(|_| Err("no kettle".into()));
         let panicking = Label::new("panicking").when(|_| panic!("no tea"));
+
         for (label, text) in [(failing, "no kettle"), (panicking, "panicked: no tea")] {
             let change = RawEvent::from(Change::created(doc! {}));
             let fields = EntityFields::default();

@@ -26,6 +26,7 @@ impl Naming {
     pub(crate) fn derive(&self, outbox: &str) -> Option<String> {
         let is_default = self.default_outbox == Some(outbox);
         let entities = entity_collection(outbox).or(is_default.then_some(outbox))?;
+
         let parts = entities.split_once('_').filter(|(namespace, name)| {
             !namespace.is_empty()
                 && !name.is_empty()
@@ -83,6 +84,7 @@ mod tests {
             assert_eq!(naming(false).derive(outbox).unwrap(), in_database);
             assert_eq!(naming(true).derive(outbox).unwrap(), in_schema);
         }
+
         for outbox in ["tea_pots", "_outbox"] {
             assert_eq!(naming(false).derive(outbox), None);
         }

@@ -66,6 +66,7 @@ impl OutboxNames {
         if let Some((table, _)) = self.current.get_key_value(text) {
             return vec![table];
         }
+
         let named = self.current.iter().filter(|(_, name)| *name == text);
         named.map(|(table, _)| table.as_str()).collect()
     }

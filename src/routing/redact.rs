@@ -103,6 +103,7 @@ impl Redact {
             if let Some(problem) = rule.error(fields) {
                 return Some((&rule.path, problem.to_owned()));
             }
+
             if let Some(Self { path, .. }) =
                 rules[..index].iter().find(|other| other.overlaps(rule))
             {
@@ -123,6 +124,7 @@ impl Redact {
             ["state", name] => fields.id == *name,
             _ => false,
         };
+
         let removes_key = |rule: &&Self| rule.is_removal() && rule.paths().iter().any(is_key);
         let rule = rules.iter().find(removes_key)?;
         Some(&rule.path)
@@ -131,6 +133,7 @@ impl Redact {
     fn error(&self, fields: &EntityFields) -> Option<&'static str> {
         let names: Vec<&str> = self.path.split('.').collect();
         let is_empty = |name: &&str| name.is_empty() || name.contains('\0');
+
         match names.as_slice() {
             [part, ..] if !EVENT_FIELDS.contains(part) => Some(
                 "expected a path that starts with state, origin, input, trailers, payload, key or headers",
@@ -201,6 +204,7 @@ impl Redact {
                 // The bytes are about to become a hash or null.
                 named.content_type = None;
             }
+
             for path in rule.paths() {
                 rule.redact(&mut event, &path)?;
             }
@@ -226,6 +230,7 @@ impl Redact {
             (EventData::Named(named), "key") => &mut named.key,
             _ => return Ok(()),
         };
+
         // Null marks an absent field, so it is not hashed.
         match value {
             Bson::Null => Ok(()),
@@ -318,6 +323,7 @@ mod tests {
             };
             doc! { "material": "clay", "cups": [cup(1), 7, [cup(2)]] }
         };
+
         let event = Change::changed(cups(Some("me")), cups(Some("you")));
         let event = with_input(event, cups(Some("he")));
         let actual = redacted(&[Redact::remove("state.cups.owner")], event);
@@ -330,6 +336,7 @@ mod tests {
         let event = || Change::changed(doc! { "a": 1 }, doc! { "a": 2 });
         let rule = |path: &str| Redact::remove(path);
         let both = Change::changed(doc! {}, doc! {});
+
         assert_eq!(redacted(&[rule("state.a")], event()), both);
         assert_eq!(redacted(&[rule("origin.a")], event()), both);
         let state = Change::changed(doc! { "a": 1 }, doc! {});
@@ -347,12 +354,14 @@ mod tests {
             );
             event.state.get_str("a").unwrap().to_owned()
         };
+
         let plain = Redact::hash("state.a");
         let a = doc! { "x": 1, "y": 2 };
         let b = doc! { "y": 2, "x": 1 };
         assert_eq!(digest(&plain, a.into()), digest(&plain, b.into()));
         assert_ne!(digest(&plain, 1.into()), digest(&plain, 1_i64.into()));
         assert_eq!(digest(&plain, "me@example.com".into()), GOLDEN);
+
         let keyed = plain.clone().key(KEY);
         assert_eq!(digest(&keyed, "me@example.com".into()), GOLDEN_KEYED);
         assert!(!format!("{keyed:?}").contains(KEY), "{keyed:?}");
@@ -371,6 +380,7 @@ mod tests {
         };
         let rules = [Redact::remove("input"), Redact::remove("trailers")];
         assert_eq!(redacted(&rules, event()), Change::created(doc! {}));
+
         let rules = [Redact::hash("input")];
         let input = redacted(&rules, event()).input;
         assert!(input.as_str().unwrap().starts_with("sha256:"), "{input}");
@@ -396,6 +406,7 @@ mod tests {
             "me".into(),
             doc! { "user": "me", "tenant": 1 },
         );
+
         let rules = ["payload.email", "key", "headers.user"].map(Redact::remove);
         assert_eq!(find_invalid(&rules), None);
         let expected = named(doc! { "total": 7 }.into(), Bson::Null, doc! { "tenant": 1 });
@@ -417,10 +428,13 @@ mod tests {
         ] {
             assert_eq!(error(&[Redact::remove(path)]).0, path);
         }
+
         let short = Redact::hash("state.a").key("short");
         assert!(error(&[short]).1.contains("16 bytes"));
+
         let overlapping = [Redact::remove("state.a"), Redact::hash("origin.a.b")];
         assert!(error(&overlapping).1.contains("\"state.a\""));
+
         let disjoint = [
             Redact::remove("state.a").only(),
             Redact::hash("origin.a").only(),

@@ -145,6 +145,7 @@ impl Route {
         if !self.matches(&row.event)? {
             return Ok(Rendering::Unmatched);
         }
+
         let full_event = renderer.full_event;
         let encoding = renderer.format.encoding;
         let fields = &self.message_type.entity_fields;
@@ -155,6 +156,7 @@ impl Route {
             _ => None,
         };
         let payload = payload.as_ref().map(to_raw).transpose()?;
+
         let body = match &payload {
             Some(payload) => encoding
                 .encode_raw(payload.as_raw_bson_ref())
@@ -162,6 +164,7 @@ impl Route {
             None if full_event => encoding.encode_full_event(&row.event).map(to_shared),
             None => encoding.encode_payload(&row.event),
         }?;
+
         let mut message = Message {
             row_id: row.id.to_string(),
             row: row.clone(),
@@ -190,12 +193,14 @@ impl Route {
             position: None,
             deadline: deadline.clone(),
         };
+
         // The filter goes first, because the templates may need fields that it checks for.
         if let Some(filter) = &renderer.filter
             && !filter.matches(&message)?
         {
             return Ok(Rendering::Filtered);
         }
+
         message.address = renderer.format.address(&message)?;
         if message.has_toa_envelope {
             message.body = envelope::wrap(&message)?;

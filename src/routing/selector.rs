@@ -37,6 +37,7 @@ pub(crate) fn build_routes<'a>(
     sinks: impl IntoIterator<Item = (&'a str, &'a Selector)>,
 ) -> Result<Routes> {
     component.validate()?;
+
     let mut sinks = Vec::from_iter(sinks);
     let mut list = Vec::new();
     sinks.sort_by_key(|(_, selector)| matches!(selector, Selector::Patterns(_)));
@@ -44,6 +45,7 @@ pub(crate) fn build_routes<'a>(
         selector.check_labels(component)?;
         list.extend(selector.select(sink, component));
     }
+
     Ok(Routes {
         list,
         declaration: component.digest(),
@@ -82,6 +84,7 @@ impl Selector {
         let Self::Labels(lists) = self else {
             return Vec::new();
         };
+
         let used = Vec::from_iter(components.map(|component| labels_var(&component.id())));
         let unused = lists.keys().filter(|variable| !used.contains(variable));
         unused.cloned().collect()
@@ -96,6 +99,7 @@ impl Selector {
         if let Self::Patterns(patterns) = self {
             return patterns.clone();
         }
+
         let qualify = |component: &'a Component| {
             let names = self.listed(component).into_iter().flatten();
             names.map(move |name| format!("{}.{name}", component.id()))

@@ -123,6 +123,7 @@ impl Template {
                 "this expression would be sent as a literal; put it in braces: {{{source}}}"
             ));
         }
+
         let mut segments = Vec::new();
         let mut rest = source;
         while let Some(start) = rest.find(['{', '}']) {
@@ -132,12 +133,14 @@ impl Template {
             }
             let end = find_closing_brace(from_brace)
                 .ok_or_else(|| format!("unclosed {{ in {source:?}"))?;
+
             if !literal.is_empty() {
                 segments.push(Segment::Literal(literal.to_owned()));
             }
             segments.push(Segment::parse(from_brace[1..end].trim())?);
             rest = &from_brace[end + 1..];
         }
+
         if !rest.is_empty() || segments.is_empty() {
             segments.push(Segment::Literal(rest.to_owned()));
         }
@@ -181,6 +184,7 @@ impl Template {
         let segments = self.segments.iter();
         let known = segments.map_while(|segment| Some(segment).filter(is_known)?.constant(route));
         let known = Vec::from_iter(known);
+
         Prefix {
             text: known.concat(),
             is_whole: known.len() == self.segments.len(),
@@ -216,6 +220,7 @@ impl Template {
                 text.push_str(literal);
                 continue;
             }
+
             let value = segment.render(message);
             let result = value.and_then(|value| append(&value, &mut text));
             result.map_err(|error| self.error(error))?;
@@ -290,6 +295,7 @@ impl Segment {
         if let Some(text) = self.constant(&message.message_type) {
             return Ok(text.into());
         }
+
         match (self.eval(message)?, self) {
             #[cfg(feature = "cel")]
             (Bson::Null, Self::Expression(expression)) => Err(expression.null_error().into()),
@@ -402,6 +408,7 @@ mod tests {
                 .to_string()
                 .contains("is null")
         );
+
         let template = Template::parse("{state.country}").unwrap();
         assert_eq!(template.eval(&null_country).unwrap(), Bson::Null);
         assert!(template.render(&null_country).is_err());
@@ -434,9 +441,11 @@ mod tests {
             key: 8.into(),
             headers: doc! {},
         }));
+
         let template = Template::parse("{payload.country}.{label}.{key}").unwrap();
         assert_eq!(template.render(&placed).unwrap(), "fr.created.8");
         assert_eq!(template.render(&order()).unwrap(), "de.created.7");
+
         let template = Template::parse("orders.{state.country}").unwrap();
         let error = template.render(&placed).unwrap_err().to_string();
         assert!(error.contains("{payload.country}"), "{error}");
@@ -447,6 +456,7 @@ mod tests {
         let payload = Payload::binary("application/json", br#"{"a":1}"#.into()).unwrap();
         let placed = message(RawEvent::named("placed", Some("k"), payload, None).unwrap());
         let render = |source| Template::parse(source).unwrap().render(&placed);
+
         for source in [
             "{payload}",
             "{payload.a}",
@@ -461,6 +471,7 @@ mod tests {
             let error = render(source).unwrap_err().to_string();
             assert!(error.contains("the payload is binary"), "{source}: {error}");
         }
+
         let guarded = "{key}.{has(headers.json) ? payload.a : 'none'}";
         assert_eq!(render(guarded).unwrap(), "k.none");
     }

@@ -88,6 +88,7 @@ pub(super) fn enforce<T>(evaluate: impl Fn() -> Result<T, String>) -> Result<T, 
         let result = evaluate();
         (!BUDGET.get().is_exceeded).then_some(result)
     };
+
     let result = run(0, INLINE_STEPS).or_else(|| {
         let input = BUDGET.get().input;
         match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
@@ -102,6 +103,7 @@ pub(super) fn enforce<T>(evaluate: impl Fn() -> Result<T, String>) -> Result<T, 
 pub(super) fn record(steps: usize) {
     let mut budget = BUDGET.get();
     budget.spent = budget.spent.saturating_add(steps);
+
     let earned = BASE_STEPS.saturating_add(budget.input.saturating_mul(INPUT_FACTOR));
     budget.is_exceeded |= budget.spent > earned.min(budget.max_steps);
     BUDGET.set(budget);
@@ -181,6 +183,7 @@ fn pay_for_range<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     let is_text = args[0].downcast_ref::<CelString<'_>>().is_some();
     let sizer = args[0].as_sizer().filter(|_| !is_text);
     let items = sizer.map_or(0, |sizer| *sizer.size().inner());
+
     let body = args[1].downcast_ref::<CelInt>().map_or(0, |it| *it.inner());
     spend(usize::try_from(items.saturating_mul(body)).unwrap_or(usize::MAX))?;
     pay_for_value(args)
@@ -225,6 +228,7 @@ fn meter_as(expression: &mut IdedExpr, payment: Option<&'static str>) {
             None
         }
     };
+
     if let Some(function) = payment {
         wrap(expression, function, None);
     }
@@ -240,6 +244,7 @@ fn meter_call(call: &mut CallExpr, payment: Option<&'static str>) -> Option<&'st
         // An optional holds a copy of its value.
         return if name == INDEX { payment } else { Some(VALUE) };
     }
+
     let operands = call.target.as_deref_mut().into_iter().chain(&mut call.args);
     for (index, operand) in operands.enumerate() {
         let payment = match (name, index) {

@@ -29,6 +29,7 @@ impl Decimal {
         if len > MAX_INT_DIGITS {
             return None;
         }
+
         let whole: i128 = format!("0{:0<len$.len$}", number.digits).parse().ok()?;
         i64::try_from(whole * i128::from(number.sign)).ok()
     }
@@ -64,6 +65,7 @@ pub(super) fn is_decimal(value: &dyn Val) -> bool {
 pub(super) fn compare(left: &dyn Val, right: &dyn Val) -> Option<Ordering> {
     let left = Normalized::new(left)?;
     let right = Normalized::new(right)?;
+
     let magnitude = (left.exponent, &left.digits).cmp(&(right.exponent, &right.digits));
     Some(left.sign.cmp(&right.sign).then(if left.sign < 0 {
         magnitude.reverse()
@@ -100,6 +102,7 @@ impl Normalized {
     /// Parses a displayed integer, double or decimal, such as `-1.50E+3`. Returns `None` for NaN.
     fn parse(text: &str) -> Option<Self> {
         let (sign, text) = text.strip_prefix('-').map_or((1, text), |rest| (-1, rest));
+
         match text {
             "NaN" => return None,
             "inf" | "Infinity" => {
@@ -111,6 +114,7 @@ impl Normalized {
             }
             _ => {}
         }
+
         let (mantissa, exponent) = text.split_once('E').unwrap_or((text, "0"));
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
         let digits = format!("{whole}{fraction}");
@@ -118,6 +122,7 @@ impl Normalized {
         if digits.is_empty() {
             return Some(Self::default());
         }
+
         let shift = i32::try_from(digits.len()).ok()? - i32::try_from(fraction.len()).ok()?;
         Some(Self {
             sign,

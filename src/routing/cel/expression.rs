@@ -53,6 +53,7 @@ pub(super) fn parse(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
     if text.len() > MAX_LEN {
         return Err(format!("expected at most {MAX_LEN} bytes"));
     }
+
     let thread = thread::Builder::new().stack_size(PARSER_STACK_SIZE);
     thread::scope(|scope| {
         let handle = thread
@@ -69,6 +70,7 @@ fn parse_and_check(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
         .parse(text)
         .map_err(|errors| format_parse_error(&errors))?;
     scope::check_names(&parsed, extra)?;
+
     budget::meter(&mut parsed);
     let depth = ast::depth(&parsed);
     if depth > MAX_DEPTH {
@@ -76,6 +78,7 @@ fn parse_and_check(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
             "expected at most {MAX_DEPTH} levels of nesting, found {depth}"
         ));
     }
+
     redirect(&mut parsed);
     Ok(parsed)
 }
@@ -84,6 +87,7 @@ pub(super) fn eval_constant(expression: &IdedExpr) -> Result<Option<Bson>, Strin
     if scope::has_variables(expression) {
         return Ok(None);
     }
+
     let event = &EventData::from(Change::created(Document::new()));
     let fields = &EntityFields::default();
     evaluate(expression, &Variables::new(event, fields)).map(Some)
@@ -108,12 +112,14 @@ pub(super) fn evaluate(expression: &IdedExpr, variables: &Variables<'_>) -> Resu
     };
     let mut context = Context::with_env(STDLIB.clone());
     context.set_variable_resolver(&resolver);
+
     let result = budget::enforce(|| {
         let result = Value::resolve_val(expression, &context)
             .map_err(|error| format_execution_error(&error))?;
         value::to_bson(result.as_ref())
     });
     regex::clear();
+
     if resolver.needs_binary.load(Relaxed) {
         return Err(BINARY_PAYLOAD.into());
     }
@@ -165,6 +171,7 @@ impl VariableResolver for Resolver<'_> {
         if self.variables.has_binary_payload() && name.split('.').next() == Some("payload") {
             self.needs_binary.store(true, Relaxed);
         }
+
         let mut slot = &self.converted;
         while let Some(converted) = slot.get() {
             if converted.path == name {
@@ -172,12 +179,14 @@ impl VariableResolver for Resolver<'_> {
             }
             slot = &converted.next;
         }
+
         let value = match FieldRef::from_path(self.variables, name)? {
             FieldRef::Value(value) => value::from_bson(value),
             FieldRef::Document(document) => value::from_document(document),
             FieldRef::Text(text) => value::from_str(text),
         };
         budget::record_input(&*value);
+
         let path = name.to_owned();
         let next = OnceLock::new();
         let converted = slot.get_or_init(|| Box::new(Converted { path, value, next }));
@@ -265,6 +274,7 @@ fn format_execution_error(error: &ExecutionError) -> String {
         }
         _ => return truncate(&error.to_string()),
     };
+
     let example = match operator {
         "add" => "double(a) + double(b) or string(a) + string(b)",
         "sub" => "double(a) - double(b)",
@@ -273,6 +283,7 @@ fn format_execution_error(error: &ExecutionError) -> String {
         "rem" => "int(a) % int(b)",
         _ => return truncate(&error.to_string()),
     };
+
     format!(
         "unsupported operands: arithmetic cannot mix types or use decimals; convert them, as in {example}"
     )

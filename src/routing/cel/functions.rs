@@ -54,6 +54,7 @@ const REDIRECTED: [&str; 10] = [
 
 pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib();
+
     add_operator(&mut env, EQUALS, |args| Ok(boolean(are_equal(&args)?)));
     add_operator(&mut env, NOT_EQUALS, |args| Ok(boolean(!are_equal(&args)?)));
     add_operator(&mut env, LESS, |args| {
@@ -70,6 +71,7 @@ pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     });
     add_operator(&mut env, IN, |args| Ok(boolean(is_in(&args)?)));
     add_operator(&mut env, MATCHES, matches);
+
     let string = replacement(STRING);
     let timestamp = replacement(TIMESTAMP);
     add(&mut env, &string, vec![DYN_TYPE], to_string);
@@ -77,10 +79,12 @@ pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     add(&mut env, "double", vec![DECIMAL_TYPE.to_owned()], to_double);
     add(&mut env, "int", vec![DECIMAL_TYPE.to_owned()], to_int);
     add(&mut env, "quote", vec![DYN_TYPE], quote);
+
     for (name, arity, function) in budget::FUNCTIONS {
         let args = (0..arity).map(|_| DYN_TYPE).collect();
         add(&mut env, name, args, function);
     }
+
     Arc::new(env)
 });
 
@@ -120,9 +124,11 @@ fn are_equal(args: &[CowVal<'_, '_>]) -> Result<bool, ExecutionError> {
 
 fn equals(left: &dyn Val, right: &dyn Val) -> bool {
     budget::record(shallow_size(left).min(shallow_size(right)));
+
     if is_decimal(left) || is_decimal(right) {
         return decimal::compare(left, right) == Some(Ordering::Equal);
     }
+
     if let Some(left) = left.downcast_ref::<CelList<'_>>()
         && let Some(right) = right.downcast_ref::<CelList<'_>>()
     {
@@ -130,6 +136,7 @@ fn equals(left: &dyn Val, right: &dyn Val) -> bool {
         return left.inner().len() == right.inner().len()
             && pairs.all(|(left, right)| equals(&**left, &**right));
     }
+
     if let Some(left) = left.downcast_ref::<CelMap<'_>>()
         && let Some(right) = right.downcast_ref::<CelMap<'_>>()
     {
@@ -139,11 +146,13 @@ fn equals(left: &dyn Val, right: &dyn Val) -> bool {
                 Indexer::get(right, key.inner()).is_ok_and(|other| equals(&**value, &*other))
             });
     }
+
     if let Some(left) = optional_value(left)
         && let Some(right) = optional_value(right)
     {
         return equals(left, right);
     }
+
     left.equals(right)
 }
 
@@ -154,6 +163,7 @@ fn optional_value(value: &dyn Val) -> Option<&dyn Val> {
 fn compare(operator: &str, args: &[CowVal<'_, '_>]) -> Result<Ordering, ExecutionError> {
     let left = &*args[0];
     let right = &*args[1];
+
     let ordering = if is_decimal(left) || is_decimal(right) {
         decimal::compare(left, right)
     } else {
@@ -166,14 +176,17 @@ fn is_in(args: &[CowVal<'_, '_>]) -> Result<bool, ExecutionError> {
     budget::spend(0)?;
     let value = &*args[0];
     let container = &*args[1];
+
     if let Some(list) = container.downcast_ref::<CelList<'_>>() {
         return Ok(list.inner().iter().any(|item| equals(&**item, value)));
     }
+
     if is_decimal(value)
         && let Some(map) = container.downcast_ref::<CelMap<'_>>()
     {
         return Ok(map.inner().keys().any(|key| equals(key.inner(), value)));
     }
+
     match container.as_container() {
         Some(container) => container.contains(value),
         None => Err(no_overload(IN, args)),
@@ -197,6 +210,7 @@ fn to_string<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         let date = Date(time.inner().timestamp_millis());
         return Ok(CowVal::owned(CelString::from(date.to_string())));
     }
+
     match STDLIB.find_overload(STRING, &args) {
         Some(standard) => standard(args),
         None => Err(no_overload(STRING, &args)),
@@ -208,6 +222,7 @@ fn to_string<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
 fn to_timestamp<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     let standard = STDLIB.find_overload(TIMESTAMP, &args);
     let value = standard.ok_or_else(|| no_overload(TIMESTAMP, &args))?(args)?;
+
     let time = value.downcast_ref::<CelTimestamp>();
     let utc = time.map(|time| CelTimestamp::from(time.inner().to_utc().fixed_offset()));
     Ok(utc.map_or(value, CowVal::owned))
@@ -238,6 +253,7 @@ fn quote<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     if args[0].downcast_ref::<CelNull>().is_some() {
         return Ok(CowVal::owned(CelString::from("null".to_owned())));
     }
+
     let bytes = args[0].downcast_ref::<CelBytes>();
     let base64 = bytes.map(|it| BASE64.encode(it.inner()));
     let text = args[0]
@@ -245,6 +261,7 @@ fn quote<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         .map(|it| it.inner())
         .or(base64.as_deref())
         .ok_or_else(|| no_overload("quote", &args))?;
+
     let mut json = String::from('"');
     for c in text.chars() {
         match c {
@@ -263,6 +280,7 @@ fn quote<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         }
     }
     json.push('"');
+
     // Each nested call can double the length.
     budget::spend(json.len() / BYTES_PER_STEP)?;
     Ok(CowVal::owned(CelString::from(json)))

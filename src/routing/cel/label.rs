@@ -18,6 +18,7 @@ pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> 
     if let Some(value) = eval_constant(&expression)? {
         as_bool(&value)?;
     }
+
     Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
         let event = decode(event)?;
         let value = evaluate(&expression, &Variables::new(&event, fields));
@@ -30,6 +31,7 @@ pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> 
 pub(crate) fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
     let expression = parse(text, &[])?;
     eval_constant(&expression)?;
+
     Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
         let event = decode(event)?;
         let payload = eval_payload(&expression, &Variables::new(&event, fields));

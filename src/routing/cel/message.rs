@@ -17,6 +17,7 @@ pub(crate) fn compile_filter(source: &str) -> Result<Filter, String> {
     if let Some(value) = eval_constant(&expression.parsed)? {
         as_bool(&value)?;
     }
+
     let condition = std::sync::Arc::new(move |message: &Message| {
         let value = expression.eval(message).map_err(|error| {
             if error.starts_with("No such key") {
@@ -32,6 +33,7 @@ pub(crate) fn compile_filter(source: &str) -> Result<Filter, String> {
         })?;
         Ok(as_bool(&value)?)
     });
+
     let source = Some(source.to_owned());
     Ok(Filter { condition, source })
 }
@@ -65,6 +67,7 @@ impl Expression {
             message: Some(message),
             ..Variables::new(&event, &message.message_type.entity_fields)
         };
+
         let result = eval_payload(&self.parsed, &variables);
         result.map_err(|error| missing_field_hint(&self.source, &variables).unwrap_or(error))
     }
@@ -99,11 +102,13 @@ fn missing_field_hint(source: &str, variables: &Variables<'_>) -> Option<String>
     if !is_path(source) || variable == "payload" && variables.has_binary_payload() {
         return None;
     }
+
     if FieldRef::from_path(variables, variable).is_none() {
         return Some(format!(
             "`{variable}` is not available in named events; write {{payload.{path}}}, which also works for changes"
         ));
     }
+
     FieldRef::from_path(variables, source).is_none().then(|| {
         format!(
             "`{source}` is missing in this row; check its spelling, or supply a default, as in {}",

@@ -20,10 +20,12 @@ pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Res
             let Some(fields) = literal_fields(map) else {
                 return evaluate(payload, variables);
             };
+
             let mut document = Document::new();
             for &(key, value) in &fields {
                 document.insert(key, eval_payload(value, variables)?);
             }
+
             if document.len() < fields.len() {
                 // Let CEL report the duplicate key.
                 return evaluate(payload, variables);
@@ -61,6 +63,7 @@ fn literal_fields(map: &MapExpr) -> Option<Vec<(&str, &IdedExpr)>> {
         let Expr::Literal(LiteralValue::String(key)) = &entry.key.expr else {
             return None;
         };
+
         if entry.optional {
             return None;
         }

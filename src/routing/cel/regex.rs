@@ -37,6 +37,7 @@ pub(super) fn is_match(text: &str, pattern: &str) -> Result<bool, ExecutionError
         if !compiled.contains_key(pattern) {
             compiled.insert(pattern.to_owned(), compile(pattern)?);
         }
+
         let Compiled { regex, states } = &compiled[pattern];
         budget::spend(states.saturating_mul(text.len()) / VISITS_PER_STEP)?;
         Ok(regex.is_match(text))
@@ -48,14 +49,17 @@ fn compile(pattern: &str) -> Result<Compiled, ExecutionError> {
         let problem = format!("invalid regular expression: {error}");
         ExecutionError::function_error("matches", problem.replace('\n', " "))
     };
+
     budget::spend(pattern.len().saturating_mul(STEPS_PER_PATTERN_BYTE))?;
     let hir = regex_syntax::parse(pattern).map_err(|error| invalid(&error))?;
+
     let config = Regex::config().nfa_size_limit(Some(MAX_COMPILED_SIZE));
     let result = Regex::builder().configure(config).build_from_hir(&hir);
     let size = result
         .as_ref()
         .map_or(MAX_COMPILED_SIZE, Regex::memory_usage);
     budget::record(size / BYTES_PER_STEP);
+
     Ok(Compiled {
         regex: result.map_err(|error| invalid(&error))?,
         states: count_states(&hir),

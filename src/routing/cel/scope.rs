@@ -16,12 +16,14 @@ pub(super) const MESSAGE_FIELDS: [&str; 3] = ["id", "component", "label"];
 
 pub(super) fn check_names(expression: &IdedExpr, extra: &[&str]) -> Result<(), String> {
     let refs = References::new(expression);
+
     // Check functions first, because a misspelled `map` also leaves its variable unbound.
     if let Some(name) = refs.functions.iter().find(|name| !is_function(name)) {
         return Err(format!(
             "unknown function {name}, or wrong number of arguments; expected a function from the CEL standard library"
         ));
     }
+
     let known = [&EVENT_FIELDS, extra].concat();
     let is_unknown = |name: &&&str| !known.contains(*name) && !is_type(name);
     match refs.variables.iter().find(is_unknown) {
@@ -64,6 +66,7 @@ impl<'e> References<'e> {
     fn visit(&mut self, expression: &'e IdedExpr) {
         let mut children = children(expression);
         let outer_len = self.bound.len();
+
         match &expression.expr {
             Expr::Ident(name) if !self.bound.contains(&name.as_str()) => self.variables.push(name),
             Expr::Call(call) => {
@@ -83,6 +86,7 @@ impl<'e> References<'e> {
             }
             _ => {}
         }
+
         children.into_iter().for_each(|child| self.visit(child));
         self.bound.truncate(outer_len);
     }
@@ -97,6 +101,7 @@ fn is_function(name: &str) -> bool {
     if !name.starts_with(|first: char| first.is_alphabetic()) {
         return true;
     }
+
     let call = |target: Option<Expr>| {
         Expr::Call(CallExpr {
             func_name: name.to_owned(),
@@ -104,6 +109,7 @@ fn is_function(name: &str) -> bool {
             args: Vec::new(),
         })
     };
+
     let list = Expr::List(Default::default());
     let namespace = Expr::Ident(OPTIONAL_NAMESPACE.to_owned());
     [None, Some(list), Some(namespace)]

@@ -104,6 +104,7 @@ fn numbers_compare_by_value() {
     ] {
         assert_eq!(eval_condition(text), Ok(true), "{text}");
     }
+
     for text in [
         "state.nan < 1",
         "state.price < '10'",
@@ -125,6 +126,7 @@ fn mixed_arithmetic_suggests_a_conversion() {
         let error = eval_payload(text).unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
     }
+
     assert_eq!(eval_payload("double(12.5) * double(2)"), Ok(25.0.into()));
 }
 
@@ -162,6 +164,7 @@ fn filter_error_suggests_a_condition_that_works() {
         let filter = super::compile_filter(source).unwrap();
         (filter.condition)(&message).map_err(|error| error.to_string())
     };
+
     for (value, expected) in [(Bson::Null, false), ("2.5".into(), true)] {
         let error = eval("payload.a > 1", &value).unwrap_err();
         let (_, example) = error.split_once("as in ").expect(&error);
@@ -182,6 +185,7 @@ fn missing_field_is_an_error() {
         let error = eval_condition(text).unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
     }
+
     let created = RawEvent::from(Change::created(doc! { "temperature": 1 }));
     let guarded = compile_condition("origin != null && origin.temperature > 0").unwrap();
     assert!(!guarded(&created, &EntityFields::default()).unwrap());
@@ -197,6 +201,7 @@ fn plain_paths_preserve_types_and_order() {
     let actual = eval_payload("state").unwrap();
     assert_eq!(actual, state.clone().into());
     assert_eq!(eval_payload("origin"), Ok(origin.into()));
+
     let projected = eval_payload(
         "{'id': state._id, 'p': state.price, 'a': [state.uuid, has(state.volume) ? state.volume : state.z]}",
     );
@@ -245,6 +250,7 @@ fn computed_values_convert_to_bson() {
     ] {
         assert_eq!(eval_payload(text), Ok(expected), "{text}");
     }
+
     for (text, expected) in [
         ("duration('1s')", "a duration cannot be published"),
         ("18446744073709551615u", "too large"),
@@ -299,6 +305,7 @@ fn deep_nesting_does_not_overflow_stack() {
     let nested = |open: &str, close: &str, depth: usize| {
         format!("{}state.a{}", open.repeat(depth), close.repeat(depth))
     };
+
     for depth in [10, 25, 30, 60, 100, 500, 2000, 100_000] {
         for text in [
             nested("(", ")", depth),
@@ -367,6 +374,7 @@ fn expensive_expressions_fail() {
         ".map(s, s + s + s + s + s + s + s + s)".repeat(9)
     );
     let quoted = format!(r"{}'\\'{} != ''", "quote(".repeat(28), ")".repeat(28));
+
     for text in [
         "payload.items.exists(a, payload.items.exists(b, a.qty > b.qty)) || true",
         "payload.items.map(i, payload.text).size() > 0",
@@ -383,6 +391,7 @@ fn expensive_expressions_fail() {
         let error = eval_on_large_event(text).unwrap_err();
         assert!(error.contains("exceeds its budget"), "{text}: {error}");
     }
+
     let error = eval_on_large_event("payload.items.all(i, payload.items[payload.half] == i)");
     assert!(error.unwrap_err().contains("expected an int, found 0.5"));
 }
@@ -397,6 +406,7 @@ async fn expensive_evaluation_frees_its_thread() {
         let result = receiver.recv_timeout(std::time::Duration::from_secs(60));
         result.map_err(|error| error.to_string())
     };
+
     let result = tokio::spawn(async move { budget::enforce(evaluate) }).await;
     assert_eq!(result.unwrap(), Ok(()));
 }

@@ -93,6 +93,7 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
     if let Some(decimal) = value.downcast_ref::<Decimal>() {
         return Ok(Bson::Decimal128(decimal.0));
     }
+
     let cel_type = value.get_type();
     Ok(match Value::try_from(value) {
         // A CEL type also converts to a string, so check the kind.
@@ -135,6 +136,7 @@ fn to_document(map: &CelMap<'_>) -> Result<Document, String> {
         .map(|(key, value)| (Key::from(key.clone()).to_string(), value))
         .collect();
     entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+
     entries
         .into_iter()
         .map(|(key, value)| Ok((key, to_bson(&**value)?)))

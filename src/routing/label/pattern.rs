@@ -34,6 +34,7 @@ pub(crate) fn coverage<'p>(pattern: &'p str, prefix: &str) -> Coverage<'p> {
         let rest = pattern.strip_prefix(prefix).filter(|rest| !rest.is_empty());
         return rest.map_or(Coverage::None, Coverage::Exact);
     }
+
     match strip_prefix(pattern, prefix).as_slice() {
         [] => Coverage::None,
         [rest] if rest.chars().all(|c| c == '*') => Coverage::All,
@@ -61,6 +62,7 @@ pub(crate) fn strip_prefix<'p>(pattern: &'p str, prefix: &str) -> Vec<&'p str> {
         suffixes.sort_unstable_by_key(|rest| rest.len());
         suffixes.dedup();
     }
+
     // Each pattern costs a route, so drop those that another one covers.
     let mut minimal: Vec<&str> = Vec::new();
     for suffix in suffixes {

@@ -40,6 +40,7 @@ fn wider_pattern_covers_narrower() {
     let covers = |label: &str, other: &str| {
         covers(&RouteId::new("hook", label), &RouteId::new("hook", other))
     };
+
     assert!(covers("*", "*:placed"));
     assert!(covers("*:p*", "*:placed"));
     assert!(covers("*:order.*d", "*:order.*.pla*d"));
@@ -61,6 +62,7 @@ fn route_set_iterates_in_order() {
 fn route_set_is_a_set() {
     let left = RouteSet::from_iter([0, 1, 1]);
     let right = RouteSet::from_iter([1, 2]);
+
     assert_eq!(Vec::from_iter(left.union(right).iter()), [0, 1, 2]);
     assert_eq!(left.intersection(right), RouteSet::single(1));
     assert_eq!(left.difference(right), RouteSet::single(0));
@@ -75,6 +77,7 @@ fn outbox_has_no_more_routes_than_a_set_holds() {
         routes.list.resize(count, routes.list[0].clone());
         routes.check_limit("tea.pots".into())
     };
+
     assert!(check(RouteSet::CAPACITY).is_ok() && check(RouteSet::CAPACITY + 1).is_err());
 }
 
@@ -82,6 +85,7 @@ fn outbox_has_no_more_routes_than_a_set_holds() {
 fn label_matches_changes_and_pattern_matches_named_events() {
     let routes = routes(&[("hook", &["*"]), ("log", &["b*"])]);
     let matching = |event| names(routes.ids(routes.select(|it| it.matches(&event).unwrap())));
+
     assert_eq!(matching(created()), ["hook/created"]);
     assert_eq!(matching(named("created")), ["hook/*"]);
     assert_eq!(matching(named("boiled")), ["hook/*", "log/*:b*"]);
@@ -93,6 +97,7 @@ fn event_without_a_route_of_its_kind_is_a_candidate_for_all() {
         let routes = routes(&[("hook", &[pattern])]);
         names(routes.ids(routes.candidates(&event)))
     };
+
     assert_eq!(candidates("*", created()), ["hook/created", "hook/deleted"]);
     assert_eq!(candidates("*", named("boiled")), ["hook/*"]);
     assert_eq!(candidates("b*", created()), ["hook/*:b*"]);
@@ -101,6 +106,7 @@ fn event_without_a_route_of_its_kind_is_a_candidate_for_all() {
 #[test]
 fn routes_are_found_by_sink_and_by_id() {
     let mut routes = routes(&[("hook", &["*"]), ("log", &["b*"])]);
+
     assert_eq!(names(routes.ids_for_sink("log")), ["log/*:b*"]);
     assert_eq!(routes.for_sink("log"), RouteSet::single(3));
     assert_eq!(routes.for_sink_mut("log").count(), 1);
@@ -115,6 +121,7 @@ fn digest_tells_declarations_and_field_names_apart() {
         entity_fields: EntityFields::new(id, "version", "deleted"),
         ..Routes::default()
     };
+
     assert_eq!(Routes::default().digest(), None);
     assert_ne!(renamed("id").digest(), renamed("key").digest());
     assert!(routes(&[]).is_declared() && routes(&[]).digest().is_some());
@@ -134,6 +141,7 @@ fn body_is_the_label_payload_unless_the_sink_takes_full_events() {
         }
     };
     let custom = || Label::created().payload(|_| Ok("tea".into()));
+
     assert_eq!(body(Label::created(), false)["_id"], 7);
     assert_eq!(body(custom(), false), "tea");
     assert_eq!(body(custom(), true)["state"]["_id"], 7);
@@ -147,8 +155,10 @@ fn label_lists_must_name_known_components_and_valid_events() {
         let lists = ["POTS", "CUPS"].map(|it| (format!("TOA_EVENTS_TEA_{it}"), vec![label.into()]));
         Selector::Labels(lists.into())
     };
+
     assert!(build_routes(&pots, [("amqp", &listing("created"))]).is_ok());
     assert!(build_routes(&pots, [("amqp", &listing("boil*"))]).is_err());
+
     let unused = listing("created").unused_variables([&pots].into_iter());
     assert_eq!(unused, ["TOA_EVENTS_TEA_CUPS"]);
     assert_eq!(listing("created").as_patterns(), None);
@@ -159,6 +169,7 @@ fn label_lists_must_name_known_components_and_valid_events() {
 fn message_is_filtered_if_the_filter_is_false() {
     let routes = routes(&[("hook", &["*"])]);
     let row = event_message(created()).row;
+
     for is_wanted in [false, true] {
         let renderer = Renderer {
             filter: Some(Filter {
