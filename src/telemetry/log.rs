@@ -63,28 +63,31 @@ impl LogThrottle {
 /// such as a command that the server echoes.
 fn fingerprint(text: &str) -> String {
     let mut depth = 0_usize;
-    let stripped: String = text
-        .chars()
-        .filter(|&c| {
-            match c {
-                '{' => depth += 1,
-                '}' => depth = depth.saturating_sub(1),
-                _ => return depth == 0,
+    let mut stripped = String::new();
+    for c in text.chars() {
+        match c {
+            '{' => depth += 1,
+            '}' => depth = depth.saturating_sub(1),
+            _ => {
+                if depth == 0 {
+                    stripped.push(c);
+                }
             }
-            false
-        })
-        .collect();
+        }
+    }
 
-    let words = stripped.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c));
-    let stable: Vec<&str> = words.filter(|word| !is_number(word)).collect();
-    stable.join(" ")
+    let stable_words: Vec<_> = stripped
+        .split(|c: char| !c.is_alphanumeric() && !"-_".contains(c))
+        .filter(|word| !is_number(word))
+        .collect();
+    stable_words.join(" ")
 }
 
 /// Matches decimals with an optional unit, hexadecimal numbers and UUIDs.
 fn is_number(word: &str) -> bool {
     let is_hex = |c: char| c.is_ascii_hexdigit() || c == '-';
     let has_digit = word.contains(|c: char| c.is_ascii_digit());
-    word.starts_with(|c: char| c.is_ascii_digit()) || has_digit && word.chars().all(is_hex)
+    word.starts_with(|c: char| c.is_ascii_digit()) || (has_digit && word.chars().all(is_hex))
 }
 
 #[cfg(test)]

@@ -47,6 +47,9 @@ const MAX_EVENT_NAMES: usize = 100;
 /// The `label` of all further event names. No name or label can contain `*`.
 const OTHER_EVENT_NAMES: &str = "*other";
 
+/// The name and value of a metric label. In this crate, a *label* is the name of an event.
+type Tag = (&'static str, String);
+
 /// Delivery metrics of one component and sink.
 pub(crate) struct SinkMetrics {
     labels: Vec<Option<LabelMetrics>>,
@@ -72,7 +75,7 @@ struct LabelMetrics {
 
 /// The counters of named events. Writers choose the names, so each is registered on first use.
 struct NameMetrics {
-    tags: [(&'static str, String); 2],
+    tags: [Tag; 2],
     /// Filled in order and never cleared, so looking up a known name takes no lock.
     slots: Vec<OnceLock<Box<(String, LabelMetrics)>>>,
     other: OnceLock<LabelMetrics>,
@@ -128,9 +131,8 @@ impl SinkMetrics {
     }
 
     pub(crate) fn record_failed(&self, route: usize, name: Option<&str>, failure: FailureKind) {
-        let counters = self.counters(route, name);
-        if let Some(counter) = counters.and_then(|counters| counters.failed.get(failure as usize)) {
-            counter.increment(1);
+        if let Some(counters) = self.counters(route, name) {
+            counters.failed[failure as usize].increment(1);
         }
     }
 
@@ -140,11 +142,17 @@ impl SinkMetrics {
 
     /// Returns a guard that counts rows as in flight until it is dropped.
     pub(crate) fn track_in_flight(&self) -> InFlightGuard {
-        InFlightGuard(self.in_flight.clone(), 0)
+        InFlightGuard {
+            gauge: self.in_flight.clone(),
+            rows: 0,
+        }
     }
 
     pub(crate) fn time_poll(&self) -> Timer {
-        Timer(self.poll_duration.clone(), Instant::now())
+        Timer {
+            histogram: self.poll_duration.clone(),
+            started_at: Instant::now(),
+        }
     }
 
     pub(crate) fn set_lanes(&self, owned: usize) {
@@ -153,10 +161,8 @@ impl SinkMetrics {
 }
 
 impl LabelMetrics {
-    fn new(base: &[(&'static str, String)], label: &str) -> Self {
-        let tags = |extra: &[(&'static str, String)]| {
-            [base, &[("event", label.to_owned())], extra].concat()
-        };
+    fn new(sink_tags: &[Tag], label: &str) -> Self {
+        let tags = |extra: &[Tag]| [sink_tags, &[("event", label.to_owned())], extra].concat();
         Self {
             published: counter!(PUBLISHED, &tags(&[])),
             failed: KINDS.map(|(_, kind)| counter!(FAILED, &tags(&[("kind", kind.to_owned())]))),
@@ -165,7 +171,7 @@ impl LabelMetrics {
 }
 
 impl NameMetrics {
-    fn new(tags: [(&'static str, String); 2]) -> Self {
+    fn new(tags: [Tag; 2]) -> Self {
         Self {
             tags,
             slots: (0..MAX_EVENT_NAMES).map(|_| OnceLock::new()).collect(),
@@ -173,13 +179,15 @@ impl NameMetrics {
         }
     }
 
+    /// Returns the counters of `name`. A new name takes the first free slot, if one is left.
     fn get(&self, name: &str) -> &LabelMetrics {
         let register = |label: &str| LabelMetrics::new(&self.tags, label);
 
         for slot in &self.slots {
-            let entry = slot.get_or_init(|| Box::new((name.to_owned(), register(name))));
-            if entry.0 == name {
-                return &entry.1;
+            let (owner, counters) =
+                &**slot.get_or_init(|| Box::new((name.to_owned(), register(name))));
+            if owner == name {
+                return counters;
             }
         }
 
@@ -187,12 +195,16 @@ impl NameMetrics {
     }
 }
 
-pub(crate) struct InFlightGuard(Gauge, usize);
+/// Adds `rows` to the gauge until it is dropped.
+pub(crate) struct InFlightGuard {
+    gauge: Gauge,
+    rows: usize,
+}
 
 impl InFlightGuard {
     pub(crate) fn resize(&mut self, rows: usize) {
-        self.0.increment(rows as f64 - self.1 as f64);
-        self.1 = rows;
+        self.gauge.increment(rows as f64 - self.rows as f64);
+        self.rows = rows;
     }
 }
 
@@ -203,11 +215,14 @@ impl Drop for InFlightGuard {
 }
 
 /// Records the elapsed time on drop.
-pub(crate) struct Timer(Histogram, Instant);
+pub(crate) struct Timer {
+    histogram: Histogram,
+    started_at: Instant,
+}
 
 impl Drop for Timer {
     fn drop(&mut self) {
-        self.0.record(self.1.elapsed());
+        self.histogram.record(self.started_at.elapsed());
     }
 }
 
@@ -246,7 +261,7 @@ pub(crate) fn set_issues(kind: String, severity: String, count: u32) {
     gauge!(ISSUES, &[("kind", kind), ("severity", severity)]).set(count);
 }
 
-fn partition_tags(sink: &str, partition: &str) -> [(&'static str, String); 2] {
+fn partition_tags(sink: &str, partition: &str) -> [Tag; 2] {
     [
         ("sink", sink.to_owned()),
         ("partition", partition.to_owned()),
@@ -269,7 +284,7 @@ pub(crate) fn set_cursor_lag(component: &str, sink: &str, lag: Duration) {
     gauge!(CURSOR_LAG, &sink_tags(component, sink)).set(lag.as_secs_f64());
 }
 
-fn sink_tags(component: &str, sink: &str) -> [(&'static str, String); 2] {
+fn sink_tags(component: &str, sink: &str) -> [Tag; 2] {
     [
         ("component", component.to_owned()),
         ("sink", sink.to_owned()),

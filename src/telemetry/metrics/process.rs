@@ -15,7 +15,7 @@ use rustix::time::{ClockId, clock_gettime};
 /// Returns the metrics in the Prometheus text format. Some are omitted without `/proc`.
 pub(crate) fn render(started_at: SystemTime) -> String {
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
-    let start = started_at.duration_since(UNIX_EPOCH).ok();
+    let since_epoch = started_at.duration_since(UNIX_EPOCH).ok();
 
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
@@ -23,6 +23,7 @@ pub(crate) fn render(started_at: SystemTime) -> String {
     // The listing includes its own descriptor.
     let open_fds = fs::read_dir("/dev/fd").map(|fds| fds.count().saturating_sub(1) as f64);
 
+    // The name, type, help text and value of each.
     let metrics = [
         (
             "process_cpu_seconds_total",
@@ -34,7 +35,7 @@ pub(crate) fn render(started_at: SystemTime) -> String {
             "process_start_time_seconds",
             "gauge",
             "Start time of the process since the Unix epoch",
-            start.map(|start| start.as_secs_f64()),
+            since_epoch.map(|start| start.as_secs_f64()),
         ),
         (
             "process_open_fds",
@@ -68,10 +69,15 @@ pub(crate) fn render(started_at: SystemTime) -> String {
         ),
     ];
 
-    let families = metrics.into_iter().filter_map(|(name, kind, help, value)| {
-        value.map(|value| format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n\n"))
-    });
-    families.collect()
+    metrics
+        .into_iter()
+        .filter_map(|(name, kind, help, value)| {
+            let value = value?;
+            Some(format!(
+                "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n\n"
+            ))
+        })
+        .collect()
 }
 
 /// Returns the first number on the line that starts with `field`.

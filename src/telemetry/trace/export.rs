@@ -10,6 +10,8 @@ mod otlp;
 mod provider;
 mod variable;
 
+#[cfg(feature = "opentelemetry")]
+use provider::start;
 use variable::Variable;
 
 #[cfg(feature = "opentelemetry")]
@@ -26,9 +28,11 @@ pub(crate) fn init<'a>(sinks: impl Iterator<Item = (&'a str, &'static str)>) {
     }
 }
 
+/// Returns `true` if the environment selects the OTLP exporter, or else names an endpoint.
+///
 /// The specification exports to `localhost` by default, but most sidecars have no collector there.
 fn is_requested() -> bool {
-    if Variable::get("OTEL_SDK_DISABLED").is_some_and(|it| it.is_true()) {
+    if Variable::get("OTEL_SDK_DISABLED").is_some_and(|flag| flag.is_true()) {
         return false;
     }
 
@@ -44,9 +48,6 @@ fn is_requested() -> bool {
 
     names.contains(&"otlp")
 }
-
-#[cfg(feature = "opentelemetry")]
-use provider::start;
 
 #[cfg(not(feature = "opentelemetry"))]
 fn start<'a>(_: impl Iterator<Item = (&'a str, &'static str)>) -> Result<(), String> {

@@ -40,9 +40,9 @@ pub(crate) fn inject(headers: &mut Document) {
         return;
     }
 
-    let span = tracing::Span::current().context();
-    let context = if span.span().span_context().is_valid() {
-        span
+    let span_context = tracing::Span::current().context();
+    let context = if span_context.span().span_context().is_valid() {
+        span_context
     } else {
         Context::current()
     };
@@ -59,10 +59,15 @@ pub(crate) fn inject(headers: &mut Document) {
 /// Extracts the context from the first of `sources` that has a `traceparent`. It is empty if there
 /// is none, or it is malformed.
 pub(crate) fn writer_context(sources: [&Document; 2]) -> Context {
-    let headers = sources.into_iter().find(|it| it.contains_key(TRACEPARENT));
-    headers.map_or_else(Context::new, |headers| {
-        TraceContextPropagator::new().extract_with_context(&Context::new(), &Headers(headers))
-    })
+    match sources
+        .into_iter()
+        .find(|headers| headers.contains_key(TRACEPARENT))
+    {
+        Some(headers) => {
+            TraceContextPropagator::new().extract_with_context(&Context::new(), &Headers(headers))
+        }
+        None => Context::new(),
+    }
 }
 
 /// Runs `future` in a span whose parent is extracted from `headers`.

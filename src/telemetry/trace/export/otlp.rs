@@ -54,34 +54,35 @@ pub(super) struct Exporter {
 }
 
 impl Exporter {
-    /// Does not connect. Must be called in a multi-threaded runtime.
+    /// Builds the exporter that the `OTEL_*` variables describe, without connecting. Must be called
+    /// in a multi-threaded runtime.
     pub(super) fn from_env() -> Result<Self, String> {
         let is_grpc = is_grpc();
         let url = endpoint(is_grpc)?;
         let tls = Tls::from_env()?;
         check_remaining_options();
 
-        let timeout = Variable::otlp("TIMEOUT")
+        let request_timeout = Variable::otlp("TIMEOUT")
             .and_then(Variable::millis)
             .unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
 
         let network_error = NetworkError::default();
-        let (protocol, inner) = if is_grpc {
-            ("grpc", grpc_exporter(&url, tls, timeout))
+        let inner = if is_grpc {
+            grpc_exporter(&url, tls, request_timeout)
         } else {
-            let exporter = http_exporter(&url, tls, timeout, network_error.clone());
-            ("http/protobuf", exporter)
-        };
-        let inner = inner.map_err(|error| root_cause(&*error))?;
+            http_exporter(&url, tls, request_timeout, network_error.clone())
+        }
+        .map_err(|error| root_cause(&*error))?;
 
         let collector = url.origin().ascii_serialization();
+        let protocol = if is_grpc { "grpc" } else { "http/protobuf" };
         tracing::info!(collector, protocol, "exporting traces");
 
-        let timeout = Variable::get("OTEL_BSP_EXPORT_TIMEOUT").and_then(Variable::millis);
+        let export_timeout = Variable::get("OTEL_BSP_EXPORT_TIMEOUT").and_then(Variable::millis);
         Ok(Self {
             inner,
             runtime: Handle::current(),
-            timeout: timeout.unwrap_or(EXPORT_TIMEOUT),
+            timeout: export_timeout.unwrap_or(EXPORT_TIMEOUT),
             collector,
             network_error,
             log_throttle: Mutex::default(),
@@ -134,6 +135,7 @@ fn is_grpc() -> bool {
     })
 }
 
+/// Returns the URL to send spans to, by default on `localhost` at the protocol's standard port.
 fn endpoint(is_grpc: bool) -> Result<Url, String> {
     let port = if is_grpc { 4317 } else { 4318 };
     let endpoint = Variable::otlp("ENDPOINT").unwrap_or_else(|| Variable {
@@ -141,24 +143,25 @@ fn endpoint(is_grpc: bool) -> Result<Url, String> {
         value: format!("http://localhost:{port}"),
     });
 
+    // A gRPC endpoint may omit its scheme.
     let scheme = if !is_grpc || endpoint.value.contains("://") {
         ""
-    } else if Variable::otlp("INSECURE").is_some_and(|it| it.is_true()) {
+    } else if Variable::otlp("INSECURE").is_some_and(|flag| flag.is_true()) {
         "http://"
     } else {
         "https://"
     };
 
-    let url = Url::parse(&format!("{scheme}{}", endpoint.value))
+    let mut url = Url::parse(&format!("{scheme}{}", endpoint.value))
         .ok()
-        .filter(|url| ["http", "https"].contains(&url.scheme()));
-    let expected = format!("expected a URL such as http://collector:{port}");
-    let mut url = url.ok_or_else(|| endpoint.error(expected))?;
+        .filter(|url| ["http", "https"].contains(&url.scheme()))
+        .ok_or_else(|| endpoint.error(format!("expected a URL such as http://collector:{port}")))?;
 
     if !url.username().is_empty() || url.password().is_some() {
         return Err(endpoint.error("move the credentials to OTEL_EXPORTER_OTLP_HEADERS"));
     }
 
+    // Over HTTP, the endpoint for all signals is only a base URL.
     if !is_grpc && endpoint.name != OTEL_EXPORTER_OTLP_TRACES_ENDPOINT {
         url.set_path(&format!("{}/v1/traces", url.path().trim_end_matches('/')));
     }
@@ -208,16 +211,15 @@ impl Tls {
 
 /// Reads the file that the exporter's `option` names. It must contain a `T`, described by `what`.
 fn read_pem<T: PemObject>(option: &str, what: &str) -> Result<Option<Vec<u8>>, String> {
-    let read = |path: Variable| {
-        let expected = format!("expected the path of a PEM file with {what}");
-        let pem = fs::read(&path.value).map_err(|it| path.error(format!("{expected}: {it}")))?;
-
-        // Omit the parser's error, which may quote a key.
-        T::from_pem_slice(&pem).map_err(|_| path.error(expected))?;
-        Ok(pem)
+    let Some(path) = Variable::otlp(option) else {
+        return Ok(None);
     };
 
-    Variable::otlp(option).map(read).transpose()
+    let expected = format!("expected the path of a PEM file with {what}");
+    let pem = fs::read(&path.value).map_err(|error| path.error(format!("{expected}: {error}")))?;
+    // Omit the parser's error, which may quote a key.
+    T::from_pem_slice(&pem).map_err(|_| path.error(expected))?;
+    Ok(Some(pem))
 }
 
 fn grpc_exporter(url: &Url, tls: Tls, timeout: Duration) -> Result<SpanExporter, BoxError> {
@@ -234,10 +236,13 @@ fn grpc_exporter(url: &Url, tls: Tls, timeout: Duration) -> Result<SpanExporter,
         builder = builder.with_tls_config(config);
     }
 
-    let builder = builder.with_endpoint(url.as_str()).with_timeout(timeout);
-    Ok(builder.build()?)
+    Ok(builder
+        .with_endpoint(url.as_str())
+        .with_timeout(timeout)
+        .build()?)
 }
 
+/// Builds an exporter for `http/protobuf`, whose client keeps its last failure in `network_error`.
 fn http_exporter(
     url: &Url,
     tls: Tls,

@@ -86,8 +86,8 @@ fn batch_config() -> BatchConfig {
 
 /// Later attributes replace earlier ones. The SDK's own detector does not percent-decode values.
 fn resource() -> Resource {
-    let pairs = Variable::get("OTEL_RESOURCE_ATTRIBUTES")
-        .map(|it| it.pairs(|_, _| true))
+    let attributes = Variable::get("OTEL_RESOURCE_ATTRIBUTES")
+        .map(|variable| variable.pairs(|_, _| true))
         .into_iter()
         .flatten();
     let name = Variable::get("OTEL_SERVICE_NAME");
@@ -96,7 +96,7 @@ fn resource() -> Resource {
         .with_detector(Box::new(TelemetryResourceDetector))
         .with_service_name(NAME)
         .with_attribute(KeyValue::new("service.version", VERSION))
-        .with_attributes(pairs.map(|(key, value)| KeyValue::new(key, value)))
-        .with_attributes(name.map(|it| KeyValue::new("service.name", it.value)))
+        .with_attributes(attributes.map(|(key, value)| KeyValue::new(key, value)))
+        .with_attributes(name.map(|name| KeyValue::new("service.name", name.value)))
         .build()
 }

@@ -60,14 +60,19 @@ impl Variable {
     pub(super) fn pairs(&self, is_valid: impl Fn(&str, &str) -> bool) -> Vec<(String, String)> {
         let parse = |entry: &str| {
             let (key, value) = entry.split_once('=')?;
-            let value = percent_encoding::percent_decode_str(value.trim());
             let key = key.trim();
-            let value = value.decode_utf8().ok()?;
+            let value = percent_encoding::percent_decode_str(value.trim())
+                .decode_utf8()
+                .ok()?;
             (!key.is_empty() && is_valid(key, &value)).then(|| (key.into(), value.into()))
         };
 
-        let entries = self.value.split(',').filter(|it| !it.trim().is_empty());
-        let pairs = Vec::from_iter(entries.map(parse));
+        let pairs: Vec<_> = self
+            .value
+            .split(',')
+            .filter(|entry| !entry.trim().is_empty())
+            .map(parse)
+            .collect();
         if pairs.contains(&None) {
             self.warn("expected `key=value` pairs, separated by commas; ignoring other entries");
         }
