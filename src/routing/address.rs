@@ -26,12 +26,15 @@ impl Address {
     /// Returns the approximate memory use in bytes. A template can copy much of the payload.
     pub(super) fn size(&self) -> usize {
         let key = self.routing_key.as_ref().map_or(0, String::len);
-        let key = key + self.binary_key.as_deref().map_or(0, <[u8]>::len);
-        self.destination.len() + key + self.headers.as_ref().map_or(0, |it| it.size)
+        let binary_key = self.binary_key.as_deref().map_or(0, <[u8]>::len);
+        let headers = self.headers.as_ref().map_or(0, |headers| headers.size);
+        self.destination.len() + key + binary_key + headers
     }
 
     pub(super) fn sets_header(&self, name: &str) -> bool {
-        let own = self.headers.iter().flat_map(|headers| &headers.own);
-        own.into_iter().any(|own| own == name)
+        self.headers
+            .iter()
+            .flat_map(|headers| &headers.own)
+            .any(|own| own == name)
     }
 }

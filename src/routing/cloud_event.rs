@@ -32,35 +32,36 @@ pub(crate) fn message_id(message: &Message) -> String {
 
 /// Returns the CloudEvents attributes, except `data` and `datacontenttype`.
 pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Value)>, BoxError> {
-    let kind = message.full_name();
-    let mut attrs: Vec<(Cow<'static, str>, Value)> = vec![
-        ("specversion".into(), "1.0".into()),
-        ("id".into(), message_id(message).into()),
-        ("source".into(), (*escape(message.component())).into()),
-        ("type".into(), kind.into()),
-    ];
+    let mut attributes = Vec::new();
+    let mut add = |name, value| attributes.push((Cow::Borrowed(name), value));
+
+    add("specversion", Value::from("1.0"));
+    add("id", message_id(message).into());
+    add("source", escape(message.component()).into());
+    add("type", message.full_name().into());
 
     // CloudEvents does not allow an empty subject.
-    let subject = message.entity_text().filter(|id| !id.is_empty());
-    attrs.extend(subject.map(|subject| ("subject".into(), subject.into())));
-    let time = message.rfc3339_time();
-    attrs.extend(time.map(|time| ("time".into(), time.into())));
+    if let Some(subject) = message.entity_text().filter(|id| !id.is_empty()) {
+        add("subject", subject.into());
+    }
+    if let Some(time) = message.rfc3339_time() {
+        add("time", time.into());
+    }
     if let Some((key, sequence)) = message.numbering() {
+        add("partitionkey", key.into());
         // The `sequence` extension is a string that must sort lexicographically.
-        attrs.push(("partitionkey".into(), key.into()));
-        attrs.push(("sequence".into(), format!("{sequence:020}").into()));
+        add("sequence", format!("{sequence:020}").into());
     }
 
-    attrs.extend([
-        ("toarow".into(), message.row_id().into()),
-        ("toalabel".into(), message.label().into()),
-        ("toaattempt".into(), message.attempt().into()),
-        ("toadelivery".into(), delivery_kind(message).into()),
-    ]);
+    add("toarow", message.row_id().into());
+    add("toalabel", message.label().into());
+    add("toaattempt", message.attempt().into());
+    add("toadelivery", delivery_kind(message).into());
 
-    let custom = extensions(message)?.into_iter();
-    attrs.extend(custom.map(|(name, value)| (name.into(), value.into())));
-    Ok(attrs)
+    for (name, value) in extensions(message)? {
+        attributes.push((name.into(), value.into()));
+    }
+    Ok(attributes)
 }
 
 /// Returns the message's headers with its attributes added under `prefix`, for binary content mode.
@@ -90,8 +91,11 @@ pub(crate) fn binary_headers(message: &Message, prefix: &str) -> Result<Document
 fn extensions(message: &Message) -> Result<BTreeMap<String, String>, BoxError> {
     let mut extensions = BTreeMap::new();
     for (name, value) in message.row.event.headers() {
-        let letters = name.chars().filter(char::is_ascii_alphanumeric);
-        let name: String = letters.map(|c| c.to_ascii_lowercase()).collect();
+        let name: String = name
+            .chars()
+            .filter(char::is_ascii_alphanumeric)
+            .map(|c| c.to_ascii_lowercase())
+            .collect();
 
         let is_reserved =
             name.is_empty() || name.starts_with("toa") || RESERVED_ATTRIBUTES.contains(&&*name);

@@ -1,6 +1,10 @@
 //! Component declarations and the routes derived from them.
 
-use std::{collections::BTreeSet, fmt, slice, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashSet},
+    fmt, slice,
+    sync::Arc,
+};
 
 use crate::{
     error::{Error, Result},
@@ -23,6 +27,8 @@ use crate::{
 };
 
 const MAX_LABELS: usize = 64;
+
+const MAX_COLLECTION_NAME_BYTES: usize = 200;
 
 const MAX_TYPO_DISTANCE: usize = 2;
 
@@ -138,9 +144,9 @@ impl Component {
     /// let pots = Component::new("tea", "pots").take_over_from_toa([boiled]);
     /// ```
     pub fn take_over_from_toa(mut self, custom_events: impl IntoIterator<Item = Label>) -> Self {
-        let custom = Vec::from_iter(custom_events);
+        let custom: Vec<_> = custom_events.into_iter().collect();
         let mut labels = Vec::from(Label::toa_defaults());
-        labels.retain(|label| custom.iter().all(|it| it.name() != label.name()));
+        labels.retain(|default| custom.iter().all(|label| label.name() != default.name()));
         labels.extend(custom);
 
         self.was_taken_over = true;
@@ -278,26 +284,15 @@ impl Component {
     /// Returns the routes of the labels and named events in `names`, or all routes if it is `None`.
     /// A list that has nothing but labels does not restrict named events.
     pub(super) fn listed_routes(&self, sink: &Arc<str>, names: Option<&[String]>) -> Vec<Route> {
-        let is_listed = |label: &&Label| {
-            names.is_none_or(|names| names.iter().any(|name| name == label.name()))
+        let Some(names) = names else {
+            return self.routes_for(sink, |_| true, None);
         };
-        let labels = self.labels.iter().filter(is_listed);
-        let mut routes: Vec<_> = labels.map(|label| self.label_route(sink, label)).collect();
+        let names: BTreeSet<_> = names.iter().map(String::as_str).collect();
 
-        let is_label = |name: &String| self.label_names().contains(&name.as_str());
-        let named_labels = match names {
-            Some(names) if names.is_empty() || !names.iter().all(is_label) => names
-                .iter()
-                .map(|name| format!("{NAMED_PREFIX}:{name}"))
-                .collect(),
-            _ => BTreeSet::from([NAMED_PREFIX.to_owned()]),
-        };
-        routes.extend(
-            named_labels
-                .iter()
-                .map(|label| self.named_route(sink, label)),
-        );
-        routes
+        let labels = self.label_names();
+        let has_only_labels = !names.is_empty() && names.iter().all(|name| labels.contains(name));
+        let named = if has_only_labels { None } else { Some(&names) };
+        self.routes_for(sink, |label| names.contains(label), named)
     }
 
     /// Explains why `name` cannot be listed in the component's `TOA_EVENTS_*` variable.
@@ -332,28 +327,52 @@ impl Component {
     /// Returns the routes that match the sink's `patterns`.
     pub(crate) fn sink_routes(&self, sink: &Arc<str>, patterns: &[String]) -> Vec<Route> {
         let prefix = format!("{}.", self.id());
-        let is_selected = |label: &&Label| {
-            let name = format!("{prefix}{}", label.name());
+        let is_selected = |label: &str| {
+            let name = format!("{prefix}{label}");
             patterns
                 .iter()
                 .any(|pattern| pattern::matches(pattern, &name))
         };
-        let labels = self.labels.iter().filter(is_selected);
-        let mut routes: Vec<Route> = labels.map(|label| self.label_route(sink, label)).collect();
+
         // A catch-all pattern makes the other named routes redundant.
-        let matches_all = |pattern: &String| pattern::coverage(pattern, &prefix) == Coverage::All;
-        if patterns.iter().any(matches_all) {
-            routes.push(self.named_route(sink, NAMED_PREFIX));
-            return routes;
+        if patterns
+            .iter()
+            .any(|pattern| pattern::coverage(pattern, &prefix) == Coverage::All)
+        {
+            return self.routes_for(sink, is_selected, None);
         }
-        let suffixes: BTreeSet<&str> = patterns
+
+        let named = patterns
             .iter()
             .flat_map(|pattern| pattern::strip_prefix(pattern, &prefix))
             .collect();
-        let labels = suffixes
+        self.routes_for(sink, is_selected, Some(&named))
+    }
+
+    /// Builds a route for each label that `is_selected`, and then one for each pattern of `named`
+    /// events. If `named` is `None`, a single route carries all named events.
+    fn routes_for(
+        &self,
+        sink: &Arc<str>,
+        is_selected: impl Fn(&str) -> bool,
+        named: Option<&BTreeSet<&str>>,
+    ) -> Vec<Route> {
+        let route = |label, name: &str| Route::new(sink, label, self.message_type(name));
+        let mut routes: Vec<_> = self
+            .labels
             .iter()
-            .map(|pattern| format!("{NAMED_PREFIX}:{pattern}"));
-        routes.extend(labels.map(|label| self.named_route(sink, &label)));
+            .filter(|label| is_selected(label.name()))
+            .map(|label| route(Some(label.clone()), label.name()))
+            .collect();
+
+        match named {
+            Some(patterns) => {
+                for pattern in patterns {
+                    routes.push(route(None, &format!("{NAMED_PREFIX}:{pattern}")));
+                }
+            }
+            None => routes.push(route(None, NAMED_PREFIX)),
+        }
         routes
     }
 
@@ -362,6 +381,7 @@ impl Component {
         if let Some(problem) = pattern_form_error(pattern, slice::from_ref(self)) {
             return Some(problem);
         }
+
         let id = self.id();
         let coverage = pattern::coverage(pattern, &format!("{id}."));
         (coverage == Coverage::None).then(|| {
@@ -404,15 +424,6 @@ impl Component {
         is_typo.then(|| format!("{id}.{nearest}"))
     }
 
-    fn label_route(&self, sink: &Arc<str>, label: &Label) -> Route {
-        Route::new(sink, Some(label.clone()), self.message_type(label.name()))
-    }
-
-    /// Builds a route for named events. `label` [encodes its pattern](NAMED_PREFIX).
-    fn named_route(&self, sink: &Arc<str>, label: &str) -> Route {
-        Route::new(sink, None, self.message_type(label))
-    }
-
     fn message_type(&self, label: &str) -> MessageType {
         MessageType {
             component: self.id().into(),
@@ -423,6 +434,7 @@ impl Component {
         }
     }
 
+    /// Checks the declaration, and fails with [`Error::Component`] for the first problem.
     pub(crate) fn validate(&self) -> Result<()> {
         let invalid = |problem: String| {
             let component = self.id();
@@ -468,7 +480,7 @@ impl Component {
             ));
         }
 
-        let mut seen = std::collections::HashSet::new();
+        let mut seen = HashSet::new();
         for name in self.labels.iter().map(Label::name) {
             if let Some(problem) = event_name_error(name) {
                 return invalid(format!("invalid label name {name:?}: {problem}"));
@@ -485,19 +497,22 @@ impl Component {
 /// Explains why `pattern` can match no event of any outbox, or misspells one of the `known`
 /// components. A well-formed pattern for another outbox passes, because that may not exist yet.
 pub(crate) fn pattern_form_error(pattern: &str, known: &[Component]) -> Option<String> {
-    let corrected = known.iter().find_map(|it| it.suggest_prefix(pattern));
+    let corrected = known
+        .iter()
+        .find_map(|component| component.suggest_prefix(pattern));
     if corrected.is_none() && pattern::is_well_formed(pattern) {
         return None;
     }
 
     let qualify = |component: &Component| format!("{}.{pattern}", component.id());
-    let hint = corrected
+    let suggestion = corrected
         .or_else(|| known.first().map(qualify))
-        .filter(|name| pattern::is_well_formed(name) && !name.contains(".."))
-        .map_or_else(
-            || r#", such as "shop.orders.placed" or "shop.orders.*""#.to_owned(),
-            |name| format!("; did you mean {name:?}?"),
-        );
+        .filter(|name| pattern::is_well_formed(name) && !name.contains(".."));
+    let hint = match suggestion {
+        Some(name) => format!("; did you mean {name:?}?"),
+        None => r#", such as "shop.orders.placed" or "shop.orders.*""#.to_owned(),
+    };
+
     Some(format!(
         "{pattern:?} matches no event: expected <namespace>.<name>.<event>{hint}"
     ))
@@ -506,13 +521,18 @@ pub(crate) fn pattern_form_error(pattern: &str, known: &[Component]) -> Option<S
 /// Checks MongoDB's naming restrictions for collections.
 /// <https://www.mongodb.com/docs/manual/reference/limits/#naming-restrictions>
 fn collection_name_error(name: &str) -> Option<&'static str> {
-    match name {
-        "" => Some("it is empty"),
-        _ if name.contains(['$', '\0']) => Some("it contains $ or a null character"),
-        _ if name.starts_with("system.") => Some("the prefix `system.` is reserved"),
-        _ if name.starts_with('.') || name.ends_with('.') => Some("it starts or ends with a dot"),
-        _ if name.len() > 200 => Some("it is longer than 200 bytes"),
-        _ => None,
+    if name.is_empty() {
+        Some("it is empty")
+    } else if name.contains(['$', '\0']) {
+        Some("it contains $ or a null character")
+    } else if name.starts_with("system.") {
+        Some("the prefix `system.` is reserved")
+    } else if name.starts_with('.') || name.ends_with('.') {
+        Some("it starts or ends with a dot")
+    } else if name.len() > MAX_COLLECTION_NAME_BYTES {
+        Some("it is longer than 200 bytes")
+    } else {
+        None
     }
 }
 
@@ -569,7 +589,10 @@ mod tests {
         let labels = |list: &str| -> Vec<String> {
             let names: Vec<_> = list.split(' ').map(str::to_owned).collect();
             let routes = label_routes(&pots(), Some(&names)).unwrap().list;
-            routes.iter().map(|it| it.id.label.to_string()).collect()
+            routes
+                .iter()
+                .map(|route| route.id.label.to_string())
+                .collect()
         };
         assert_eq!(labels("placed placed"), ["*:placed"]);
         assert_eq!(

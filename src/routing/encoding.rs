@@ -99,6 +99,7 @@ impl Encoding {
             return self.encode_from(RawBsonRef::Document(&event.to_document()), format);
         };
 
+        // Splice in the stored JSON, so that the payload keeps its exact text.
         let name = serde_json::to_vec(&event.name().map(|name| &**name))?;
         let key = self.encode_raw(event.key())?;
         let parts: [&[u8]; 7] = [

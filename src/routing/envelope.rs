@@ -27,7 +27,8 @@ pub enum Envelope {
     /// - `trail` is copied from a row that Toa wrote, if it has one.
     /// - `telemetry` is the event's `traceparent` header, if it has one.
     ///
-    /// Rendering fails for a binary payload, and for an [`Encoding`](crate::Encoding) that is not JSON.
+    /// Rendering fails for a binary payload, and for an [`Encoding`](crate::Encoding) that is not
+    /// JSON.
     Toa,
     /// [`Toa`](Self::Toa) for a row that Toa manages, and for a component that was
     /// [taken over from Toa](crate::Component::take_over_from_toa). Otherwise [`None`](Self::None).
@@ -37,7 +38,7 @@ pub enum Envelope {
 impl Envelope {
     /// Returns `true` if an event gets Toa's envelope, given whether it `is_from_toa`.
     pub(crate) fn is_toa(self, is_from_toa: bool) -> bool {
-        self == Self::Toa || self == Self::Auto && is_from_toa
+        self == Self::Toa || (self == Self::Auto && is_from_toa)
     }
 }
 
@@ -45,15 +46,14 @@ impl Envelope {
 pub(super) fn wrap(message: &Message) -> Result<Bytes, BoxError> {
     if message.is_binary() || !message.encoding.is_json() {
         let content_type = message.content_type();
-        let problem = format!(
+        return Err(format!(
             "Toa's envelope needs a JSON payload, but this one is {content_type}; send the event \
              through a sink with `envelope = \"none\"`"
-        );
-        return Err(problem.into());
+        )
+        .into());
     }
 
-    let event = message.full_name();
-    let id = message_id(message.row_id(), &event);
+    let id = message_id(message.row_id(), &message.full_name());
     let mut body = format!(r#"{{"id":"{}","payload":"#, id.simple()).into_bytes();
     body.extend_from_slice(message.body());
     if !message.row.trail.is_empty() {

@@ -75,9 +75,10 @@ impl Format {
     /// Returns `true` if Toa's receivers get the events of a component that was taken over.
     pub(crate) fn reaches_toa(&self) -> bool {
         let destination = self.destination.as_ref().map(Template::outline);
-        self.envelope.is_toa(true) && destination.is_some_and(|it| it == EVENT_NAME)
+        self.envelope.is_toa(true) && destination.as_deref() == Some(EVENT_NAME)
     }
 
+    /// Evaluates the templates of the destination, the routing key and the headers for `message`.
     pub(super) fn address(&self, message: &Message) -> Result<Address, BoxError> {
         let mut address = Address::default();
 
@@ -117,8 +118,10 @@ impl Format {
         let mut own = Vec::new();
 
         for (name, template) in &self.headers {
-            let value = template.eval(message);
-            match value.map_err(|error| format!("header {name}: {error}"))? {
+            let value = template
+                .eval(message)
+                .map_err(|error| format!("header {name}: {error}"))?;
+            match value {
                 Bson::Null | Bson::Undefined => merged.remove(name),
                 value => merged.insert(name, value),
             };
@@ -143,6 +146,7 @@ impl Renderer {
     /// Returns a digest by which instances compare a sink's filter and format, or `None` for the
     /// defaults. It ignores header values, which may be credentials, and what functions do.
     pub(crate) fn digest(&self) -> Option<String> {
+        // Exhaustive, so that a new setting cannot be forgotten here.
         let Format {
             destination,
             routing_key,
@@ -150,13 +154,14 @@ impl Renderer {
             encoding,
             envelope,
         } = &self.format;
-
         let destination = destination.as_ref().map(Template::outline);
+        let header_names: BTreeSet<_> = headers.iter().map(|(name, _)| name).collect();
+
         let settings = (
             self.filter.as_ref().map(|filter| &filter.source),
-            destination.filter(|it| it != EVENT_NAME),
+            destination.filter(|outline| outline != EVENT_NAME),
             routing_key.as_ref().map(Template::outline),
-            BTreeSet::from_iter(headers.iter().map(|(name, _)| name)),
+            header_names,
             *encoding,
             *envelope == Envelope::Toa,
         );

@@ -107,9 +107,11 @@ impl Message {
     fn entity(&self) -> &Entity {
         self.entity.get_or_init(|| {
             let id = self.row.event.entity_id(&self.message_type.entity_fields);
-            let has_id = !matches!(id, Bson::Null | Bson::Undefined);
-            // The conversion cannot fail, because the event was validated.
-            let text = has_id.then(|| to_text(&id).ok()).flatten();
+            let text = match &id {
+                Bson::Null | Bson::Undefined => None,
+                // The conversion cannot fail, because the event was validated.
+                id => to_text(id).ok(),
+            };
             Box::new(Entity { id, text })
         })
     }
@@ -131,7 +133,7 @@ impl Message {
 
     /// Returns the key if no later message with the same result may overtake this one.
     pub(crate) fn run_key(&self) -> Option<&str> {
-        self.is_in_run.then(|| self.key())?
+        if self.is_in_run { self.key() } else { None }
     }
 
     /// Returns the key and the sequence number of a numbered row.
@@ -157,8 +159,10 @@ impl Message {
 
     /// Like [`routing_key`](Self::routing_key), but a binary value is not encoded in base64.
     pub fn routing_key_bytes(&self) -> Option<&[u8]> {
-        let binary = self.address.binary_key.as_deref();
-        binary.or(self.routing_key().map(str::as_bytes))
+        self.address
+            .binary_key
+            .as_deref()
+            .or(self.routing_key().map(str::as_bytes))
     }
 
     /// Returns the row's number among the rows of its [key](Self::key), from 1 in commit order.
@@ -178,7 +182,10 @@ impl Message {
     }
 
     pub(crate) fn rfc3339_time(&self) -> Option<String> {
-        let millis = Some(self.row.created_at()).filter(|&millis| millis >= 0)?;
+        let millis = self.row.created_at();
+        if millis < 0 {
+            return None;
+        }
         Date(millis).to_rfc3339()
     }
 
@@ -230,10 +237,17 @@ impl Message {
 
     /// Returns the approximate memory use in bytes, including the row.
     pub(crate) fn size(&self) -> usize {
-        let is_shared = std::ptr::eq(self.body(), self.row.event.payload().as_bytes());
+        let mut size = self.row.event.size() + self.address.size();
+
+        let shares_payload = std::ptr::eq(self.body(), self.row.event.payload().as_bytes());
+        if !shares_payload {
+            size += self.body.len();
+        }
         // A custom payload is kept twice, raw and encoded.
-        let copies = usize::from(!is_shared) + usize::from(self.payload.is_some());
-        self.row.event.size() + self.body.len() * copies + self.address.size()
+        if self.payload.is_some() {
+            size += self.body.len();
+        }
+        size
     }
 
     /// Returns the encoded payload, or the bytes of a binary payload.
@@ -268,16 +282,18 @@ impl Message {
     /// Returns the content type of the [body](Self::body): that of a binary payload, or else that
     /// of the sink's [`Encoding`]. A column that `init --from` maps to `content-type` overrides it.
     pub fn content_type(&self) -> &str {
-        let copied = self.copied_type().filter(|it| is_sendable(it));
-        let own = copied.or(self.binary_type());
-        own.unwrap_or(self.encoding.content_type())
+        self.copied_type()
+            .filter(|copied| is_sendable(copied))
+            .or(self.binary_type())
+            .unwrap_or(self.encoding.content_type())
     }
 
     /// Returns the content type of the source's record, unless the body is no longer its payload.
     pub(crate) fn copied_type(&self) -> Option<&str> {
         let content_type = self.row.event.source()?.content_type.as_deref();
         let is_wrapped = self.is_full_event || self.has_toa_envelope;
-        content_type.filter(|_| !is_wrapped && (self.is_binary() || self.encoding.is_json()))
+        let is_unconverted = self.is_binary() || self.encoding.is_json();
+        content_type.filter(|_| is_unconverted && !is_wrapped)
     }
 
     /// Returns `true` if the [body](Self::body) is a binary payload. The relay does not check that

@@ -24,15 +24,19 @@ impl Naming {
     /// In the database `shop`, both `shop_orders_outbox` and `orders_outbox` give `shop.orders`,
     /// and the default outbox gives `shop.outbox`.
     pub(crate) fn derive(&self, outbox: &str) -> Option<String> {
-        let is_default = self.default_outbox == Some(outbox);
-        let entities = entity_collection(outbox).or(is_default.then_some(outbox))?;
+        let entities = match entity_collection(outbox) {
+            Some(entities) => entities,
+            None => self.default_outbox.filter(|default| *default == outbox)?,
+        };
 
-        let parts = entities.split_once('_').filter(|(namespace, name)| {
-            !namespace.is_empty()
-                && !name.is_empty()
-                && (!self.is_schema || *namespace == self.namespace)
-        });
-        let (namespace, name) = parts.unwrap_or((&self.namespace, entities));
+        let is_qualified = |&(namespace, name): &(&str, &str)| {
+            let is_allowed = !self.is_schema || namespace == self.namespace;
+            is_allowed && !namespace.is_empty() && !name.is_empty()
+        };
+        let (namespace, name) = entities
+            .split_once('_')
+            .filter(is_qualified)
+            .unwrap_or((&self.namespace, entities));
         Some(format!("{namespace}.{name}"))
     }
 

@@ -67,8 +67,11 @@ impl OutboxNames {
             return vec![table];
         }
 
-        let named = self.current.iter().filter(|(_, name)| *name == text);
-        named.map(|(table, _)| table.as_str()).collect()
+        self.current
+            .iter()
+            .filter(|(_, name)| *name == text)
+            .map(|(table, _)| table.as_str())
+            .collect()
     }
 
     /// Returns the table that `text` selects, or `text` if it selects none.

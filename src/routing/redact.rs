@@ -104,9 +104,8 @@ impl Redact {
                 return Some((&rule.path, problem.to_owned()));
             }
 
-            if let Some(Self { path, .. }) =
-                rules[..index].iter().find(|other| other.overlaps(rule))
-            {
+            if let Some(earlier) = rules[..index].iter().find(|earlier| earlier.overlaps(rule)) {
+                let path = &earlier.path;
                 let problem = format!("it overlaps with {path:?}; remove one of the two rules");
                 return Some((&rule.path, problem));
             }
@@ -125,14 +124,16 @@ impl Redact {
             _ => false,
         };
 
-        let removes_key = |rule: &&Self| rule.is_removal() && rule.paths().iter().any(is_key);
-        let rule = rules.iter().find(removes_key)?;
-        Some(&rule.path)
+        rules
+            .iter()
+            .find(|rule| rule.is_removal() && rule.paths().iter().any(is_key))
+            .map(|rule| rule.path.as_str())
     }
 
+    /// Explains why the rule is invalid, regardless of other rules.
     fn error(&self, fields: &EntityFields) -> Option<&'static str> {
         let names: Vec<&str> = self.path.split('.').collect();
-        let is_empty = |name: &&str| name.is_empty() || name.contains('\0');
+        let is_invalid = |name: &&str| name.is_empty() || name.contains('\0');
 
         match names.as_slice() {
             [part, ..] if !EVENT_FIELDS.contains(part) => Some(
@@ -145,13 +146,15 @@ impl Redact {
             ["state" | "origin", name, ..] if fields.deleted == *name => {
                 Some("the default labels depend on the deletion field")
             }
-            names if names.iter().any(is_empty) => {
+            names if names.iter().any(is_invalid) => {
                 Some("expected dot-separated field names, such as state.email")
             }
-            _ if matches!(self.method, Method::Hmac { is_short: true, .. }) => {
-                Some("its key is too short; expected at least 16 bytes")
-            }
-            _ => None,
+            _ => match self.method {
+                Method::Hmac { is_short: true, .. } => {
+                    Some("its key is too short; expected at least 16 bytes")
+                }
+                _ => None,
+            },
         }
     }
 
@@ -163,6 +166,7 @@ impl Redact {
         paths.iter().any(|a| others.iter().any(|b| is_nested(a, b)))
     }
 
+    /// Returns the rule's path as field names, and its mirror in `state` or `origin` if it has one.
     fn paths(&self) -> Vec<Vec<&str>> {
         let path: Vec<&str> = self.path.split('.').collect();
         let mirror = match path[0] {
@@ -184,6 +188,7 @@ impl Redact {
         (names.next() == Some("payload")).then(|| names.collect())
     }
 
+    /// Applies `rules` in order. Fails if one names a field inside a binary payload.
     pub(crate) fn apply(
         rules: &[Self],
         mut event: EventData,
@@ -212,9 +217,11 @@ impl Redact {
         Ok(event)
     }
 
+    /// Applies the rule at `path`, whose first name selects a part of the event.
     fn redact(&self, event: &mut EventData, path: &[&str]) -> Result<()> {
         let part = path[0];
         let path = &path[1..];
+
         let value = match (event, part) {
             (event, "headers") => return self.redact_document(event.headers_mut(), path),
             (EventData::Change(change), "state") => {
@@ -253,17 +260,18 @@ impl Redact {
     }
 
     fn redact_value(&self, value: &mut Bson, path: &[&str]) -> Result<()> {
-        if !path.is_empty() {
-            return match value {
-                Bson::Document(document) => self.redact_document(document, path),
-                Bson::Array(values) => values
-                    .iter_mut()
-                    .try_for_each(|value| self.redact_value(value, path)),
-                _ => Ok(()),
-            };
+        if path.is_empty() {
+            *value = self.replacement(value)?;
+            return Ok(());
         }
-        *value = self.replacement(value)?;
-        Ok(())
+
+        match value {
+            Bson::Document(document) => self.redact_document(document, path),
+            Bson::Array(values) => values
+                .iter_mut()
+                .try_for_each(|value| self.redact_value(value, path)),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the hash of `value`, or null for a removal.

@@ -64,13 +64,13 @@ impl fmt::Debug for Route {
 /// Each pattern is a separate route, so a new pattern stays outstanding during a rolling deploy.
 /// With a shared route, an older instance would complete the delivery without sending anything.
 pub(crate) fn matches_name(route: &RouteId, name: &str) -> bool {
-    match route.label.strip_prefix(NAMED_PREFIX) {
-        Some("") => true,
-        Some(rest) => rest
-            .strip_prefix(':')
-            .is_some_and(|pattern| pattern::matches(pattern, name)),
-        None => false,
-    }
+    &*route.label == NAMED_PREFIX
+        || name_pattern(route).is_some_and(|pattern| pattern::matches(pattern, name))
+}
+
+/// Returns the pattern of a route that carries only some named events.
+fn name_pattern(route: &RouteId) -> Option<&str> {
+    route.label.strip_prefix(NAMED_PREFIX)?.strip_prefix(':')
 }
 
 /// Returns `true` if `route` can carry the event called `name`, or else an entity change. Does not
@@ -84,12 +84,9 @@ pub(crate) fn carries(route: &RouteId, name: Option<&str>) -> bool {
 
 /// Returns `true` if `route` carries every named event that `other` carries to the same sink.
 pub(crate) fn covers(route: &RouteId, other: &RouteId) -> bool {
-    let pattern = other
-        .label
-        .strip_prefix(NAMED_PREFIX)
-        .and_then(|rest| rest.strip_prefix(':'));
     // Matching `other`'s pattern as a name is sound, because only a `*` can match a literal `*`.
-    route.sink == other.sink && pattern.is_some_and(|pattern| matches_name(route, pattern))
+    route.sink == other.sink
+        && name_pattern(other).is_some_and(|pattern| matches_name(route, pattern))
 }
 
 impl Route {
@@ -132,51 +129,65 @@ impl Route {
         attempt: Attempt,
         deadline: &LeaseDeadline,
     ) -> Result<Rendering, BoxError> {
-        catch_panic(|| self.render_unguarded(row, renderer, attempt, deadline))
+        catch_panic(|| {
+            if !self.matches(&row.event)? {
+                return Ok(Rendering::Unmatched);
+            }
+            let mut message = self.unaddressed_message(row, renderer, attempt, deadline)?;
+
+            // The filter goes first, because the templates may need fields that it checks for.
+            if let Some(filter) = &renderer.filter
+                && !filter.matches(&message)?
+            {
+                return Ok(Rendering::Filtered);
+            }
+
+            message.address = renderer.format.address(&message)?;
+            if message.has_toa_envelope {
+                message.body = envelope::wrap(&message)?;
+            }
+            Ok(Rendering::Message(message))
+        })
     }
 
-    fn render_unguarded(
+    /// Encodes the body of `row`, and returns the message that the sink's filter and templates
+    /// are evaluated on. It has no address or envelope yet.
+    fn unaddressed_message(
         &self,
         row: &Arc<Row>,
         renderer: &Renderer,
         attempt: Attempt,
         deadline: &LeaseDeadline,
-    ) -> Result<Rendering, BoxError> {
-        if !self.matches(&row.event)? {
-            return Ok(Rendering::Unmatched);
-        }
-
-        let full_event = renderer.full_event;
+    ) -> Result<Message, BoxError> {
+        let event = &row.event;
         let encoding = renderer.format.encoding;
-        let fields = &self.message_type.entity_fields;
-        let payload = match (row.event.kind(), &self.label) {
-            (EventKind::Change, Some(label)) if !full_event => {
-                label.render_payload(&row.event, fields)?
+
+        let custom_payload = match (event.kind(), &self.label) {
+            (EventKind::Change, Some(label)) if !renderer.full_event => {
+                label.render_payload(event, &self.message_type.entity_fields)?
             }
             _ => None,
         };
-        let payload = payload.as_ref().map(to_raw).transpose()?;
+        let payload = custom_payload.as_ref().map(to_raw).transpose()?;
 
-        let body = match &payload {
-            Some(payload) => encoding
-                .encode_raw(payload.as_raw_bson_ref())
-                .map(to_shared),
-            None if full_event => encoding.encode_full_event(&row.event).map(to_shared),
-            None => encoding.encode_payload(&row.event),
-        }?;
+        let body = if let Some(payload) = &payload {
+            to_shared(encoding.encode_raw(payload.as_raw_bson_ref())?)
+        } else if renderer.full_event {
+            to_shared(encoding.encode_full_event(event)?)
+        } else {
+            encoding.encode_payload(event)?
+        };
 
-        let mut message = Message {
+        let is_from_toa = row.is_toa_managed || self.message_type.was_taken_over;
+        Ok(Message {
             row_id: row.id.to_string(),
             row: row.clone(),
             payload: payload.map(Arc::new),
             body,
-            is_full_event: full_event,
+            is_full_event: renderer.full_event,
             encoding,
-            has_toa_envelope: renderer
-                .format
-                .envelope
-                .is_toa(row.is_toa_managed || self.message_type.was_taken_over),
-            message_type: match row.event.name() {
+            has_toa_envelope: renderer.format.envelope.is_toa(is_from_toa),
+            message_type: match event.name() {
                 None => self.message_type.clone(),
                 Some(name) => Arc::new(self.message_type.with_label(name)),
             },
@@ -192,20 +203,7 @@ impl Route {
             has_had_consumer: false,
             position: None,
             deadline: deadline.clone(),
-        };
-
-        // The filter goes first, because the templates may need fields that it checks for.
-        if let Some(filter) = &renderer.filter
-            && !filter.matches(&message)?
-        {
-            return Ok(Rendering::Filtered);
-        }
-
-        message.address = renderer.format.address(&message)?;
-        if message.has_toa_envelope {
-            message.body = envelope::wrap(&message)?;
-        }
-        Ok(Rendering::Message(message))
+        })
     }
 
     /// Renders `row` as for a first attempt, for a message that no sink will send.
@@ -275,10 +273,12 @@ impl RouteSet {
         self.0 == 0
     }
 
+    /// Yields the indexes in ascending order.
     pub(crate) fn iter(self) -> impl Iterator<Item = usize> {
         let mut bits = self.0;
         std::iter::from_fn(move || {
             let next = bits.trailing_zeros() as usize;
+            // Clears the lowest set bit.
             bits &= bits.wrapping_sub(1);
             (next < Self::CAPACITY).then_some(next)
         })
@@ -287,9 +287,7 @@ impl RouteSet {
 
 impl FromIterator<usize> for RouteSet {
     fn from_iter<I: IntoIterator<Item = usize>>(routes: I) -> Self {
-        let mut set = Self::default();
-        routes.into_iter().for_each(|route| set.insert(route));
-        set
+        routes.into_iter().map(Self::single).collect()
     }
 }
 
@@ -301,28 +299,35 @@ impl FromIterator<Self> for RouteSet {
 }
 
 impl Routes {
+    /// Fails if there are more routes than a [`RouteSet`] holds.
     pub(crate) fn check_limit(&self, component: String) -> Result<()> {
-        match self.list.len() {
-            0..=RouteSet::CAPACITY => Ok(()),
-            count => Err(Error::Component {
-                component,
-                problem: format!(
-                    "found {count} routes (one per label and sink), expected at most {}; a pattern \
-                     that starts with `*` can add several routes, so spell out the component",
-                    RouteSet::CAPACITY
-                ),
-            }),
+        let count = self.list.len();
+        if count <= RouteSet::CAPACITY {
+            return Ok(());
         }
+
+        Err(Error::Component {
+            component,
+            problem: format!(
+                "found {count} routes (one per label and sink), expected at most {}; a pattern \
+                 that starts with `*` can add several routes, so spell out the component",
+                RouteSet::CAPACITY
+            ),
+        })
     }
 
     pub(crate) fn for_sink_mut(&mut self, sink: &str) -> impl Iterator<Item = &mut Route> {
-        let routes = self.list.iter_mut();
-        routes.filter(move |route| &*route.id.sink == sink)
+        self.list
+            .iter_mut()
+            .filter(move |route| &*route.id.sink == sink)
     }
 
     pub(crate) fn ids_for_sink(&self, sink: &str) -> Vec<RouteId> {
-        let ids = self.list.iter().map(|route| &route.id);
-        ids.filter(|id| &*id.sink == sink).cloned().collect()
+        self.list
+            .iter()
+            .filter(|route| &*route.id.sink == sink)
+            .map(|route| route.id.clone())
+            .collect()
     }
 
     pub(crate) fn for_sink(&self, sink: &str) -> RouteSet {
@@ -330,9 +335,9 @@ impl Routes {
     }
 
     pub(crate) fn select(&self, predicate: impl Fn(&Route) -> bool) -> RouteSet {
-        let routes = self.list.iter().enumerate();
-        let matching = routes.filter(|(_, route)| predicate(route));
-        matching.map(|(index, _)| index).collect()
+        (0..self.list.len())
+            .filter(|&index| predicate(&self.list[index]))
+            .collect()
     }
 
     pub(crate) fn index_of(&self, id: &RouteId) -> Option<usize> {
@@ -346,15 +351,18 @@ impl Routes {
     /// Returns a digest that differs between instances that would route a row differently, or
     /// `None` for a discovered outbox with the default field names.
     pub(crate) fn digest(&self) -> Option<String> {
-        let fields = &self.entity_fields;
-        let renamed =
-            || (*fields != EntityFields::default()).then(|| short_digest(&fields.to_string()));
-        self.declaration.clone().or_else(renamed)
+        if self.is_declared() {
+            return self.declaration.clone();
+        }
+
+        let is_renamed = self.entity_fields != EntityFields::default();
+        is_renamed.then(|| short_digest(&self.entity_fields.to_string()))
     }
 
     pub(crate) fn component(&self) -> &str {
-        let first = self.list.first();
-        first.map_or("", |first| &first.message_type.component)
+        self.list
+            .first()
+            .map_or("", |route| &route.message_type.component)
     }
 
     /// Creates the metric handles for `sink`, indexed like the routes. Entity labels get counters
@@ -381,8 +389,10 @@ impl Routes {
     }
 
     pub(crate) fn ids(&self, set: RouteSet) -> Vec<RouteId> {
-        let ids = set.iter().filter_map(|index| self.list.get(index));
-        ids.map(|route| route.id.clone()).collect()
+        set.iter()
+            .filter_map(|index| self.list.get(index))
+            .map(|route| route.id.clone())
+            .collect()
     }
 }
 

@@ -38,9 +38,10 @@ pub(crate) fn build_routes<'a>(
 ) -> Result<Routes> {
     component.validate()?;
 
-    let mut sinks = Vec::from_iter(sinks);
-    let mut list = Vec::new();
+    let mut sinks: Vec<_> = sinks.into_iter().collect();
     sinks.sort_by_key(|(_, selector)| matches!(selector, Selector::Patterns(_)));
+
+    let mut list = Vec::new();
     for (sink, selector) in sinks {
         selector.check_labels(component)?;
         list.extend(selector.select(sink, component));
@@ -85,9 +86,14 @@ impl Selector {
             return Vec::new();
         };
 
-        let used = Vec::from_iter(components.map(|component| labels_var(&component.id())));
-        let unused = lists.keys().filter(|variable| !used.contains(variable));
-        unused.cloned().collect()
+        let used: Vec<_> = components
+            .map(|component| labels_var(&component.id()))
+            .collect();
+        lists
+            .keys()
+            .filter(|variable| !used.contains(variable))
+            .cloned()
+            .collect()
     }
 
     /// Returns the patterns as they were written, or the full name of each event that is listed for
@@ -131,8 +137,10 @@ impl Selector {
 
     /// Returns the routes of `sink` for a discovered component.
     pub(crate) fn routes(&self, sink: &str, component: &Component) -> Vec<RouteId> {
-        let routes = self.select(sink, component);
-        routes.into_iter().map(|route| route.id).collect()
+        self.select(sink, component)
+            .into_iter()
+            .map(|route| route.id)
+            .collect()
     }
 
     fn select(&self, sink: &str, component: &Component) -> Vec<Route> {

@@ -115,6 +115,8 @@ impl Template {
         }
     }
 
+    /// Splits `source` into literals and the parts in braces.
+    ///
     /// Rejects an expression without braces, which would otherwise be sent as a literal.
     pub(crate) fn parse(source: &str) -> Result<Self, String> {
         #[cfg(feature = "cel")]
@@ -180,10 +182,12 @@ impl Template {
 
     /// Returns what all messages of a route share. `has_label` is `false` for named events.
     pub(crate) fn prefix(&self, route: &MessageType, has_label: bool) -> Prefix {
-        let is_known = |segment: &&Segment| has_label || !matches!(segment, Segment::Label);
-        let segments = self.segments.iter();
-        let known = segments.map_while(|segment| Some(segment).filter(is_known)?.constant(route));
-        let known = Vec::from_iter(known);
+        let known: Vec<_> = self
+            .segments
+            .iter()
+            .take_while(|segment| has_label || !matches!(segment, Segment::Label))
+            .map_while(|segment| segment.constant(route))
+            .collect();
 
         Prefix {
             text: known.concat(),
@@ -221,9 +225,10 @@ impl Template {
                 continue;
             }
 
-            let value = segment.render(message);
-            let result = value.and_then(|value| append(&value, &mut text));
-            result.map_err(|error| self.error(error))?;
+            segment
+                .render(message)
+                .and_then(|value| append(&value, &mut text))
+                .map_err(|error| self.error(error))?;
         }
         Ok(text)
     }
@@ -309,18 +314,22 @@ impl Segment {
 fn find_closing_brace(text: &str) -> Option<usize> {
     let mut depth = 0_usize;
     let mut quote = None;
-    let mut is_escaped = false;
-    for (index, c) in text.char_indices() {
-        match (quote, c) {
-            (Some(_), _) if is_escaped => is_escaped = false,
-            (Some(_), '\\') => is_escaped = true,
-            (Some(open), c) if open == c => quote = None,
-            (Some(_), _) => {}
-            (None, '\'' | '"') => quote = Some(c),
-            (None, '{') => depth += 1,
-            (None, '}') if depth == 1 => return Some(index),
-            (None, '}') => depth -= 1,
-            (None, _) => {}
+    let mut chars = text.char_indices();
+
+    while let Some((index, c)) = chars.next() {
+        if quote.is_none() {
+            match c {
+                '\'' | '"' => quote = Some(c),
+                '{' => depth += 1,
+                '}' if depth == 1 => return Some(index),
+                '}' => depth -= 1,
+                _ => {}
+            }
+        } else if c == '\\' {
+            // Skip the escaped character.
+            chars.next();
+        } else if quote == Some(c) {
+            quote = None;
         }
     }
     None
@@ -416,7 +425,7 @@ mod tests {
 
     #[test]
     fn suggested_default_covers_null_and_missing_fields() {
-        let messages = [doc! { "a": null }, doc! {}].map(|it| message(Change::created(it)));
+        let messages = [doc! { "a": null }, doc! {}].map(|state| message(Change::created(state)));
         for source in ["{payload.a}", "{key}", "{true ? null : payload.a}"] {
             for failing in &messages {
                 let error = Template::parse(source)

@@ -13,10 +13,12 @@ pub(super) fn depth(expression: &IdedExpr) -> usize {
 pub(super) fn children(expression: &IdedExpr) -> Vec<&IdedExpr> {
     match &expression.expr {
         Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => Vec::new(),
-        Expr::Call(call) => {
-            let target = call.target.as_deref().into_iter();
-            target.chain(&call.args).collect()
-        }
+        Expr::Call(call) => call
+            .target
+            .as_deref()
+            .into_iter()
+            .chain(&call.args)
+            .collect(),
         Expr::Comprehension(comprehension) => vec![
             &comprehension.iter_range,
             &comprehension.accu_init,
@@ -25,13 +27,13 @@ pub(super) fn children(expression: &IdedExpr) -> Vec<&IdedExpr> {
             &comprehension.result,
         ],
         Expr::List(list) => list.elements.iter().collect(),
-        Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => {
-            let children = entries.iter().flat_map(|entry| match &entry.expr {
+        Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => entries
+            .iter()
+            .flat_map(|entry| match &entry.expr {
                 EntryExpr::StructField(field) => vec![&field.value],
                 EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
-            });
-            children.collect()
-        }
+            })
+            .collect(),
         Expr::Select(select) => vec![&select.operand],
     }
 }
@@ -40,10 +42,12 @@ pub(super) fn children(expression: &IdedExpr) -> Vec<&IdedExpr> {
 pub(super) fn children_mut(expression: &mut IdedExpr) -> Vec<&mut IdedExpr> {
     match &mut expression.expr {
         Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => Vec::new(),
-        Expr::Call(call) => {
-            let target = call.target.as_deref_mut().into_iter();
-            target.chain(&mut call.args).collect()
-        }
+        Expr::Call(call) => call
+            .target
+            .as_deref_mut()
+            .into_iter()
+            .chain(&mut call.args)
+            .collect(),
         Expr::Comprehension(comprehension) => vec![
             &mut comprehension.iter_range,
             &mut comprehension.accu_init,
@@ -52,13 +56,13 @@ pub(super) fn children_mut(expression: &mut IdedExpr) -> Vec<&mut IdedExpr> {
             &mut comprehension.result,
         ],
         Expr::List(list) => list.elements.iter_mut().collect(),
-        Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => {
-            let children = entries.iter_mut().flat_map(|entry| match &mut entry.expr {
+        Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => entries
+            .iter_mut()
+            .flat_map(|entry| match &mut entry.expr {
                 EntryExpr::StructField(field) => vec![&mut field.value],
                 EntryExpr::MapEntry(entry) => vec![&mut entry.key, &mut entry.value],
-            });
-            children.collect()
-        }
+            })
+            .collect(),
         Expr::Select(select) => vec![&mut *select.operand],
     }
 }

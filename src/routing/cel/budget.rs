@@ -79,6 +79,7 @@ thread_local! {
 /// Runs `evaluate` within the budget. If it turns out to be expensive, starts it again after the
 /// runtime has moved this thread's other tasks elsewhere.
 pub(super) fn enforce<T>(evaluate: impl Fn() -> Result<T, String>) -> Result<T, String> {
+    // Returns `None` if the budget is exceeded.
     let run = |input, max_steps| {
         BUDGET.set(Budget {
             input,
@@ -89,13 +90,16 @@ pub(super) fn enforce<T>(evaluate: impl Fn() -> Result<T, String>) -> Result<T, 
         (!BUDGET.get().is_exceeded).then_some(result)
     };
 
-    let result = run(0, INLINE_STEPS).or_else(|| {
-        let input = BUDGET.get().input;
-        match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-            Ok(RuntimeFlavor::MultiThread) => block_in_place(|| run(input, MAX_STEPS)),
-            _ => run(input, MAX_STEPS),
-        }
-    });
+    if let Some(result) = run(0, INLINE_STEPS) {
+        return result;
+    }
+
+    // The converted input is cached, so the second run would not count it again.
+    let input = BUDGET.get().input;
+    let result = match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => block_in_place(|| run(input, MAX_STEPS)),
+        _ => run(input, MAX_STEPS),
+    };
     result.unwrap_or_else(|| Err(EXCEEDED.into()))
 }
 
@@ -105,7 +109,9 @@ pub(super) fn record(steps: usize) {
     budget.spent = budget.spent.saturating_add(steps);
 
     let earned = BASE_STEPS.saturating_add(budget.input.saturating_mul(INPUT_FACTOR));
-    budget.is_exceeded |= budget.spent > earned.min(budget.max_steps);
+    if budget.spent > earned.min(budget.max_steps) {
+        budget.is_exceeded = true;
+    }
     BUDGET.set(budget);
 }
 
@@ -129,24 +135,24 @@ pub(super) fn record_input(value: &dyn Val) {
 
 /// Returns the size of `value` in steps, without the values that it contains.
 pub(super) fn shallow_size(value: &dyn Val) -> usize {
-    let text = value
-        .downcast_ref::<CelString<'_>>()
-        .map(|it| it.inner().len());
-    let bytes = || {
-        value
-            .downcast_ref::<CelBytes<'_>>()
-            .map(|it| it.inner().len())
+    let len = if let Some(text) = value.downcast_ref::<CelString<'_>>() {
+        text.inner().len()
+    } else if let Some(bytes) = value.downcast_ref::<CelBytes<'_>>() {
+        bytes.inner().len()
+    } else {
+        0
     };
-    1 + text.or_else(bytes).unwrap_or(0) / BYTES_PER_STEP
+    1 + len / BYTES_PER_STEP
 }
 
 fn deep_size(value: &dyn Val) -> usize {
     let contents: usize = if let Some(list) = value.downcast_ref::<CelList<'_>>() {
         list.inner().iter().map(|item| deep_size(&**item)).sum()
     } else if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
-        let entries = map.inner().iter();
-        let sizes = entries.map(|(key, value)| shallow_size(key.inner()) + deep_size(&**value));
-        sizes.sum()
+        map.inner()
+            .iter()
+            .map(|(key, value)| shallow_size(key.inner()) + deep_size(&**value))
+            .sum()
     } else if let Some(optional) = value.downcast_ref::<CelOptional<'_>>() {
         optional.inner().map_or(0, deep_size)
     } else {
@@ -184,7 +190,9 @@ fn pay_for_range<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     let sizer = args[0].as_sizer().filter(|_| !is_text);
     let items = sizer.map_or(0, |sizer| *sizer.size().inner());
 
-    let body = args[1].downcast_ref::<CelInt>().map_or(0, |it| *it.inner());
+    let body = args[1]
+        .downcast_ref::<CelInt>()
+        .map_or(0, |steps| *steps.inner());
     spend(usize::try_from(items.saturating_mul(body)).unwrap_or(usize::MAX))?;
     pay_for_value(args)
 }
@@ -202,7 +210,8 @@ pub(super) fn unmetered(expression: &IdedExpr) -> &IdedExpr {
     }
 }
 
-/// If `expression` is a reference, `payment` is the function that pays for how its value is used.
+/// Meters the parts of `expression`. If it is a reference, such as `a` or `a.b`, also wraps it in a
+/// call of `payment`: the function that pays for how its value is used, or `None` if that is free.
 fn meter_as(expression: &mut IdedExpr, payment: Option<&'static str>) {
     let payment = match &mut expression.expr {
         Expr::Ident(name) => {
@@ -213,12 +222,22 @@ fn meter_as(expression: &mut IdedExpr, payment: Option<&'static str>) {
             payment.filter(|_| !select.test)
         }
         Expr::Call(call) => meter_call(call, payment),
-        Expr::Comprehension(it) => {
-            let body = count_nodes(&it.loop_cond) + count_nodes(&it.loop_step);
+        Expr::Comprehension(comprehension) => {
+            let body =
+                count_nodes(&comprehension.loop_cond) + count_nodes(&comprehension.loop_step);
             let body = CelInt::from(i64::try_from(body).unwrap_or(i64::MAX));
-            meter_as(&mut it.iter_range, None);
-            wrap(&mut it.iter_range, RANGE, Some(LiteralValue::Int(body)));
-            for part in [&mut it.accu_init, &mut it.loop_step, &mut it.result] {
+            meter_as(&mut comprehension.iter_range, None);
+            wrap(
+                &mut comprehension.iter_range,
+                RANGE,
+                Some(LiteralValue::Int(body)),
+            );
+
+            for part in [
+                &mut comprehension.accu_init,
+                &mut comprehension.loop_step,
+                &mut comprehension.result,
+            ] {
                 meter(part);
             }
             None
@@ -266,6 +285,7 @@ fn count_nodes(expression: &IdedExpr) -> usize {
     1 + counts.sum::<usize>()
 }
 
+/// Replaces `expression` with `function(expression)`, or `function(expression, argument)`.
 fn wrap(expression: &mut IdedExpr, function: &str, argument: Option<LiteralValue>) {
     let mut args = vec![std::mem::take(expression)];
     args.extend(argument.map(|literal| IdedExpr {

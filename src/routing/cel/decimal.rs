@@ -30,6 +30,7 @@ impl Decimal {
             return None;
         }
 
+        // Cut the digits to `len`, or pad them with zeros.
         let whole: i128 = format!("0{:0<len$.len$}", number.digits).parse().ok()?;
         i64::try_from(whole * i128::from(number.sign)).ok()
     }
@@ -67,11 +68,12 @@ pub(super) fn compare(left: &dyn Val, right: &dyn Val) -> Option<Ordering> {
     let right = Normalized::new(right)?;
 
     let magnitude = (left.exponent, &left.digits).cmp(&(right.exponent, &right.digits));
-    Some(left.sign.cmp(&right.sign).then(if left.sign < 0 {
+    let within_sign = if left.sign < 0 {
         magnitude.reverse()
     } else {
         magnitude
-    }))
+    };
+    Some(left.sign.cmp(&right.sign).then(within_sign))
 }
 
 /// The number `sign * 0.digits * 10^exponent`.
@@ -101,18 +103,19 @@ impl Normalized {
 
     /// Parses a displayed integer, double or decimal, such as `-1.50E+3`. Returns `None` for NaN.
     fn parse(text: &str) -> Option<Self> {
-        let (sign, text) = text.strip_prefix('-').map_or((1, text), |rest| (-1, rest));
-
-        match text {
-            "NaN" => return None,
-            "inf" | "Infinity" => {
-                return Some(Self {
-                    sign,
-                    exponent: i32::MAX,
-                    digits: String::new(),
-                });
-            }
-            _ => {}
+        let (sign, text) = match text.strip_prefix('-') {
+            Some(rest) => (-1, rest),
+            None => (1, text),
+        };
+        if text == "NaN" {
+            return None;
+        }
+        if matches!(text, "inf" | "Infinity") {
+            return Some(Self {
+                sign,
+                exponent: i32::MAX,
+                digits: String::new(),
+            });
         }
 
         let (mantissa, exponent) = text.split_once('E').unwrap_or((text, "0"));

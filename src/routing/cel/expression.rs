@@ -56,11 +56,11 @@ pub(super) fn parse(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
 
     let thread = thread::Builder::new().stack_size(PARSER_STACK_SIZE);
     thread::scope(|scope| {
-        let handle = thread
+        thread
             .spawn_scoped(scope, || parse_and_check(text, extra))
-            .map_err(|error| format!("failed to start the CEL parser: {error}"))?;
-        let parsed = handle.join();
-        parsed.unwrap_or_else(|_| Err("the CEL parser panicked; rewrite the expression".into()))
+            .map_err(|error| format!("failed to start the CEL parser: {error}"))?
+            .join()
+            .unwrap_or_else(|_| Err("the CEL parser panicked; rewrite the expression".into()))
     })
 }
 
@@ -83,6 +83,7 @@ fn parse_and_check(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
     Ok(parsed)
 }
 
+/// Returns the value of `expression`, or `None` if that depends on the event.
 pub(super) fn eval_constant(expression: &IdedExpr) -> Result<Option<Bson>, String> {
     if scope::has_variables(expression) {
         return Ok(None);
@@ -104,6 +105,7 @@ pub(super) fn decode(event: &RawEvent) -> Result<Decoded<'_>, String> {
     Ok(event.decoded())
 }
 
+/// Evaluates `expression` in CEL within the [budget], and converts the result to BSON.
 pub(super) fn evaluate(expression: &IdedExpr, variables: &Variables<'_>) -> Result<Bson, String> {
     let resolver = Resolver {
         variables,
@@ -227,6 +229,7 @@ impl<'a> FieldRef<'a> {
         }
     }
 
+    /// Returns the variable `name`, or `None` if this kind of event or expression lacks it.
     fn variable(variables: &Variables<'a>, name: &str) -> Option<Self> {
         let event = variables.event;
         Some(match (event, name) {

@@ -52,6 +52,7 @@ const REDIRECTED: [&str; 10] = [
     TIMESTAMP,
 ];
 
+/// The standard library, with the overloads of this module and of the [budget].
 pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib();
 
@@ -72,10 +73,13 @@ pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     add_operator(&mut env, IN, |args| Ok(boolean(is_in(&args)?)));
     add_operator(&mut env, MATCHES, matches);
 
-    let string = replacement(STRING);
-    let timestamp = replacement(TIMESTAMP);
-    add(&mut env, &string, vec![DYN_TYPE], to_string);
-    add(&mut env, &timestamp, vec![DYN_TYPE], to_timestamp);
+    add(&mut env, &replacement(STRING), vec![DYN_TYPE], to_string);
+    add(
+        &mut env,
+        &replacement(TIMESTAMP),
+        vec![DYN_TYPE],
+        to_timestamp,
+    );
     add(&mut env, "double", vec![DECIMAL_TYPE.to_owned()], to_double);
     add(&mut env, "int", vec![DECIMAL_TYPE.to_owned()], to_int);
     add(&mut env, "quote", vec![DYN_TYPE], quote);
@@ -106,6 +110,7 @@ fn replacement(name: &str) -> String {
 /// Renames the calls that this module replaces, at any depth.
 pub(super) fn redirect(expression: &mut IdedExpr) {
     if let Expr::Call(call) = &mut expression.expr {
+        // `a.matches(b)` becomes `matches(a, b)`.
         if let Some(target) = call.target.take_if(|_| call.func_name == MATCHES) {
             call.args.insert(0, *target);
         }
@@ -122,6 +127,8 @@ fn are_equal(args: &[CowVal<'_, '_>]) -> Result<bool, ExecutionError> {
     Ok(equals(&*args[0], &*args[1]))
 }
 
+/// Like CEL's equality, but a decimal equals any number of the same value, at any depth. Records
+/// its work in the budget.
 fn equals(left: &dyn Val, right: &dyn Val) -> bool {
     budget::record(shallow_size(left).min(shallow_size(right)));
 
@@ -196,9 +203,9 @@ fn is_in(args: &[CowVal<'_, '_>]) -> Result<bool, ExecutionError> {
 fn matches<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     let text = args[0].downcast_ref::<CelString>();
     let pattern = args[1].downcast_ref::<CelString>();
-    let (text, pattern) = text
-        .zip(pattern)
-        .ok_or_else(|| no_overload(MATCHES, &args))?;
+    let (Some(text), Some(pattern)) = (text, pattern) else {
+        return Err(no_overload(MATCHES, &args));
+    };
     regex::is_match(text.inner(), pattern.inner()).map(boolean)
 }
 
@@ -211,21 +218,27 @@ fn to_string<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         return Ok(CowVal::owned(CelString::from(date.to_string())));
     }
 
-    match STDLIB.find_overload(STRING, &args) {
-        Some(standard) => standard(args),
-        None => Err(no_overload(STRING, &args)),
-    }
+    call_standard(STRING, args)
 }
 
 /// Converts to UTC, as CEL specifies. The crate keeps a string's offset, and `getHours` would use
 /// it.
 fn to_timestamp<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
-    let standard = STDLIB.find_overload(TIMESTAMP, &args);
-    let value = standard.ok_or_else(|| no_overload(TIMESTAMP, &args))?(args)?;
+    let value = call_standard(TIMESTAMP, args)?;
+    let Some(time) = value.downcast_ref::<CelTimestamp>() else {
+        return Ok(value);
+    };
 
-    let time = value.downcast_ref::<CelTimestamp>();
-    let utc = time.map(|time| CelTimestamp::from(time.inner().to_utc().fixed_offset()));
-    Ok(utc.map_or(value, CowVal::owned))
+    let utc = time.inner().to_utc().fixed_offset();
+    Ok(CowVal::owned(CelTimestamp::from(utc)))
+}
+
+/// Calls the standard library's overload of a function that this module replaces.
+fn call_standard<'b, 'v>(name: &str, args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    match STDLIB.find_overload(name, &args) {
+        Some(standard) => standard(args),
+        None => Err(no_overload(name, &args)),
+    }
 }
 
 fn to_double<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
@@ -247,21 +260,28 @@ fn to_int<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     }
 }
 
-/// Escapes exactly like Kafka Connect's `JsonConverter`, because a key's bytes decide its
-/// partition.
+/// Formats null, a string or bytes as JSON. Bytes become a base64 string.
 fn quote<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     if args[0].downcast_ref::<CelNull>().is_some() {
         return Ok(CowVal::owned(CelString::from("null".to_owned())));
     }
 
-    let bytes = args[0].downcast_ref::<CelBytes>();
-    let base64 = bytes.map(|it| BASE64.encode(it.inner()));
-    let text = args[0]
-        .downcast_ref::<CelString>()
-        .map(|it| it.inner())
-        .or(base64.as_deref())
-        .ok_or_else(|| no_overload("quote", &args))?;
+    let json = if let Some(text) = args[0].downcast_ref::<CelString>() {
+        json_string(text.inner())
+    } else if let Some(bytes) = args[0].downcast_ref::<CelBytes>() {
+        json_string(&BASE64.encode(bytes.inner()))
+    } else {
+        return Err(no_overload("quote", &args));
+    };
 
+    // Each nested call can double the length.
+    budget::spend(json.len() / BYTES_PER_STEP)?;
+    Ok(CowVal::owned(CelString::from(json)))
+}
+
+/// Escapes exactly like Kafka Connect's `JsonConverter`, because a key's bytes decide its
+/// partition.
+fn json_string(text: &str) -> String {
     let mut json = String::from('"');
     for c in text.chars() {
         match c {
@@ -281,9 +301,7 @@ fn quote<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     }
     json.push('"');
 
-    // Each nested call can double the length.
-    budget::spend(json.len() / BYTES_PER_STEP)?;
-    Ok(CowVal::owned(CelString::from(json)))
+    json
 }
 
 fn boolean<'b, 'v>(value: bool) -> CowVal<'b, 'v> {

@@ -21,9 +21,10 @@ pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> 
 
     Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
         let event = decode(event)?;
-        let value = evaluate(&expression, &Variables::new(&event, fields));
-        let result = value.and_then(|value| as_bool(&value));
-        Ok(result.map_err(|error| format!("when: {error}"))?)
+        let is_match = evaluate(&expression, &Variables::new(&event, fields))
+            .and_then(|value| as_bool(&value))
+            .map_err(|error| format!("when: {error}"))?;
+        Ok(is_match)
     }))
 }
 
@@ -34,7 +35,8 @@ pub(crate) fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
 
     Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
         let event = decode(event)?;
-        let payload = eval_payload(&expression, &Variables::new(&event, fields));
-        Ok(Some(payload.map_err(|error| format!("payload: {error}"))?))
+        let payload = eval_payload(&expression, &Variables::new(&event, fields))
+            .map_err(|error| format!("payload: {error}"))?;
+        Ok(Some(payload))
     }))
 }

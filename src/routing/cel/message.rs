@@ -1,5 +1,7 @@
 //! The expressions of filters and templates, which are evaluated on a message.
 
+use std::sync::Arc;
+
 use bson::Bson;
 use cel::IdedExpr;
 
@@ -18,24 +20,28 @@ pub(crate) fn compile_filter(source: &str) -> Result<Filter, String> {
         as_bool(&value)?;
     }
 
-    let condition = std::sync::Arc::new(move |message: &Message| {
-        let value = expression.eval(message).map_err(|error| {
-            if error.starts_with("No such key") {
-                format!("{error}; guard optional fields, as in has(payload.a) && payload.a > 1")
-            } else if error.contains("no matching overload") {
-                format!(
-                    "{error}; guard against null and convert other types, as in \
-                     payload.a != null && double(payload.a) > 1"
-                )
-            } else {
-                error
-            }
-        })?;
+    let condition = Arc::new(move |message: &Message| {
+        let value = expression.eval(message).map_err(with_filter_hint)?;
         Ok(as_bool(&value)?)
     });
+    Ok(Filter {
+        condition,
+        source: Some(source.to_owned()),
+    })
+}
 
-    let source = Some(source.to_owned());
-    Ok(Filter { condition, source })
+/// Adds advice to the errors that filters commonly run into.
+fn with_filter_hint(error: String) -> String {
+    if error.starts_with("No such key") {
+        format!("{error}; guard optional fields, as in has(payload.a) && payload.a > 1")
+    } else if error.contains("no matching overload") {
+        format!(
+            "{error}; guard against null and convert other types, as in \
+             payload.a != null && double(payload.a) > 1"
+        )
+    } else {
+        error
+    }
 }
 
 pub(crate) struct Expression {
@@ -68,14 +74,14 @@ impl Expression {
             ..Variables::new(&event, &message.message_type.entity_fields)
         };
 
-        let result = eval_payload(&self.parsed, &variables);
-        result.map_err(|error| missing_field_hint(&self.source, &variables).unwrap_or(error))
+        eval_payload(&self.parsed, &variables)
+            .map_err(|error| missing_field_hint(&self.source, &variables).unwrap_or(error))
     }
 
     /// Returns the error for a null result where text is needed.
     pub(crate) fn null_error(&self) -> String {
         let source = &self.source;
-        let example = with_default(&self.source);
+        let example = with_default(source);
         format!("`{source}` is null in this row; supply a default, as in {example}")
     }
 }
@@ -97,9 +103,11 @@ fn with_default(source: &str) -> String {
     format!("{{{guard}{path} != null ? {path} : 'none'}}")
 }
 
+/// Returns a better error than CEL's if `source` is a plain path to a field that is missing.
 fn missing_field_hint(source: &str, variables: &Variables<'_>) -> Option<String> {
     let (variable, path) = source.split_once('.')?;
-    if !is_path(source) || variable == "payload" && variables.has_binary_payload() {
+    let is_binary = variable == "payload" && variables.has_binary_payload();
+    if is_binary || !is_path(source) {
         return None;
     }
 

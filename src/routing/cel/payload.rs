@@ -12,8 +12,10 @@ use super::{
     expression::{FieldRef, Variables, evaluate},
 };
 
-/// Evaluates maps, lists and conditionals outside CEL, so that plain paths inside them keep their
-/// BSON type and field order.
+/// Evaluates an expression whose result is published.
+///
+/// Maps, lists and conditionals are evaluated outside CEL, so that plain paths inside them keep
+/// their BSON type and field order.
 pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Result<Bson, String> {
     match &unmetered(payload).expr {
         Expr::Map(map) => {
@@ -32,17 +34,20 @@ pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Res
             }
             Ok(document.into())
         }
-        Expr::List(list) if list.optional_indices.is_empty() => {
-            let values: Result<Vec<Bson>, String> = list
-                .elements
-                .iter()
-                .map(|value| eval_payload(value, variables))
-                .collect();
-            values.map(Bson::Array)
-        }
+        Expr::List(list) if list.optional_indices.is_empty() => list
+            .elements
+            .iter()
+            .map(|value| eval_payload(value, variables))
+            .collect::<Result<_, _>>()
+            .map(Bson::Array),
         Expr::Call(call) if call.func_name == operators::CONDITIONAL => {
             let condition = as_bool(&evaluate(&call.args[0], variables)?)?;
-            eval_payload(&call.args[if condition { 1 } else { 2 }], variables)
+            let branch = if condition {
+                &call.args[1]
+            } else {
+                &call.args[2]
+            };
+            eval_payload(branch, variables)
         }
         other => match FieldRef::from_expr(variables, other) {
             Some(FieldRef::Value(value)) => Ok(value.clone()),
@@ -54,8 +59,9 @@ pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Res
     }
 }
 
+/// Returns the entries of `map`, or `None` if one is optional or its key is not a string literal.
 fn literal_fields(map: &MapExpr) -> Option<Vec<(&str, &IdedExpr)>> {
-    let mut fields: Vec<(&str, &IdedExpr)> = Vec::new();
+    let mut fields = Vec::new();
     for entry in &map.entries {
         let EntryExpr::MapEntry(entry) = &entry.expr else {
             return None;

@@ -55,6 +55,7 @@ fn compile(pattern: &str) -> Result<Compiled, ExecutionError> {
 
     let config = Regex::config().nfa_size_limit(Some(MAX_COMPILED_SIZE));
     let result = Regex::builder().configure(config).build_from_hir(&hir);
+    // A pattern that fails to compile pays for the maximum size.
     let size = result
         .as_ref()
         .map_or(MAX_COMPILED_SIZE, Regex::memory_usage);

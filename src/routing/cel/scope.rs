@@ -14,6 +14,8 @@ use crate::model::event::EVENT_FIELDS;
 /// The variables that filters and templates have in addition to the fields of the event.
 pub(super) const MESSAGE_FIELDS: [&str; 3] = ["id", "component", "label"];
 
+/// Fails if `expression` uses an unknown function, or a variable that is neither a field of the
+/// event nor in `extra`.
 pub(super) fn check_names(expression: &IdedExpr, extra: &[&str]) -> Result<(), String> {
     let refs = References::new(expression);
 
@@ -25,8 +27,11 @@ pub(super) fn check_names(expression: &IdedExpr, extra: &[&str]) -> Result<(), S
     }
 
     let known = [&EVENT_FIELDS, extra].concat();
-    let is_unknown = |name: &&&str| !known.contains(*name) && !is_type(name);
-    match refs.variables.iter().find(is_unknown) {
+    match refs
+        .variables
+        .into_iter()
+        .find(|name| !known.contains(name) && !is_type(name))
+    {
         Some(name) => Err(format!(
             "unknown variable {name}; expected one of {}, or a quoted string: '{name}'",
             known.join(", ")
@@ -63,6 +68,7 @@ impl<'e> References<'e> {
         refs
     }
 
+    /// Collects the variables and functions of `expression`, at any depth.
     fn visit(&mut self, expression: &'e IdedExpr) {
         let mut children = children(expression);
         let outer_len = self.bound.len();
@@ -71,6 +77,7 @@ impl<'e> References<'e> {
             Expr::Ident(name) if !self.bound.contains(&name.as_str()) => self.variables.push(name),
             Expr::Call(call) => {
                 self.functions.push(&call.func_name);
+                // In `optional.of(a)`, the target is not a variable.
                 let is_namespace =
                     |target: &IdedExpr| target.expr == Expr::Ident(OPTIONAL_NAMESPACE.into());
                 if call.target.as_deref().is_some_and(is_namespace) {
@@ -110,6 +117,7 @@ fn is_function(name: &str) -> bool {
         })
     };
 
+    // Probe it as `name()`, as a method, and as `optional.name()`.
     let list = Expr::List(Default::default());
     let namespace = Expr::Ident(OPTIONAL_NAMESPACE.to_owned());
     [None, Some(list), Some(namespace)]

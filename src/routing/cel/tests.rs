@@ -350,7 +350,8 @@ fn eval_on_large_event(condition: &str) -> Result<bool, String> {
     let text = "ab".repeat(50_000);
     let state = doc! { "items": items, "text": text, "prices": { "a1": 2 }, "half": 0.5 };
     let event = Change::created(state).into();
-    compile_condition(condition)?(&event, &EntityFields::default()).map_err(|it| it.to_string())
+    compile_condition(condition)?(&event, &EntityFields::default())
+        .map_err(|error| error.to_string())
 }
 
 #[test]

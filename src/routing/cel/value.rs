@@ -27,6 +27,7 @@ pub(super) fn from_str(text: &str) -> BoxVal<'_> {
     Box::new(CelString::from(text))
 }
 
+/// Converts `value` for an expression. The result borrows its strings and bytes.
 pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
     match value {
         Bson::Document(document) => from_document(document),
@@ -36,8 +37,8 @@ pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
         }
         Bson::String(text) | Bson::Symbol(text) | Bson::JavaScriptCode(text) => from_str(text),
         Bson::JavaScriptCodeWithScope(code) => from_str(&code.code),
-        Bson::Int32(value) => Box::new(CelInt::from(i64::from(*value))),
-        Bson::Int64(value) => Box::new(CelInt::from(*value)),
+        Bson::Int32(value) => int(*value),
+        Bson::Int64(value) => int(*value),
         Bson::Double(value) => Box::new(CelDouble::from(*value)),
         Bson::Boolean(value) => Box::new(CelBool::from(*value)),
         Bson::Null | Bson::Undefined | Bson::DbPointer(_) => Box::new(CelNull),
@@ -45,7 +46,7 @@ pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
             Some(date) if (1..=9999).contains(&date.year()) => {
                 Box::new(CelTimestamp::from(date.fixed_offset()))
             }
-            _ => Box::new(CelInt::from(date.timestamp_millis())),
+            _ => int(date.timestamp_millis()),
         },
         Bson::ObjectId(id) => string(id.to_hex()),
         Bson::Binary(binary) => match (binary.subtype, binary.to_uuid()) {
@@ -53,22 +54,18 @@ pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
             _ => Box::new(CelBytes::from(&binary.bytes[..])),
         },
         Bson::Decimal128(value) => Box::new(Decimal(*value)),
-        Bson::Timestamp(ts) => {
-            let entry = |name: &'static str, value: u32| {
-                let value: BoxVal<'_> = Box::new(CelInt::from(i64::from(value)));
-                (CelMapKey::from(name), value)
-            };
-            let entries = HashMap::from([entry("t", ts.time), entry("i", ts.increment)]);
-            Box::new(CelMap::from(entries))
-        }
+        Bson::Timestamp(timestamp) => Box::new(CelMap::from(HashMap::from([
+            (CelMapKey::from("t"), int(timestamp.time)),
+            (CelMapKey::from("i"), int(timestamp.increment)),
+        ]))),
         Bson::RegularExpression(regex) => string(format!("/{}/{}", regex.pattern, regex.options)),
-        Bson::MinKey => string("MinKey".to_owned()),
-        Bson::MaxKey => string("MaxKey".to_owned()),
+        Bson::MinKey => from_str("MinKey"),
+        Bson::MaxKey => from_str("MaxKey"),
     }
 }
 
 pub(super) fn from_document(document: &Document) -> BoxVal<'_> {
-    let entries: HashMap<CelMapKey<'_>, BoxVal<'_>> = document
+    let entries: HashMap<_, _> = document
         .iter()
         .map(|(key, value)| (CelMapKey::from(key.as_str()), from_bson(value)))
         .collect();
@@ -79,6 +76,11 @@ fn string<'a>(string: String) -> BoxVal<'a> {
     Box::new(CelString::from(string))
 }
 
+fn int<'a>(value: impl Into<i64>) -> BoxVal<'a> {
+    Box::new(CelInt::from(value.into()))
+}
+
+/// Converts the result of an expression. Fails if it contains a value that BSON cannot hold.
 pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
     if let Some(list) = value.downcast_ref::<CelList<'_>>() {
         let values: Result<_, _> = list.inner().iter().map(|value| to_bson(&**value)).collect();
@@ -94,6 +96,10 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
         return Ok(Bson::Decimal128(decimal.0));
     }
 
+    scalar_to_bson(value)
+}
+
+fn scalar_to_bson(value: &dyn Val) -> Result<Bson, String> {
     let cel_type = value.get_type();
     Ok(match Value::try_from(value) {
         // A CEL type also converts to a string, so check the kind.
@@ -101,10 +107,9 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
             Arc::unwrap_or_clone(text).into()
         }
         Ok(Value::Int(number)) => number.into(),
-        Ok(Value::UInt(number)) => match i64::try_from(number) {
-            Ok(number) => number.into(),
-            Err(_) => return Err(format!("{number} is too large for an int64")),
-        },
+        Ok(Value::UInt(number)) => i64::try_from(number)
+            .map_err(|_| format!("{number} is too large for an int64"))?
+            .into(),
         Ok(Value::Float(number)) => number.into(),
         Ok(Value::Bool(value)) => value.into(),
         Ok(Value::Bytes(bytes)) => {
@@ -115,12 +120,9 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
         Ok(Value::Timestamp(date)) => bson::DateTime::from_millis(date.timestamp_millis()).into(),
         Ok(Value::Null) => Bson::Null,
         _ => {
-            let kind = cel_type
-                .name()
-                .rsplit('.')
-                .next()
-                .unwrap_or_default()
-                .to_lowercase();
+            // The name of a type may be qualified, as in `google.protobuf.Duration`.
+            let name = cel_type.name().rsplit('.').next().unwrap_or_default();
+            let kind = name.to_lowercase();
             return Err(format!(
                 "a {kind} cannot be published; convert it with string(…)"
             ));
@@ -130,7 +132,7 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
 
 /// Sorts the keys, because map order varies by process and a redelivery must have the same body.
 fn to_document(map: &CelMap<'_>) -> Result<Document, String> {
-    let mut entries: Vec<(String, &BoxVal<'_>)> = map
+    let mut entries: Vec<_> = map
         .inner()
         .iter()
         .map(|(key, value)| (Key::from(key.clone()).to_string(), value))

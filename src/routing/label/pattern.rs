@@ -29,6 +29,7 @@ pub(crate) enum Coverage<'p> {
     All,
 }
 
+/// Returns how many of the names that start with `prefix` match `pattern`.
 pub(crate) fn coverage<'p>(pattern: &'p str, prefix: &str) -> Coverage<'p> {
     if !pattern.contains('*') {
         let rest = pattern.strip_prefix(prefix).filter(|rest| !rest.is_empty());
@@ -48,15 +49,21 @@ pub(crate) fn coverage<'p>(pattern: &'p str, prefix: &str) -> Coverage<'p> {
 /// be several, because a `*` may end inside the prefix or after it: stripping `shop.orders.` from
 /// `*.placed` leaves `placed` and `*.placed`.
 pub(crate) fn strip_prefix<'p>(pattern: &'p str, prefix: &str) -> Vec<&'p str> {
+    // Consume the prefix one character at a time, and track every suffix of the pattern that may
+    // remain.
     let mut suffixes = expand_star(pattern);
     for c in prefix.chars() {
-        let advance = |rest: &&'p str| match rest.strip_prefix('*') {
-            Some(_) => vec![*rest],
-            None => rest.strip_prefix(c).map(expand_star).unwrap_or_default(),
+        let advance = |rest: &'p str| {
+            // A star absorbs the character and stays.
+            if rest.starts_with('*') {
+                Some(rest)
+            } else {
+                rest.strip_prefix(c)
+            }
         };
         suffixes = suffixes
-            .iter()
-            .flat_map(advance)
+            .into_iter()
+            .filter_map(advance)
             .flat_map(expand_star)
             .collect();
         suffixes.sort_unstable_by_key(|rest| rest.len());

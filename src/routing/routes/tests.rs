@@ -17,10 +17,15 @@ pub(crate) fn routes(sinks: &[(&str, &[&str])]) -> Routes {
     let selectors: Vec<_> = sinks
         .iter()
         .map(|(_, patterns)| {
-            Selector::Patterns(patterns.iter().map(|it| format!("tea.pots.{it}")).collect())
+            Selector::Patterns(
+                patterns
+                    .iter()
+                    .map(|event| format!("tea.pots.{event}"))
+                    .collect(),
+            )
         })
         .collect();
-    build_routes(&pots, sinks.iter().map(|it| it.0).zip(&selectors)).unwrap()
+    build_routes(&pots, sinks.iter().map(|(name, _)| *name).zip(&selectors)).unwrap()
 }
 
 fn named(name: &str) -> RawEvent {
@@ -84,7 +89,7 @@ fn outbox_has_no_more_routes_than_a_set_holds() {
 #[test]
 fn label_matches_changes_and_pattern_matches_named_events() {
     let routes = routes(&[("hook", &["*"]), ("log", &["b*"])]);
-    let matching = |event| names(routes.ids(routes.select(|it| it.matches(&event).unwrap())));
+    let matching = |event| names(routes.ids(routes.select(|route| route.matches(&event).unwrap())));
 
     assert_eq!(matching(created()), ["hook/created"]);
     assert_eq!(matching(named("created")), ["hook/*"]);
@@ -152,7 +157,8 @@ fn body_is_the_label_payload_unless_the_sink_takes_full_events() {
 fn label_lists_must_name_known_components_and_valid_events() {
     let pots = Component::new("tea", "pots");
     let listing = |label: &str| {
-        let lists = ["POTS", "CUPS"].map(|it| (format!("TOA_EVENTS_TEA_{it}"), vec![label.into()]));
+        let lists =
+            ["POTS", "CUPS"].map(|name| (format!("TOA_EVENTS_TEA_{name}"), vec![label.into()]));
         Selector::Labels(lists.into())
     };
 
