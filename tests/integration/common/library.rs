@@ -86,12 +86,14 @@ impl Library {
 
     pub fn builder(&self) -> AnyBuilder {
         let (component, settings) = (self.component.clone(), self.settings.clone());
+
         macro_rules! sql {
             ($variant:ident, $url:expr) => {{
                 let pool = Pool::connect_lazy($url).unwrap();
                 AnyBuilder::$variant(SqlOutbox::builder(&pool, component, settings), pool)
             }};
         }
+
         match &self.store {
             Store::Mongo(database) => {
                 AnyBuilder::Mongo(Outbox::builder(database, component, settings))

@@ -63,6 +63,7 @@ impl Sink for MockSink {
             }
             Behavior::Accept => {}
         }
+
         for message in batch {
             let id = message.row_id().to_owned();
             *state.delivered.entry(id).or_default() += 1;
@@ -90,6 +91,7 @@ impl Library {
         let mut builder = self.builder();
         // A one-day backoff keeps failed deliveries in the retrying state for the whole test.
         let policy = RetryPolicy::schedule([DAY]).max_attempts(3);
+
         for (name, mock) in sinks {
             self.store.create_groups(&[name]).await;
             let options = SinkOptions::new().retry(policy.clone());

@@ -62,12 +62,14 @@ pub async fn rows_in_every_state() -> (Fixture, Sidecar) {
     let fixture = Fixture::new().await.with_sink("hook", "");
     let fixture = fixture.with_default_timers().with("INTERVAL", "1s");
     fixture.store.create_groups(&["hook"]).await;
+
     let respond = |request: &Request| match request.header("toa-row") {
         "row-dead" | "row-skipped" => Reply::status(422),
         "row-retrying" => Reply::status(500),
         _ => Reply::status(204),
     };
     fixture.hook.respond_with(respond);
+
     let mut rows = vec![keyed(renamed(due("row-delivered", 0), "paid"), "pot-7")];
     rows.extend(["row-dead", "row-skipped", "row-retrying"].map(|id| due(id, 0)));
     rows.push(scheduled("row-scheduled", 3600));
@@ -81,6 +83,7 @@ pub async fn rows_in_every_state() -> (Fixture, Sidecar) {
     ] {
         fixture.wait_listed_ids(filter, ids).await;
     }
+
     fixture.run("discard row-skipped --sink hook").await;
     (fixture, sidecar)
 }

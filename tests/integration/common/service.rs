@@ -154,6 +154,7 @@ impl Service {
                 Ok(())
             }};
         }
+
         match self {
             Self::Mongo(outbox) => {
                 let write = outbox.transaction(async move |tx| {

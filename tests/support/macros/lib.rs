@@ -81,6 +81,7 @@ fn expand(arguments: impl IntoIterator<Item = Meta>, test: ItemFn) -> syn::Resul
             stores.push(argument);
         }
     }
+
     if stores.is_empty() {
         let span = test.sig.ident.span();
         return Err(Error::new(span, "expected at least one store"));

@@ -43,6 +43,7 @@ impl CertAuthority {
         let cert = ca_params(&name)
             .self_signed(&key)
             .expect("a CA certificate");
+
         let (dir, _cleanup) = if let Some(run) = run::sharing() {
             (
                 tempfile::tempdir_in(&run.dir).expect("a folder").keep(),
@@ -53,6 +54,7 @@ impl CertAuthority {
             (dir.path().to_owned(), Some(dir))
         };
         fs::write(dir.join("ca.pem"), cert.pem()).expect("ca.pem");
+
         let key = key.serialize_pem();
         Self {
             name,
@@ -85,6 +87,7 @@ impl CertAuthority {
         let ca_key = KeyPair::from_pem(&self.key).expect("the CA's key");
         let issuer = Issuer::new(ca_params(&self.name), ca_key);
         let cert = params.signed_by(&key, &issuer).expect("a certificate");
+
         let write = |kind: &str, content: String| {
             let path = self.dir.join(format!("{name}-{kind}.pem"));
             fs::write(&path, content).expect("a writable PEM file");

@@ -70,6 +70,7 @@ impl ChildProcess {
         {
             run.hold_open(pipe);
         }
+
         process.wait_started().await;
         process
     }
@@ -121,6 +122,7 @@ impl ChildProcess {
     /// Waits for the server to exit, then starts it again on the same data.
     pub async fn restart(&self) {
         self.wait_exit().await;
+
         let stdin = format!("/proc/{}/fd/0", self.supervisor);
         fs::write(stdin, "start\n").expect("a running supervisor");
         self.wait_started().await;

@@ -27,6 +27,7 @@ impl OtelCollector {
     pub async fn start(tls: Option<&CertAuthority>) -> Self {
         let dir = child_process::create_dir();
         let port = ports::allocate(2);
+
         let receiver = |port: u16| {
             let endpoint = format!("127.0.0.1:{port}");
             let mut receiver = json!({ "endpoint": endpoint, "include_metadata": true });
@@ -39,6 +40,7 @@ impl OtelCollector {
             }
             receiver
         };
+
         let protocols = json!({ "http": receiver(port), "grpc": receiver(port + 1) });
         let api_key =
             json!({ "key": "api_key", "from_context": "metadata.x-api-key", "action": "insert" });
@@ -55,13 +57,16 @@ impl OtelCollector {
         });
         let path = dir.join("config.yaml");
         fs::write(&path, config.to_string()).expect("config.yaml");
+
         let binary = child_process::script_path("../../../.servers/collector/otelcol");
         assert!(binary.exists(), "run `install.sh collector`");
         let mut command = Command::new(binary);
         command.arg("--config").arg(path);
+
         // The HTTP receiver starts last, and answers this even if it expects TLS.
         let node = BrokerNode::spawn(dir, command, port, b"GET / HTTP/1.0\r\n\r\n").await;
         node.wait_ready().await;
+
         let scheme = if tls.is_some() { "https" } else { "http" };
         Self { node, scheme }
     }
@@ -84,6 +89,7 @@ impl OtelCollector {
             .lines()
             .flat_map(serde_json::from_str::<Value>)
             .collect();
+
         let mut spans = Vec::new();
         for group in requests.iter().flat_map(|it| items(&it["resourceSpans"])) {
             for span in items(&group["scopeSpans"]).flat_map(|it| items(&it["spans"])) {

@@ -31,6 +31,7 @@ impl Debezium {
             ports::allocate(1),
             dir.join("offsets").display(),
         );
+
         let mut command = Command::new("java");
         // Tests are short, so start quickly instead of optimizing.
         command.args(["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]);
@@ -43,11 +44,13 @@ impl Debezium {
             CLASS_PATH,
             "org.apache.kafka.connect.cli.ConnectStandalone",
         ]);
+
         for (index, properties) in [&worker].into_iter().chain(connectors).enumerate() {
             let path = dir.join(format!("{index}.properties"));
             fs::write(&path, properties).expect("a properties file");
             command.arg(path);
         }
+
         Self(ChildProcess::spawn(dir, command).await)
     }
 

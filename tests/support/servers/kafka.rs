@@ -56,16 +56,19 @@ impl Kafka {
             let path = dir.join("server.properties");
             let defaults = config::properties(id, &ports, &dir, &authority.ca_path(), &identity);
             fs::write(&path, defaults + &extra.join("\n")).expect("server.properties");
+
             let mut command = Command::new(child_process::script_path("kafka.sh"));
             command.arg("Broker").arg(path).args([USER, PASSWORD]);
             nodes.push(BrokerNode::spawn(dir, command, port, API_VERSIONS).await);
         }
+
         let client = Client::spawn(&addresses(&nodes, Listener::Plaintext)).await;
         join_all(nodes.iter().map(BrokerNode::wait_ready)).await;
         eventually(TIMEOUT, "all brokers have joined", async || {
             client.call(json!({ "op": "brokers" })).await == Ok(json!(nodes.len()))
         })
         .await;
+
         Self {
             nodes,
             client,
@@ -160,6 +163,7 @@ impl Kafka {
     pub async fn grow_topic(&self, topic: &str, partitions: u32) {
         self.change(json!({ "op": "grow", "topic": topic, "partitions": partitions }))
             .await;
+
         eventually(TIMEOUT, "the topic has grown", async || {
             let described = self.query("describe", topic).await;
             described.as_array().map(Vec::len) == Some(partitions as usize)

@@ -50,6 +50,7 @@ impl LogBroker {
             Self::Nats(nats) => ("nats", format!("url = {:?}", nats.urls()), "subject"),
         };
         let destination = log.map_or_else(String::new, |log| format!("{destination} = '{log}'\n"));
+
         format!(
             "[[sink]]\nname = '{name}'\nkind = '{kind}'\n{address}\norder = '{order}'\n\
              timeout = '{SINK_TIMEOUT:?}'\n{destination}"
@@ -95,11 +96,14 @@ impl LogBroker {
     /// cluster, that lasts until another node has taken over. Returns the node's index.
     pub async fn kill_leader(&self, log: &str) -> usize {
         let index = self.leader(log).await;
+
         self.nodes()[index].kill().await;
         sleep(OUTAGE).await;
+
         if self.nodes().len() > 1 {
             assert_ne!(self.leader(log).await, index);
         }
+
         self.nodes()[index].restart().await;
         self.wait_in_sync(log).await;
         index
@@ -109,9 +113,11 @@ impl LogBroker {
     /// their senders have abandoned.
     pub async fn freeze_leader(&self, log: &str) -> usize {
         let index = self.leader(log).await;
+
         self.nodes()[index].pause();
         sleep(OUTAGE).await;
         self.nodes()[index].resume();
+
         self.wait_in_sync(log).await;
         index
     }
@@ -128,6 +134,7 @@ impl LogBroker {
             Self::Kafka(kafka) => kafka.leader(log, 0).await,
             Self::Nats(nats) => nats.leader(&stream(log)).await,
         };
+
         let mut ports = self.nodes().iter().map(BrokerNode::port);
         let index = ports.position(|port| port == leader.port());
         index.expect("one of the nodes")

@@ -57,6 +57,7 @@ impl Mongo {
         let port = ports::allocate(1);
         let mut command = Command::new(child_process::script_path("mongos.sh"));
         command.arg(port.to_string()).arg(seed_list);
+
         let router = Self {
             process: ChildProcess::spawn(child_process::create_dir(), command).await,
             port,

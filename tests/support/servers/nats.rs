@@ -70,12 +70,14 @@ impl Message {
     fn parse(json: &Value) -> Self {
         let text = |name: &str| json[name].as_str().unwrap_or_default();
         let bytes = |name: &str| BASE64.decode(text(name).as_bytes()).expect("Base64");
+
         let headers = String::from_utf8(bytes("hdrs")).expect("UTF-8 headers");
         // The first line is the version.
         let headers = headers.lines().skip(1).filter_map(|line| {
             let (name, value) = line.split_once(':')?;
             Some((name.to_owned(), value.trim_start_matches(' ').to_owned()))
         });
+
         let timestamp = DateTime::parse_rfc3339_str(text("time")).expect("a timestamp");
         Self {
             subject: text("subject").to_owned(),
@@ -119,6 +121,7 @@ impl Nats {
             options,
             authority,
         };
+
         let count = if nats.options.clustered { 3 } else { 1 };
         // Clients, routes.
         let ports: Vec<u16> = (0..count).map(|_| ports::allocate(2)).collect();
@@ -129,17 +132,21 @@ impl Nats {
             let config = nats.config(port, &ports) + &jetstream;
             fs::write(dir.join("nats.conf"), config).expect("nats.conf");
             write_extra_config(&dir, &nats.options.config);
+
             let mut command = Command::new(child_process::script_path("nats.sh"));
             command.arg(&dir).arg(port.to_string());
+
             // The server speaks first, or else answers an empty TLS hello with an alert.
             let probe: &[u8] = match nats.options.tls {
                 Tls::HandshakeFirst => b"\x16\x03\x01\x00\x04\x01\x00\x00\x00",
                 _ => b"",
             };
+
             let node = BrokerNode::spawn(dir, command, port, probe).await;
             node.wait_ready().await;
             nats.nodes.push(node);
         }
+
         nats.api("STREAM.NAMES", json!({})).await;
         nats
     }
@@ -239,6 +246,7 @@ impl Nats {
     pub async fn read(&self, stream: &str) -> Vec<Message> {
         let subject = format!("$JS.API.STREAM.MSG.GET.{stream}");
         let mut messages: Vec<Message> = Vec::new();
+
         eventually(TIMEOUT, &format!("{stream} is read"), async || {
             let mut connection = self.try_connect().await?;
             loop {
@@ -294,6 +302,7 @@ impl Nats {
     async fn try_connect(&self) -> Result<Connection, String> {
         let ca = self.authority.ca_path();
         let tls = (self.options.tls != Tls::Off).then_some((ca.as_path(), &self.identity));
+
         let mut errors = Vec::new();
         for node in &self.nodes {
             match Connection::open(node.port(), tls, &self.options).await {
@@ -306,6 +315,7 @@ impl Nats {
 
     fn config(&self, port: u16, ports: &[u16]) -> String {
         let mut config = format!("server_name: {}\ninclude extra.conf\n", name(port));
+
         if self.options.clustered {
             let route = |port: &u16| format!("nats://127.0.0.1:{}", port + 1);
             let routes: Vec<String> = ports.iter().map(route).collect();
@@ -314,6 +324,7 @@ impl Nats {
                 port + 1
             );
         }
+
         if self.options.tls != Tls::Off {
             // The default timeout of the handshake is too short for a busy machine.
             config += &format!(
@@ -326,6 +337,7 @@ impl Nats {
                 self.options.tls == Tls::HandshakeFirst,
             );
         }
+
         config
     }
 }

@@ -24,15 +24,18 @@ pub fn allocate(count: u16) -> u16 {
         Ok(()) => u16::from_ne_bytes(bytes),
         Err(_) => rand::random_range(MIN_PORT..MAX_PORT),
     };
+
     for _ in MIN_PORT..MAX_PORT {
         let is_in_range = (MIN_PORT..=MAX_PORT - count).contains(&next);
         let first = if is_in_range { next } else { MIN_PORT };
         next = first + count;
+
         if (first..next).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
             let result = counter.write_all_at(&next.to_ne_bytes(), 0);
             result.expect("a writable port counter");
             return first;
         }
     }
+
     panic!("no {count} free ports between {MIN_PORT} and {MAX_PORT}");
 }

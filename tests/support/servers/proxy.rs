@@ -123,6 +123,7 @@ impl Proxy {
             state.refusing = true;
             state.generation += 1;
         });
+
         // Wait for the proxy thread to reset both ends of each connection.
         while self.connections() > 0 {
             thread::sleep(Duration::from_millis(1));
@@ -193,11 +194,13 @@ async fn accept(
             closed = wait_closed(&mut state) => return closed,
         };
         let Ok((client, _)) = client else { continue };
+
         let initial = *state.borrow();
         if initial.refusing {
             reset(&client);
             continue;
         }
+
         active.fetch_add(1, Ordering::SeqCst);
         let target = (host.clone(), initial.target);
         let connection = forward_connection(client, target, initial.generation, state.clone());

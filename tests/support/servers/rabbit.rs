@@ -53,6 +53,7 @@ impl Rabbit {
             fs::write(&cookie_path, &cookie).expect("a cookie");
             let permissions = fs::Permissions::from_mode(0o400);
             fs::set_permissions(&cookie_path, permissions).expect("an owner-only cookie file");
+
             let mut config = Vec::new();
             if let Some(first) = cluster.first() {
                 fs::write(dir.join("mapper"), (first.port + 2).to_string())
@@ -65,6 +66,7 @@ impl Rabbit {
             let config: Vec<&str> = config.iter().map(String::as_str).collect();
             cluster.push(Self::start_in(dir, &config).await);
         }
+
         cluster
     }
 
@@ -100,6 +102,7 @@ impl Rabbit {
             "ssl_options.verify = verify_peer".into(),
             "ssl_options.fail_if_no_peer_cert = true".into(),
         ];
+
         let config: Vec<&str> = config.iter().map(String::as_str).collect();
         Self {
             tls_port: Some(port),
@@ -250,6 +253,7 @@ impl Rabbit {
         self.eval_on_queue(stream, delete)
             .await
             .expect("a deleted stream");
+
         let probe = "rabbit_stream_coordinator:register_listener(Q)";
         eventually(START_TIMEOUT, "the stream is deleted", async || {
             let output = self
@@ -281,6 +285,7 @@ impl Rabbit {
                 "RabbitMQ exited (has install.sh been run?): {}",
                 self.process.output()
             );
+
             self.handshake()
                 .await
                 .is_ok_and(|frame| frame == METHOD_FRAME)

@@ -54,6 +54,7 @@ impl ReplicaSet {
             ["--tlsCAFile", &ca],
             ["--tlsCertificateKeyFile", &server],
         ];
+
         let client_pem = client.bundle.display();
         let tls = format!("&tls=true&tlsCAFile={ca}&tlsCertificateKeyFile={client_pem}");
         Self::launch(SET_NAME, 1, args.as_flattened(), tls).await
@@ -141,6 +142,7 @@ impl ReplicaSet {
         member
             .restart_until(|hello| is_primary(hello) || is_secondary(hello))
             .await;
+
         if self.members.len() == 1 {
             // A sole member is briefly secondary before it elects itself.
             self.primary_index().await;
@@ -210,6 +212,7 @@ impl ReplicaSet {
         for ((member, host), id) in members.iter_mut().zip(self.hosts()).zip(0..) {
             member.extend(doc! { "_id": id, "host": host });
         }
+
         // The defaults of 10 s and 2 s would make failover tests slow.
         let settings = doc! { "electionTimeoutMillis": 2000, "heartbeatIntervalMillis": 500 };
         let config = doc! { "_id": &self.name, "members": members, "settings": settings };
@@ -220,6 +223,7 @@ impl ReplicaSet {
             .await
             .expect("an initiated replica set");
         first.wait_ready(is_primary).await;
+
         for member in &self.members[1..] {
             member
                 .wait_ready(|hello| is_secondary(hello) || hello.contains_key("arbiterOnly"))

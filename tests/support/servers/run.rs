@@ -108,6 +108,7 @@ pub async fn shared<T: Serialize + DeserializeOwned + 'static>(
             servers
         }
     };
+
     Box::leak(Box::new(servers))
 }
 

@@ -42,6 +42,7 @@ impl ShardedCluster {
             start_set(SHARDS[0], "--shardsvr", parameters),
             start_set(SHARDS[1], "--shardsvr", parameters),
         );
+
         // Resharding idles for 30 s by default. Older servers have no such delay or parameter.
         let no_delay = doc! {
             "setParameter": 1, "reshardingDelayBeforeRemainingOperationTimeQueryMillis": 0,
@@ -54,6 +55,7 @@ impl ShardedCluster {
             shards: [first, second],
             config,
         };
+
         for (shard, name) in cluster.shards.iter().zip(SHARDS) {
             let add = doc! { "addShard": shard.seed_list(), "name": name };
             cluster.run_admin(add).await;
@@ -87,6 +89,7 @@ impl ShardedCluster {
             let database = self.client().await.database(&collection.db);
             database.run_command(command).await.expect("an index");
         }
+
         self.run_admin(doc! { "shardCollection": collection.to_string(), "key": key })
             .await;
     }
@@ -112,6 +115,7 @@ impl ShardedCluster {
         let chunk = self.last_chunk(collection).await;
         let is_on_first = chunk.get_str("shard").expect("an owner") == SHARDS[0];
         let target = SHARDS[usize::from(is_on_first)];
+
         self.run_admin(doc! {
             "moveRange": collection.to_string(),
             "min": chunk.get_document("min").expect("a lower bound"),
@@ -120,6 +124,7 @@ impl ShardedCluster {
             "waitForDelete": true,
         })
         .await;
+
         let chunk = self.last_chunk(collection).await;
         assert_eq!(chunk.get_str("shard").expect("an owner"), target);
     }
@@ -136,6 +141,7 @@ impl ShardedCluster {
             .catalog_entry(collection)
             .await
             .expect("a sharded collection");
+
         let config = self.client().await.database("config");
         let chunks = config.collection::<Document>("chunks");
         let filter = doc! { "uuid": entry.get("uuid").expect("a collection UUID") };

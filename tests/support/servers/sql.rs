@@ -77,6 +77,7 @@ impl Engine {
         if self != Self::Postgres {
             return AssertSqlSafe(statement.replace("?::json", "?").replace("?::bigint", "?"));
         }
+
         let parts = statement.split('?').enumerate();
         let numbered = parts.map(|(index, part)| match index {
             0 => part.to_owned(),
@@ -113,6 +114,7 @@ impl SqlServer {
     pub async fn start_with(engine: Engine, args: &[&str]) -> Self {
         sqlx::any::install_default_drivers();
         let args = args.iter().map(ToString::to_string).collect();
+
         if engine == Engine::Sqlite {
             return Self {
                 engine,
@@ -121,6 +123,7 @@ impl SqlServer {
                 args,
             };
         }
+
         Self::spawn(engine, child_process::create_dir(), args).await
     }
 
@@ -173,12 +176,14 @@ impl SqlServer {
         if self.engine == Engine::Sqlite {
             return;
         }
+
         // A busy PostgreSQL backend would outlive its parent and could still commit.
         self.process().signal(Signal::STOP);
         eventually(TIMEOUT, "the backends exit", async || {
             self.kill_backends() == 0
         })
         .await;
+
         self.process().signal(Signal::KILL);
         self.process().wait_exit().await;
     }
@@ -204,6 +209,7 @@ impl SqlServer {
         } else {
             let path = run::dir().join(format!("{name}.db"));
             fs::File::create_new(&path).expect("a new database file");
+
             options = options.after_connect(|connection, _| {
                 Box::pin(async move {
                     connection.execute(SQLITE_SETUP).await?;
@@ -212,6 +218,7 @@ impl SqlServer {
             });
             format!("sqlite:{}", path.display())
         };
+
         TestDatabase {
             engine: self.engine,
             name: name.to_owned(),
@@ -233,6 +240,7 @@ impl SqlServer {
         let url = self
             .engine
             .server_url(self.port.expect("a server"), database);
+
         let mut connection = AnyConnection::connect(&url).await?;
         let rows = connection.fetch_all(AssertSqlSafe(statement)).await?;
         connection.close().await?;
@@ -247,6 +255,7 @@ impl SqlServer {
                 self.engine.name(),
                 self.output()
             );
+
             let result = self.run_admin("SELECT 1".into()).await;
             result.map_err(|error| error.to_string())
         })
@@ -258,6 +267,7 @@ impl SqlServer {
         let Some(server) = self.process().pid() else {
             return 0;
         };
+
         let processes = fs::read_dir("/proc").expect("the process list").flatten();
         let backends = processes.filter_map(|entry| {
             let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
@@ -267,6 +277,7 @@ impl SqlServer {
             let parent = Pid::from_raw(fields.next()?.parse().ok()?)?;
             (parent == server && !is_zombie).then_some(pid)
         });
+
         backends
             .filter(|pid| kill_process(*pid, Signal::KILL).is_ok())
             .count()
@@ -352,6 +363,7 @@ impl TestDatabase {
             "SELECT event_id, name, {json}, msg_key, not_before, digest, seq, lane, pending, \
              state, delivery, done_at FROM {table} ORDER BY id"
         );
+
         let rows = self.pool.fetch_all(AssertSqlSafe(query)).await?;
         rows.iter().map(to_document).collect()
     }
@@ -382,6 +394,7 @@ fn to_document(row: &AnyRow) -> sqlx::Result<Document> {
             "key": text("msg_key")?,
         },
     };
+
     if let Some(headers) = text("headers")? {
         document.insert("headers", parse_json(headers)?);
     }

@@ -67,6 +67,7 @@ impl Request {
         if !self.headers.contains_key("toa-row") {
             return serde_json::from_value(self.json()).expect("a batch");
         }
+
         let decode =
             |name| percent_encoding::percent_decode_str(self.header(name)).decode_utf8_lossy();
         let parse = |name| serde_json::from_str::<Value>(&decode(name)).expect("a JSON header");
@@ -207,12 +208,15 @@ async fn handle_connection(stream: TcpStream, shared: Arc<Shared>) {
     while let Some(mut request) = read_request(&mut stream).await {
         request.index = index;
         index += 1;
+
         let handler = shared.handler.lock().unwrap().clone();
         let reply = handler(&request);
+
         shared.requests.lock().unwrap().push(request.clone());
         if let Reply::Response(status, ..) = reply {
             shared.responses.lock().unwrap().push((status, request));
         }
+
         if !send_reply(stream.get_mut(), reply).await {
             return;
         }
@@ -221,6 +225,7 @@ async fn handle_connection(stream: TcpStream, shared: Arc<Shared>) {
 
 async fn read_request(stream: &mut BufReader<TcpStream>) -> Option<Request> {
     let request_line = read_line(stream).await?;
+
     let mut headers = BTreeMap::new();
     loop {
         let header = self::read_line(stream).await?;
@@ -229,9 +234,11 @@ async fn read_request(stream: &mut BufReader<TcpStream>) -> Option<Request> {
         };
         headers.insert(name.to_lowercase(), value.trim().to_owned());
     }
+
     let length = headers.get("content-length").map_or("0", String::as_str);
     let mut body = vec![0; length.parse().ok()?];
     stream.read_exact(&mut body).await.ok()?;
+
     Some(Request {
         request_line,
         headers,
@@ -253,6 +260,7 @@ async fn send_reply(stream: &mut TcpStream, reply: Reply) -> bool {
         tokio::time::sleep(delay).await;
         reply = *inner;
     }
+
     match reply {
         Reply::Response(status, headers, body) => {
             write_response(stream, status, headers, &body).await
@@ -309,6 +317,7 @@ async fn write_response(
     if status != 204 {
         text += &format!("content-length: {}\r\n", body.len());
     }
+
     text += &format!("\r\n{body}");
     stream.write_all(text.as_bytes()).await.is_ok()
 }

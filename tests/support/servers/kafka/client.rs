@@ -54,8 +54,10 @@ impl Record {
             let name = pair[0].as_str().expect("a header name");
             (name.to_owned(), text(&pair[1]).unwrap_or_default())
         };
+
         let headers = json["headers"].as_array().expect("a list of headers");
         let nulls = headers.iter().filter(|pair| pair[1].is_null());
+
         Self {
             partition: number("partition") as u32,
             offset: number("offset"),
@@ -83,6 +85,7 @@ impl Client {
         let port = ports::allocate(1);
         let mut command = Command::new(child_process::script_path("kafka.sh"));
         command.args(["Client", &port.to_string(), &brokers.join(",")]);
+
         Self {
             process: ChildProcess::spawn(child_process::create_dir(), command).await,
             port,
@@ -95,6 +98,7 @@ impl Client {
             "the Java client exited: {}",
             self.process.output()
         );
+
         let mut response = self.exchange(request).await.map_err(|it| it.to_string())?;
         match response["error"].take() {
             Value::String(error) => Err(error),
@@ -106,6 +110,7 @@ impl Client {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await?;
         stream.write_all(request.to_string().as_bytes()).await?;
         stream.shutdown().await?;
+
         let mut response = Vec::new();
         stream.read_to_end(&mut response).await?;
         Ok(serde_json::from_slice(&response)?)

@@ -63,8 +63,10 @@ pub(super) fn properties(
     let voters: Vec<_> = (0..ports.len())
         .map(|id| format!("{id}@{}", controller(id)))
         .collect();
+
     let listeners = Listener::ALL.map(|it| format!("{}://{}", it.name(), it.address(ports[id])));
     let protocols = Listener::ALL.map(|it| format!("{}:{}", it.name(), it.protocol()));
+
     let logins = ["sasl", "sasltls"].map(|listener| {
         let prefix = format!("listener.name.{listener}");
         let package = "org.apache.kafka.common.security";
@@ -78,6 +80,7 @@ pub(super) fn properties(
             {prefix}.oauthbearer.connections.max.reauth.ms=3600000"
         )
     });
+
     format!(
         "process.roles=broker,controller
         node.id={id}

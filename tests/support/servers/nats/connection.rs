@@ -47,6 +47,7 @@ impl Connection {
                 // `INFO` precedes the TLS handshake.
                 tcp.read_line(&mut String::new()).await?;
             }
+
             let transport: Box<dyn Transport> = match tls {
                 Some((ca, identity)) => {
                     let host = "localhost".try_into().expect("a host name");
@@ -54,10 +55,12 @@ impl Connection {
                 }
                 None => Box::new(tcp),
             };
+
             let mut connection = Self {
                 stream: BufReader::new(transport),
                 inbox: unique("_INBOX.test"),
             };
+
             let mut fields = options.login.clone();
             fields["verbose"] = json!(false);
             let hello = format!("CONNECT {fields}\r\nSUB {} inbox\r\n", connection.inbox);
@@ -82,6 +85,7 @@ impl Connection {
             body => body.to_string(),
         };
         let command = format!("PUB {subject} {} {}\r\n{body}\r\n", self.inbox, body.len());
+
         bounded(async {
             self.write(&command).await?;
             let line = self.wait_for("MSG ").await?;
@@ -91,6 +95,7 @@ impl Connection {
                 .unwrap_or_default()
                 .parse()
                 .map_err(io::Error::other)?;
+
             let mut reply = vec![0; size + "\r\n".len()];
             self.stream.read_exact(&mut reply).await?;
             Ok(serde_json::from_slice(&reply)?)
@@ -136,8 +141,10 @@ async fn bounded<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T,
 fn connector(ca: &Path, identity: &Identity) -> TlsConnector {
     let certificate = |path: &Path| CertificateDer::from_pem_file(path).expect("a certificate");
     let key = PrivateKeyDer::from_pem_file(&identity.key).expect("a key");
+
     let mut roots = RootCertStore::empty();
     roots.add(certificate(ca)).expect("a CA certificate");
+
     let config = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
         .with_safe_default_protocol_versions()
         .expect("a TLS version")

@@ -38,6 +38,7 @@ impl Operator {
     /// Returns the options of a server that accepts only this operator's users.
     pub fn options(&self) -> Options {
         let operator = self.key.sign(&self.key, json!({ "type": "operator" }));
+
         let account = |key: &NKey, storage: i64| {
             let limits = json!({
                 "subs": -1, "data": -1, "payload": -1, "conn": -1, "wildcards": true,
@@ -53,6 +54,7 @@ impl Operator {
             account(&self.system, 0),
             account(&self.account, -1),
         );
+
         // A bearer token needs no signature of the server's nonce.
         let jwt = self.user_jwt(&NKey::new(b'U'), json!({ "bearer_token": true }));
         Options {
@@ -71,6 +73,7 @@ impl Operator {
         };
         let content = block("NATS USER JWT", self.user_jwt(&user, permissions))
             + &block("USER NKEY SEED", user.seed());
+
         let path = self.dir.path().join(format!("{name}.creds"));
         fs::write(&path, content).expect("a writable credentials file");
         path
@@ -119,6 +122,7 @@ impl NKey {
         claims["version"] = json!(2);
         let header = json!({ "typ": "JWT", "alg": "ed25519-nkey" });
         let body = json!({ "iss": self.public(), "sub": subject.public(), "nats": claims });
+
         let parts = [header, body].map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes()));
         let signed = parts.join(".");
         let signature = self.pair().sign(signed.as_bytes());

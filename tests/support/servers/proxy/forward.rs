@@ -35,11 +35,13 @@ pub(super) async fn forward_connection(
     let Some(mut server) = server else {
         return reset(&client);
     };
+
     let closed = tokio::select! {
         biased;
         _ = state_rx.wait_for(|state| state.generation != generation) => false,
         result = copy_both(&mut client, &mut server, state) => result.is_ok(),
     };
+
     if !closed {
         reset(&client);
         reset(&server);
@@ -89,20 +91,24 @@ async fn copy(
             if reader.read_buf(&mut chunk).await? == 0 {
                 return Ok(());
             }
+
             let deadline = Instant::now() + state_rx.borrow().delay;
             if sender.send((deadline, chunk)).await.is_err() {
                 return Ok(());
             }
         }
     };
+
     let write = async move {
         while let Some((deadline, chunk)) = receiver.recv().await {
             sleep_until(deadline).await;
             write_chunk(&writer, &chunk, direction, &mut state).await?;
         }
+
         wait_until(&mut state, |state| state.allows(direction)).await?;
         writer.shutdown().await
     };
+
     tokio::try_join!(read, write).map(drop)
 }
 
@@ -115,6 +121,7 @@ async fn write_chunk(
     while !remaining.is_empty() {
         writer.writable().await?;
         wait_until(state, |state| state.allows(direction)).await?;
+
         let written = {
             // The borrow blocks state updates, so no write can happen after `disconnect` or
             // `blackhole` returns.
@@ -125,6 +132,7 @@ async fn write_chunk(
                 continue;
             }
         };
+
         match written {
             Ok(count) => remaining = &remaining[count..],
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

@@ -29,6 +29,7 @@ impl Client {
         } else {
             Driver::Other(AnyConnection::connect(url).await?)
         };
+
         let mut client = Self { engine, connection };
         if engine == Engine::Sqlite {
             client.execute(super::SQLITE_SETUP).await?;
@@ -52,6 +53,7 @@ impl Client {
     pub async fn query(&mut self, sql: &str, params: &[Option<&str>]) -> sqlx::Result<Vec<String>> {
         let sql = self.engine.sql(sql);
         let params = params.iter().map(|param| param.map(str::to_owned));
+
         match &mut self.connection {
             Driver::Postgres(connection) => {
                 let query = params.fold(sqlx::query(sql), |query, param| query.bind(param));

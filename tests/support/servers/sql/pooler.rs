@@ -41,6 +41,7 @@ impl Pooler {
     /// Starts a pooler with extra lines of `pgbouncer.ini`, such as `default_pool_size = 1`.
     pub async fn start_with(server: &SqlServer, settings: &[&str]) -> Self {
         assert_eq!(server.engine, Engine::Postgres);
+
         let dir = child_process::create_dir();
         let port = ports::allocate(1);
         let mut command = Command::new(child_process::script_path("pgbouncer.sh"));
@@ -59,6 +60,7 @@ impl Pooler {
             TcpStream::connect(("127.0.0.1", port)).await.is_ok()
         })
         .await;
+
         Self { process, port }
     }
 

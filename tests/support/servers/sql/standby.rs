@@ -15,6 +15,7 @@ impl SqlServer {
     /// Starts a streaming hot standby of this PostgreSQL server, with the same arguments.
     pub async fn standby(&self) -> Self {
         assert_eq!(self.engine, Engine::Postgres);
+
         let dir = child_process::create_dir();
         let backup = Command::new(child_process::script_path("postgres.sh"))
             .arg(dir.join("data"))
@@ -24,6 +25,7 @@ impl SqlServer {
             .expect("postgres.sh");
         let errors = String::from_utf8_lossy(&backup.stderr);
         assert!(backup.status.success(), "pg_basebackup failed: {errors}");
+
         Self::spawn(self.engine, dir, self.args.clone()).await
     }
 
@@ -43,6 +45,7 @@ impl SqlServer {
             standby.holds(&replayed).await
         })
         .await;
+
         assert!(standby.holds("pg_promote()").await, "promotion timed out");
     }
 
