@@ -97,7 +97,7 @@ async fn library_polls_or_fails_if_change_streams_are_refused() {
     library.wait_published().await;
 
     refuse_streams(&mongo, &library, &library.outbox, UNSUPPORTED).await;
-    let error = service.subscribe("*").await.err().expect("an error");
+    let error = service.subscribe("*").await.expect_err("an error");
     assert!(!error.is_retryable(), "{error}");
     let error = open("log", SinkOptions::commit_order())
         .await
