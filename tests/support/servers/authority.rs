@@ -45,20 +45,17 @@ impl CertAuthority {
             .expect("a CA certificate");
 
         let (dir, _cleanup) = if let Some(run) = run::sharing() {
-            (
-                tempfile::tempdir_in(&run.dir).expect("a folder").keep(),
-                None,
-            )
+            let dir = tempfile::tempdir_in(&run.dir).expect("a folder");
+            (dir.keep(), None)
         } else {
             let dir = tempfile::tempdir().expect("a folder");
             (dir.path().to_owned(), Some(dir))
         };
         fs::write(dir.join("ca.pem"), cert.pem()).expect("ca.pem");
 
-        let key = key.serialize_pem();
         Self {
             name,
-            key,
+            key: key.serialize_pem(),
             dir,
             _cleanup,
         }

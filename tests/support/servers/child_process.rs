@@ -65,6 +65,8 @@ impl ChildProcess {
             supervisor: shell.id(),
             private: Some((shell, pipe)),
         };
+
+        // A shared server must outlive this test, so the run keeps its supervisor's stdin open.
         if let Some(run) = run::sharing()
             && let Some((_, pipe)) = process.private.take()
         {
@@ -123,6 +125,7 @@ impl ChildProcess {
     pub async fn restart(&self) {
         self.wait_exit().await;
 
+        // Go through `/proc`, because another process may have started a shared server.
         let stdin = format!("/proc/{}/fd/0", self.supervisor);
         fs::write(stdin, "start\n").expect("a running supervisor");
         self.wait_started().await;

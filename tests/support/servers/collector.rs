@@ -1,6 +1,6 @@
 //! An OpenTelemetry Collector that receives OTLP, and writes the spans to a file.
 
-use std::{fs, process::Command};
+use std::{fs, path::Path, process::Command};
 
 use serde_json::{Value, json};
 
@@ -28,33 +28,7 @@ impl OtelCollector {
         let dir = child_process::create_dir();
         let port = ports::allocate(2);
 
-        let receiver = |port: u16| {
-            let endpoint = format!("127.0.0.1:{port}");
-            let mut receiver = json!({ "endpoint": endpoint, "include_metadata": true });
-            if let Some(authority) = tls {
-                let identity = authority.issue(&format!("collector{port}"), &["127.0.0.1"]);
-                receiver["tls"] = json!({
-                    "cert_file": identity.cert, "key_file": identity.key,
-                    "client_ca_file": authority.ca_path(),
-                });
-            }
-            receiver
-        };
-
-        let protocols = json!({ "http": receiver(port), "grpc": receiver(port + 1) });
-        let api_key =
-            json!({ "key": "api_key", "from_context": "metadata.x-api-key", "action": "insert" });
-        let pipeline =
-            json!({ "receivers": ["otlp"], "processors": ["resource"], "exporters": ["file"] });
-        let config = json!({
-            "receivers": { "otlp": { "protocols": protocols } },
-            "processors": { "resource": { "attributes": [api_key] } },
-            "exporters": { "file": { "path": dir.join("spans"), "flush_interval": "50ms" } },
-            "service": {
-                "pipelines": { "traces": pipeline },
-                "telemetry": { "metrics": { "level": "none" } },
-            },
-        });
+        let config = config(&dir, port, tls);
         let path = dir.join("config.yaml");
         fs::write(&path, config.to_string()).expect("config.yaml");
 
@@ -77,7 +51,10 @@ impl OtelCollector {
 
     /// Returns the endpoint for `grpc` or `http/protobuf`.
     pub fn url(&self, protocol: &str) -> String {
-        let port = self.node.port() + u16::from(protocol == "grpc");
+        let port = match protocol {
+            "grpc" => self.node.port() + 1,
+            _ => self.node.port(),
+        };
         format!("{}://127.0.0.1:{port}", self.scheme)
     }
 
@@ -91,8 +68,11 @@ impl OtelCollector {
             .collect();
 
         let mut spans = Vec::new();
-        for group in requests.iter().flat_map(|it| items(&it["resourceSpans"])) {
-            for span in items(&group["scopeSpans"]).flat_map(|it| items(&it["spans"])) {
+        for group in requests
+            .iter()
+            .flat_map(|request| items(&request["resourceSpans"]))
+        {
+            for span in items(&group["scopeSpans"]).flat_map(|scope| items(&scope["spans"])) {
                 spans.push(CollectedSpan {
                     json: span.clone(),
                     attributes: attributes(span),
@@ -111,18 +91,56 @@ impl OtelCollector {
     ) -> Vec<CollectedSpan> {
         eventually(TIMEOUT, &format!("{count} spans arrive"), async || {
             let spans: Vec<_> = self.spans().into_iter().filter(&filter).collect();
-            let found = spans.len();
-            (found >= count).then_some(spans).ok_or(format!("{found}"))
+            if spans.len() >= count {
+                Ok(spans)
+            } else {
+                Err(spans.len().to_string())
+            }
         })
         .await
     }
+}
+
+/// Returns a configuration that receives HTTP on `port` and gRPC on the next, and writes the spans
+/// to a file in `dir`.
+fn config(dir: &Path, port: u16, tls: Option<&CertAuthority>) -> Value {
+    let protocols = json!({ "http": receiver(port, tls), "grpc": receiver(port + 1, tls) });
+    let api_key =
+        json!({ "key": "api_key", "from_context": "metadata.x-api-key", "action": "insert" });
+    let pipeline =
+        json!({ "receivers": ["otlp"], "processors": ["resource"], "exporters": ["file"] });
+
+    json!({
+        "receivers": { "otlp": { "protocols": protocols } },
+        "processors": { "resource": { "attributes": [api_key] } },
+        "exporters": { "file": { "path": dir.join("spans"), "flush_interval": "50ms" } },
+        "service": {
+            "pipelines": { "traces": pipeline },
+            "telemetry": { "metrics": { "level": "none" } },
+        },
+    })
+}
+
+fn receiver(port: u16, tls: Option<&CertAuthority>) -> Value {
+    let endpoint = format!("127.0.0.1:{port}");
+    let mut receiver = json!({ "endpoint": endpoint, "include_metadata": true });
+
+    if let Some(authority) = tls {
+        let identity = authority.issue(&format!("collector{port}"), &["127.0.0.1"]);
+        receiver["tls"] = json!({
+            "cert_file": identity.cert, "key_file": identity.key,
+            "client_ca_file": authority.ca_path(),
+        });
+    }
+    receiver
 }
 
 fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }
 
-/// Integers are strings, as in OTLP's JSON.
+/// Returns the attributes of a span or resource as an object. Integers are strings, as in OTLP's
+/// JSON.
 fn attributes(owner: &Value) -> Value {
     let pair = |attribute: &Value| {
         let value = attribute["value"].as_object()?.values().next()?;

@@ -12,6 +12,17 @@ use crate::{
 
 const CLASS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../.servers/debezium/*");
 
+/// Tests are short, so the JVM starts quickly instead of optimizing.
+const JVM_OPTIONS: [&str; 5] = [
+    "-Xmx512m",
+    "-XX:+UseSerialGC",
+    "-XX:TieredStopAtLevel=1",
+    "-XX:-UsePerfData",
+    "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+];
+
+const MAIN_CLASS: &str = "org.apache.kafka.connect.cli.ConnectStandalone";
+
 /// A worker that starts without offsets. It is killed when dropped.
 pub struct Debezium(ChildProcess);
 
@@ -33,18 +44,11 @@ impl Debezium {
         );
 
         let mut command = Command::new("java");
-        // Tests are short, so start quickly instead of optimizing.
-        command.args(["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]);
-        command.args([
-            "-XX:-UsePerfData",
-            "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
-        ]);
-        command.args([
-            "-cp",
-            CLASS_PATH,
-            "org.apache.kafka.connect.cli.ConnectStandalone",
-        ]);
+        command
+            .args(JVM_OPTIONS)
+            .args(["-cp", CLASS_PATH, MAIN_CLASS]);
 
+        // The worker's properties come first, and then those of each connector.
         for (index, properties) in [&worker].into_iter().chain(connectors).enumerate() {
             let path = dir.join(format!("{index}.properties"));
             fs::write(&path, properties).expect("a properties file");

@@ -1,4 +1,4 @@
-//! The servers of the `core` tests, which may be anyone's.
+//! The servers of the `core` tests, which the user may provide.
 //!
 //! `make test` sets [`MONGODB_VARIABLE`] and [`AMQP_VARIABLE`], either to the user's servers or to
 //! stock ones that it has started. Without them, the URLs are those of the shared servers.
@@ -39,8 +39,12 @@ fn without_database(uri: &str) -> String {
 
     // The database in a URI is also the default one to authenticate against.
     if hosts.contains('@') && !options.contains("authSource=") {
-        let source = Some(database).filter(|name| !name.is_empty());
-        return format!("{uri}&authSource={}", source.unwrap_or("admin"));
+        let source = if database.is_empty() {
+            "admin"
+        } else {
+            database
+        };
+        return format!("{uri}&authSource={source}");
     }
     uri
 }

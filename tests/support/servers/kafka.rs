@@ -105,7 +105,8 @@ impl Kafka {
     pub async fn leader(&self, topic: &str, partition: usize) -> &BrokerNode {
         eventually(TIMEOUT, "the partition has a leader", async || {
             let partitions = self.query("describe", topic).await;
-            let node = &self.nodes[partitions[partition]["leader"].as_u64()? as usize];
+            let id = partitions[partition]["leader"].as_u64()?;
+            let node = &self.nodes[id as usize];
             node.process.is_running().then_some(node)
         })
         .await
@@ -115,8 +116,11 @@ impl Kafka {
     pub async fn wait_in_sync(&self, topic: &str) {
         eventually(TIMEOUT, "all replicas are in sync", async || {
             let partitions = self.query("describe", topic).await;
-            let mut partitions = partitions.as_array().into_iter().flatten();
-            partitions.all(|partition| partition["in_sync"] == self.nodes.len())
+            partitions
+                .as_array()
+                .into_iter()
+                .flatten()
+                .all(|partition| partition["in_sync"] == self.nodes.len())
         })
         .await;
     }
@@ -134,7 +138,7 @@ impl Kafka {
             "config": config,
         }))
         .await;
-        self.count(topic).await;
+        self.wait_for_leaders(topic).await;
     }
 
     /// Like [`create_topic_with`](Self::create_topic_with), with the ids of the brokers that hold
@@ -143,7 +147,7 @@ impl Kafka {
         let request =
             json!({ "op": "assign", "topic": topic, "replicas": replicas, "config": config });
         self.change(request).await;
-        self.count(topic).await;
+        self.wait_for_leaders(topic).await;
     }
 
     /// Limits the producers with this `client.id` to `rate` bytes per second. The brokers apply it
@@ -169,7 +173,7 @@ impl Kafka {
             described.as_array().map(Vec::len) == Some(partitions as usize)
         })
         .await;
-        self.count(topic).await;
+        self.wait_for_leaders(topic).await;
     }
 
     /// Deletes a topic. The brokers drop it shortly after this returns.
@@ -197,8 +201,9 @@ impl Kafka {
 
     /// Returns all committed records of `topic`, ordered by partition and offset.
     pub async fn read(&self, topic: &str) -> Vec<Record> {
-        let records = self.query("read", topic).await;
-        let mut records: Vec<Record> = records
+        let mut records: Vec<Record> = self
+            .query("read", topic)
+            .await
             .as_array()
             .expect("a list of records")
             .iter()
@@ -213,7 +218,11 @@ impl Kafka {
         let description = format!("{topic} has {count} records");
         eventually(TIMEOUT, &description, async || {
             let found = self.count(topic).await;
-            (found >= count).then_some(()).ok_or(format!("has {found}"))
+            if found >= count {
+                Ok(())
+            } else {
+                Err(format!("has {found}"))
+            }
         })
         .await;
         self.read(topic).await
@@ -225,6 +234,11 @@ impl Kafka {
         let request = json!({ "op": "partition", "keys": keys, "partitions": partitions });
         let result = self.client.call(request).await.expect("the partitions");
         serde_json::from_value(result).expect("a list of partitions")
+    }
+
+    async fn wait_for_leaders(&self, topic: &str) {
+        // Counting is retried until the leader of every partition answers.
+        self.count(topic).await;
     }
 
     async fn change(&self, request: Value) {

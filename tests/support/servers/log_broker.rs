@@ -31,7 +31,7 @@ pub struct LogEntry {
 impl LogEntry {
     fn new(headers: &[(String, String)], stored_at: SystemTime) -> Self {
         let header = |name: &str| {
-            let (_, value) = headers.iter().find(|it| it.0 == name).expect(name);
+            let (_, value) = headers.iter().find(|(key, _)| key == name).expect(name);
             percent_decode_str(value).decode_utf8_lossy().into_owned()
         };
         Self {
@@ -45,11 +45,11 @@ impl LogEntry {
 impl LogBroker {
     /// Returns the `[[sink]]` table of a sink that sends to `log`, or to its default destination.
     pub fn sink(&self, name: &str, order: &str, log: Option<&str>) -> String {
-        let (kind, address, destination) = match self {
+        let (kind, address, field) = match self {
             Self::Kafka(kafka) => ("kafka", format!("brokers = {:?}", kafka.brokers()), "topic"),
             Self::Nats(nats) => ("nats", format!("url = {:?}", nats.urls()), "subject"),
         };
-        let destination = log.map_or_else(String::new, |log| format!("{destination} = '{log}'\n"));
+        let destination = log.map_or_else(String::new, |log| format!("{field} = '{log}'\n"));
 
         format!(
             "[[sink]]\nname = '{name}'\nkind = '{kind}'\n{address}\norder = '{order}'\n\
@@ -81,14 +81,18 @@ impl LogBroker {
     /// Returns the messages of `log` in order, one partition after the other.
     pub async fn read(&self, log: &str) -> Vec<LogEntry> {
         match self {
-            Self::Kafka(kafka) => {
-                let records = kafka.read(log).await.into_iter();
-                Vec::from_iter(records.map(|it| LogEntry::new(&it.headers, it.timestamp)))
-            }
-            Self::Nats(nats) => {
-                let messages = nats.read(&stream(log)).await.into_iter();
-                Vec::from_iter(messages.map(|it| LogEntry::new(&it.headers, it.timestamp)))
-            }
+            Self::Kafka(kafka) => kafka
+                .read(log)
+                .await
+                .iter()
+                .map(|record| LogEntry::new(&record.headers, record.timestamp))
+                .collect(),
+            Self::Nats(nats) => nats
+                .read(&stream(log))
+                .await
+                .iter()
+                .map(|message| LogEntry::new(&message.headers, message.timestamp))
+                .collect(),
         }
     }
 
@@ -109,8 +113,8 @@ impl LogBroker {
         index
     }
 
-    /// Like [`kill_leader`](Self::kill_leader), but suspends the node. It then finds requests that
-    /// their senders have abandoned.
+    /// Like [`kill_leader`](Self::kill_leader), but suspends the node. When it resumes, it reads
+    /// requests that their senders have already abandoned.
     pub async fn freeze_leader(&self, log: &str) -> usize {
         let index = self.leader(log).await;
 
@@ -135,9 +139,10 @@ impl LogBroker {
             Self::Nats(nats) => nats.leader(&stream(log)).await,
         };
 
-        let mut ports = self.nodes().iter().map(BrokerNode::port);
-        let index = ports.position(|port| port == leader.port());
-        index.expect("one of the nodes")
+        self.nodes()
+            .iter()
+            .position(|node| node.port() == leader.port())
+            .expect("one of the nodes")
     }
 
     async fn wait_in_sync(&self, log: &str) {
@@ -148,7 +153,7 @@ impl LogBroker {
     }
 }
 
-/// The name of a stream cannot contain dots.
+/// Returns the NATS stream of `log`. The name of a stream cannot contain dots.
 fn stream(log: &str) -> String {
     log.replace('.', "_")
 }

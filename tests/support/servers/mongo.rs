@@ -1,6 +1,6 @@
 //! A private MongoDB server.
 
-use std::{fs, process::Command, time::Duration};
+use std::{fs, io, process::Command, time::Duration};
 
 use mongodb::{
     Client,
@@ -134,6 +134,7 @@ impl Mongo {
         self.process.is_running()
     }
 
+    /// Runs a command on a new client, and gives up after `limit`.
     async fn run_admin(
         &self,
         command: Document,
@@ -146,7 +147,7 @@ impl Mongo {
         let result = timeout(limit, client.database("admin").run_command(command)).await;
         // Shutdown waits for the driver's server monitor and has no timeout of its own.
         let _ = timeout(Duration::from_secs(5), client.shutdown().immediate(true)).await;
-        result.unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()))
+        result.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
     }
 
     pub(super) async fn start(args: &[&str], tls: &str) -> Self {

@@ -23,6 +23,9 @@ const NO_MESSAGE: u64 = 10_037;
 /// The JetStream errors of a cluster that is still forming: no suitable peers, and no leader.
 const NOT_READY: [u64; 2] = [10_005, 10_008];
 
+/// An empty TLS `ClientHello`, which a server answers with an alert.
+const EMPTY_TLS_HELLO: &[u8] = b"\x16\x03\x01\x00\x04\x01\x00\x00\x00";
+
 /// How to start a server. The default is one node that anyone may use.
 #[derive(Clone, Default)]
 pub struct Options {
@@ -63,17 +66,17 @@ pub struct Message {
 impl Message {
     /// Returns the first header with exactly this name.
     pub fn header(&self, name: &str) -> Option<&str> {
-        let found = self.headers.iter().find(|header| header.0 == name);
-        found.map(|header| header.1.as_str())
+        let (_, value) = self.headers.iter().find(|(key, _)| key == name)?;
+        Some(value)
     }
 
     fn parse(json: &Value) -> Self {
         let text = |name: &str| json[name].as_str().unwrap_or_default();
         let bytes = |name: &str| BASE64.decode(text(name).as_bytes()).expect("Base64");
 
-        let headers = String::from_utf8(bytes("hdrs")).expect("UTF-8 headers");
         // The first line is the version.
-        let headers = headers.lines().skip(1).filter_map(|line| {
+        let header_block = String::from_utf8(bytes("hdrs")).expect("UTF-8 headers");
+        let headers = header_block.lines().skip(1).filter_map(|line| {
             let (name, value) = line.split_once(':')?;
             Some((name.to_owned(), value.trim_start_matches(' ').to_owned()))
         });
@@ -123,32 +126,37 @@ impl Nats {
         };
 
         let count = if nats.options.clustered { 3 } else { 1 };
-        // Clients, routes.
+        // Each node has one port for clients, and the next for routes to the other nodes.
         let ports: Vec<u16> = (0..count).map(|_| ports::allocate(2)).collect();
         for &port in &ports {
-            let dir = child_process::create_dir();
-            // A reload disables JetStream if only the command line has enabled it.
-            let jetstream = format!("jetstream {{ store_dir: {dir:?} }}\n");
-            let config = nats.config(port, &ports) + &jetstream;
-            fs::write(dir.join("nats.conf"), config).expect("nats.conf");
-            write_extra_config(&dir, &nats.options.config);
-
-            let mut command = Command::new(child_process::script_path("nats.sh"));
-            command.arg(&dir).arg(port.to_string());
-
-            // The server speaks first, or else answers an empty TLS hello with an alert.
-            let probe: &[u8] = match nats.options.tls {
-                Tls::HandshakeFirst => b"\x16\x03\x01\x00\x04\x01\x00\x00\x00",
-                _ => b"",
-            };
-
-            let node = BrokerNode::spawn(dir, command, port, probe).await;
-            node.wait_ready().await;
+            let node = nats.start_node(port, &ports).await;
             nats.nodes.push(node);
         }
 
         nats.api("STREAM.NAMES", json!({})).await;
         nats
+    }
+
+    /// Starts the node with the client port `port`. `ports` holds that of every node.
+    async fn start_node(&self, port: u16, ports: &[u16]) -> BrokerNode {
+        let dir = child_process::create_dir();
+        // A reload disables JetStream if only the command line has enabled it.
+        let jetstream = format!("jetstream {{ store_dir: {dir:?} }}\n");
+        let config = self.config(port, ports) + &jetstream;
+        fs::write(dir.join("nats.conf"), config).expect("nats.conf");
+        write_extra_config(&dir, &self.options.config);
+
+        let mut command = Command::new(child_process::script_path("nats.sh"));
+        command.arg(&dir).arg(port.to_string());
+
+        // The server speaks first, unless it waits for a TLS handshake.
+        let probe = match self.options.tls {
+            Tls::HandshakeFirst => EMPTY_TLS_HELLO,
+            _ => b"",
+        };
+        let node = BrokerNode::spawn(dir, command, port, probe).await;
+        node.wait_ready().await;
+        node
     }
 
     /// Replaces [`Options::config`] and makes the nodes reload it, which they do shortly after.
@@ -198,10 +206,18 @@ impl Nats {
     pub async fn wait_in_sync(&self, stream: &str) {
         eventually(TIMEOUT, "all replicas are in sync", async || {
             let cluster = self.stream_info(stream).await["cluster"].take();
-            let mut replicas = cluster["replicas"].as_array().into_iter().flatten();
             let has_leader = !self.options.clustered || cluster["leader"].is_string();
-            let is_in_sync = has_leader && replicas.all(|replica| replica["current"] == true);
-            is_in_sync.then_some(()).ok_or(cluster.to_string())
+            let is_caught_up = cluster["replicas"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .all(|replica| replica["current"] == true);
+
+            if has_leader && is_caught_up {
+                Ok(())
+            } else {
+                Err(cluster.to_string())
+            }
         })
         .await;
     }
@@ -269,7 +285,11 @@ impl Nats {
         let description = format!("{stream} has {count} messages");
         eventually(TIMEOUT, &description, async || {
             let found = self.count(stream).await;
-            (found >= count).then_some(()).ok_or(format!("has {found}"))
+            if found >= count {
+                Ok(())
+            } else {
+                Err(format!("has {found}"))
+            }
         })
         .await;
         self.read(stream).await
@@ -313,6 +333,7 @@ impl Nats {
         Err(errors.join("; "))
     }
 
+    /// Returns the `nats.conf` of the node at `port`, without its JetStream block.
     fn config(&self, port: u16, ports: &[u16]) -> String {
         let mut config = format!("server_name: {}\ninclude extra.conf\n", name(port));
 
@@ -342,6 +363,7 @@ impl Nats {
     }
 }
 
+/// Returns the `server_name` of the node at `port`.
 fn name(port: u16) -> String {
     format!("node{port}")
 }

@@ -10,13 +10,17 @@ const MAX_PORT: u16 = 32_000;
 
 /// Returns the first of `count` consecutive free ports.
 ///
-/// All test processes of a user go through the range together. They hand out a port again only
-/// after all the others, so the caller can bind it later.
+/// All test processes of a user share a counter file, and cycle through the range. A port is only
+/// reused after all the others, so the caller can bind it later.
 pub fn allocate(count: u16) -> u16 {
     let path = env::temp_dir().join(format!("toa-outbox-test-ports-{}", getuid().as_raw()));
-    let mut options = File::options();
-    let counter = options.read(true).write(true).create(true).open(path);
-    let counter = counter.expect("the port counter");
+    let counter = File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)
+        .expect("the port counter");
     counter.lock().expect("a lock");
 
     let mut bytes = [0; 2];

@@ -172,6 +172,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
+        // Dropping the sender stops the proxy's thread.
         self.state = None;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -189,11 +190,11 @@ async fn accept(
     let listener = tokio::net::TcpListener::from_std(listener).expect("a tokio listener");
 
     loop {
-        let client = tokio::select! {
+        let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            closed = wait_closed(&mut state) => return closed,
+            () = wait_closed(&mut state) => return,
         };
-        let Ok((client, _)) = client else { continue };
+        let Ok((client, _)) = accepted else { continue };
 
         let initial = *state.borrow();
         if initial.refusing {

@@ -24,6 +24,9 @@ use crate::{
 /// Generous, for busy machines. A node that exits fails the test immediately.
 const START_TIMEOUT: Duration = Duration::from_secs(400);
 
+/// The frame type of `connection.start`.
+const METHOD_FRAME: u8 = 1;
+
 /// A node with its own port mapper, cookie and data, isolated from any system broker.
 #[derive(Serialize, Deserialize)]
 pub struct Rabbit {
@@ -54,20 +57,24 @@ impl Rabbit {
             let permissions = fs::Permissions::from_mode(0o400);
             fs::set_permissions(&cookie_path, permissions).expect("an owner-only cookie file");
 
-            let mut config = Vec::new();
-            if let Some(first) = cluster.first() {
-                fs::write(dir.join("mapper"), (first.port + 2).to_string())
-                    .expect("a port mapper file");
-                let first = format!("toa{}@localhost", first.port);
-                config.push(format!(
-                    "cluster_formation.classic_config.nodes.1 = {first}"
-                ));
-            }
-            let config: Vec<&str> = config.iter().map(String::as_str).collect();
-            cluster.push(Self::start_in(dir, &config).await);
+            let node = match cluster.first() {
+                Some(first) => first.start_peer(dir).await,
+                None => Self::start_in(dir, &[]).await,
+            };
+            cluster.push(node);
         }
 
         cluster
+    }
+
+    /// Starts a node in `dir` that shares this node's port mapper and joins its cluster.
+    async fn start_peer(&self, dir: PathBuf) -> Self {
+        let mapper_port = self.port + 2;
+        fs::write(dir.join("mapper"), mapper_port.to_string()).expect("a port mapper file");
+
+        let name = format!("toa{}@localhost", self.port);
+        let config = format!("cluster_formation.classic_config.nodes.1 = {name}");
+        Self::start_in(dir, &[&config]).await
     }
 
     async fn start_in(dir: PathBuf, config: &[&str]) -> Self {
@@ -205,12 +212,8 @@ impl Rabbit {
 
     /// Counts the channel closures that the broker logged because `exchange` was missing.
     pub fn missing_exchange_errors(&self, exchange: &str) -> usize {
-        let log = self
-            .process
-            .dir()
-            .join("log")
-            .join(format!("toa{}@localhost.log", self.port));
-        let log = fs::read_to_string(log).expect("the broker's log");
+        let name = format!("log/toa{}@localhost.log", self.port);
+        let log = fs::read_to_string(self.process.dir().join(name)).expect("the broker's log");
         log.matches(&format!("no exchange '{exchange}'")).count()
     }
 
@@ -273,7 +276,8 @@ impl Rabbit {
     /// Evaluates an Erlang expression with `Q` bound to the queue.
     async fn eval_on_queue(&self, queue: &str, expression: &str) -> Result<String, String> {
         let script = format!(
-            "{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<\"/\">>, queue, <<\"{queue}\">>)), {expression}."
+            "{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<\"/\">>, queue, <<\"{queue}\">>)), \
+             {expression}."
         );
         self.ctl(&["eval", &script]).await
     }
@@ -300,6 +304,3 @@ impl Rabbit {
         stream.read_u8().await
     }
 }
-
-/// The frame type of `connection.start`.
-const METHOD_FRAME: u8 = 1;

@@ -12,6 +12,7 @@ use lapin::{
 
 use crate::unique;
 
+/// A connection for managing a broker's topology. Every method panics if the broker refuses.
 pub struct BrokerAdmin {
     _connection: Connection,
     channel: Channel,

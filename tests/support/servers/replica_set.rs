@@ -78,9 +78,7 @@ impl ReplicaSet {
     /// Returns the URI of the whole set.
     pub fn uri(&self) -> String {
         let hosts = self.hosts().join(",");
-        let name = &self.name;
-        let tls = &self.tls;
-        format!("mongodb://{hosts}/?replicaSet={name}{tls}")
+        format!("mongodb://{hosts}/?replicaSet={}{}", self.name, self.tls)
     }
 
     /// Returns `NAME/HOST,...`, the form in which a sharded cluster refers to a set.
@@ -113,7 +111,11 @@ impl ReplicaSet {
             let probes = self.members.iter().enumerate().map(|(index, member)| {
                 Box::pin(async move {
                     let hello = member.hello().await.map_err(drop)?;
-                    is_primary(&hello).then_some(index).ok_or(())
+                    if is_primary(&hello) {
+                        Ok(index)
+                    } else {
+                        Err(())
+                    }
                 })
             });
             select_ok(probes).await.ok().map(|(index, _)| index)
@@ -207,6 +209,7 @@ impl ReplicaSet {
             .collect()
     }
 
+    /// Initiates the set with one of `configs` per member, and waits until each has its role.
     async fn initiate(&self, configs: &[Document]) {
         let mut members = configs.to_vec();
         for ((member, host), id) in members.iter_mut().zip(self.hosts()).zip(0..) {

@@ -21,6 +21,9 @@ use tokio::task::spawn_blocking;
 /// Passes the owner's pid to a test that another test runs.
 pub const OWNER_VARIABLE: &str = "TEST_RUN_OWNER";
 
+/// The index of `starttime` among the fields of `/proc/PID/stat` that follow the command name.
+const START_TIME_FIELD: usize = 19;
+
 static RUN: LazyLock<Run> = LazyLock::new(Run::join);
 
 tokio::task_local! {
@@ -34,11 +37,11 @@ pub struct Run {
 
 impl Run {
     fn join() -> Self {
-        // Where there is a `/proc`, the start time tells the owner from an earlier process with its
-        // pid.
+        // The start time distinguishes the owner from an earlier process with the same pid. It is
+        // empty on a system without `/proc`.
         let stat = fs::read_to_string(format!("/proc/{}/stat", owner())).unwrap_or_default();
         let fields = stat.rsplit(") ").next().unwrap_or_default();
-        let started = fields.split(' ').nth(19).unwrap_or_default();
+        let started = fields.split(' ').nth(START_TIME_FIELD).unwrap_or_default();
 
         let dir = env::temp_dir().join(format!("test-run-{}-{started}", owner()));
         if fs::create_dir(&dir).is_ok() {
@@ -59,7 +62,7 @@ impl Run {
     }
 }
 
-/// Starts a detached process that runs `command` and exits when the owner has exited.
+/// Starts a detached process that waits for the owner to exit, and then runs `command`.
 fn after_owner(command: &[&str], stdout: Stdio) {
     let script = r#"(while kill -0 "$0"; do sleep 1; done; "$@") &"#;
     let status = Command::new("sh")
@@ -124,7 +127,9 @@ pub fn register_database(name: &str) -> Vec<String> {
         let file_name = entry.file_name();
         let (pid, name) = file_name.to_str()?.split_once('.')?;
         let has_exited = !Path::new("/proc").join(pid).exists();
-        (has_exited && fs::remove_file(entry.path()).is_ok()).then(|| name.to_owned())
+        // Only one caller can remove the file, so that claims the database.
+        let is_claimed = has_exited && fs::remove_file(entry.path()).is_ok();
+        is_claimed.then(|| name.to_owned())
     });
     // More than one, to catch up after a test that had many.
     abandoned.take(2).collect()

@@ -114,7 +114,7 @@ impl ShardedCluster {
     pub async fn migrate(&self, collection: &Namespace) {
         let chunk = self.last_chunk(collection).await;
         let is_on_first = chunk.get_str("shard").expect("an owner") == SHARDS[0];
-        let target = SHARDS[usize::from(is_on_first)];
+        let target = if is_on_first { SHARDS[1] } else { SHARDS[0] };
 
         self.run_admin(doc! {
             "moveRange": collection.to_string(),

@@ -33,6 +33,7 @@ const MAX_CONNECTIONS: u32 = 32;
 const SQLITE_SETUP: &str = "PRAGMA busy_timeout = 60000";
 
 thread_local! {
+    /// The outer `None` means that no store is selected, and the inner one MongoDB.
     static CURRENT: Cell<Option<Option<Engine>>> = const { Cell::new(None) };
 }
 
@@ -78,12 +79,16 @@ impl Engine {
             return AssertSqlSafe(statement.replace("?::json", "?").replace("?::bigint", "?"));
         }
 
-        let parts = statement.split('?').enumerate();
-        let numbered = parts.map(|(index, part)| match index {
-            0 => part.to_owned(),
-            _ => format!("${index}{part}"),
-        });
-        AssertSqlSafe(numbered.collect())
+        // PostgreSQL numbers its placeholders from `$1`.
+        let numbered = statement
+            .split('?')
+            .enumerate()
+            .map(|(index, part)| match index {
+                0 => part.to_owned(),
+                _ => format!("${index}{part}"),
+            })
+            .collect();
+        AssertSqlSafe(numbered)
     }
 
     fn server_url(self, port: u16, database: &str) -> String {
@@ -232,6 +237,7 @@ impl SqlServer {
         self.database(&unique("test")).await
     }
 
+    /// Runs a statement in the server's system database, on a new connection.
     async fn run_admin(&self, statement: String) -> sqlx::Result<Vec<AnyRow>> {
         let database = match self.engine {
             Engine::Postgres => "postgres",
@@ -268,20 +274,26 @@ impl SqlServer {
             return 0;
         };
 
-        let processes = fs::read_dir("/proc").expect("the process list").flatten();
-        let backends = processes.filter_map(|entry| {
-            let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-            let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
-            let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-            let is_zombie = fields.next()? == "Z";
-            let parent = Pid::from_raw(fields.next()?.parse().ok()?)?;
-            (parent == server && !is_zombie).then_some(pid)
-        });
-
-        backends
+        fs::read_dir("/proc")
+            .expect("the process list")
+            .flatten()
+            .filter_map(|entry| live_child(&entry, server))
             .filter(|pid| kill_process(*pid, Signal::KILL).is_ok())
             .count()
     }
+}
+
+/// Returns the pid of an entry of `/proc`, if it is a child of `parent` and not a zombie.
+fn live_child(entry: &fs::DirEntry, parent: Pid) -> Option<Pid> {
+    let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+    let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
+
+    // The state and the parent's pid follow the command name, which is in parentheses.
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+    let is_zombie = fields.next()? == "Z";
+    let actual_parent = Pid::from_raw(fields.next()?.parse().ok()?)?;
+
+    (actual_parent == parent && !is_zombie).then_some(pid)
 }
 
 impl Drop for SqlServer {
@@ -371,14 +383,17 @@ impl TestDatabase {
     /// Returns the documents of one kind in `outbox_meta`.
     pub async fn meta(&self, kind: &str) -> sqlx::Result<Vec<Document>> {
         let query = "SELECT body FROM outbox_meta WHERE kind = ? ORDER BY name";
-        let query = sqlx::query(self.engine.sql(query)).bind(kind);
-        let rows = query.fetch_all(&self.pool).await?;
+        let rows = sqlx::query(self.engine.sql(query))
+            .bind(kind)
+            .fetch_all(&self.pool)
+            .await?;
         rows.iter()
             .map(|row| parse_document(row.try_get(0)?))
             .collect()
     }
 }
 
+/// Converts a row of a SQL outbox to the document that MongoDB would store.
 fn to_document(row: &AnyRow) -> sqlx::Result<Document> {
     let text = |column: &str| row.try_get::<Option<String>, _>(column);
     let number = |column: &str| row.try_get::<Option<i64>, _>(column);
@@ -386,7 +401,7 @@ fn to_document(row: &AnyRow) -> sqlx::Result<Document> {
     let mut document = doc! {
         "_id": text("event_id")?,
         "lane": row.try_get::<i32, _>("lane")?,
-        "published": number("state")? >= Some(2),
+        "published": number("state")?.is_some_and(|state| state >= 2),
         "pending": number("pending")?,
         "event": {
             "name": text("name")?,

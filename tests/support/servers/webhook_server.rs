@@ -171,8 +171,11 @@ impl WebhookServer {
     /// Returns the requests answered with `status`, even if the client missed the response.
     pub fn requests_with_status(&self, status: u16) -> Vec<Request> {
         let responses = self.shared.responses.lock().unwrap();
-        let matching = responses.iter().filter(|(code, _)| *code == status);
-        matching.map(|(_, request)| request.clone()).collect()
+        responses
+            .iter()
+            .filter(|(code, _)| *code == status)
+            .map(|(_, request)| request.clone())
+            .collect()
     }
 
     pub fn connections(&self) -> usize {
@@ -202,11 +205,11 @@ async fn bind(address: SocketAddr) -> TcpListener {
     .await
 }
 
+/// Records and answers requests until either side closes the connection.
 async fn handle_connection(stream: TcpStream, shared: Arc<Shared>) {
     let mut stream = BufReader::new(stream);
     let mut index = 0;
-    while let Some(mut request) = read_request(&mut stream).await {
-        request.index = index;
+    while let Some(request) = read_request(&mut stream, index).await {
         index += 1;
 
         let handler = shared.handler.lock().unwrap().clone();
@@ -223,12 +226,13 @@ async fn handle_connection(stream: TcpStream, shared: Arc<Shared>) {
     }
 }
 
-async fn read_request(stream: &mut BufReader<TcpStream>) -> Option<Request> {
+/// Returns `None` if the connection ends first, or `content-length` is invalid.
+async fn read_request(stream: &mut BufReader<TcpStream>, index: usize) -> Option<Request> {
     let request_line = read_line(stream).await?;
 
     let mut headers = BTreeMap::new();
     loop {
-        let header = self::read_line(stream).await?;
+        let header = read_line(stream).await?;
         let Some((name, value)) = header.split_once(':') else {
             break;
         };
@@ -243,7 +247,7 @@ async fn read_request(stream: &mut BufReader<TcpStream>) -> Option<Request> {
         request_line,
         headers,
         body,
-        index: 0,
+        index,
     })
 }
 
@@ -253,9 +257,9 @@ async fn read_line(stream: &mut BufReader<TcpStream>) -> Option<String> {
     (length > 0).then(|| line.trim_end().to_owned())
 }
 
-/// Returns `true` if the connection stays open.
-async fn send_reply(stream: &mut TcpStream, reply: Reply) -> bool {
-    let mut reply = reply;
+/// Sends `reply`, and returns `true` if the connection stays open. Only a complete response keeps
+/// it open, so the other replies ignore write errors.
+async fn send_reply(stream: &mut TcpStream, mut reply: Reply) -> bool {
     while let Reply::Delayed(delay, inner) = reply {
         tokio::time::sleep(delay).await;
         reply = *inner;
@@ -263,17 +267,15 @@ async fn send_reply(stream: &mut TcpStream, reply: Reply) -> bool {
 
     match reply {
         Reply::Response(status, headers, body) => {
-            write_response(stream, status, headers, &body).await
+            return write_response(stream, status, headers, &body).await;
         }
         Reply::Truncated(status) => {
             let text = format!("HTTP/1.1 {status} X\r\ncontent-length: 100\r\n\r\nhalf of");
             let _ = stream.write_all(text.as_bytes()).await;
-            false
         }
         Reply::NoLength(status) => {
             let text = format!("HTTP/1.0 {status} X\r\n\r\n");
             let _ = stream.write_all(text.as_bytes()).await;
-            false
         }
         Reply::Endless(status) => {
             let text = format!("HTTP/1.1 {status} X\r\ncontent-type: text/plain\r\n\r\n");
@@ -281,7 +283,6 @@ async fn send_reply(stream: &mut TcpStream, reply: Reply) -> bool {
             while is_open {
                 is_open = stream.write_all(&[b'x'; 16 * 1024]).await.is_ok();
             }
-            false
         }
         Reply::Trickle => {
             let mut is_open = stream.write_all(b"HTTP/1.1 200 X\r\n\r\n").await.is_ok();
@@ -289,19 +290,18 @@ async fn send_reply(stream: &mut TcpStream, reply: Reply) -> bool {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 is_open = stream.write_all(b"x").await.is_ok();
             }
-            false
         }
         Reply::Reset => {
             let _ = stream.set_zero_linger();
-            false
         }
         Reply::Hang => std::future::pending().await,
         Reply::Garbage => {
             let _ = stream.write_all(b"220 mail.example ESMTP\r\n").await;
-            false
         }
-        Reply::Close | Reply::Delayed(..) => false,
+        Reply::Close | Reply::Delayed(..) => {}
     }
+
+    false
 }
 
 async fn write_response(

@@ -41,35 +41,47 @@ pub struct Record {
 impl Record {
     /// Returns the last header with this name, as Java's `lastHeader` does.
     pub fn header(&self, name: &str) -> Option<&str> {
-        let found = self.headers.iter().rfind(|header| header.0 == name);
-        found.map(|header| header.1.as_str())
+        let (_, value) = self.headers.iter().rfind(|(key, _)| key == name)?;
+        Some(value)
     }
 
     pub(super) fn parse(json: &Value) -> Self {
         let number = |name: &str| json[name].as_u64().expect("a number");
-        let bytes =
-            |value: &Value| Some(BASE64.decode(value.as_str()?.as_bytes()).expect("Base64"));
-        let text = |value: &Value| bytes(value).map(|it| String::from_utf8(it).expect("UTF-8"));
-        let header = |pair: &Value| {
-            let name = pair[0].as_str().expect("a header name");
-            (name.to_owned(), text(&pair[1]).unwrap_or_default())
-        };
-
         let headers = json["headers"].as_array().expect("a list of headers");
-        let nulls = headers.iter().filter(|pair| pair[1].is_null());
+        let null_headers = headers
+            .iter()
+            .filter(|pair| pair[1].is_null())
+            .map(|pair| parse_header(pair).0)
+            .collect();
+        let key_bytes = decode(&json["key"]);
 
         Self {
             partition: number("partition") as u32,
             offset: number("offset"),
             timestamp: SystemTime::UNIX_EPOCH + Duration::from_millis(number("timestamp")),
-            key: bytes(&json["key"]).map(|it| String::from_utf8_lossy(&it).into()),
-            key_bytes: bytes(&json["key"]),
-            null_headers: nulls.map(|it| header(it).0).collect(),
-            headers: headers.iter().map(header).collect(),
-            body: bytes(&json["body"]).unwrap_or_default(),
+            key: key_bytes
+                .as_deref()
+                .map(|key| String::from_utf8_lossy(key).into()),
+            key_bytes,
+            headers: headers.iter().map(parse_header).collect(),
+            null_headers,
+            body: decode(&json["body"]).unwrap_or_default(),
             is_tombstone: json["body"].is_null(),
         }
     }
+}
+
+/// Parses `[name, value]`. A null value becomes empty.
+fn parse_header(pair: &Value) -> (String, String) {
+    let name = pair[0].as_str().expect("a header name");
+    let value = decode(&pair[1]).unwrap_or_default();
+    (name.to_owned(), String::from_utf8(value).expect("UTF-8"))
+}
+
+/// Decodes a Base64 string. Returns `None` for null.
+fn decode(value: &Value) -> Option<Vec<u8>> {
+    let text = value.as_str()?;
+    Some(BASE64.decode(text.as_bytes()).expect("Base64"))
 }
 
 /// Opens a connection for each call, so that tests on different runtimes can share it.
@@ -99,7 +111,10 @@ impl Client {
             self.process.output()
         );
 
-        let mut response = self.exchange(request).await.map_err(|it| it.to_string())?;
+        let mut response = self
+            .exchange(request)
+            .await
+            .map_err(|error| error.to_string())?;
         match response["error"].take() {
             Value::String(error) => Err(error),
             _ => Ok(response["ok"].take()),

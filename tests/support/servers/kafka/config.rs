@@ -64,22 +64,11 @@ pub(super) fn properties(
         .map(|id| format!("{id}@{}", controller(id)))
         .collect();
 
-    let listeners = Listener::ALL.map(|it| format!("{}://{}", it.name(), it.address(ports[id])));
-    let protocols = Listener::ALL.map(|it| format!("{}:{}", it.name(), it.protocol()));
-
-    let logins = ["sasl", "sasltls"].map(|listener| {
-        let prefix = format!("listener.name.{listener}");
-        let package = "org.apache.kafka.common.security";
-        format!(
-            "{prefix}.plain.sasl.jaas.config={package}.plain.PlainLoginModule required \
-             user_{USER}=\"{PASSWORD}\";
-            {prefix}.scram-sha-256.sasl.jaas.config={package}.scram.ScramLoginModule required;
-            {prefix}.scram-sha-512.sasl.jaas.config={package}.scram.ScramLoginModule required;
-            {prefix}.oauthbearer.sasl.jaas.config={package}.oauthbearer.OAuthBearerLoginModule \
-             required unsecuredLoginStringClaim_sub=\"broker\";
-            {prefix}.oauthbearer.connections.max.reauth.ms=3600000"
-        )
-    });
+    let listeners = Listener::ALL
+        .map(|listener| format!("{}://{}", listener.name(), listener.address(ports[id])));
+    let protocols =
+        Listener::ALL.map(|listener| format!("{}:{}", listener.name(), listener.protocol()));
+    let logins = ["sasl", "sasltls"].map(login_properties);
 
     format!(
         "process.roles=broker,controller
@@ -131,5 +120,21 @@ pub(super) fn properties(
         logins = logins.join("\n"),
         nodes = ports.len(),
         majority = ports.len() / 2 + 1,
+    )
+}
+
+/// Returns the properties that enable every SASL mechanism on `listener`.
+fn login_properties(listener: &str) -> String {
+    let prefix = format!("listener.name.{listener}");
+    let package = "org.apache.kafka.common.security";
+
+    format!(
+        "{prefix}.plain.sasl.jaas.config={package}.plain.PlainLoginModule required \
+         user_{USER}=\"{PASSWORD}\";
+        {prefix}.scram-sha-256.sasl.jaas.config={package}.scram.ScramLoginModule required;
+        {prefix}.scram-sha-512.sasl.jaas.config={package}.scram.ScramLoginModule required;
+        {prefix}.oauthbearer.sasl.jaas.config={package}.oauthbearer.OAuthBearerLoginModule \
+         required unsecuredLoginStringClaim_sub=\"broker\";
+        {prefix}.oauthbearer.connections.max.reauth.ms=3600000"
     )
 }

@@ -34,7 +34,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects, with TLS if given the CA and a client certificate.
+    /// Connects and logs in. Uses TLS if given the CA and a client certificate.
     pub(super) async fn open(
         port: u16,
         tls: Option<(&Path, &Identity)>,
@@ -89,6 +89,7 @@ impl Connection {
         bounded(async {
             self.write(&command).await?;
             let line = self.wait_for("MSG ").await?;
+            // The line ends with the size of the payload.
             let size: usize = line
                 .split_whitespace()
                 .last()
@@ -120,17 +121,22 @@ impl Connection {
             let mut line = String::new();
             if self.stream.read_line(&mut line).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
-            } else if line.starts_with(prefix) {
+            }
+
+            if line.starts_with(prefix) {
                 return Ok(line);
-            } else if line.starts_with("-ERR") {
+            }
+            if line.starts_with("-ERR") {
                 return Err(io::Error::other(line));
-            } else if line.starts_with("PING") {
+            }
+            if line.starts_with("PING") {
                 self.write("PONG\r\n").await?;
             }
         }
     }
 }
 
+/// Runs `operation` with [`TIMEOUT`], and converts its error to text.
 async fn bounded<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T, String> {
     let result = timeout(TIMEOUT, operation)
         .await

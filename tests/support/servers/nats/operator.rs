@@ -11,6 +11,9 @@ use tempfile::TempDir;
 
 use super::Options;
 
+/// The value of a JWT limit that disables it.
+const UNLIMITED: i64 = -1;
+
 /// An operator with a system account, and one account that may use JetStream.
 pub struct Operator {
     key: NKey,
@@ -39,20 +42,12 @@ impl Operator {
     pub fn options(&self) -> Options {
         let operator = self.key.sign(&self.key, json!({ "type": "operator" }));
 
-        let account = |key: &NKey, storage: i64| {
-            let limits = json!({
-                "subs": -1, "data": -1, "payload": -1, "conn": -1, "wildcards": true,
-                "mem_storage": storage, "disk_storage": storage,
-            });
-            let claims = json!({ "type": "account", "limits": limits });
-            format!("{}: {:?}", key.public(), self.key.sign(key, claims))
-        };
         let config = format!(
             "operator: {operator:?}\nsystem_account: {}\nresolver: MEMORY\n\
              resolver_preload {{\n{}\n{}\n}}",
             self.system.public(),
-            account(&self.system, 0),
-            account(&self.account, -1),
+            self.account_entry(&self.system, 0),
+            self.account_entry(&self.account, UNLIMITED),
         );
 
         // A bearer token needs no signature of the server's nonce.
@@ -79,10 +74,20 @@ impl Operator {
         path
     }
 
+    /// Returns the `resolver_preload` entry of an account with `storage` bytes for JetStream.
+    fn account_entry(&self, account: &NKey, storage: i64) -> String {
+        let limits = json!({
+            "subs": UNLIMITED, "data": UNLIMITED, "payload": UNLIMITED, "conn": UNLIMITED,
+            "wildcards": true, "mem_storage": storage, "disk_storage": storage,
+        });
+        let claims = json!({ "type": "account", "limits": limits });
+        format!("{}: {:?}", account.public(), self.key.sign(account, claims))
+    }
+
     fn user_jwt(&self, user: &NKey, mut claims: Value) -> String {
         claims["type"] = json!("user");
         for limit in ["subs", "data", "payload"] {
-            claims[limit] = json!(-1);
+            claims[limit] = json!(UNLIMITED);
         }
         self.account.sign(user, claims)
     }
@@ -108,12 +113,13 @@ impl NKey {
     }
 
     fn public(&self) -> String {
+        // A Base32 digit has five bits, so the role fills the top five of the first byte.
         encode(&[self.role << 3], self.pair().public_key().as_ref())
     }
 
     /// Returns the private key, which starts with `S` and the role.
     fn seed(&self) -> String {
-        let prefix = u16::from(b'S' - b'A') << 11 | u16::from(self.role) << 6;
+        let prefix = (u16::from(b'S' - b'A') << 11) | (u16::from(self.role) << 6);
         encode(&prefix.to_be_bytes(), &self.seed)
     }
 
@@ -130,14 +136,27 @@ impl NKey {
     }
 }
 
-/// Appends a CRC-16/XMODEM checksum and encodes the result in Base32.
+/// Joins `prefix` and `key`, appends their checksum, and encodes the result in Base32.
 fn encode(prefix: &[u8], key: &[u8]) -> String {
     let mut bytes = [prefix, key].concat();
-    let checksum = bytes.iter().fold(0_u16, |crc, &byte| {
-        (0..8).fold(crc ^ (u16::from(byte) << 8), |crc, _| {
-            (crc << 1) ^ if crc & 0x8000 == 0 { 0 } else { 0x1021 }
-        })
-    });
-    bytes.extend(checksum.to_le_bytes());
+    bytes.extend(crc16(&bytes).to_le_bytes());
     BASE32_NOPAD.encode(&bytes)
+}
+
+/// Returns the CRC-16/XMODEM checksum.
+fn crc16(bytes: &[u8]) -> u16 {
+    const POLYNOMIAL: u16 = 0x1021;
+
+    let mut crc = 0;
+    for &byte in bytes {
+        crc ^= u16::from(byte) << 8;
+        for _ in 0..8 {
+            let has_carry = crc & 0x8000 != 0;
+            crc <<= 1;
+            if has_carry {
+                crc ^= POLYNOMIAL;
+            }
+        }
+    }
+    crc
 }

@@ -36,13 +36,13 @@ pub(super) async fn forward_connection(
         return reset(&client);
     };
 
-    let closed = tokio::select! {
+    let is_clean_close = tokio::select! {
         biased;
         _ = state_rx.wait_for(|state| state.generation != generation) => false,
         result = copy_both(&mut client, &mut server, state) => result.is_ok(),
     };
 
-    if !closed {
+    if !is_clean_close {
         reset(&client);
         reset(&server);
     }
@@ -112,6 +112,7 @@ async fn copy(
     tokio::try_join!(read, write).map(drop)
 }
 
+/// Writes all of `remaining`, and pauses while a fault blocks `direction`.
 async fn write_chunk(
     writer: &WriteHalf<'_>,
     mut remaining: &[u8],
@@ -126,11 +127,10 @@ async fn write_chunk(
             // The borrow blocks state updates, so no write can happen after `disconnect` or
             // `blackhole` returns.
             let state = state.borrow();
-            if state.allows(direction) {
-                writer.try_write(remaining)
-            } else {
+            if !state.allows(direction) {
                 continue;
             }
+            writer.try_write(remaining)
         };
 
         match written {
@@ -146,7 +146,7 @@ async fn wait_unblocked(state: &mut watch::Receiver<State>) -> io::Result<()> {
     wait_until(state, |state| !state.blackholed).await
 }
 
-/// Fails if the proxy is dropped.
+/// Waits until `condition` holds. Fails if the proxy is dropped.
 async fn wait_until(
     state: &mut watch::Receiver<State>,
     condition: impl FnMut(&State) -> bool,

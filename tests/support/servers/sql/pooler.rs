@@ -47,7 +47,8 @@ impl Pooler {
         let mut command = Command::new(child_process::script_path("pgbouncer.sh"));
         command
             .arg(dir.join("data"))
-            .args([port, server.port.expect("a server")].map(|port| port.to_string()))
+            .arg(port.to_string())
+            .arg(server.port.expect("a server").to_string())
             .args(settings);
 
         let process = ChildProcess::spawn(dir, command).await;

@@ -39,8 +39,10 @@ impl SqlServer {
 
         // The switch also flushes asynchronous commits.
         self.query_text("SELECT pg_switch_wal()::text").await;
-        let end = self.query_text("SELECT pg_current_wal_flush_lsn()::text");
-        let replayed = format!("pg_last_wal_replay_lsn() >= '{}'", end.await);
+        let end = self
+            .query_text("SELECT pg_current_wal_flush_lsn()::text")
+            .await;
+        let replayed = format!("pg_last_wal_replay_lsn() >= '{end}'");
         eventually(TIMEOUT, "the standby catches up", async || {
             standby.holds(&replayed).await
         })
@@ -66,6 +68,7 @@ impl SqlServer {
         );
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         eventually(TIMEOUT, "open transactions end", async || {
+            // After the deadline, counting the sessions also terminates them.
             let counted = if Instant::now() < deadline {
                 "pid"
             } else {
@@ -76,6 +79,7 @@ impl SqlServer {
         .await;
     }
 
+    /// Evaluates a boolean SQL expression, which may have a `FROM` clause.
     async fn holds(&self, condition: &str) -> bool {
         let query = format!("SELECT (SELECT {condition})::text");
         self.query_text(&query).await == "true"
