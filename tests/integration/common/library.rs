@@ -85,7 +85,8 @@ impl Library {
     }
 
     pub fn builder(&self) -> AnyBuilder {
-        let (component, settings) = (self.component.clone(), self.settings.clone());
+        let component = self.component.clone();
+        let settings = self.settings.clone();
 
         macro_rules! sql {
             ($variant:ident, $url:expr) => {{

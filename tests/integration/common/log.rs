@@ -15,6 +15,9 @@ use tracing_subscriber::{
     layer::{Context, SubscriberExt},
 };
 
+/// How many lines a failed test prints.
+const RECENT_LINES: usize = 40;
+
 /// A view of the process-wide log, starting when the capture was created.
 pub struct LogCapture {
     offset: usize,
@@ -58,14 +61,15 @@ impl LogCapture {
 impl Drop for LogCapture {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let recent =
+            let lines =
                 self.filter(|line| line.contains(" toa_outbox") && !line.starts_with("DEBUG"));
-            let recent: Vec<&String> = recent.iter().rev().take(40).rev().collect();
+            let recent = &lines[lines.len().saturating_sub(RECENT_LINES)..];
             eprintln!("recent log lines: {recent:#?}");
         }
     }
 }
 
+/// Returns the process-wide log. The first call installs the subscriber that fills it.
 fn lines() -> &'static Mutex<Vec<String>> {
     static LINES: OnceLock<Mutex<Vec<String>>> = OnceLock::new();
     LINES.get_or_init(|| {

@@ -67,7 +67,9 @@ impl Sink for MockSink {
         for message in batch {
             let id = message.row_id().to_owned();
             *state.delivered.entry(id).or_default() += 1;
-            state.replays += usize::from(message.is_replay());
+            if message.is_replay() {
+                state.replays += 1;
+            }
         }
         Ok(vec![Outcome::Delivered; batch.len()])
     }
@@ -115,7 +117,7 @@ impl Library {
         eventually(TIMEOUT, &description, async || {
             let failed = self.failed().await;
             let dead_count = failed.iter().filter(|delivery| delivery.is_dead).count();
-            (failed.len() - dead_count, dead_count) == (retrying, dead)
+            dead_count == dead && failed.len() - dead_count == retrying
         })
         .await;
     }

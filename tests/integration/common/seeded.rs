@@ -59,8 +59,11 @@ pub fn outstanding_for(row: Document, route: &str) -> Document {
 /// Starts a relay with the sink `hook`, and leaves one row in each state. Each id is `row-` and
 /// the state.
 pub async fn rows_in_every_state() -> (Fixture, Sidecar) {
-    let fixture = Fixture::new().await.with_sink("hook", "");
-    let fixture = fixture.with_default_timers().with("INTERVAL", "1s");
+    let fixture = Fixture::new()
+        .await
+        .with_sink("hook", "")
+        .with_default_timers()
+        .with("INTERVAL", "1s");
     fixture.store.create_groups(&["hook"]).await;
 
     let respond = |request: &Request| match request.header("toa-row") {
@@ -70,10 +73,15 @@ pub async fn rows_in_every_state() -> (Fixture, Sidecar) {
     };
     fixture.hook.respond_with(respond);
 
-    let mut rows = vec![keyed(renamed(due("row-delivered", 0), "paid"), "pot-7")];
-    rows.extend(["row-dead", "row-skipped", "row-retrying"].map(|id| due(id, 0)));
-    rows.push(scheduled("row-scheduled", 3600));
-    fixture.insert_all(rows).await;
+    fixture
+        .insert_all(vec![
+            keyed(renamed(due("row-delivered", 0), "paid"), "pot-7"),
+            due("row-dead", 0),
+            due("row-skipped", 0),
+            due("row-retrying", 0),
+            scheduled("row-scheduled", 3600),
+        ])
+        .await;
 
     let sidecar = fixture.start();
     for (filter, ids) in [

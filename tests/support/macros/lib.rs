@@ -61,40 +61,67 @@ pub fn store_test(arguments: TokenStream, test: TokenStream) -> TokenStream {
         .into()
 }
 
+/// The attribute's arguments, by kind.
+struct Arguments {
+    stores: Vec<Ident>,
+    /// In the order of [`TAGS`].
+    tags: Vec<Ident>,
+    /// An expression of type `Option<usize>`.
+    workers: Tokens,
+}
+
+impl Arguments {
+    /// Takes every name that is not a tag for a store. [`case`] rejects unknown ones.
+    fn parse(arguments: impl IntoIterator<Item = Meta>, test: &Ident) -> syn::Result<Self> {
+        let mut stores = Vec::new();
+        let mut tags = Vec::new();
+        let mut workers = quote!(None);
+        for argument in arguments {
+            if argument.path().is_ident("workers") {
+                let count = &argument.require_name_value()?.value;
+                workers = quote!(Some(#count));
+                continue;
+            }
+
+            let argument = argument.require_path_only()?.require_ident()?.clone();
+            if argument == "sql" {
+                stores.extend(SQL_STORES.map(|store| format_ident!("{store}")));
+            } else if TAGS.iter().any(|tag| argument == tag) {
+                tags.push(argument);
+            } else {
+                stores.push(argument);
+            }
+        }
+
+        if stores.is_empty() {
+            return Err(Error::new(test.span(), "expected at least one store"));
+        }
+
+        let is_unused = |tag: &&Ident| !stores.iter().any(|store| applies(tag, store));
+        if let Some(tag) = tags.iter().find(is_unused) {
+            let message = "`quick` needs the store `sqlite`, and `core` the store `mongodb`";
+            return Err(Error::new(tag.span(), message));
+        }
+
+        // Tags for one store go first, so that no two modules at one level have the same name.
+        tags.sort_by_key(|tag| TAGS.iter().position(|name| tag == name));
+
+        Ok(Self {
+            stores,
+            tags,
+            workers,
+        })
+    }
+}
+
+/// Returns `test`, followed by a module of the same name that contains its cases.
 fn expand(arguments: impl IntoIterator<Item = Meta>, test: ItemFn) -> syn::Result<Tokens> {
-    let mut stores = Vec::new();
-    let mut tags = Vec::new();
-    let mut workers = quote!(None);
-    for argument in arguments {
-        if argument.path().is_ident("workers") {
-            let count = &argument.require_name_value()?.value;
-            workers = quote!(Some(#count));
-            continue;
-        }
-
-        let argument = argument.require_path_only()?.require_ident()?.clone();
-        if argument == "sql" {
-            stores.extend(SQL_STORES.map(|store| format_ident!("{store}")));
-        } else if TAGS.iter().any(|tag| argument == tag) {
-            tags.push(argument);
-        } else {
-            stores.push(argument);
-        }
-    }
-
-    if stores.is_empty() {
-        let span = test.sig.ident.span();
-        return Err(Error::new(span, "expected at least one store"));
-    }
-
-    let is_unused = |tag: &&Ident| !stores.iter().any(|store| applies(tag, store));
-    if let Some(tag) = tags.iter().find(is_unused) {
-        let message = "`quick` needs the store `sqlite`, and `core` the store `mongodb`";
-        return Err(Error::new(tag.span(), message));
-    }
-
-    // Tags for one store go first, so that no two modules at one level have the same name.
-    tags.sort_by_key(|tag| TAGS.iter().position(|name| tag == name));
+    let name = &test.sig.ident;
+    let Arguments {
+        stores,
+        tags,
+        workers,
+    } = Arguments::parse(arguments, name)?;
 
     // The cases with the same tags share their modules.
     let mut groups: Vec<(Vec<&Ident>, Tokens)> = Vec::new();
@@ -108,7 +135,6 @@ fn expand(arguments: impl IntoIterator<Item = Meta>, test: ItemFn) -> syn::Resul
     }
 
     let modules = groups.into_iter().map(|(tags, cases)| nest(&tags, cases));
-    let name = &test.sig.ident;
     Ok(quote! {
         #test
 
@@ -122,6 +148,7 @@ fn expand(arguments: impl IntoIterator<Item = Meta>, test: ItemFn) -> syn::Resul
     })
 }
 
+/// Returns `true` if the case for `store` gets `tag`.
 fn applies(tag: &Ident, store: &Ident) -> bool {
     match tag.to_string().as_str() {
         "quick" => store == "sqlite",
