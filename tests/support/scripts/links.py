@@ -9,9 +9,11 @@ import sys
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
+README_WORD_LIMIT = 900
 
 
 def prose(page):
+    """Returns the page's text without its code blocks."""
     return re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
 
 
@@ -21,17 +23,23 @@ def anchors(page):
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-broken = []
-for page in PAGES:
+def check_links(page):
     for link in re.findall(r"\]\(([^)\s]+)\)", prose(page)):
         if "://" in link:
             continue
+
         path, _, anchor = link.partition("#")
         target = (page.parent / path).resolve() if path else page
         if not target.exists():
-            broken.append(f"{page.relative_to(ROOT)}: missing file: {link}")
+            yield f"{page.relative_to(ROOT)}: missing file: {link}"
         elif anchor and anchor not in anchors(target):
-            broken.append(f"{page.relative_to(ROOT)}: missing heading: {link}")
-if (words := len((ROOT / "README.md").read_text().split())) >= 900:
-    broken.append(f"README.md: {words} words, but it must stay under 900; move details to docs/")
-sys.exit("\n".join(broken) or None)
+            yield f"{page.relative_to(ROOT)}: missing heading: {link}"
+
+
+errors = [error for page in PAGES for error in check_links(page)]
+
+words = len((ROOT / "README.md").read_text().split())
+if words >= README_WORD_LIMIT:
+    errors.append(f"README.md: {words} words, but it must stay under {README_WORD_LIMIT}; move details to docs/")
+
+sys.exit("\n".join(errors) or None)

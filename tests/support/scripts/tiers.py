@@ -32,7 +32,7 @@ TAGS = {"quick", "core", "every_store", "main_stores", "rotating", "nightly", "t
 # The number of rotating cases in one run of `make test-all`.
 ROTATING_CASES = 3
 
-# The name of a function that is no test, but the entry point of a process that a test starts.
+# The name of a function that is not a test, but the entry point of a process that a test starts.
 ENTRY_POINT = "child_process"
 
 # Captures the name, which is empty in a macro's template.
@@ -65,9 +65,11 @@ class Case:
     def parse(cls, binary, name, is_ignored):
         parts = name.split("::")
         store = parts.pop() if parts[-1] in STORES else ""
+
         tags = set()
         while store and parts[-1] in TAGS:
             tags.add(parts.pop())
+
         return cls(binary, name, "::".join(parts), frozenset(tags), store, is_ignored)
 
     @property
@@ -145,15 +147,23 @@ def select_soak(cases):
 TIERS = {"gate": select_gate, "all": select_all, "release": select_release, "soak": select_soak}
 
 
+def source_path(case):
+    """Returns the path of the case's module, followed by `/` and the name of its function."""
+    # The model checker has the library's files in its module `library`.
+    function = case.function.removeprefix("library::")
+    return f"{FOLDERS[case.binary]}/{function.replace('::', '/')}"
+
+
 def find_missing_functions(cases):
     """Yields an error for each test function in the sources that has no case."""
-    # The model checker has the library's files in its module `library`.
-    paths = [f"{FOLDERS[case.binary]}/{case.function.removeprefix('library::').replace('::', '/')}" for case in cases]
+    paths = [source_path(case) for case in cases]
+
     for folder in ["benches", "examples", "src", "tests"]:
         for file in sorted((ROOT / folder).rglob("*.rs")):
             module = str(file.relative_to(ROOT).with_suffix(""))
             compiled = {path.rsplit("/", 1)[1] for path in paths if path.startswith(module + "/")}
             source = WITHOUT_FEATURE.sub("", file.read_text())
+
             for name in filter(None, TEST_FUNCTION.findall(source)):
                 if name in TAGS or name in STORES:
                     yield f"{module}.rs: rename the test {name}, because that is also a tag or a store"
@@ -163,9 +173,11 @@ def find_missing_functions(cases):
 
 def main(arguments):
     is_listing = arguments[:1] == ["--list"]
-    tier, *arguments = arguments[is_listing:] or [""]
-    if tier not in TIERS:
+    if is_listing:
+        arguments = arguments[1:]
+    if not arguments or arguments[0] not in TIERS:
         sys.exit(__doc__)
+    tier, *arguments = arguments
 
     cases = list_cases(arguments)
     names = [case.name for case in TIERS[tier](cases)]
