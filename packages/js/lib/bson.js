@@ -34,6 +34,7 @@ function unwrap(value) {
  */
 function requireStorable(input, path, session, ancestors = new Set()) {
   if (typeof input !== 'object' || input === null) return
+
   const reject = (reason) => {
     throw new TypeError(`${path} cannot be stored because ${reason}`)
   }
@@ -42,10 +43,12 @@ function requireStorable(input, path, session, ancestors = new Set()) {
   const value = unwrap(input)
   if (typeof value !== 'object' || value === null || value instanceof Uint8Array) return
   if (typeof value.then === 'function') reject('it is a promise or a query. Await it first')
+
   if (value._bsontype) {
     if (value[BSON_VERSION] === session.id.id[BSON_VERSION]) return
     reject(`this ${value._bsontype} is from another version of the MongoDB driver. With Mongoose, use mongoose.Types`)
   }
+
   if (isAnyArrayBuffer(value)) reject('BSON has no ArrayBuffer type. Wrap it in a Uint8Array')
   const isCollection = Array.isArray(value) || value instanceof Map
   if (!isCollection && (Symbol.iterator in value || Symbol.asyncIterator in value)) {

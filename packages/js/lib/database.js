@@ -18,6 +18,7 @@ async function fromMongoose(connection) {
   await connection.asPromise()
   // If `connect` has not been called yet, Mongoose buffers this operation until it is connected.
   if (!connection.db) await (await connection.startSession()).endSession()
+
   // Only `connection.transaction` restores documents for a retry and sets the implicit session.
   return { db: connection.db, transaction: (work, options) => connection.transaction(work, options) }
 }
@@ -26,6 +27,7 @@ function fromDriver(db) {
   if (typeof db?.command !== 'function' || typeof db.collection !== 'function') {
     throw new TypeError('open expects a database, such as client.db(), or a Mongoose connection, such as mongoose.connection')
   }
+
   const transaction = (work, options) => db.client.withSession((session) => session.withTransaction(() => work(session), options))
   return { db, transaction }
 }
@@ -34,6 +36,7 @@ function fromDriver(db) {
 async function requireTransactions(db) {
   const { setName, msg } = await db.command({ hello: 1 })
   if (setName || msg === 'isdbgrid') return
+
   throw new Error(
     'MongoDB is a standalone server and does not support transactions. Start it with --replSet rs0 ' +
       'and run rs.initiate() once in mongosh. A single member is enough'

@@ -11,6 +11,7 @@ const MAX_ID_BYTES = 255
 function buildEvent({ name, payload, contentType, key, before, after, ...rest }) {
   const [unknown] = Object.keys(rest)
   if (unknown) throw invalidArgument(`unknown field ${unknown}`)
+
   if (before === undefined && after === undefined) {
     const message = buildMessage(name, payload, key)
     if (contentType == null) return message
@@ -30,6 +31,7 @@ function buildMessage(name, payload = null, key = null) {
     throw invalidArgument(`name must be ${rule}, but is ${describe(name)}`)
   }
   if (typeof payload === 'function') throw invalidArgument('payload is a function. Pass its result')
+
   return { name, payload, key }
 }
 
@@ -39,8 +41,10 @@ function validateBinary(payload, contentType) {
     const rule = "1 to 255 printable ASCII characters with a '/', such as 'application/x-protobuf'"
     throw invalidArgument(`contentType must be ${rule}, but is ${describe(contentType)}`)
   }
+
   if (payload?._bsontype === 'Binary') return Buffer.from(payload.buffer.subarray(0, payload.length()))
   if (isBytes(payload)) return Buffer.from(types.isUint8Array(payload) ? payload : new Uint8Array(payload))
+
   const actual = typeof payload === 'string' ? 'a string' : describe(payload)
   throw invalidArgument(`with a contentType, payload must be a Buffer, Uint8Array or ArrayBuffer, but is ${actual}. Serialize it, or omit contentType`)
 }
@@ -62,6 +66,7 @@ function buildChange(before, after) {
     const hint = 'For a delete, pass the last state with _deleted set to the deletion date'
     throw invalidArgument(`after must be a document, but is ${describe(after)}. ${hint}`)
   }
+
   return { origin: before, state: after }
 }
 
@@ -85,8 +90,10 @@ function validateNotBefore(notBefore) {
 function orderingKey(event, idField) {
   const [field, value] = 'name' in event ? ['key', event.key] : [`after.${idField}`, event.state[idField]]
   if (value == null) return undefined
+
   const key = formatKey(unwrap(value))
   if (isShortString(key, MAX_KEY_BYTES)) return key
+
   const rule = `a string of 1 to ${MAX_KEY_BYTES} bytes, an ObjectId, a UUID or an integer`
   throw invalidArgument(`in an ordered outbox, ${field} must be ${rule}, but is ${describe(value)}`)
 }
@@ -98,6 +105,7 @@ function formatKey(value) {
   if (isUuid(value)) return value.toUUID().toHexString()
   if (value._bsontype === 'Long') return value.toSigned().toString()
   if (typeof value === 'bigint') return BigInt.asIntN(64, value) === value ? String(value) : undefined
+
   const number = ['Int32', 'Double'].includes(value._bsontype) ? value.value : value
   return Number.isInteger(number) && Math.abs(number) <= 2 ** 53 ? String(number) : undefined
 }

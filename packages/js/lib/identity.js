@@ -30,9 +30,11 @@ function recordId(consumer, message) {
   if (!isIdSegment(consumer)) {
     throw new TypeError("The consumer name must be a non-empty string without '/', such as 'billing'")
   }
+
   const [row, label, component] = readIdentity(message)
   if (!isNonEmptyString(row)) throw missingIdError(consumer, 'id', 'message_id in RabbitMQ, toa-row in Kafka and NATS, a matching webhook-id or row in a webhook, id in the body of a Toa message')
   if (!isIdSegment(label)) throw missingIdError(consumer, 'label', 'type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook')
+
   // The component is optional in hand-built identities.
   return `${consumer}/${component ?? ''}/${label}/${row}`
 }
@@ -41,9 +43,11 @@ function recordId(consumer, message) {
 function readIdentity(message) {
   // Whoever has captured a request can add or replace any header that is not signed.
   if (header(Object(message), 'webhook-signature') != null) return readIdentity(signedId(message))
+
   const toaId = readToaId(message)
   // Toa's id covers the component and the event.
   if (toaId) return [toaId, 'toa']
+
   const properties = Object(message?.properties ?? message)
   const headers = Array.isArray(properties) ? properties : (properties.headers ?? properties.header)
   // The properties come first, because an event may carry the headers of the message that caused it.
@@ -73,6 +77,7 @@ function readToaId(message) {
       return undefined
     }
   }
+
   const isEnvelope = typeof body?.id === 'string' && TOA_ID.test(body.id) && 'payload' in body && !('row' in body)
   return isEnvelope ? body.id : undefined
 }
@@ -80,6 +85,7 @@ function readToaId(message) {
 /** Returns a field's value. The last of a repeated header wins. */
 function lookUp(fields, name) {
   if (typeof fields.last === 'function') return fields.last(name) || undefined // NATS
+
   const value = header(fields, name)
   return TOA_HEADERS.includes(name) && Array.isArray(value) ? value.at(-1) : value
 }
@@ -87,6 +93,7 @@ function lookUp(fields, name) {
 function decode(name, value) {
   const isHeader = TOA_HEADERS.includes(name)
   if (isHeader && Buffer.isBuffer(value)) value = value.toString()
+
   // The CloudEvent `source` is percent-encoded too.
   if ((isHeader || name.endsWith('source')) && isNonEmptyString(value)) return decodeURIComponent(value)
   return value?.toHexString?.() ?? value

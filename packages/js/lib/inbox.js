@@ -31,6 +31,7 @@ class Inbox {
     const records = db.collection(collection)
     await ensureInboxCollection(records)
     await ensureTtlIndex(db, records, keepDays)
+
     return new Inbox(transaction, records)
   }
 
@@ -42,9 +43,11 @@ class Inbox {
 
     const handle = async (session) => {
       await backoff(attempts++)
+
       const at = new Date()
       const written = await this.records.updateOne({ _id }, { $setOnInsert: { at } }, { upsert: true, session })
       isNew = written.upsertedCount === 1
+
       if (isNew) await requirePromise(consumer, work(forAttempt(session)))
       isOpen = session.inTransaction()
     }
@@ -59,6 +62,7 @@ class Inbox {
 async function ensureInboxCollection(records) {
   const found = await records.findOne()
   if (!found || /\/.*\/.*\//.test(found._id)) return
+
   throw new Error(
     `Collection ${records.collectionName} cannot be the inbox because it contains other documents. ` +
       "Choose another name: Inbox.open(db, { collection: 'handled' })"
@@ -70,6 +74,7 @@ async function ensureTtlIndex(db, records, keepDays) {
   const days = keepDays ?? 30
   if (!(days >= 1)) throw new TypeError(`keepDays must be at least 1, got ${days}`)
   const expireAfterSeconds = Math.round(days * SECONDS_PER_DAY)
+
   try {
     await records.createIndex({ at: 1 }, { expireAfterSeconds })
   } catch (error) {
@@ -81,6 +86,7 @@ async function ensureTtlIndex(db, records, keepDays) {
     } else if (error.code !== INDEX_OPTIONS_CONFLICT) {
       throw error
     }
+
     if (keepDays != null) await updateTtl(db, records.collectionName, expireAfterSeconds)
   }
 }
@@ -91,6 +97,7 @@ async function updateTtl(db, collection, expireAfterSeconds) {
     await db.command({ collMod: collection, index: { keyPattern: { at: 1 }, expireAfterSeconds } })
   } catch (error) {
     if (error.code !== UNAUTHORIZED) throw error
+
     const index = `{ keyPattern: { at: 1 }, expireAfterSeconds: ${expireAfterSeconds} }`
     const days = expireAfterSeconds / SECONDS_PER_DAY
     process.emitWarning(

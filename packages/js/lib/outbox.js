@@ -45,6 +45,7 @@ class Outbox {
     if (typeof collection !== 'string') {
       throw new TypeError(`Outbox.open expects a collection name, such as 'orders', but it is ${describe(collection)}`)
     }
+
     const { db } = await openDatabase(source)
     const rows = await ensureCollection(db, outbox)
     const counters = ordered ? await ensureCollection(db, `${outbox}_keys`) : undefined
@@ -66,6 +67,7 @@ class Outbox {
     for (const [field, value] of Object.entries(input)) {
       if (field !== 'payload' || !isBinary) requireStorable(value, field, session)
     }
+
     const row = {
       _id: id == null ? toUuid(uuid7(), session) : validateId(id),
       lane: randomInt(LANES),
@@ -73,15 +75,19 @@ class Outbox {
       pending: BigInt(Date.now()),
       event: buildEvent(content),
     }
+
     const merged = withTrace(validateHeaders(headers))
     if (Object.keys(merged).length) row.headers = merged
+
     if (notBefore != null) {
       row.notBefore = validateNotBefore(notBefore)
       if (notBefore.getTime() > row.pending) row.pending = BigInt(notBefore.getTime())
     }
+
     const key = this.counters && !row.notBefore ? orderingKey(row.event, this.#idField) : undefined
 
     if (id != null && (await this.#isDuplicate(session, row))) return id
+
     if (key) Object.assign(row, await this.#nextSequence(session, key))
     await this.rows.insertOne(row, { session })
     return row._id
@@ -96,6 +102,7 @@ class Outbox {
       return this.rows.deleteOne(filter, { session })
     }
     if ((await deleteIfDueAfter(this.#cancelMarginMs)).deletedCount) return 'cancelled'
+
     // The relay sees the row until the transaction commits, and it may become due before then.
     await deleteIfDueAfter(0)
     return 'may-be-delivered'
@@ -109,9 +116,11 @@ class Outbox {
     const read = (value) => this.rows.findOne({ _id }, { session, projection: { event: value } })
     const stored = await read(1)
     if (!stored) return false
+
     // Have the server echo the new event, so that both have been through the same BSON round trip.
     const echoed = await read({ $literal: event })
     if (isDeepStrictEqual(withoutNulls(stored.event), withoutNulls(echoed.event))) return true
+
     throw new IdTaken(_id)
   }
 
@@ -120,6 +129,7 @@ class Outbox {
     const update = { $inc: { seq: 1n }, $setOnInsert: { lane: randomInt(LANES) } }
     const options = { session, upsert: true, returnDocument: 'after' }
     const { seq, lane } = await this.counters.findOneAndUpdate({ _id: key }, update, options)
+
     // Depending on the client's options, `seq` is a number, a bigint or a Long.
     return { key, seq: BigInt(String(seq)), lane }
   }
@@ -143,6 +153,7 @@ async function readCancelMarginMs(db) {
   } catch (error) {
     if (error.code !== UNAUTHORIZED && !UNSUPPORTED.includes(error.code)) throw error
   }
+
   return (limit + Math.min(limit / 2, 60)) * 1000
 }
 

@@ -8,11 +8,14 @@ const PRIMARY = { readPreference: 'primary' }
 
 async function emitted(outbox, work) {
   const earlier = await outbox.rows.distinct('_id', {}, PRIMARY)
+
   const start = uuid7()
   await work()
   const end = uuid7()
+
   // Generated ids are monotonic, so any id outside this range was chosen by the caller.
   const isGenerated = (id) => isUuid(id) && start.compare(id.value()) < 0 && end.compare(id.value()) > 0
+
   const rows = await outbox.rows.find({ _id: { $nin: earlier } }, { ...PRIMARY, hint: { $natural: 1 } }).toArray()
   return rows.map((row) => (isGenerated(row._id) ? toEvent(row) : { ...toEvent(row), id: row._id }))
 }

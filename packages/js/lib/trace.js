@@ -5,8 +5,10 @@ const telemetry = optionalRequire('@opentelemetry/api')
 /** Returns `headers` with the active trace context added. */
 function withTrace(headers) {
   if (!telemetry) return headers
+
   const trace = {}
   telemetry.propagation.inject(telemetry.context.active(), trace)
+
   // The active tracestate does not apply to a traceparent that the caller supplied.
   if ('traceparent' in headers) delete trace.tracestate
   return { ...trace, ...headers }

@@ -23,11 +23,14 @@ async function inTransaction(session, method, work) {
         `Call ${method} inside session.withTransaction, or connection.transaction with Mongoose, and pass that session`
     )
   }
+
   // The driver replaces this object for each transaction.
   const transaction = attempts.get(session) ?? session.transaction
   const hasEnded = () => session.hasEnded || !session.inTransaction() || session.transaction !== transaction
+
   // The driver checks `hasEnded` in the same tick in which it adds the transaction to a command.
   const view = new Proxy(session, { get: (_, name) => (name === 'hasEnded' ? hasEnded() : session[name]) })
+
   try {
     return await work(view)
   } catch (error) {

@@ -24,6 +24,7 @@ function verify(headers, body, secret) {
         "express.raw({ type: '*/*', limit: '1mb' })"
     )
   }
+
   const key = decodeSecret(secret)
   const [id, timestamp, signatures] = ['id', 'timestamp', 'signature'].map((name) => requireHeader(headers, `webhook-${name}`))
   if (!(Math.abs(Date.now() - timestamp * 1000) <= TOLERANCE_MS)) {
@@ -35,6 +36,7 @@ function verify(headers, body, secret) {
   if (!signatures.split(' ').some((actual) => constantTimeEqual(actual, `v1,${signature}`))) {
     throw new InvalidSignature('The signature does not match: the secret is wrong or the body was modified')
   }
+
   if (!signedId(headers)) throw new InvalidSignature('The headers toa-component, toa-label and toa-row do not match the signed webhook-id')
 }
 
@@ -57,9 +59,11 @@ function decodeSecret(untrimmed) {
   // A secret that is read from a file ends with a newline.
   const secret = untrimmed?.trim()
   if (!secret || secret === SECRET_PREFIX) throw new TypeError('The webhook secret is empty')
+
   const text = secret.slice(SECRET_PREFIX.length)
   const key = Buffer.from(text, 'base64')
   if (secret.startsWith(SECRET_PREFIX) && key.toString('base64') === text) return key
+
   throw new TypeError(`Invalid webhook secret: expected ${SECRET_PREFIX} followed by base64`)
 }
 

@@ -23,6 +23,7 @@ function run(source, operation) {
   } catch (error) {
     return Promise.reject(error)
   }
+
   return (adapter.isSync ? runSync : runAsync)(operation(adapter))
 }
 
@@ -51,6 +52,7 @@ function* openTable(adapter, name) {
     const rule = 'lowercase letters, digits and underscores, not starting with a digit, with at most 63 and 40 characters'
     throw new TypeError(`table must be [schema.]table in ${rule}, but is ${describe(name)}`)
   }
+
   // Do not yield needlessly: the first statement must be sent before the caller can roll back.
   const dialect = adapter.dialect ?? (yield adapter.detectDialect())
   if (!Object.hasOwn(TABLES, dialect)) throw unsupportedError(`the dialect ${describe(dialect)}`)

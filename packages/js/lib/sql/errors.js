@@ -4,6 +4,7 @@
 function unwrapError(error) {
   const inner = error.meta?.driverAdapterError ?? error.cause
   if (inner) return unwrapError(inner)
+
   return { code: String(error.originalCode ?? error.errno ?? error.code), message: error.originalMessage ?? error.message }
 }
 

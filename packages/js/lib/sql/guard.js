@@ -23,6 +23,7 @@ function hasEnded(tx) {
 function intercept(db, methods, hasEnded) {
   const wrap = (argument) => (typeof argument === 'function' ? scoped(argument, methods, hasEnded) : argument)
   const get = (_, name) => (methods.includes(name) && db[name] ? (...args) => db[name](...args.map(wrap)) : db[name])
+
   const proxy = new Proxy(db, { get })
   scopes.set(proxy, hasEnded)
   return proxy
@@ -32,6 +33,7 @@ function scoped(callback, methods, hasParentEnded) {
   return (tx) => {
     let isDone = false
     const end = () => (isDone = true)
+
     let result
     try {
       result = callback(intercept(tx, methods, () => isDone || hasParentEnded()))

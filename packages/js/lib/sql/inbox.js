@@ -14,6 +14,7 @@ class Inbox {
 
   static async open(db, { table = 'inbox', ...rest } = {}) {
     rejectUnknownOptions('Inbox.open', rest)
+
     await run(db, function* (adapter) {
       const inbox = yield* openAutocommitting(adapter, table)
       const columns = yield* inbox.readColumns()
@@ -23,6 +24,7 @@ class Inbox {
         throw new Error(`Table ${table} cannot be the inbox because it has other columns. Choose another name: Inbox.open(db, { table: 'handled' })`)
       }
     })
+
     return new Inbox(table)
   }
 
@@ -33,6 +35,7 @@ class Inbox {
       if (!isStorable(key) || Buffer.byteLength(key) > MAX_KEY_BYTES) {
         throw new TypeError(`The inbox key must be at most ${MAX_KEY_BYTES} bytes, without NUL or lone surrogates`)
       }
+
       const inbox = yield* openTable(adapter, table)
       return yield* inbox.insert({ message_key: key }, 'message_key')
     })
@@ -41,6 +44,7 @@ class Inbox {
   async prune(db, { keepDays = 30, ...rest } = {}) {
     rejectUnknownOptions('Inbox.prune', rest)
     if (!Number.isFinite(keepDays) || keepDays < 1) throw new TypeError(`keepDays must be finite and at least 1, got ${keepDays}`)
+
     const { table } = this
     return run(db, function* (adapter) {
       const inbox = yield* openAutocommitting(adapter, table)

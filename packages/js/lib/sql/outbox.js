@@ -18,6 +18,7 @@ function emit(tx, event = {}, { table = 'outbox', integrity = false, ...rest } =
     rejectUnknownOptions('emit', rest)
     const row = buildRow(event, integrity)
     validateSize(row)
+
     return yield* writeEvent(yield* openTable(adapter, table), row, event.id != null)
   })
 }
@@ -39,6 +40,7 @@ function cancel(tx, id, { table = 'outbox', ...rest } = {}) {
   return runInTransaction(tx, function* (adapter) {
     rejectUnknownOptions('cancel', rest)
     validateIdentifier(id, 'The event id')
+
     const outbox = yield* openTable(adapter, table)
     // `+ 0` rules out the indexes on state.
     const isDeleted = yield* outbox.deleteEvent(id, `state + 0 = 0 AND not_before > ${outbox.now}`)
@@ -55,8 +57,10 @@ function canonical(column, value) {
 function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...rest }, integrity) {
   const [unknown] = Object.keys(rest)
   if (unknown) throw invalidArgument(`unknown field ${unknown}`)
+
   const message = buildMessage(name, payload)
   if (!isStorable(name)) throw invalidArgument('name contains NUL or a lone surrogate')
+
   const merged = withTrace(validateHeaders(headers))
   // The digest covers these columns in this order.
   const content = {
@@ -65,6 +69,7 @@ function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...
     headers: Object.keys(merged).length ? encode(merged, 'headers') : null,
     ...encodePayload(message.payload, contentType),
   }
+
   return {
     ...content,
     digest: integrity ? digest(Object.values(content)) : null,
@@ -81,6 +86,7 @@ function validateSize({ payload, headers, payload_bytes: bytes }) {
 
 function encodePayload(payload, contentType) {
   if (contentType != null) return { content_type: contentType, payload_bytes: validateBinary(payload, contentType) }
+
   rejectBytes(payload)
   return { payload: encode(payload, 'payload') }
 }
@@ -93,6 +99,7 @@ function digest([first, ...others]) {
 
 function validateIdentifier(value, subject) {
   if (isShortString(value, MAX_IDENTIFIER_BYTES) && isStorable(value)) return value
+
   const rule = `a string of 1 to ${MAX_IDENTIFIER_BYTES} bytes without NUL or lone surrogates`
   throw new TypeError(`${subject} must be ${rule}, but is ${describe(value)}`)
 }
@@ -103,21 +110,26 @@ function encode(input, field) {
   const reject = (what) => {
     throw invalidArgument(`${field} contains ${what}`)
   }
+
   function check(name, value) {
     if (!isStorable(name) || (typeof value === 'string' && !isStorable(value))) reject('NUL or a lone surrogate')
     if (typeof value === 'number' && !Number.isFinite(value)) reject(`${value}, which JSON cannot represent`)
     if (value === null && types.isDate(this[name])) reject('an invalid Date')
+
     if (value == null || ['string', 'number', 'boolean'].includes(typeof value)) return value
     // Most JSON parsers would round a large integer.
     if (typeof value === 'bigint') return String(value)
+
     if (typeof value.then === 'function') reject('a promise or a query. Await it first')
     if (!Array.isArray(value) && Object.prototype.toString.call(value) !== '[object Object]') {
       reject(`a value ${describe(value)}. Convert it to a JSON type`)
     }
+
     depths.set(value, (depths.get(this) ?? 0) + 1)
     if (depths.get(value) > MAX_DEPTH) reject(`more than ${MAX_DEPTH} levels of nesting`)
     return value
   }
+
   return JSON.stringify(input, check) ?? 'null'
 }
 

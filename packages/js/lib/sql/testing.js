@@ -10,14 +10,17 @@ const COUNTER_COLUMNS = ['msg_key', 'seq', 'lane']
 
 async function emitted(db, work, { table = 'outbox', ...rest } = {}) {
   rejectUnknownOptions('emitted', rest)
+
   const read = (columns, clauses) =>
     run(db, function* (adapter) {
       return yield* (yield* openAutocommitting(adapter, table)).read(columns, clauses)
     })
+
   const [[lastId] = [0]] = await read(['id'], 'ORDER BY id DESC LIMIT 1')
   const start = uuid7Text()
   await work()
   const end = uuid7Text()
+
   const columns = ['event_id', 'name', 'msg_key', 'headers', 'not_before', 'payload', 'content_type', 'payload_bytes']
   return (await read(columns, `WHERE id > ${lastId} ORDER BY id`)).map(([eventId, ...row]) => {
     const id = eventId.toString()
@@ -29,6 +32,7 @@ async function emitted(db, work, { table = 'outbox', ...rest } = {}) {
 /** Converts a row back to the argument of `emit`. */
 function toEvent([name, key, headers, notBefore, json, contentType, bytes]) {
   const event = { name: name.toString() }
+
   const payload = bytes ?? JSON.parse(json)
   if (payload !== null) event.payload = payload
   if (contentType) event.contentType = contentType.toString()
@@ -40,17 +44,21 @@ function toEvent([name, key, headers, notBefore, json, contentType, bytes]) {
 
 async function reset(db, { table = 'outbox', inbox = 'inbox', ...rest } = {}) {
   rejectUnknownOptions('reset', rest)
+
   await run(db, function* (adapter) {
     const [events, records] = [yield* openAutocommitting(adapter, table), yield* openTable(adapter, inbox)]
     // These names may be longer than `openTable` allows.
     const [counters, deliveries] = ['keys', 'deliveries'].map((suffix) => new events.constructor(adapter, `${table}_${suffix}`))
+
     // A copy of an outbox, such as an archive, has no deliveries table.
     if (!(yield* hasColumns(events, OUTBOX_COLUMNS)) || !(yield* deliveries.readColumns()).length) {
       throw new Error(`Cannot reset ${table}: it is not an outbox. Check the name and the database`)
     }
+
     const tables = [events]
     if (yield* hasColumns(counters, COUNTER_COLUMNS)) tables.push(counters)
     if (isInbox(yield* records.readColumns())) tables.push(records)
+
     // TRUNCATE would commit on MySQL. The schema deletes the deliveries with their events.
     for (const { quoted } of tables) yield* events.execute(`DELETE FROM ${quoted}`)
   })

@@ -33,6 +33,7 @@ else:
     def __getattr__(name):
         if name not in _MONGODB_EXPORTS:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
         try:
             return getattr(import_module(_MONGODB_EXPORTS[name], __name__), name)
         except ImportError as error:

@@ -39,12 +39,14 @@ def validate_not_before(not_before: object) -> datetime:
             "not_before has no time zone. Use an aware datetime, such as datetime.now(timezone.utc) + delay. "
             "To read aware datetimes from MongoDB, create the client with tz_aware=True."
         )
+
     return not_before
 
 
 def validate_name(name: str | None) -> str:
     if isinstance(name, str) and re.fullmatch(r"[^\s*/]{1,128}", name):
         return name
+
     rule = '1 to 128 characters without whitespace, "*" or "/", such as "order.placed"'
     raise invalid_argument(f"name must be {rule}, but is {'missing' if name is None else describe(name)}.")
 
@@ -65,6 +67,7 @@ def validate_binary(payload: object, content_type: object) -> bytes:
             f"with a content_type, payload must be bytes, but is of type {type(payload).__name__}. "
             "Serialize it, or omit content_type."
         )
+
     return bytes(payload)
 
 
@@ -73,12 +76,14 @@ def with_trace(headers: Document | None) -> Document:
     headers = {} if headers is None else headers
     if not isinstance(headers, Mapping):
         raise invalid_argument(f'headers must be a document such as {{"tenant": "t1"}}, but is {describe(headers)}.')
+
     trace: dict[str, Any] = {}
     if propagate:
         propagate.inject(trace)
     if "traceparent" in headers:
         # The current tracestate does not apply to a traceparent that the caller supplied.
         trace.pop("tracestate", None)
+
     return {**trace, **headers}
 
 

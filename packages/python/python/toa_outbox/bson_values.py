@@ -47,6 +47,7 @@ def _model_scalar(value: Any) -> Any:
 
     if isinstance(value, (str, bytes, int, float, date, time, Decimal, UUID)):
         return value
+
     with suppress(ValueError):  # unknown to Pydantic too, like an ObjectId
         return to_jsonable_python(value)
     return value

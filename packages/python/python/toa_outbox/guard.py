@@ -30,6 +30,7 @@ class TransactionGuard(Mapping[str, Any]):
                 f"Cannot {method} event: the first argument must be a session in a transaction. "
                 f"Call {method} inside session.with_transaction and pass that session."
             )
+
         owner, transaction = _ATTEMPT.get()
         self._transaction = transaction if owner is session else _current_transaction(session)
         self._session, self._method, self._is_armed = session, method, True

@@ -36,6 +36,7 @@ def record_id(consumer: str, message: Any) -> str:
     """Returns the deduplication key. It is per consumer and independent of the message format."""
     if not _is_id_segment(consumer):
         raise ValueError('The consumer name must be a non-empty string without "/", such as "billing".')
+
     row, label, component = _identity(message)
     if not row or not isinstance(row, str):
         location = (
@@ -45,6 +46,7 @@ def record_id(consumer: str, message: Any) -> str:
         raise _missing_id(consumer, "id", location)
     if not _is_id_segment(label):
         raise _missing_id(consumer, "label", "type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook")
+
     return f"{consumer}/{component or ''}/{label}/{row}"
 
 
@@ -56,6 +58,7 @@ def _identity(message: Any) -> tuple[Any, Any, Any]:
         fields = signed_id(fields) or {}
     elif toa_id := _toa_id(message):
         return toa_id, "toa", None  # the id covers the component and the event
+
     names = next((names for names in _IDENTITY_FIELDS if fields.get(names[0]) is not None), _IDENTITY_FIELDS[-1])
     row, label, component = (fields.get(name) for name in names)
     if names == _TOA_HEADERS:
@@ -63,10 +66,12 @@ def _identity(message: Any) -> tuple[Any, Any, Any]:
             return _decode(row), _decode(label), _decode(component)
         except UnicodeDecodeError:
             return None, None, None
+
     if names[0] in ("toarow", "ce-toarow"):  # the CloudEvent `source` is percent-encoded
         component = unquote(component or "")
     if isinstance(row, UUID) or type(row).__name__ == "ObjectId":  # bson may not be installed
         row = str(row)
+
     return row, label, component
 
 
@@ -79,8 +84,10 @@ def _toa_id(message: Any) -> str | None:
             body = json.loads(getattr(message, "body", ""))
         except (TypeError, ValueError):
             return None
+
     if not isinstance(body, Mapping) or "payload" not in body or "row" in body:
         return None
+
     toa_id = body.get("id")
     return toa_id if isinstance(toa_id, str) and _TOA_ID.fullmatch(toa_id) else None
 
@@ -95,10 +102,12 @@ def _fields(message: Any) -> Mapping[str, Any]:
         return lowercase_keys(message)
     if isinstance(message, (list, tuple)) and not hasattr(message, "headers"):  # a Kafka header list
         return _toa_headers(message)
+
     # The properties come first, because an event may carry the headers of the message that caused it.
     properties = _amqp_properties(message)
     if properties.get("message_id") is not None:
         return properties
+
     headers = getattr(message, "headers", None)
     return _toa_headers(headers() if callable(headers) else headers)  # a method in confluent-kafka
 
@@ -108,6 +117,7 @@ def _amqp_properties(message: Any) -> Mapping[str, Any]:
         message = getattr(getattr(message, "header", message), "properties", None)  # aiormq and kombu
     if isinstance(message, Mapping):
         return message
+
     fields = {name: getattr(message, name, None) for name in _IDENTITY_FIELDS[-1]}
     return {**fields, "type": getattr(message, "message_type", fields["type"])}  # pamqp renames it
 

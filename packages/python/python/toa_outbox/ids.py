@@ -19,6 +19,7 @@ def uuid7() -> UUID:
     with _lock:
         # 48 bits of Unix milliseconds, then a 12-bit fraction that doubles as a counter.
         _last = ticks = max(_last + 1, time.time_ns() * 4096 // 1_000_000)
+
     milliseconds, fraction = divmod(ticks, 4096)
     random_bits = int.from_bytes(os.urandom(8), "big") >> 2
     return UUID(int=milliseconds << 80 | 7 << 76 | fraction << 64 | 2 << 62 | random_bits)

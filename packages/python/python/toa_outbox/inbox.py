@@ -71,6 +71,7 @@ class Inbox:
         records, seconds = db[collection], _ttl_seconds(keep_days)
         require_transactions(db.command("hello"))
         _require_inbox_record(records.find_one(), collection)
+
         with _explain_unauthorized(records, seconds):
             try:
                 records.create_index("at", expireAfterSeconds=seconds)
@@ -82,6 +83,7 @@ class Inbox:
                 if keep_days is not None and current_ttl != seconds:
                     with _warn_if_unauthorized(records, seconds):
                         db.command("collMod", collection, index=_ttl_index(seconds))
+
         return cls(records)
 
     def once(self, consumer: str, message: Any, work: Callable[[ClientSession], object]) -> bool:
@@ -112,9 +114,11 @@ class Inbox:
         def transaction(session: ClientSession) -> bool:
             if self.records.update_one(record, _insert_timestamp(), upsert=True, session=session).matched_count:
                 return False
+
             result = work(session)
             if inspect.isawaitable(result):
                 raise TypeError("Inbox.once cannot await an async function. Use AsyncInbox.")
+
             _require_open_transaction(consumer, session)
             return True
 
@@ -138,6 +142,7 @@ class AsyncInbox:
         records, seconds = db[collection], _ttl_seconds(keep_days)
         require_transactions(await db.command("hello"))
         _require_inbox_record(await records.find_one(), collection)
+
         with _explain_unauthorized(records, seconds):
             try:
                 await records.create_index("at", expireAfterSeconds=seconds)
@@ -149,6 +154,7 @@ class AsyncInbox:
                 if keep_days is not None and current_ttl != seconds:
                     with _warn_if_unauthorized(records, seconds):
                         await db.command("collMod", collection, index=_ttl_index(seconds))
+
         return cls(records)
 
     async def once(self, consumer: str, message: Any, work: Callable[[AsyncClientSession], Awaitable[object]]) -> bool:
@@ -158,11 +164,13 @@ class AsyncInbox:
         async def transaction(session: AsyncClientSession) -> bool:
             if (await self.records.update_one(record, _insert_timestamp(), upsert=True, session=session)).matched_count:
                 return False
+
             with attempt(session):
                 result = work(session)
                 if not inspect.isawaitable(result):
                     raise TypeError("AsyncInbox.once requires an async function. Define the handler with async def.")
                 await result
+
             _require_open_transaction(consumer, session)
             return True
 
@@ -209,6 +217,7 @@ def _warn_if_unauthorized(records: Collection[Any] | AsyncCollection[Any], secon
     except OperationFailure as error:
         if error.code != _UNAUTHORIZED:
             raise
+
         days = seconds / 86_400
         warnings.warn(
             f"Not authorized to change the inbox retention to {days:g} {'day' if days == 1 else 'days'}. "

@@ -75,10 +75,12 @@ class Outbox:
         require_sync(db, "Outbox")
         name = _outbox_name(collection, outbox)
         require_transactions(db.command("hello"))
+
         with _ignore_exists_or_unauthorized():
             db.create_collection(name, check_exists=False)
         if not ordered:
             return cls(db[name])
+
         keys = db[f"{name}_keys"]
         with _ignore_exists_or_unauthorized():
             db.create_collection(keys.name, check_exists=False)
@@ -166,6 +168,7 @@ class Outbox:
         codec, row_id = self.rows.codec_options, uuid7() if id is None else id
         event = build_event(name, payload, content_type, key, before, after, codec)
         row = build_row(row_id, event, headers, not_before, codec)
+
         with TransactionGuard(session, "emit") as guard:
             if id is not None:
                 # Look it up first, because a duplicate key error would abort the transaction.
@@ -173,11 +176,13 @@ class Outbox:
                 if stored := rows.find_one({"_id": row["_id"]}, {"event": True}, **guard.options()):
                     require_same_event(id, row, stored, self.rows.name)
                     return id
+
             if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
                 increment = _increment(row["lane"])
                 counter = self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
                 assert counter is not None  # an upsert always returns a document
                 row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
+
             self.rows.insert_one(row, **guard.options())
         return row_id
 
@@ -205,6 +210,7 @@ class Outbox:
         with TransactionGuard(session, "cancel") as guard:
             if self._limit_seconds is None:
                 self._limit_seconds = self._read_limit_seconds()
+
             for query, result in deletions(row_id, self._limit_seconds):
                 if self.rows.delete_one(query, **guard.options()).deleted_count:
                     return result
@@ -246,10 +252,12 @@ class AsyncOutbox:
         require_async(db, "Outbox")
         name = _outbox_name(collection, outbox)
         require_transactions(await db.command("hello"))
+
         with _ignore_exists_or_unauthorized():
             await db.create_collection(name, check_exists=False)
         if not ordered:
             return cls(db[name])
+
         keys = db[f"{name}_keys"]
         with _ignore_exists_or_unauthorized():
             await db.create_collection(keys.name, check_exists=False)
@@ -299,6 +307,7 @@ class AsyncOutbox:
         codec, row_id = self.rows.codec_options, uuid7() if id is None else id
         event = build_event(name, payload, content_type, key, before, after, codec)
         row = build_row(row_id, event, headers, not_before, codec)
+
         with TransactionGuard(session, "emit") as guard:
             if id is not None:
                 # Look it up first, because a duplicate key error would abort the transaction.
@@ -306,11 +315,13 @@ class AsyncOutbox:
                 if stored := await rows.find_one({"_id": row["_id"]}, {"event": True}, **guard.options()):
                     require_same_event(id, row, stored, self.rows.name)
                     return id
+
             if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
                 increment = _increment(row["lane"])
                 counter = await self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
                 assert counter is not None  # an upsert always returns a document
                 row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
+
             await self.rows.insert_one(row, **guard.options())
         return row_id
 
@@ -320,6 +331,7 @@ class AsyncOutbox:
         with TransactionGuard(session, "cancel") as guard:
             if self._limit_seconds is None:
                 self._limit_seconds = await self._read_limit_seconds()
+
             for query, result in deletions(row_id, self._limit_seconds):
                 if (await self.rows.delete_one(query, **guard.options())).deleted_count:
                     return result

@@ -45,6 +45,7 @@ def simplify(
                 return visit(dump(value), depth)
             fields = value.dict(by_alias=True)  # Pydantic 1
             return visit(fields.get("__root__", fields), depth)
+
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
             value = {member.name: getattr(value, member.name) for member in dataclasses.fields(value)}
         if not isinstance(value, (Mapping, list, tuple)):
@@ -53,10 +54,12 @@ def simplify(
                     f"Cannot emit event: {field} contains a value {describe(value)}. Await it and pass the result."
                 )
             return scalar(value)
+
         if depth == _MAX_DEPTH:
             raise invalid_argument(f"{field} is circular or nested more than {_MAX_DEPTH} levels deep.")
         if not isinstance(value, Mapping):
             return [visit(item, depth + 1) for item in value]
+
         entries = {scalar(_key(key, field)): visit(item, depth + 1) for key, item in value.items()}
         if len(entries) < len(value):
             raise invalid_argument(f'{field} contains dict keys with the same string form, such as 1 and "1".')
@@ -84,16 +87,19 @@ def _json_scalar(value: object, field: str) -> object:
         raise invalid_argument(f"{field} contains {value}, which JSON cannot represent.")
     if value is None or isinstance(value, (int, float)):
         return value
+
     if isinstance(value, datetime) and value.utcoffset() is not None:
         precision = "microseconds" if value.microsecond % 1000 else "milliseconds"
         return value.astimezone(timezone.utc).isoformat(timespec=precision).replace("+00:00", "Z")
     if isinstance(value, (date, time)):
         return value.isoformat()
+
     # bson may not be installed.
     if isinstance(value, (UUID, Decimal)) or type(value).__name__ in ("ObjectId", "Decimal128"):
         return str(value)
     if isinstance(value, BYTES):
         return base64.b64encode(bytes(value)).decode()
+
     raise invalid_argument(f"{field} contains a value {describe(value)}. Convert it to a JSON type.")
 
 

@@ -53,6 +53,7 @@ def build_event(
     for field, value in {"payload": payload, "key": key, "before": before, "after": after}.items():
         if inspect.isawaitable(value) or isinstance(value, Future):
             raise TypeError(f"Cannot emit event: {field} is {describe(value)}. Await it and pass the result.")
+
     if before is MISSING and after is MISSING:
         event = {"name": validate_name(name), "payload": payload, "key": to_bson(key, "key", codec)}
         if content_type is not None:
@@ -61,6 +62,7 @@ def build_event(
             reject_bytes(payload)
             event["payload"] = to_bson(payload, "payload", codec)
         return event
+
     for field, value in {"name": name, "payload": payload, "content_type": content_type, "key": key}.items():
         if value is not None:
             raise invalid_argument(
@@ -68,6 +70,7 @@ def build_event(
                 "To write both a named event and a change, call emit twice."
             )
     before, after = to_bson(before, "before", codec), to_bson(after, "after", codec)
+
     if not isinstance(before, (Mapping, type(None))):
         raise invalid_argument(f"before must be a document, or None for an insert, but is {describe(before)}.")
     if not isinstance(after, Mapping):
@@ -92,12 +95,15 @@ def build_row(
         "pending": Int64(time.time() * 1000),
         "event": RawBSONDocument(bson.encode(event, codec_options=codec)),
     }
+
     headers = with_trace(headers)
     if headers:
         row["headers"] = RawBSONDocument(bson.encode(to_bson(headers, "headers", codec), codec_options=codec))
+
     if not_before is not None:
         due = DatetimeMS(validate_not_before(not_before))
         row.update(notBefore=due, pending=Int64(max(row["pending"], int(due))))
+
     return row
 
 
@@ -109,6 +115,7 @@ def encode_id(row_id: object) -> Any:
         return row_id
     if isinstance(row_id, str) and 1 <= len(row_id.encode()) <= _MAX_ID_BYTES:
         return row_id
+
     raise ValueError(
         f"An event id must be a string of 1 to {_MAX_ID_BYTES} bytes, a UUID or an ObjectId, "
         f"but is {describe_size(row_id)}."
@@ -121,10 +128,12 @@ def ordering_key(event: Document, id_field: str, codec: CodecOptions[Any]) -> st
         field, value = "key", event["key"]
     else:
         field, value = f"the {id_field} of after", event["state"].get(id_field)
+
     # Use the value as it is stored, after custom type encoders have run.
     value = bson.decode(bson.encode({"key": value}, codec_options=codec), LOSSLESS)["key"]
     if value is None:
         return None
+
     if type(value) is str and 1 <= len(value.encode()) <= _MAX_KEY_BYTES:
         return value
     if isinstance(value, ObjectId):
@@ -133,6 +142,7 @@ def ordering_key(event: Document, id_field: str, codec: CodecOptions[Any]) -> st
         return str(value.as_uuid())
     if type(value) in (int, Int64) or (isinstance(value, float) and value.is_integer() and abs(value) <= 2**53):
         return str(int(value))
+
     raise invalid_argument(
         f"in an ordered outbox, {field} must be a string of 1 to {_MAX_KEY_BYTES} bytes, an ObjectId, "
         f"a standard UUID or an integer, but is {describe_size(value)}."

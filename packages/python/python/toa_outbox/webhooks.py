@@ -37,18 +37,22 @@ def verify(headers: Any, body: bytes | bytearray | str, secret: str) -> None:
     """
     if not isinstance(body, (bytes, bytearray, str)):
         raise TypeError("verify expects the raw request body as str or bytes. With Flask, use request.get_data().")
+
     fields = lowercase_keys(headers)
     webhook_id, timestamp, signatures = (
         _require_header(fields, f"webhook-{name}") for name in ("id", "timestamp", "signature")
     )
+
     if not _is_recent(timestamp):
         raise InvalidSignature(
             "The webhook timestamp is not within five minutes of the current time. Check for clock skew."
         )
+
     signed = _to_bytes(f"{webhook_id}.{timestamp}.") + _to_bytes(body)
     expected = b"v1," + base64.b64encode(hmac.digest(_decode_secret(secret), signed, "sha256"))
     if not any(hmac.compare_digest(_to_bytes(signature), expected) for signature in signatures.split()):
         raise InvalidSignature("The signature does not match: the secret is wrong or the body was modified.")
+
     if signed_id(fields) is None:
         raise InvalidSignature("The headers toa-component, toa-label and toa-row do not match the signed webhook-id.")
 
@@ -84,10 +88,12 @@ def _decode_secret(secret: str) -> bytes:
     malformed = ValueError("Invalid webhook secret: expected whsec_ followed by base64.")
     if secret and not secret.startswith(_SECRET_PREFIX):
         raise malformed
+
     try:
         key = base64.b64decode(secret[len(_SECRET_PREFIX) :], validate=True)
     except binascii.Error:
         raise malformed from None
+
     if not key:
         raise ValueError("The webhook secret is empty.")
     return key

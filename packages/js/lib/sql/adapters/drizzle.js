@@ -14,9 +14,11 @@ function adapt(db) {
   const kind = kindOf(db)
   const dialect = DIALECTS[kind.replace(/3?(Database|Transaction)$/, '')]
   if (!dialect) throw unsupportedError(`Drizzle's ${kind}`)
+
   const isRoot = !kind.endsWith('Transaction')
   // Binding the values would require importing Drizzle's `sql`.
   if (dialect !== 'sqlite') return fromDriver(dialect, isRoot, (sql, values) => db.execute(inline(sql, values)))
+
   return {
     dialect,
     isRoot,

@@ -28,6 +28,7 @@ function findLibrary(source) {
 function adapt(source) {
   const library = findLibrary(source)
   if (library) return library.adapt(source)
+
   throw new TypeError(`The first argument must be a connection or transaction of ${SUPPORTED}. For another library or version, pass an Adapter`)
 }
 

@@ -7,12 +7,15 @@ function adapt(source) {
   const db = source.withoutPlugins()
   const sample = db.selectNoFrom((builder) => builder.val('').as('a')).compile()
   const dialect = DIALECTS[sample.sql] ?? 'other'
+
   // A statement that arrives just as another completes overtakes those that wait. Only a synchronous
   // driver completes statements while the application's branches are still running.
   if (dialect === 'sqlite' && source.rollbackToSavepoint) {
     throw new TypeError("Kysely's controlled transactions are not supported on SQLite, where rollbackToSavepoint can overtake a write. Use db.transaction().execute()")
   }
+
   const send = (sql, parameters) => db.executeQuery({ ...sample, query: { kind: 'RawNode', sqlFragments: [sql], parameters: [] }, sql, parameters })
+
   return {
     dialect,
     isRoot: !source.isTransaction,

@@ -17,8 +17,10 @@ function adapt(client) {
   // 0 for the outermost transaction, and -1 for one that has ended.
   const depth = client[SCOPE]?.scopeState?.stack?.indexOf(client[SCOPE].scopeId)
   if (depth > 0 && !senders.has(client)) senders.set(client, inSavepoints(client))
+
   const send = senders.get(client) ?? ((call) => sendAlone(client, call))
   const query = (sql, values) => send((tx) => tx.$queryRawUnsafe(sql, ...values))
+
   return {
     dialect: dialects.get(client.constructor),
     async detectDialect() {
@@ -50,6 +52,7 @@ async function sendAlone(tx, call) {
 function inSavepoints(tx) {
   const calls = []
   let batch = Promise.resolve()
+
   async function flush() {
     const batched = calls.splice(0)
     let outcomes
@@ -63,9 +66,11 @@ function inSavepoints(tx) {
     }
     return outcomes
   }
+
   return async (call) => {
     const index = calls.push(call) - 1
     if (index === 0) batch = batch.then(flush, flush)
+
     const { value, reason } = (await batch)[index]
     if (reason) throw reason
     return value

@@ -13,6 +13,7 @@ function adapt(db) {
         'Install prisma@7 and @prisma/client@7, or pass an Adapter'
     )
   }
+
   const scope = scopes.get(db) ?? { tag: ++lastTag }
   // A root client has a pool, so its statements need not wait for each other.
   const isRoot = db.invalidated !== false
@@ -23,6 +24,7 @@ function adapt(db) {
   // has removed the tag that the write requires.
   const send = (call) => (scope.last = Promise.resolve(scope.last).then(call, call))
   const template = (sql, values) => db.raw.sql(sql.split(/\$\d+/), ...values)
+
   return {
     dialect: 'postgres',
     isRoot,

@@ -14,12 +14,14 @@ function adapt(source) {
   const runner = source.startTransaction ? source : source.queryRunner
   // TypeORM 0.3 calls the data source `connection`.
   const dataSource = source.dataSource ?? source.connection ?? source
+
   const { type } = dataSource.options
   if (!DRIVERS[type]) throw unsupportedError(`TypeORM with ${type}`)
   const [dialect, adaptConnection] = DRIVERS[type]
 
   const send = (method) => async (sql, values) => {
     if (runner?.isReleased) throw new TypeError('The query runner has been released. Await the call inside the transaction')
+
     const owner = runner ?? dataSource.createQueryRunner()
     try {
       return await adaptConnection(await owner.connect())[method](sql, values)
@@ -27,6 +29,7 @@ function adapt(source) {
       if (!runner) await owner.release()
     }
   }
+
   return { dialect, isRoot: !runner?.isTransactionActive, query: send('query'), execute: send('execute') }
 }
 

@@ -13,6 +13,7 @@ const NO_SUCH_SAVEPOINT = '1305'
 // With autocommit off, a write after a rollback would start a transaction that the next BEGIN commits.
 const CHECK = [{ execute: 'SAVEPOINT toa_outbox' }, { execute: 'RELEASE SAVEPOINT toa_outbox' }]
 const IN_TRANSACTION = 'ROW_COUNT() = 0 AND @@autocommit'
+
 // The result of a lookup stays on the server, so that the write can be sent in the same tick. The
 // variable is 0 if HANDLER was not used or failed, and NULL between calls.
 const FOUND = '@toa_outbox_found_id'
@@ -49,6 +50,7 @@ class MysqlTable extends Table {
     const insert = this.#insertIf(`${IN_TRANSACTION} AND ${FOUND_ID} IS NULL`, row)
     const { id, write } = yield* this.#findThen(row.event_id, 'true', insert)
     if (insertOutcome(row, write) === 'inserted') return null
+
     // Prefer the primary key, because MariaDB also locks the gap before a match in another index.
     return id ? ['id', id] : ['event_id', row.event_id]
   }
@@ -62,6 +64,7 @@ class MysqlTable extends Table {
   *readEvent(columns, key, value) {
     const read = (lock) => this.read([...columns, 'not_before'], `WHERE ${key} = ? ${lock}`, [value])
     let [row] = yield* read('')
+
     // Only a locking read sees an insert or a cancellation after the transaction's snapshot.
     if (row?.at(-1) !== null) [row] = yield* read('LOCK IN SHARE MODE')
     return row?.slice(0, -1)
@@ -80,6 +83,7 @@ class MysqlTable extends Table {
     const [, { reason }] = yield* this.send(CHECK)
     if (!reason) throw new Error('Cannot create the inbox in a transaction, which MySQL would commit. Call Inbox.open first')
     if (!this.adapter.isRoot && unwrapError(reason).code !== NO_SUCH_SAVEPOINT) throw explain(reason)
+
     yield* this.execute(`CREATE TABLE IF NOT EXISTS ${this.quoted} (
       message_key varchar(768) PRIMARY KEY, handled_at bigint NOT NULL DEFAULT ${this.now}, KEY ${this.unqualified}_handled (handled_at)
     ) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */`)
@@ -102,6 +106,7 @@ class MysqlTable extends Table {
     ]
     // A handler that is never closed outlives the transaction, and blocks DDL.
     const lookup = this.adapter.isInterruptible ? [{ execute: `SET ${FOUND} = 0` }] : [{ execute: `SET ${FOUND} = NULL` }, ...handler]
+
     const outcomes = yield* this.send([
       ...lookup,
       { execute: `SELECT id FROM ${this.quoted} WHERE ${FOUND} = 0 AND event_id = ? AND ${condition} INTO ${FOUND}`, values: [eventId] },
@@ -110,9 +115,11 @@ class MysqlTable extends Table {
       { query: `SELECT @@autocommit + 0 AS c0, CAST(${FOUND} AS signed) AS c1` },
       { execute: `SET ${FOUND} = NULL` },
     ])
+
     const [select, savepoint, release, written, found] = outcomes.slice(lookup.length)
     checked([savepoint, release, written])
     valueOf(select)
+
     const [autocommit, id] = Object.values(valueOf(found)[0]).map(Number)
     if (!autocommit) throw autocommitOffError()
     return { id, write: written }
@@ -136,6 +143,7 @@ function checked([savepoint, release, write]) {
 function insertOutcome(row, { reason }) {
   if (!reason) return 'inserted'
   const { code, message } = unwrapError(reason)
+
   if (code === DUPLICATE_ENTRY) return 'duplicate'
   if (code === BAD_NULL && message.includes(`'${Object.keys(row)[0]}'`)) return 'skipped'
   throw reason
@@ -145,6 +153,7 @@ function explain(error) {
   const { code } = unwrapError(error)
   if (code === NO_SUCH_SAVEPOINT) return noTransactionError()
   if (code !== UNSUPPORTED_PREPARED_STATEMENT) return error
+
   const remedy = 'With Prisma, use new PrismaMariaDb(config, { useTextProtocol: true })'
   return new TypeError(`Cannot check the transaction, because MySQL does not accept SAVEPOINT as a prepared statement. ${remedy}`, { cause: error })
 }

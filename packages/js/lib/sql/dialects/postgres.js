@@ -27,6 +27,7 @@ class PostgresTable extends Table {
     const columns = Object.keys(row)
     const marks = columns.map((column) => (JSON_COLUMNS.includes(column) ? 'CAST(? AS json)' : '?'))
     const insert = `INSERT INTO ${this.quoted} (${columns}) SELECT ${marks} WHERE ${this.#inTransaction} AND ${condition}`
+
     return yield* this.#write(unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert, [...Object.values(row), ...conditionValues])
   }
 
@@ -38,6 +39,7 @@ class PostgresTable extends Table {
     // since the snapshot, so only ON CONFLICT can tell if it exists.
     const absent = `NOT EXISTS (SELECT 1 FROM ${this.quoted} WHERE event_id = ? AND not_before IS NULL)`
     const mayBeNew = `(current_setting('transaction_isolation') = 'serializable' OR ${absent})`
+
     return (yield* this.insert(row, 'event_id', mayBeNew, [row.event_id])) ? null : ['event_id', row.event_id]
   }
 
@@ -64,6 +66,7 @@ class PostgresTable extends Table {
   *#write(statement, values) {
     // `RETURNING 1` names no column, so it needs no SELECT privilege.
     const query = `WITH written AS (${statement} RETURNING 1) SELECT count(*)::text AS c0 FROM written HAVING ${this.#inTransaction}`
+
     const [, [row]] = (yield* this.send([{ query: this.#markTransaction }, { query, values }])).map(valueOf)
     if (!row) throw noTransactionError()
     return Object.values(row)[0] > 0

@@ -28,6 +28,7 @@ class SqliteTable extends Table {
   *insert(row, unique) {
     const columns = Object.keys(row)
     const insert = `INSERT INTO ${this.quoted} (${columns}) VALUES (${columns.map(() => '?')})`
+
     return yield* this.#write(unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert, Object.values(row))
   }
 
@@ -51,11 +52,13 @@ class SqliteTable extends Table {
 
   *#write(execute, values) {
     const [check, write] = yield* this.send([CHECK, { execute, values }])
+
     if (!check.reason) {
       yield* this.send([{ execute: 'ROLLBACK' }])
       throw noTransactionError()
     }
     if (!unwrapError(check.reason).message.includes('within a transaction')) throw check.reason
+
     return valueOf(write) > 0
   }
 }

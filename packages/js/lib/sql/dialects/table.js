@@ -41,6 +41,7 @@ class Table {
   *read(columns, clauses, values) {
     const list = columns.map((column, index) => `${this.encodeColumn(column)} AS c${index}`)
     const rows = yield* this.query(`SELECT ${list} FROM ${this.quoted} ${clauses}`, values)
+
     return rows.map((row) => row.map((value) => (value === null ? null : Buffer.from(String(value), this.encoding))))
   }
 
@@ -55,18 +56,22 @@ class Table {
       const bound = this.#bind(query ?? execute, values)
       return () => (query ? this.adapter.query(...bound) : this.adapter.execute(...bound))
     })
+
     return yield this.adapter.isSync ? calls.map(settle) : Promise.allSettled(calls.map(async (call) => call()))
   }
 
   #bind(statement, values) {
     const parameters = []
     let position = 0
+
     const sql = statement.replaceAll('?', () => {
       const value = values[position++]
       if (value === null || typeof value === 'number') return String(value)
+
       const parameter = this.addParameter(Buffer.from(value).toString(this.encoding), parameters)
       return typeof value === 'string' ? this.decodeText(parameter) : this.decodeBytes(parameter)
     })
+
     return [sql, parameters]
   }
 }
@@ -84,6 +89,7 @@ function valueOf({ value, reason }) {
   if (reason) throw reason
   // Reading a missing count as 0 would make a claim drop its message as a duplicate.
   if (Array.isArray(value) || Number.isInteger(value)) return value
+
   throw new TypeError('Cannot read the result of a statement: expected rows or a row count. Check your adapter, or any hook that transforms raw results')
 }
 

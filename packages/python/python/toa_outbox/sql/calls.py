@@ -36,6 +36,7 @@ def call_async(
 def _start(adapter: Adapter, operation: Operation[T], in_transaction: bool) -> Coroutine[Any, Any, T]:
     if not in_transaction:
         return adapter.run_and_commit(operation)
+
     adapter.pin()
     return adapter.run(operation)
 

@@ -67,6 +67,7 @@ class Table:
         self._adapter, self.dialect = adapter, adapter.dialect
         if self.dialect == "sqlite" and "." in name:
             raise ValueError(f"table must not have a schema on SQLite, but is {name!r}.")
+
         self.quoted = quote(name, self.dialect)
         self.unqualified = name.rpartition(".")[2]
         self.now = _NOW[self.dialect]
@@ -77,6 +78,7 @@ class Table:
             with number_call(self._adapter.driver) as (oldest, self._call_number):
                 await self.write(ADD_MARK, oldest, self._call_number)
                 return await work()
+
         if self.dialect == "mysql":
             if await would_mysql_autocommit(self._adapter):
                 raise no_transaction()
@@ -85,6 +87,7 @@ class Table:
             await self.write(f"DELETE FROM {self.quoted} WHERE false")
             if not self._adapter.driver.in_transaction:
                 raise no_transaction()
+
         return await work()
 
     def as_bytes(self, column: str) -> str:
@@ -116,6 +119,7 @@ class Table:
                 # This fails only if the connection is lost, which must not hide the first error.
                 with suppress(Exception):
                     await self.query("HANDLER toa_outbox CLOSE")
+
         return await self._read_id(f"SELECT id FROM {self.quoted} WHERE event_id = ? AND {condition}", event_id)
 
     async def _read_id(self, statement: str, *values: object) -> int | None:
@@ -127,10 +131,12 @@ class Table:
         insert, values = f"INSERT INTO {self.quoted} ({', '.join(row)})", [*row.values()]
         is_postgres = self.dialect == "postgres"
         marks = ", ".join(_AS_JSON if is_postgres and column in _JSON_COLUMNS else "?" for column in row)
+
         if self.dialect == "mysql":
             with ignore_mysql_error(_ER_DUP_ENTRY):
                 return await self.write(f"{insert} VALUES ({marks})", *values) > 0
             return False
+
         condition = "true"
         if is_postgres and unique == "event_id":
             condition = _MAY_BE_NEW.format(table=self.quoted)
@@ -146,6 +152,7 @@ class Table:
         """Runs a statement that ends in a WHERE clause, if the call's transaction is still open."""
         if self.dialect != "postgres":
             return await self.write(statement + suffix, *values) > 0
+
         is_written = await self.write(f"{statement} AND {IS_MARKED}{suffix}", *values, self._call_number) > 0
         if not is_written and not await self.query(f"SELECT 1 WHERE {IS_MARKED}", self._call_number):
             raise no_transaction()
@@ -175,4 +182,5 @@ def _bind_as_ascii(statement: str, values: tuple[object, ...], dialect: str) -> 
             mark, value = _DECODE[dialect], value.encode()
         marks.append(mark)
         bound.append(base64.b64encode(value).decode() if isinstance(value, bytes) else value)
+
     return re.sub(r"\?", lambda _: marks.pop(0), statement), tuple(bound)

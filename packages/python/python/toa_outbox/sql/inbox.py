@@ -124,10 +124,12 @@ def _create(table: str) -> Operation[None]:
     async def operation(adapter: Adapter) -> None:
         inbox = Table(adapter, table)
         names = {"table": inbox.quoted, "name": inbox.unqualified, "now": inbox.now}
+
         columns = set()
         with ignore_mysql_error(_ER_NO_SUCH_TABLE):
             rows = await inbox.query(_LIST_COLUMNS[inbox.dialect].format(**names))
             columns = {to_bytes(row[0]).decode() for row in rows}
+
         if not columns:
             if inbox.dialect == "mysql" and not await is_mysql_idle(adapter):
                 raise RuntimeError(

@@ -35,6 +35,7 @@ def number_call(driver: object) -> Iterator[tuple[int, int]]:
         number, running = next(_numbers), _running.setdefault(id(driver), [])
         running.append(number)
         oldest = running[0]
+
     try:
         yield oldest, number
     finally:

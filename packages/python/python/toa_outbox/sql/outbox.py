@@ -112,6 +112,7 @@ def _emit(table: str, row: dict[str, Any], *, has_own_id: bool) -> Operation[str
             raise invalid_argument(
                 "payload and headers are larger than 16 MiB. Store the data elsewhere, and emit its id."
             )
+
         if not await outbox.in_transaction(lambda: _write_event(outbox, row, has_own_id=has_own_id)):
             raise id_taken(event_id, table)
         return event_id
@@ -133,6 +134,7 @@ async def _delete_event(outbox: Table, event_id: str) -> bool:
     is_early = f"state + 0 = 0 AND not_before > {outbox.now}"  # `+ 0` rules out the indexes on state
     if outbox.dialect != "mysql":
         return await outbox.delete(f"event_id = ? AND {is_early}", event_id)
+
     # Deleting a missing row would lock the gap, and block other inserts.
     found = await outbox.find_event(event_id, is_early)
     return found is not None and await outbox.delete(f"id = ? AND {is_early}", found)
@@ -141,10 +143,12 @@ async def _delete_event(outbox: Table, event_id: str) -> bool:
 async def _write_event(outbox: Table, row: dict[str, Any], *, has_own_id: bool) -> bool:
     """Inserts the row unless its id is stored. Returns False if a different event has that id."""
     columns = ["name", "msg_key", *(["content_type", "payload_bytes"] if "payload_bytes" in row else ["payload"])]
+
     # On MySQL, a failed insert keeps locks that block other inserts, so look first.
     found = await outbox.find_event(row["event_id"]) if has_own_id and outbox.dialect == "mysql" else None
     # Read by primary key, because MariaDB also locks the gap before a match in another index.
     stored = None if found is None else await _read_event(outbox, columns, "id", found)
+
     # Try twice, because retention can delete the conflicting row before it is read.
     for _ in range(2):
         if stored:
@@ -152,6 +156,7 @@ async def _write_event(outbox: Table, row: dict[str, Any], *, has_own_id: bool) 
         if await outbox.insert(row, unique="event_id" if has_own_id else None):
             return True
         stored = await _read_event(outbox, columns, "event_id", row["event_id"], is_latest=True)
+
     return stored == [_canonical(column, row[column]) for column in columns]
 
 
@@ -162,6 +167,7 @@ async def _read_event(
     # On MySQL, only a locking read sees a row that committed after the transaction's snapshot.
     lock = " LOCK IN SHARE MODE" if is_latest and outbox.dialect == "mysql" else ""
     select = f"SELECT {', '.join(selected)}, not_before FROM {outbox.quoted} WHERE {key} = ?"
+
     rows = await outbox.query(select + lock, value)
     if rows and rows[0][-1] is not None and not is_latest:
         # The event may have been cancelled since the snapshot.

@@ -37,6 +37,7 @@ def build_row(
     integrity: bool,
 ) -> dict[str, Any]:
     headers = with_trace(headers)
+
     # The digest covers these columns in this order.
     row: dict[str, Any] = {
         "name": to_json(validate_name(name), "name"),
@@ -46,6 +47,7 @@ def build_row(
     }
     if integrity:
         row["digest"] = hashlib.sha256(b"\n".join(map(to_bytes, row.values()))).hexdigest()
+
     if not_before is not None:
         row["not_before"] = (validate_not_before(not_before) - EPOCH) // timedelta(milliseconds=1)
     row["event_id"] = encode_id(uuid7() if event_id is None else event_id)
@@ -60,6 +62,7 @@ def _identifier(value: object, subject: str) -> str:
     text = str(value) if isinstance(value, UUID) else value
     if isinstance(text, str) and is_storable(text) and 1 <= len(text.encode()) <= _MAX_IDENTIFIER_BYTES:
         return str.__str__(text)  # drivers format a subclass, such as an enum, in their own ways
+
     rule = f"a UUID or a string of 1 to {_MAX_IDENTIFIER_BYTES} bytes without NUL or surrogates"
     raise ValueError(f"{subject} must be {rule}, but is {describe(value)}.")
 
@@ -67,6 +70,7 @@ def _identifier(value: object, subject: str) -> str:
 def _encode_payload(payload: object, content_type: str | None) -> dict[str, Any]:
     if content_type is not None:
         return {"content_type": content_type, "payload_bytes": validate_binary(payload, content_type)}
+
     reject_bytes(payload)
     return {"payload": _encode(payload, "payload")}
 

@@ -18,6 +18,7 @@ async def would_mysql_autocommit(adapter: Adapter) -> bool:
     driver = adapter.driver
     if not (driver.get_autocommit() if hasattr(driver, "get_autocommit") else driver.autocommit):
         return False
+
     # Outside a transaction, MySQL discards the savepoint.
     with ignore_mysql_error(_ER_SP_DOES_NOT_EXIST):
         await adapter.execute("SAVEPOINT toa_outbox")

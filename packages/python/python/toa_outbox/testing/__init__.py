@@ -100,6 +100,7 @@ def _open(source: Any, table: str | None) -> _Store:
         return SqlStore(source, table)
     if table is not None:
         raise TypeError("table applies only to SQL. On MongoDB, pass the Outbox of that collection.")
+
     from .mongodb import MongoStore
 
     return MongoStore(source)

@@ -49,17 +49,21 @@ def _to_event(row: Mapping[str, Any]) -> dict[str, Any]:
         fields = {"before": event["origin"], "after": event["state"]}
     else:
         fields = {field: event[field] for field in ("name", "payload", "key") if event[field] is not None}
+
     if isinstance(key := fields.get("key"), Binary) and key.subtype == UUID_SUBTYPE:
         fields["key"] = key.as_uuid()
     if "contentType" in event:
         fields["content_type"] = event["contentType"]
     if "headers" in row:
         fields["headers"] = row["headers"]
+
     row_id = row["_id"].as_uuid() if isinstance(row["_id"], Binary) else row["_id"]
     if not isinstance(row_id, UUID) or row_id.version != 7:
         fields["id"] = row_id
+
     if "notBefore" in row:
         # The client's options decide whether this is a naive datetime, an aware one or milliseconds.
         due = row["notBefore"] if isinstance(row["notBefore"], DatetimeMS) else DatetimeMS(row["notBefore"])
         fields["not_before"] = due.as_datetime().replace(tzinfo=timezone.utc)
+
     return fields

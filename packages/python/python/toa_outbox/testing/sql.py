@@ -43,6 +43,7 @@ _UUID7 = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-
 class SqlStore:
     def __init__(self, source: Any, table: str | None) -> None:
         self._source, self._table = source, table
+
         pools = (_POOLS[base.__name__] for base in type(source).__mro__ if base.__name__ in _POOLS)
         pool = next(pools, None)
         self._lend = pool[0] if pool else None
@@ -75,6 +76,7 @@ class SqlStore:
     async def _run(self, operation: Operation[T]) -> T:
         if self._lend is None:
             return await adapt(self._source).run_and_commit(operation)
+
         lease = getattr(self._source, self._lend)()
         if self.is_async:
             async with lease as connection:
@@ -88,9 +90,11 @@ async def _find_tables(adapter: Adapter, only: str | None) -> list[str]:
     wanted = None if only is None else Table(adapter, only).unqualified
     schema = (only or "").rpartition(".")[0]
     statement = _LIST_COLUMNS[adapter.dialect].format(schema=f"'{schema}'" if schema else "NULL")
+
     columns = defaultdict(set)
     for table, column in (await adapter.execute(statement)).rows:
         columns[to_bytes(table).decode()].add(to_bytes(column).decode())
+
     found = []
     for table in [wanted] if wanted else sorted(columns):
         # A copy of an outbox, such as an archive, has no deliveries table.
@@ -98,6 +102,7 @@ async def _find_tables(adapter: Adapter, only: str | None) -> list[str]:
             found += [table, f"{table}_keys"] if columns[f"{table}_keys"] == _KEYS_COLUMNS else [table]
         elif columns[table] == inbox.COLUMNS:
             found.append(table)
+
     if only and not found:
         raise ValueError(f"Cannot reset {only}: it is not an outbox or an inbox. Check the name and the database.")
     return [f"{schema}.{table}" if schema else table for table in found]

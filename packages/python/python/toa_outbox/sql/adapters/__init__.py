@@ -14,6 +14,7 @@ def adapt(source: Any) -> Adapter:
     """Raises `TypeError` for anything that does not stand for a single connection."""
     # Unlike `type`, `__class__` sees through the proxies of instrumentation libraries.
     libraries = [base.__module__.partition(".")[0] for base in source.__class__.__mro__]
+
     if "sqlalchemy" in libraries:
         from .sqlalchemy import adapt_sqlalchemy
 
@@ -36,6 +37,7 @@ def adapt(source: Any) -> Adapter:
         for library in libraries:
             if library in DIALECTS:
                 return DbApiAdapter(source, DIALECTS[library])
+
     raise TypeError(
         "Expected the connection or session that runs your transaction (DB-API, psycopg, asyncpg, SQLAlchemy or "
         f"Django), got {type(source).__name__}. A pool or an Engine would write outside your transaction. "

@@ -31,6 +31,7 @@ class AsyncpgAdapter(Adapter):
         if statement.startswith("SELECT"):
             rows = await self.driver.fetch(statement, *values, record_class=Record)
             return Result(len(rows), [*rows[0].keys()] if rows else [], [tuple(row) for row in rows])
+
         count = (await self.driver.execute(statement, *values)).rpartition(" ")[2]
         return Result(int(count) if count.isdigit() else -1)
 

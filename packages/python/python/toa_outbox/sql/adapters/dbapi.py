@@ -23,12 +23,14 @@ class DbApiAdapter(Adapter):
                 cursor.row_factory = None
             else:
                 statement = statement.replace("?", "%s")
+
             cursor.execute(statement, values)
             return read_cursor(cursor)
 
     async def run_and_commit(self, operation: Operation[T]) -> T:
         if not await self._is_idle():
             return await self.run(operation)
+
         try:
             result = await self.run(operation)
         except BaseException:
@@ -36,6 +38,7 @@ class DbApiAdapter(Adapter):
             with suppress(Exception):
                 self.driver.rollback()
             raise
+
         self.driver.commit()
         return result
 
@@ -50,5 +53,6 @@ class DbApiAdapter(Adapter):
 def read_cursor(cursor: Any) -> Result:
     if not cursor.description:
         return Result(cursor.rowcount)
+
     rows = [tuple(row.values() if isinstance(row, Mapping) else row) for row in cursor.fetchall()]
     return Result(cursor.rowcount, [column[0] for column in cursor.description], rows)

@@ -27,5 +27,6 @@ class DjangoAdapter(DbApiAdapter):
         # With autocommit there is nothing to end, and an `atomic` block ends its own transaction.
         if self._connection.get_autocommit() or self._connection.in_atomic_block:
             return False
+
         self.driver = self._connection.connection
         return await super()._is_idle()

@@ -19,6 +19,7 @@ def adapt_psycopg(source: Any) -> Adapter | None:
     transaction = source if isinstance(source, (psycopg.Transaction, psycopg.AsyncTransaction)) else None
     if transaction and not hasattr(transaction, "status"):
         raise TypeError("Before psycopg 3.3, a Transaction does not tell whether it has ended. Pass its connection.")
+
     if isinstance(connection, psycopg.AsyncConnection):
         return AsyncPsycopgAdapter(connection, transaction)
     return PsycopgAdapter(connection, transaction) if isinstance(connection, psycopg.Connection) else None
@@ -75,6 +76,7 @@ class AsyncPsycopgAdapter(Adapter):
         self._require_transaction()
         checking = asyncio.create_task(check())
         sending = asyncio.create_task(cursor.execute(statement, values, **_options(cursor)))
+
         for outcome in await asyncio.gather(checking, sending, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome

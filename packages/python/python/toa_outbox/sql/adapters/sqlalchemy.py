@@ -23,9 +23,11 @@ def adapt_sqlalchemy(source: Any) -> Adapter | None:
         return SqlAlchemyAdapter(source.session, source)
     if isinstance(source, Transaction):
         return SqlAlchemyAdapter(source.connection, source)
+
     # Importing the extension fails without greenlet.
     if not (aio := sys.modules.get("sqlalchemy.ext.asyncio")):
         return None
+
     if isinstance(source, aio.async_scoped_session):
         source = source()
     if isinstance(source, (aio.AsyncSession, aio.AsyncConnection)):
@@ -53,6 +55,7 @@ class SqlAlchemyAdapter(Adapter):
     async def execute(self, statement: str, values: Sequence[object] = ()) -> Result:
         # Otherwise SQLAlchemy would begin a new transaction.
         self._require_active()
+
         parameters = {f"p{position}": value for position, value in enumerate(values, 1)}
         with closing(self._connection.execute(text(number_placeholders(statement, ":p")), parameters)) as result:
             if not result.returns_rows:
@@ -63,9 +66,11 @@ class SqlAlchemyAdapter(Adapter):
         self._require_active()
         self._connection = connection = self._owner.connection() if isinstance(self._owner, Session) else self._owner
         self.dialect, self.driver = dialect_named(connection.dialect.name), connection.connection.driver_connection
+
         in_sqlite_savepoint = self.dialect == "sqlite" and connection.in_nested_transaction()
         if in_sqlite_savepoint and not event.contains(connection, "release_savepoint", _keep_transaction_open):
             event.listen(connection, "release_savepoint", _keep_transaction_open)
+
         with hold(connection) if connection.dialect.is_async else nullcontext():
             return await operation(self)
 

@@ -31,9 +31,11 @@ def hold(connection: Connection) -> Iterator[None]:
     """Keeps the connection's transaction from ending, and other calls from running."""
     if any(transaction in _ending for transaction in open_transactions(connection)):
         raise no_transaction(REMEDY)
+
     is_watched = connection.engine in _watched_engines
     if not is_watched:
         _watch(connection.engine)
+
     lock = _locks.setdefault(connection, asyncio.Lock())
     _acquire(lock, connection)
     _holders[lock] = asyncio.current_task()
@@ -63,6 +65,7 @@ def _watch(engine: Any) -> None:
 def _drain(connection: Connection, transaction: object) -> None:
     if transaction:
         _ending.add(transaction)
+
     lock = _locks.get(connection)
     if lock and not connection.invalidated and _holders.get(lock) is not asyncio.current_task():
         _acquire(lock, connection)

@@ -16,6 +16,7 @@ from ... import reset
 class Command(flush.Command):
     def handle(self, **options: Any) -> None:
         super().handle(**options)  # type: ignore[no-untyped-call]
+
         alias = options["database"]
         # `TransactionTestCase` always passes this option, which the command line does not have.
         if "allow_cascade" in options and _is_test_database(connections[alias]):
@@ -28,5 +29,6 @@ def _is_test_database(connection: Any) -> bool:
         return False
     if connection.vendor == "sqlite" and connection.is_in_memory_db():
         return True
+
     test_name = connection.settings_dict["TEST"]["NAME"]
     return str(connection.settings_dict["NAME"]).startswith(splitext(test_name)[0] if test_name else "test_")
