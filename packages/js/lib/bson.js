@@ -56,7 +56,8 @@ function requireStorable(input, path, session, ancestors = new Set()) {
   }
 
   ancestors.add(input)
-  for (const [name, child] of isCollection ? value.entries() : Object.entries(value)) {
+  const children = isCollection ? value.entries() : Object.entries(value)
+  for (const [name, child] of children) {
     requireStorable(child, `${path}.${name}`, session, ancestors)
   }
   ancestors.delete(input)

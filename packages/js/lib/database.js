@@ -17,7 +17,10 @@ function isMongooseConnection(value) {
 async function fromMongoose(connection) {
   await connection.asPromise()
   // If `connect` has not been called yet, Mongoose buffers this operation until it is connected.
-  if (!connection.db) await (await connection.startSession()).endSession()
+  if (!connection.db) {
+    const session = await connection.startSession()
+    await session.endSession()
+  }
 
   // Only `connection.transaction` restores documents for a retry and sets the implicit session.
   return { db: connection.db, transaction: (work, options) => connection.transaction(work, options) }
@@ -28,7 +31,8 @@ function fromDriver(db) {
     throw new TypeError('open expects a database, such as client.db(), or a Mongoose connection, such as mongoose.connection')
   }
 
-  const transaction = (work, options) => db.client.withSession((session) => session.withTransaction(() => work(session), options))
+  const transaction = (work, options) =>
+    db.client.withSession((session) => session.withTransaction(() => work(session), options))
   return { db, transaction }
 }
 

@@ -18,9 +18,10 @@ function buildEvent({ name, payload, contentType, key, before, after, ...rest })
     return { ...message, payload: validateBinary(payload, contentType), contentType }
   }
 
-  const extra = Object.entries({ name, payload, contentType, key }).find(([, value]) => value != null)
+  const [extra] = Object.entries({ name, payload, contentType, key }).find(([, value]) => value != null) ?? []
   if (extra) {
-    throw invalidArgument(`${extra[0]} cannot be combined with before and after. To write both a named event and a change, call emit twice`)
+    const hint = 'To write both a named event and a change, call emit twice'
+    throw invalidArgument(`${extra} cannot be combined with before and after. ${hint}`)
   }
   return buildChange(unwrap(before), unwrap(after))
 }
@@ -46,7 +47,8 @@ function validateBinary(payload, contentType) {
   if (isBytes(payload)) return Buffer.from(types.isUint8Array(payload) ? payload : new Uint8Array(payload))
 
   const actual = typeof payload === 'string' ? 'a string' : describe(payload)
-  throw invalidArgument(`with a contentType, payload must be a Buffer, Uint8Array or ArrayBuffer, but is ${actual}. Serialize it, or omit contentType`)
+  const hint = 'Serialize it, or omit contentType'
+  throw invalidArgument(`with a contentType, payload must be a Buffer, Uint8Array or ArrayBuffer, but is ${actual}. ${hint}`)
 }
 
 /** Throws for bytes without a content type, which would arrive as base64. */
@@ -78,7 +80,9 @@ function validateHeaders(headers) {
 
 function validateId(id) {
   if (isUuid(id) || isObjectId(id) || isShortString(id, MAX_ID_BYTES)) return id
-  throw new TypeError(`The event id must be a string of 1 to ${MAX_ID_BYTES} bytes, a UUID or an ObjectId, but is ${describe(id)}`)
+
+  const rule = `a string of 1 to ${MAX_ID_BYTES} bytes, a UUID or an ObjectId`
+  throw new TypeError(`The event id must be ${rule}, but is ${describe(id)}`)
 }
 
 function validateNotBefore(notBefore) {
@@ -88,12 +92,14 @@ function validateNotBefore(notBefore) {
 
 /** Returns the event's ordering key, or undefined if it has none. */
 function orderingKey(event, idField) {
-  const [field, value] = 'name' in event ? ['key', event.key] : [`after.${idField}`, event.state[idField]]
+  const isNamed = 'name' in event
+  const value = isNamed ? event.key : event.state[idField]
   if (value == null) return undefined
 
   const key = formatKey(unwrap(value))
   if (isShortString(key, MAX_KEY_BYTES)) return key
 
+  const field = isNamed ? 'key' : `after.${idField}`
   const rule = `a string of 1 to ${MAX_KEY_BYTES} bytes, an ObjectId, a UUID or an integer`
   throw invalidArgument(`in an ordered outbox, ${field} must be ${rule}, but is ${describe(value)}`)
 }
@@ -130,4 +136,17 @@ function invalidArgument(reason) {
   return new TypeError(`Cannot emit event: ${reason}`)
 }
 
-module.exports = { buildEvent, buildMessage, describe, formatKey, invalidArgument, isShortString, orderingKey, rejectBytes, validateBinary, validateHeaders, validateId, validateNotBefore }
+module.exports = {
+  buildEvent,
+  buildMessage,
+  describe,
+  formatKey,
+  invalidArgument,
+  isShortString,
+  orderingKey,
+  rejectBytes,
+  validateBinary,
+  validateHeaders,
+  validateId,
+  validateNotBefore,
+}

@@ -32,8 +32,15 @@ function recordId(consumer, message) {
   }
 
   const [row, label, component] = readIdentity(message)
-  if (!isNonEmptyString(row)) throw missingIdError(consumer, 'id', 'message_id in RabbitMQ, toa-row in Kafka and NATS, a matching webhook-id or row in a webhook, id in the body of a Toa message')
-  if (!isIdSegment(label)) throw missingIdError(consumer, 'label', 'type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook')
+  if (!isNonEmptyString(row)) {
+    const location =
+      'message_id in RabbitMQ, toa-row in Kafka and NATS, a matching webhook-id or row in a webhook, ' +
+      'id in the body of a Toa message'
+    throw missingIdError(consumer, 'id', location)
+  }
+  if (!isIdSegment(label)) {
+    throw missingIdError(consumer, 'label', 'type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook')
+  }
 
   // The component is optional in hand-built identities.
   return `${consumer}/${component ?? ''}/${label}/${row}`
@@ -41,7 +48,7 @@ function recordId(consumer, message) {
 
 /** Returns the row id, label and component, or nothing if they are missing or wrongly encoded. */
 function readIdentity(message) {
-  // Whoever has captured a request can add or replace any header that is not signed.
+  // Anyone who has captured a request can add or replace the headers that are not signed.
   if (header(Object(message), 'webhook-signature') != null) return readIdentity(signedId(message))
 
   const toaId = readToaId(message)
@@ -49,22 +56,26 @@ function readIdentity(message) {
   if (toaId) return [toaId, 'toa']
 
   const properties = Object(message?.properties ?? message)
-  const headers = Array.isArray(properties) ? properties : (properties.headers ?? properties.header)
-  // The properties come first, because an event may carry the headers of the message that caused it.
-  const sources = [
-    [properties, IDENTITY_FIELDS],
-    // node-rdkafka has one object per header.
-    [Array.isArray(headers) ? Object.assign({}, ...headers) : Object(headers), [TOA_HEADERS, CLOUD_EVENT_HEADERS]],
-  ]
+  const headers = readHeaders(properties)
   try {
-    for (const [fields, formats] of sources) {
-      const names = formats.find(([name]) => lookUp(fields, name) != null)
-      if (names) return names.map((name) => decode(name, lookUp(fields, name)))
-    }
+    // The properties come first, because an event may carry the headers of the message that caused it.
+    return readFields(properties, IDENTITY_FIELDS) ?? readFields(headers, [TOA_HEADERS, CLOUD_EVENT_HEADERS]) ?? []
   } catch (error) {
-    if (!(error instanceof URIError)) throw error
+    if (error instanceof URIError) return []
+    throw error
   }
-  return []
+}
+
+function readHeaders(properties) {
+  const headers = Array.isArray(properties) ? properties : (properties.headers ?? properties.header)
+  // node-rdkafka has one object per header.
+  return Array.isArray(headers) ? Object.assign({}, ...headers) : Object(headers)
+}
+
+/** Returns the decoded values of the first format whose row id is in `fields`, if there is one. */
+function readFields(fields, formats) {
+  const names = formats.find(([rowName]) => lookUp(fields, rowName) != null)
+  return names?.map((name) => decode(name, lookUp(fields, name)))
 }
 
 /** Returns the id in Toa's envelope, given that envelope or an `amqplib` message that has one. */
@@ -95,7 +106,10 @@ function decode(name, value) {
   if (isHeader && Buffer.isBuffer(value)) value = value.toString()
 
   // The CloudEvent `source` is percent-encoded too.
-  if ((isHeader || name.endsWith('source')) && isNonEmptyString(value)) return decodeURIComponent(value)
+  const isEncoded = isHeader || name.endsWith('source')
+  if (isEncoded && isNonEmptyString(value)) return decodeURIComponent(value)
+
+  // An ObjectId or a UUID.
   return value?.toHexString?.() ?? value
 }
 

@@ -9,6 +9,10 @@ const UNAUTHORIZED = 13
 const NAMESPACE_NOT_FOUND = 26
 const INDEX_OPTIONS_CONFLICT = 85
 const SECONDS_PER_DAY = 86400
+const DEFAULT_KEEP_DAYS = 30
+
+const BASE_BACKOFF_MS = 5
+const MAX_BACKOFF_MS = 200
 
 const TRANSACTION_OPTIONS = {
   // A record causes duplicates to be dropped, so it must survive a failover.
@@ -71,7 +75,7 @@ async function ensureInboxCollection(records) {
 
 /** Creates the TTL index. An existing TTL is changed only if `keepDays` is set. */
 async function ensureTtlIndex(db, records, keepDays) {
-  const days = keepDays ?? 30
+  const days = keepDays ?? DEFAULT_KEEP_DAYS
   if (!(days >= 1)) throw new TypeError(`keepDays must be at least 1, got ${days}`)
   const expireAfterSeconds = Math.round(days * SECONDS_PER_DAY)
 
@@ -111,7 +115,8 @@ async function updateTtl(db, collection, expireAfterSeconds) {
 /** Returns the TTL index, or undefined if it is missing or the user cannot list indexes. */
 async function findTtlIndex(records) {
   try {
-    return (await records.indexes()).find(({ key, expireAfterSeconds }) => key.at && expireAfterSeconds)
+    const indexes = await records.indexes()
+    return indexes.find(({ key, expireAfterSeconds }) => key.at && expireAfterSeconds)
   } catch (error) {
     if (error.code !== NAMESPACE_NOT_FOUND && error.code !== UNAUTHORIZED) throw error
   }
@@ -143,7 +148,8 @@ function transactionEndedError(consumer) {
 
 /** Jittered backoff. A concurrent duplicate can cause write conflicts for several seconds. */
 async function backoff(attempts) {
-  if (attempts) await setTimeout(Math.random() * Math.min(5 * 2 ** attempts, 200))
+  if (attempts === 0) return
+  await setTimeout(Math.random() * Math.min(BASE_BACKOFF_MS * 2 ** attempts, MAX_BACKOFF_MS))
 }
 
 module.exports = { Inbox }

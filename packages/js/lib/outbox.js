@@ -4,7 +4,15 @@ const { randomInt } = require('node:crypto')
 const { isDeepStrictEqual } = require('node:util')
 const { requireStorable, toUuid } = require('./bson')
 const { openDatabase } = require('./database')
-const { buildEvent, describe, orderingKey, rejectBytes, validateHeaders, validateId, validateNotBefore } = require('./event')
+const {
+  buildEvent,
+  describe,
+  orderingKey,
+  rejectBytes,
+  validateHeaders,
+  validateId,
+  validateNotBefore,
+} = require('./event')
 const { withTrace } = require('./trace')
 const { inTransaction } = require('./transaction')
 const { uuid7 } = require('./uuid')
@@ -21,7 +29,8 @@ class IdTaken extends Error {
   name = 'IdTaken'
 
   constructor(id) {
-    super(`Cannot emit event: id ${id} is taken by a different event. Use another id, or cancel that event if it is scheduled`)
+    const hint = 'Use another id, or cancel that event if it is scheduled'
+    super(`Cannot emit event: id ${id} is taken by a different event. ${hint}`)
     this.id = id
   }
 }
@@ -61,30 +70,10 @@ class Outbox {
   }
 
   async #emit(session, input) {
-    const { headers, id, notBefore, ...content } = input
-    const isBinary = content.contentType != null
-    if (!isBinary) rejectBytes(content.payload)
-    for (const [field, value] of Object.entries(input)) {
-      if (field !== 'payload' || !isBinary) requireStorable(value, field, session)
-    }
-
-    const row = {
-      _id: id == null ? toUuid(uuid7(), session) : validateId(id),
-      lane: randomInt(LANES),
-      published: false,
-      pending: BigInt(Date.now()),
-      event: buildEvent(content),
-    }
-
-    const merged = withTrace(validateHeaders(headers))
-    if (Object.keys(merged).length) row.headers = merged
-
-    if (notBefore != null) {
-      row.notBefore = validateNotBefore(notBefore)
-      if (notBefore.getTime() > row.pending) row.pending = BigInt(notBefore.getTime())
-    }
-
-    const key = this.counters && !row.notBefore ? orderingKey(row.event, this.#idField) : undefined
+    const { id } = input
+    const row = buildRow(input, session)
+    const isOrdered = this.counters && !row.notBefore
+    const key = isOrdered ? orderingKey(row.event, this.#idField) : undefined
 
     if (id != null && (await this.#isDuplicate(session, row))) return id
 
@@ -101,7 +90,9 @@ class Outbox {
       const filter = { _id: id, notBefore: { $type: 'date' }, $expr: { $gt: ['$notBefore', { $add: ['$$NOW', ms] }] } }
       return this.rows.deleteOne(filter, { session })
     }
-    if ((await deleteIfDueAfter(this.#cancelMarginMs)).deletedCount) return 'cancelled'
+
+    const { deletedCount } = await deleteIfDueAfter(this.#cancelMarginMs)
+    if (deletedCount) return 'cancelled'
 
     // The relay sees the row until the transaction commits, and it may become due before then.
     await deleteIfDueAfter(0)
@@ -133,6 +124,36 @@ class Outbox {
     // Depending on the client's options, `seq` is a number, a bigint or a Long.
     return { key, seq: BigInt(String(seq)), lane }
   }
+}
+
+/** Validates the argument of `emit`, and returns a row without a sequence number. */
+function buildRow(input, session) {
+  const { headers, id, notBefore, ...content } = input
+
+  const isBinary = content.contentType != null
+  if (!isBinary) rejectBytes(content.payload)
+  for (const [field, value] of Object.entries(input)) {
+    if (field === 'payload' && isBinary) continue
+    requireStorable(value, field, session)
+  }
+
+  const row = {
+    _id: id == null ? toUuid(uuid7(), session) : validateId(id),
+    lane: randomInt(LANES),
+    published: false,
+    pending: BigInt(Date.now()),
+    event: buildEvent(content),
+  }
+
+  const allHeaders = withTrace(validateHeaders(headers))
+  if (Object.keys(allHeaders).length) row.headers = allHeaders
+
+  if (notBefore != null) {
+    row.notBefore = validateNotBefore(notBefore)
+    if (notBefore.getTime() > row.pending) row.pending = BigInt(notBefore.getTime())
+  }
+
+  return row
 }
 
 /** Creates the collection up front: transactions that create it concurrently would conflict. */

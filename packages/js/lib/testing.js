@@ -16,7 +16,8 @@ async function emitted(outbox, work) {
   // Generated ids are monotonic, so any id outside this range was chosen by the caller.
   const isGenerated = (id) => isUuid(id) && start.compare(id.value()) < 0 && end.compare(id.value()) > 0
 
-  const rows = await outbox.rows.find({ _id: { $nin: earlier } }, { ...PRIMARY, hint: { $natural: 1 } }).toArray()
+  const options = { ...PRIMARY, hint: { $natural: 1 } }
+  const rows = await outbox.rows.find({ _id: { $nin: earlier } }, options).toArray()
   return rows.map((row) => (isGenerated(row._id) ? toEvent(row) : { ...toEvent(row), id: row._id }))
 }
 
@@ -31,14 +32,18 @@ function toEvent({ event, headers, notBefore }) {
 function toMessage({ name, payload, contentType, key }) {
   const message = { name }
   if (payload !== null) message.payload = payload
-  // Depending on the client's options, the bytes are a Binary or a Buffer.
-  if (contentType) Object.assign(message, { payload: validateBinary(payload, contentType), contentType })
+  if (contentType) {
+    // Depending on the client's options, the bytes are a Binary or a Buffer.
+    message.payload = validateBinary(payload, contentType)
+    message.contentType = contentType
+  }
   if (key !== null) message.key = key
   return message
 }
 
 async function reset(source) {
-  for (const collection of [source.rows ?? source.records, source.counters]) await collection?.deleteMany({})
+  const collections = [source.rows ?? source.records, source.counters]
+  for (const collection of collections) await collection?.deleteMany({})
 }
 
 module.exports = { emitted, reset }

@@ -35,8 +35,10 @@ async function inTransaction(session, method, work) {
     return await work(view)
   } catch (error) {
     if (error.name !== 'MongoExpiredSessionError') throw error
+
+    const hint = `Await ${method} before the transaction commits or aborts`
     // eslint-disable-next-line preserve-caught-error -- the view caused it; the session may be open
-    throw new TypeError(`Cannot ${method} event: its transaction has ended. Await ${method} before the transaction commits or aborts`)
+    throw new TypeError(`Cannot ${method} event: its transaction has ended. ${hint}`)
   }
 }
 

@@ -13,8 +13,12 @@ function uuid7() {
   const now = BigInt(Date.now()) << 12n
   last = now > last ? now : last + 1n
 
+  const milliseconds = last >> 12n
+  const counter = last & 0xfffn
+  const version = 7n
+
   const bytes = randomBytes(16)
-  bytes.writeBigUInt64BE(((last >> 12n) << 16n) | 0x7000n | (last & 0xfffn))
+  bytes.writeBigUInt64BE((milliseconds << 16n) | (version << 12n) | counter)
   bytes[8] = (bytes[8] & 0x3f) | 0x80 // RFC 9562 variant bits
   return bytes
 }

@@ -26,8 +26,13 @@ function verify(headers, body, secret) {
   }
 
   const key = decodeSecret(secret)
-  const [id, timestamp, signatures] = ['id', 'timestamp', 'signature'].map((name) => requireHeader(headers, `webhook-${name}`))
-  if (!(Math.abs(Date.now() - timestamp * 1000) <= TOLERANCE_MS)) {
+  const id = requireHeader(headers, 'webhook-id')
+  const timestamp = requireHeader(headers, 'webhook-timestamp')
+  const signatures = requireHeader(headers, 'webhook-signature')
+
+  // False for a timestamp that is not a number, too.
+  const isRecent = Math.abs(Date.now() - timestamp * 1000) <= TOLERANCE_MS
+  if (!isRecent) {
     throw new InvalidSignature('The webhook timestamp is not within five minutes of the current time. Check for clock skew')
   }
 
@@ -37,15 +42,21 @@ function verify(headers, body, secret) {
     throw new InvalidSignature('The signature does not match: the secret is wrong or the body was modified')
   }
 
-  if (!signedId(headers)) throw new InvalidSignature('The headers toa-component, toa-label and toa-row do not match the signed webhook-id')
+  if (!signedId(headers)) {
+    throw new InvalidSignature('The headers toa-component, toa-label and toa-row do not match the signed webhook-id')
+  }
 }
 
 /** Returns the headers that `webhook-id` stands for, or null if the request has different ones. */
 function signedId(headers) {
   const parts = /^([^/]*)\/([^/]*)\/(.*)$/.exec(header(headers, 'webhook-id'))?.slice(1) ?? []
   const received = ID_HEADERS.map((name) => header(headers, name))
-  const isSame = received.every((value) => value == null) || received.every((value, index) => value === parts[index])
-  return isSame ? Object.fromEntries(ID_HEADERS.map((name, index) => [name, parts[index]])) : null
+
+  const isAbsent = received.every((value) => value == null)
+  const isSame = received.every((value, index) => value === parts[index])
+  if (!isAbsent && !isSame) return null
+
+  return Object.fromEntries(ID_HEADERS.map((name, index) => [name, parts[index]]))
 }
 
 function requireHeader(headers, name) {
@@ -69,8 +80,9 @@ function decodeSecret(untrimmed) {
 
 /** Compares in constant time to prevent timing attacks. */
 function constantTimeEqual(actual, expected) {
-  const [a, b] = [Buffer.from(actual), Buffer.from(expected)]
-  return a.length === b.length && timingSafeEqual(a, b)
+  const actualBytes = Buffer.from(actual)
+  const expectedBytes = Buffer.from(expected)
+  return actualBytes.length === expectedBytes.length && timingSafeEqual(actualBytes, expectedBytes)
 }
 
 /** Looks up a header in `Headers` or a plain object, whose keys may not be lowercase. */

@@ -24,7 +24,8 @@ function run(source, operation) {
     return Promise.reject(error)
   }
 
-  return (adapter.isSync ? runSync : runAsync)(operation(adapter))
+  const steps = operation(adapter)
+  return adapter.isSync ? runSync(steps) : runAsync(steps)
 }
 
 /** Like `run`, but refuses a handle that is known to have no transaction. */

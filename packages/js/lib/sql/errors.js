@@ -5,7 +5,10 @@ function unwrapError(error) {
   const inner = error.meta?.driverAdapterError ?? error.cause
   if (inner) return unwrapError(inner)
 
-  return { code: String(error.originalCode ?? error.errno ?? error.code), message: error.originalMessage ?? error.message }
+  return {
+    code: String(error.originalCode ?? error.errno ?? error.code),
+    message: error.originalMessage ?? error.message,
+  }
 }
 
 function noTransactionError() {
@@ -16,7 +19,8 @@ function noTransactionError() {
 }
 
 function unsupportedError(what) {
-  return new TypeError(`The first argument uses ${what}, which has no built-in adapter. Pass your own Adapter, as described in the README`)
+  const hint = 'Pass your own Adapter, as described in the README'
+  return new TypeError(`The first argument uses ${what}, which has no built-in adapter. ${hint}`)
 }
 
 function rejectUnknownOptions(method, rest) {

@@ -12,7 +12,9 @@ const scopes = new WeakMap()
 
 function guard(db) {
   const methods = findLibrary(db)?.transactionMethods
-  if (!methods) throw new TypeError('guard expects a client of Drizzle, TypeORM or postgres.js. Use other libraries without it')
+  if (!methods) {
+    throw new TypeError('guard expects a client of Drizzle, TypeORM or postgres.js. Use other libraries without it')
+  }
   return intercept(db, methods, () => false)
 }
 
@@ -20,19 +22,26 @@ function hasEnded(tx) {
   return scopes.get(tx)?.() ?? false
 }
 
+/** Returns a proxy of `db` whose transaction `methods` pass guarded objects to their callbacks. */
 function intercept(db, methods, hasEnded) {
   const wrap = (argument) => (typeof argument === 'function' ? scoped(argument, methods, hasEnded) : argument)
-  const get = (_, name) => (methods.includes(name) && db[name] ? (...args) => db[name](...args.map(wrap)) : db[name])
+  const get = (_, name) => {
+    if (!methods.includes(name) || !db[name]) return db[name]
+    return (...args) => db[name](...args.map(wrap))
+  }
 
   const proxy = new Proxy(db, { get })
   scopes.set(proxy, hasEnded)
   return proxy
 }
 
+/** Wraps a transaction callback, so that its argument ends when it returns, throws or settles. */
 function scoped(callback, methods, hasParentEnded) {
   return (tx) => {
     let isDone = false
-    const end = () => (isDone = true)
+    const end = () => {
+      isDone = true
+    }
 
     let result
     try {

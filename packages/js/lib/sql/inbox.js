@@ -21,7 +21,10 @@ class Inbox {
       if (!columns.length) {
         yield* inbox.createInbox()
       } else if (!isInbox(columns)) {
-        throw new Error(`Table ${table} cannot be the inbox because it has other columns. Choose another name: Inbox.open(db, { table: 'handled' })`)
+        throw new Error(
+          `Table ${table} cannot be the inbox because it has other columns. ` +
+            "Choose another name: Inbox.open(db, { table: 'handled' })"
+        )
       }
     })
 
@@ -43,7 +46,9 @@ class Inbox {
 
   async prune(db, { keepDays = 30, ...rest } = {}) {
     rejectUnknownOptions('Inbox.prune', rest)
-    if (!Number.isFinite(keepDays) || keepDays < 1) throw new TypeError(`keepDays must be finite and at least 1, got ${keepDays}`)
+    if (!Number.isFinite(keepDays) || keepDays < 1) {
+      throw new TypeError(`keepDays must be finite and at least 1, got ${keepDays}`)
+    }
 
     const { table } = this
     return run(db, function* (adapter) {

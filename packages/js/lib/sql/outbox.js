@@ -2,7 +2,17 @@
 
 const { createHash } = require('node:crypto')
 const { isDeepStrictEqual, types } = require('node:util')
-const { buildMessage, describe, formatKey, invalidArgument, isShortString, rejectBytes, validateBinary, validateHeaders, validateNotBefore } = require('../event')
+const {
+  buildMessage,
+  describe,
+  formatKey,
+  invalidArgument,
+  isShortString,
+  rejectBytes,
+  validateBinary,
+  validateHeaders,
+  validateNotBefore,
+} = require('../event')
 const { IdTaken } = require('../outbox')
 const { withTrace } = require('../trace')
 const { uuid7Text } = require('../uuid')
@@ -19,21 +29,35 @@ function emit(tx, event = {}, { table = 'outbox', integrity = false, ...rest } =
     const row = buildRow(event, integrity)
     validateSize(row)
 
-    return yield* writeEvent(yield* openTable(adapter, table), row, event.id != null)
+    const outbox = yield* openTable(adapter, table)
+    return yield* writeEvent(outbox, row, event.id != null)
   })
 }
 
+/** Inserts the row unless the same event is stored, and returns its id. Throws `IdTaken` for another. */
 function* writeEvent(outbox, row, hasOwnId) {
-  let duplicate = null
-  if (hasOwnId) duplicate = yield* outbox.insertEventOnce(row)
-  else if (!(yield* outbox.insert(row))) duplicate = ['event_id', row.event_id]
+  const duplicate = yield* insertEvent(outbox, row, hasOwnId)
   if (!duplicate) return row.event_id
-  const columns = ['name', 'msg_key', ...(row.payload_bytes ? ['content_type', 'payload_bytes'] : ['payload'])]
+
+  const payloadColumns = row.payload_bytes ? ['content_type', 'payload_bytes'] : ['payload']
+  const columns = ['name', 'msg_key', ...payloadColumns]
   const stored = yield* outbox.readEvent(columns, ...duplicate)
-  // Inserting again is not safe, because the caller may have queued a ROLLBACK in the meantime.
-  if (!stored) throw new Error(`Cannot emit event: the event with id ${row.event_id} was deleted concurrently. Retry the transaction`)
-  if (columns.every((name, index) => isDeepStrictEqual(canonical(name, stored[index]), canonical(name, row[name])))) return row.event_id
-  throw new IdTaken(row.event_id)
+  if (!stored) {
+    // Inserting again is not safe, because the caller may have queued a ROLLBACK in the meantime.
+    throw new Error(`Cannot emit event: the event with id ${row.event_id} was deleted concurrently. Retry the transaction`)
+  }
+
+  const isSame = (column, index) => isDeepStrictEqual(canonical(column, stored[index]), canonical(column, row[column]))
+  if (!columns.every(isSame)) throw new IdTaken(row.event_id)
+  return row.event_id
+}
+
+/** Returns null if it inserted the row, or else a column and value to find the stored one. */
+function* insertEvent(outbox, row, hasOwnId) {
+  if (hasOwnId) return yield* outbox.insertEventOnce(row)
+
+  const isInserted = yield* outbox.insert(row)
+  return isInserted ? null : ['event_id', row.event_id]
 }
 
 function cancel(tx, id, { table = 'outbox', ...rest } = {}) {
@@ -61,12 +85,12 @@ function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...
   const message = buildMessage(name, payload)
   if (!isStorable(name)) throw invalidArgument('name contains NUL or a lone surrogate')
 
-  const merged = withTrace(validateHeaders(headers))
+  const allHeaders = withTrace(validateHeaders(headers))
   // The digest covers these columns in this order.
   const content = {
     name,
     msg_key: key == null ? null : validateIdentifier(formatKey(key) ?? key, 'A non-integer key'),
-    headers: Object.keys(merged).length ? encode(merged, 'headers') : null,
+    headers: Object.keys(allHeaders).length ? encode(allHeaders, 'headers') : null,
     ...encodePayload(message.payload, contentType),
   }
 
@@ -79,7 +103,8 @@ function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...
 }
 
 function validateSize({ payload, headers, payload_bytes: bytes }) {
-  if ([payload, headers, bytes].reduce((size, part) => size + Buffer.byteLength(part ?? ''), 0) > MAX_BYTES) {
+  const size = [payload, headers, bytes].reduce((sum, part) => sum + Buffer.byteLength(part ?? ''), 0)
+  if (size > MAX_BYTES) {
     throw invalidArgument('payload and headers are larger than 16 MiB. Store the data elsewhere, and emit its id')
   }
 }
@@ -111,6 +136,7 @@ function encode(input, field) {
     throw invalidArgument(`${field} contains ${what}`)
   }
 
+  // The replacer of `JSON.stringify`. `this` is the parent, and `value` is the result of any `toJSON`.
   function check(name, value) {
     if (!isStorable(name) || (typeof value === 'string' && !isStorable(value))) reject('NUL or a lone surrogate')
     if (typeof value === 'number' && !Number.isFinite(value)) reject(`${value}, which JSON cannot represent`)
@@ -125,8 +151,9 @@ function encode(input, field) {
       reject(`a value ${describe(value)}. Convert it to a JSON type`)
     }
 
-    depths.set(value, (depths.get(this) ?? 0) + 1)
-    if (depths.get(value) > MAX_DEPTH) reject(`more than ${MAX_DEPTH} levels of nesting`)
+    const depth = (depths.get(this) ?? 0) + 1
+    if (depth > MAX_DEPTH) reject(`more than ${MAX_DEPTH} levels of nesting`)
+    depths.set(value, depth)
     return value
   }
 

@@ -13,16 +13,20 @@ async function emitted(db, work, { table = 'outbox', ...rest } = {}) {
 
   const read = (columns, clauses) =>
     run(db, function* (adapter) {
-      return yield* (yield* openAutocommitting(adapter, table)).read(columns, clauses)
+      const outbox = yield* openAutocommitting(adapter, table)
+      return yield* outbox.read(columns, clauses)
     })
 
-  const [[lastId] = [0]] = await read(['id'], 'ORDER BY id DESC LIMIT 1')
+  const [lastRow] = await read(['id'], 'ORDER BY id DESC LIMIT 1')
+  const lastId = lastRow?.[0] ?? 0
+
   const start = uuid7Text()
   await work()
   const end = uuid7Text()
 
   const columns = ['event_id', 'name', 'msg_key', 'headers', 'not_before', 'payload', 'content_type', 'payload_bytes']
-  return (await read(columns, `WHERE id > ${lastId} ORDER BY id`)).map(([eventId, ...row]) => {
+  const rows = await read(columns, `WHERE id > ${lastId} ORDER BY id`)
+  return rows.map(([eventId, ...row]) => {
     const id = eventId.toString()
     // Generated ids are monotonic, so any id outside this range was chosen by the caller.
     return start < id && id < end ? toEvent(row) : { ...toEvent(row), id }
@@ -46,12 +50,15 @@ async function reset(db, { table = 'outbox', inbox = 'inbox', ...rest } = {}) {
   rejectUnknownOptions('reset', rest)
 
   await run(db, function* (adapter) {
-    const [events, records] = [yield* openAutocommitting(adapter, table), yield* openTable(adapter, inbox)]
+    const events = yield* openAutocommitting(adapter, table)
+    const records = yield* openTable(adapter, inbox)
     // These names may be longer than `openTable` allows.
-    const [counters, deliveries] = ['keys', 'deliveries'].map((suffix) => new events.constructor(adapter, `${table}_${suffix}`))
+    const counters = new events.constructor(adapter, `${table}_keys`)
+    const deliveries = new events.constructor(adapter, `${table}_deliveries`)
 
     // A copy of an outbox, such as an archive, has no deliveries table.
-    if (!(yield* hasColumns(events, OUTBOX_COLUMNS)) || !(yield* deliveries.readColumns()).length) {
+    const isOutbox = (yield* hasColumns(events, OUTBOX_COLUMNS)) && (yield* deliveries.readColumns()).length > 0
+    if (!isOutbox) {
       throw new Error(`Cannot reset ${table}: it is not an outbox. Check the name and the database`)
     }
 

@@ -29,6 +29,7 @@ def deletions(row_id: Any, limit_seconds: int) -> Iterator[tuple[dict[str, Any],
     # MongoDB aborts expired transactions only periodically, so one can outlive the limit.
     margin_ms = limit_seconds * 1000 + min(limit_seconds * 500, 60_000)
 
-    for due_in_ms, result in (margin_ms, Cancellation.CANCELLED), (0, Cancellation.MAY_BE_DELIVERED):
+    attempts = [(margin_ms, Cancellation.CANCELLED), (0, Cancellation.MAY_BE_DELIVERED)]
+    for due_in_ms, result in attempts:
         is_due_later = {"$gt": ["$notBefore", {"$add": ["$$NOW", due_in_ms]}]}
         yield {"_id": row_id, "notBefore": {"$type": "date"}, "$expr": is_due_later}, result

@@ -33,7 +33,9 @@ class TransactionGuard(Mapping[str, Any]):
 
         owner, transaction = _ATTEMPT.get()
         self._transaction = transaction if owner is session else _current_transaction(session)
-        self._session, self._method, self._is_armed = session, method, True
+        self._session = session
+        self._method = method
+        self._is_armed = True
 
     def __enter__(self) -> TransactionGuard:
         return self

@@ -13,6 +13,7 @@ from .webhooks import lowercase_keys, signed_id
 
 # The percent-encoded headers of webhook requests, Kafka records and NATS messages.
 _TOA_HEADERS = ("toa-row", "toa-label", "toa-component")
+_AMQP_PROPERTIES = ("message_id", "type", "app_id")
 
 # The field names of the row id, label and component in each message format.
 _IDENTITY_FIELDS = (
@@ -20,7 +21,7 @@ _IDENTITY_FIELDS = (
     ("toarow", "toalabel", "source"),  # CloudEvent; first, as it may also have `row` or `type`
     ("ce-toarow", "ce-toalabel", "ce-source"),  # RabbitMQ headers of a CloudEvent
     ("row", "label", "component"),  # webhook body element
-    ("message_id", "type", "app_id"),  # RabbitMQ
+    _AMQP_PROPERTIES,
 )
 
 # Marks a RabbitMQ message whose body is the envelope of the Toa framework: `{id, payload}`.
@@ -53,14 +54,16 @@ def record_id(consumer: str, message: Any) -> str:
 def _identity(message: Any) -> tuple[Any, Any, Any]:
     """Returns the message's row id, label and optional component."""
     fields = _fields(message)
-    # Whoever has captured a request can add or replace any header that is not signed.
+
+    # Anyone who has captured a request can add or replace the headers that are not signed.
     if "webhook-signature" in fields:
         fields = signed_id(fields) or {}
     elif toa_id := _toa_id(message):
         return toa_id, "toa", None  # the id covers the component and the event
 
-    names = next((names for names in _IDENTITY_FIELDS if fields.get(names[0]) is not None), _IDENTITY_FIELDS[-1])
+    names = _field_names(fields)
     row, label, component = (fields.get(name) for name in names)
+
     if names == _TOA_HEADERS:
         try:
             return _decode(row), _decode(label), _decode(component)
@@ -75,10 +78,20 @@ def _identity(message: Any) -> tuple[Any, Any, Any]:
     return row, label, component
 
 
+def _field_names(fields: Mapping[str, Any]) -> tuple[str, str, str]:
+    """Returns the names of the first format whose row id is present, or else those of RabbitMQ."""
+    for names in _IDENTITY_FIELDS:
+        if fields.get(names[0]) is not None:
+            return names
+    return _AMQP_PROPERTIES
+
+
 def _toa_id(message: Any) -> str | None:
     """Returns the id in Toa's envelope, given that envelope or a RabbitMQ message that has one."""
     properties = getattr(getattr(message, "header", None), "properties", message)  # aiormq
-    headers, body = getattr(properties, "headers", None), message
+    headers = getattr(properties, "headers", None)
+
+    body = message
     if isinstance(headers, Mapping) and _TOA_ENVELOPE_HEADER in headers:
         try:
             body = json.loads(getattr(message, "body", ""))
@@ -118,7 +131,7 @@ def _amqp_properties(message: Any) -> Mapping[str, Any]:
     if isinstance(message, Mapping):
         return message
 
-    fields = {name: getattr(message, name, None) for name in _IDENTITY_FIELDS[-1]}
+    fields = {name: getattr(message, name, None) for name in _AMQP_PROPERTIES}
     return {**fields, "type": getattr(message, "message_type", fields["type"])}  # pamqp renames it
 
 

@@ -18,8 +18,11 @@ def uuid7() -> UUID:
     global _last
     with _lock:
         # 48 bits of Unix milliseconds, then a 12-bit fraction that doubles as a counter.
-        _last = ticks = max(_last + 1, time.time_ns() * 4096 // 1_000_000)
+        ticks = max(_last + 1, time.time_ns() * 4096 // 1_000_000)
+        _last = ticks
 
     milliseconds, fraction = divmod(ticks, 4096)
     random_bits = int.from_bytes(os.urandom(8), "big") >> 2
-    return UUID(int=milliseconds << 80 | 7 << 76 | fraction << 64 | 2 << 62 | random_bits)
+    version = 7
+    variant = 0b10
+    return UUID(int=milliseconds << 80 | version << 76 | fraction << 64 | variant << 62 | random_bits)

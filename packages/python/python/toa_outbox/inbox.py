@@ -25,6 +25,8 @@ from .transactions import require_async, require_sync, require_transactions
 
 _UNAUTHORIZED = 13
 _INDEX_OPTIONS_CONFLICT = 85
+_DEFAULT_KEEP_DAYS = 30
+_SECONDS_PER_DAY = 86_400
 
 _TRANSACTION_OPTIONS: dict[str, Any] = {
     # A record causes duplicates to be dropped, so it must survive a failover.
@@ -68,7 +70,9 @@ class Inbox:
             ValueError: The collection contains other documents, which the TTL index would delete.
         """
         require_sync(db, "Inbox")
-        records, seconds = db[collection], _ttl_seconds(keep_days)
+        records = db[collection]
+        seconds = _ttl_seconds(keep_days)
+
         require_transactions(db.command("hello"))
         _require_inbox_record(records.find_one(), collection)
 
@@ -80,6 +84,7 @@ class Inbox:
                 current_ttl = _current_ttl(records.index_information()) if error.code == _UNAUTHORIZED else None
                 if current_ttl is None and error.code != _INDEX_OPTIONS_CONFLICT:
                     raise
+
                 if keep_days is not None and current_ttl != seconds:
                     with _warn_if_unauthorized(records, seconds):
                         db.command("collMod", collection, index=_ttl_index(seconds))
@@ -112,7 +117,8 @@ class Inbox:
         record = {"_id": record_id(consumer, message)}
 
         def transaction(session: ClientSession) -> bool:
-            if self.records.update_one(record, _insert_timestamp(), upsert=True, session=session).matched_count:
+            written = self.records.update_one(record, _insert_timestamp(), upsert=True, session=session)
+            if written.matched_count:
                 return False
 
             result = work(session)
@@ -139,7 +145,9 @@ class AsyncInbox:
     ) -> AsyncInbox:
         """See `Inbox.open`."""
         require_async(db, "Inbox")
-        records, seconds = db[collection], _ttl_seconds(keep_days)
+        records = db[collection]
+        seconds = _ttl_seconds(keep_days)
+
         require_transactions(await db.command("hello"))
         _require_inbox_record(await records.find_one(), collection)
 
@@ -151,6 +159,7 @@ class AsyncInbox:
                 current_ttl = _current_ttl(await records.index_information()) if error.code == _UNAUTHORIZED else None
                 if current_ttl is None and error.code != _INDEX_OPTIONS_CONFLICT:
                     raise
+
                 if keep_days is not None and current_ttl != seconds:
                     with _warn_if_unauthorized(records, seconds):
                         await db.command("collMod", collection, index=_ttl_index(seconds))
@@ -162,7 +171,8 @@ class AsyncInbox:
         record = {"_id": record_id(consumer, message)}
 
         async def transaction(session: AsyncClientSession) -> bool:
-            if (await self.records.update_one(record, _insert_timestamp(), upsert=True, session=session)).matched_count:
+            written = await self.records.update_one(record, _insert_timestamp(), upsert=True, session=session)
+            if written.matched_count:
                 return False
 
             with attempt(session):
@@ -179,10 +189,10 @@ class AsyncInbox:
 
 
 def _ttl_seconds(keep_days: float | None) -> int:
-    days = 30 if keep_days is None else keep_days
+    days = _DEFAULT_KEEP_DAYS if keep_days is None else keep_days
     if days < 1:
         raise ValueError(f"keep_days must be at least 1, got {days}.")
-    return round(days * 24 * 60 * 60)
+    return round(days * _SECONDS_PER_DAY)
 
 
 def _ttl_index(seconds: int) -> Mapping[str, Any]:
@@ -218,7 +228,7 @@ def _warn_if_unauthorized(records: Collection[Any] | AsyncCollection[Any], secon
         if error.code != _UNAUTHORIZED:
             raise
 
-        days = seconds / 86_400
+        days = seconds / _SECONDS_PER_DAY
         warnings.warn(
             f"Not authorized to change the inbox retention to {days:g} {'day' if days == 1 else 'days'}. "
             f"Ask an administrator to run this in database {records.database.name}: "

@@ -165,7 +165,8 @@ class Outbox:
             TypeError: An argument is a coroutine or a future, so an `await` is missing.
             ValueError: An argument is invalid.
         """
-        codec, row_id = self.rows.codec_options, uuid7() if id is None else id
+        codec = self.rows.codec_options
+        row_id = uuid7() if id is None else id
         event = build_event(name, payload, content_type, key, before, after, codec)
         row = build_row(row_id, event, headers, not_before, codec)
 
@@ -177,14 +178,22 @@ class Outbox:
                     require_same_event(id, row, stored, self.rows.name)
                     return id
 
-            if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
-                increment = _increment(row["lane"])
-                counter = self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
-                assert counter is not None  # an upsert always returns a document
-                row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
-
+            if not_before is None:
+                self._assign_sequence(row, event, guard)
             self.rows.insert_one(row, **guard.options())
         return row_id
+
+    def _assign_sequence(self, row: dict[str, Any], event: Document, guard: TransactionGuard) -> None:
+        """Gives the row the next number of its key, if the outbox is ordered and the event has a key."""
+        if self.keys is None:
+            return
+        key = ordering_key(event, self._id_field, self.rows.codec_options)
+        if key is None:
+            return
+
+        counter = self.keys.find_one_and_update({"_id": key}, **_increment(row["lane"]), **guard.options())
+        assert counter is not None  # an upsert always returns a document
+        row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
 
     def cancel(self, session: ClientSession, id: EventId) -> Cancellation:
         """Deletes a scheduled event that is not yet due, in the session's transaction.
@@ -304,7 +313,8 @@ class AsyncOutbox:
         not_before: datetime | None = None,
     ) -> EventId:
         """See `Outbox.emit`."""
-        codec, row_id = self.rows.codec_options, uuid7() if id is None else id
+        codec = self.rows.codec_options
+        row_id = uuid7() if id is None else id
         event = build_event(name, payload, content_type, key, before, after, codec)
         row = build_row(row_id, event, headers, not_before, codec)
 
@@ -316,14 +326,22 @@ class AsyncOutbox:
                     require_same_event(id, row, stored, self.rows.name)
                     return id
 
-            if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
-                increment = _increment(row["lane"])
-                counter = await self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
-                assert counter is not None  # an upsert always returns a document
-                row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
-
+            if not_before is None:
+                await self._assign_sequence(row, event, guard)
             await self.rows.insert_one(row, **guard.options())
         return row_id
+
+    async def _assign_sequence(self, row: dict[str, Any], event: Document, guard: TransactionGuard) -> None:
+        """See `Outbox._assign_sequence`."""
+        if self.keys is None:
+            return
+        key = ordering_key(event, self._id_field, self.rows.codec_options)
+        if key is None:
+            return
+
+        counter = await self.keys.find_one_and_update({"_id": key}, **_increment(row["lane"]), **guard.options())
+        assert counter is not None  # an upsert always returns a document
+        row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
 
     async def cancel(self, session: AsyncClientSession, id: EventId) -> Cancellation:
         """See `Outbox.cancel`."""
@@ -333,7 +351,8 @@ class AsyncOutbox:
                 self._limit_seconds = await self._read_limit_seconds()
 
             for query, result in deletions(row_id, self._limit_seconds):
-                if (await self.rows.delete_one(query, **guard.options())).deleted_count:
+                deleted = await self.rows.delete_one(query, **guard.options())
+                if deleted.deleted_count:
                     return result
         return Cancellation.MAY_BE_DELIVERED
 

@@ -41,20 +41,20 @@ def simplify(
         if isinstance(value, Enum):
             return visit(value.value, depth)
         if is_pydantic(value):
-            if hasattr(value, "model_dump"):
-                return visit(dump(value), depth)
-            fields = value.dict(by_alias=True)  # Pydantic 1
-            return visit(fields.get("__root__", fields), depth)
+            return visit(dump(value) if hasattr(value, "model_dump") else _dump_pydantic1(value), depth)
 
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
             value = {member.name: getattr(value, member.name) for member in dataclasses.fields(value)}
-        if not isinstance(value, (Mapping, list, tuple)):
-            if inspect.isawaitable(value):
-                raise TypeError(
-                    f"Cannot emit event: {field} contains a value {describe(value)}. Await it and pass the result."
-                )
-            return scalar(value)
 
+        if isinstance(value, (Mapping, list, tuple)):
+            return visit_container(value, depth)
+        if inspect.isawaitable(value):
+            raise TypeError(
+                f"Cannot emit event: {field} contains a value {describe(value)}. Await it and pass the result."
+            )
+        return scalar(value)
+
+    def visit_container(value: Any, depth: int) -> Any:
         if depth == _MAX_DEPTH:
             raise invalid_argument(f"{field} is circular or nested more than {_MAX_DEPTH} levels deep.")
         if not isinstance(value, Mapping):
@@ -66,6 +66,11 @@ def simplify(
         return entries
 
     return visit(value, 0)
+
+
+def _dump_pydantic1(model: Any) -> Any:
+    fields = model.dict(by_alias=True)
+    return fields.get("__root__", fields)
 
 
 def to_json(value: Any, field: str) -> Any:

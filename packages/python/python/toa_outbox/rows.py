@@ -36,6 +36,8 @@ EventId = Union[str, UUID, ObjectId]
 _LANES = 128
 _MAX_ID_BYTES = 255
 _MAX_KEY_BYTES = 255
+# Up to this, a float represents every integer exactly.
+_MAX_EXACT_FLOAT = 2**53
 
 # Decodes every value to a type that encodes to the same BSON, whatever the client's options are.
 LOSSLESS: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
@@ -50,18 +52,13 @@ def build_event(
     after: Any,
     codec: CodecOptions[Any],
 ) -> Document:
+    """Returns the `event` field of a row: a named event, or a change if `before` or `after` is set."""
     for field, value in {"payload": payload, "key": key, "before": before, "after": after}.items():
         if inspect.isawaitable(value) or isinstance(value, Future):
             raise TypeError(f"Cannot emit event: {field} is {describe(value)}. Await it and pass the result.")
 
     if before is MISSING and after is MISSING:
-        event = {"name": validate_name(name), "payload": payload, "key": to_bson(key, "key", codec)}
-        if content_type is not None:
-            event.update(payload=validate_binary(payload, content_type), contentType=content_type)
-        else:
-            reject_bytes(payload)
-            event["payload"] = to_bson(payload, "payload", codec)
-        return event
+        return _build_named_event(name, payload, content_type, key, codec)
 
     for field, value in {"name": name, "payload": payload, "content_type": content_type, "key": key}.items():
         if value is not None:
@@ -69,9 +66,24 @@ def build_event(
                 f"{field} cannot be combined with before and after. "
                 "To write both a named event and a change, call emit twice."
             )
-    before, after = to_bson(before, "before", codec), to_bson(after, "after", codec)
+    return _build_change(to_bson(before, "before", codec), to_bson(after, "after", codec))
 
-    if not isinstance(before, (Mapping, type(None))):
+
+def _build_named_event(
+    name: str | None, payload: Any, content_type: str | None, key: Any, codec: CodecOptions[Any]
+) -> Document:
+    event = {"name": validate_name(name), "payload": payload, "key": to_bson(key, "key", codec)}
+    if content_type is None:
+        reject_bytes(payload)
+        event["payload"] = to_bson(payload, "payload", codec)
+    else:
+        event["payload"] = validate_binary(payload, content_type)
+        event["contentType"] = content_type
+    return event
+
+
+def _build_change(before: Any, after: Any) -> Document:
+    if before is not None and not isinstance(before, Mapping):
         raise invalid_argument(f"before must be a document, or None for an insert, but is {describe(before)}.")
     if not isinstance(after, Mapping):
         raise invalid_argument(
@@ -125,9 +137,11 @@ def encode_id(row_id: object) -> Any:
 def ordering_key(event: Document, id_field: str, codec: CodecOptions[Any]) -> str | None:
     """Returns the string form of the event's key, which is the same in every language."""
     if "name" in event:
-        field, value = "key", event["key"]
+        field = "key"
+        value = event["key"]
     else:
-        field, value = f"the {id_field} of after", event["state"].get(id_field)
+        field = f"the {id_field} of after"
+        value = event["state"].get(id_field)
 
     # Use the value as it is stored, after custom type encoders have run.
     value = bson.decode(bson.encode({"key": value}, codec_options=codec), LOSSLESS)["key"]
@@ -140,7 +154,7 @@ def ordering_key(event: Document, id_field: str, codec: CodecOptions[Any]) -> st
         return str(value)
     if _is_uuid(value):
         return str(value.as_uuid())
-    if type(value) in (int, Int64) or (isinstance(value, float) and value.is_integer() and abs(value) <= 2**53):
+    if _is_integer(value):
         return str(int(value))
 
     raise invalid_argument(
@@ -167,6 +181,12 @@ def _sort_fields(value: Any) -> Any:
     if isinstance(value, list):
         return [_sort_fields(item) for item in value]
     return value
+
+
+def _is_integer(value: Any) -> bool:
+    if isinstance(value, float):
+        return value.is_integer() and abs(value) <= _MAX_EXACT_FLOAT
+    return type(value) in (int, Int64)
 
 
 def _is_uuid(value: object) -> bool:

@@ -39,9 +39,9 @@ def verify(headers: Any, body: bytes | bytearray | str, secret: str) -> None:
         raise TypeError("verify expects the raw request body as str or bytes. With Flask, use request.get_data().")
 
     fields = lowercase_keys(headers)
-    webhook_id, timestamp, signatures = (
-        _require_header(fields, f"webhook-{name}") for name in ("id", "timestamp", "signature")
-    )
+    webhook_id = _require_header(fields, "webhook-id")
+    timestamp = _require_header(fields, "webhook-timestamp")
+    signatures = _require_header(fields, "webhook-signature")
 
     if not _is_recent(timestamp):
         raise InvalidSignature(

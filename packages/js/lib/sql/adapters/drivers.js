@@ -2,7 +2,9 @@
 
 /** Returns an adapter whose `send(sql, values)` resolves to the result of a driver. */
 function fromDriver(dialect, isRoot, send) {
+  // mysql2 resolves to `[result, fields]`.
   const result = async (sql, values) => (dialect === 'mysql' ? (await send(sql, values))[0] : send(sql, values))
+
   return {
     dialect,
     isRoot,
@@ -25,20 +27,29 @@ function inline(sql, values) {
 
 const pg = {
   accepts: (source) => source.getTransactionStatus || source.totalCount !== undefined,
-  adapt: (client) => fromDriver('postgres', client.totalCount !== undefined, (text, values) => client.query({ text, values, rowMode: 'array' })),
+  adapt(client) {
+    const isPool = client.totalCount !== undefined
+    return fromDriver('postgres', isPool, (text, values) => client.query({ text, values, rowMode: 'array' }))
+  },
 }
 
 const mysql2 = {
   // Only the callback API has a `promise` method.
   accepts: (source) => source.execute && source.escapeId && !source.promise,
-  adapt: (connection) => fromDriver('mysql', 'getConnection' in connection, (sql) => connection.query({ sql, rowsAsArray: true })),
+  adapt(connection) {
+    const isPool = 'getConnection' in connection
+    return fromDriver('mysql', isPool, (sql) => connection.query({ sql, rowsAsArray: true }))
+  },
 }
 
 const postgresJs = {
   accepts: (source) => typeof source === 'function' && source.unsafe,
-  // Binding takes a round trip to describe the statement, which can hang in PgBouncer if it is
-  // pipelined outside a transaction.
-  adapt: (sql) => fromDriver('postgres', 'end' in sql, (text, values) => sql.unsafe(inline(text, values))),
+  adapt(sql) {
+    const isRoot = 'end' in sql
+    // Binding takes a round trip to describe the statement, which can hang in PgBouncer if it is
+    // pipelined outside a transaction.
+    return fromDriver('postgres', isRoot, (text, values) => sql.unsafe(inline(text, values)))
+  },
   transactionMethods: ['begin', 'savepoint'],
 }
 

@@ -11,7 +11,8 @@ const { prisma8 } = require('./prisma8')
 const { typeorm } = require('./typeorm')
 
 const custom = {
-  accepts: (source) => typeof source.dialect === 'string' && typeof source.query === 'function' && typeof source.execute === 'function',
+  accepts: (source) =>
+    typeof source.dialect === 'string' && typeof source.query === 'function' && typeof source.execute === 'function',
   adapt: (source) => source,
 }
 
@@ -29,7 +30,8 @@ function adapt(source) {
   const library = findLibrary(source)
   if (library) return library.adapt(source)
 
-  throw new TypeError(`The first argument must be a connection or transaction of ${SUPPORTED}. For another library or version, pass an Adapter`)
+  const hint = 'For another library or version, pass an Adapter'
+  throw new TypeError(`The first argument must be a connection or transaction of ${SUPPORTED}. ${hint}`)
 }
 
 module.exports = { adapt, findLibrary }

@@ -9,13 +9,21 @@ function adapt(db) {
   const dialect = DIALECTS[db.client.driverName]
   if (!dialect) throw unsupportedError(`Knex with ${db.client.driverName}`)
 
-  return fromDriver(dialect, !db.isTransaction || db.isCompleted(), async (sql, values) => {
-    let result
-    // Knex takes `?` placeholders in every dialect. The event has the driver's result, while the
-    // promise has whatever `postProcessResponse` made of it.
-    await db.raw(sql.replace(/\$\d+/g, '?'), values).on('query-response', (_, { response }) => (result = response))
-    return result
+  const isRoot = !db.isTransaction || db.isCompleted()
+  return fromDriver(dialect, isRoot, (sql, values) => send(db, sql, values))
+}
+
+/** Resolves to the driver's result. */
+async function send(db, sql, values) {
+  // Knex takes `?` placeholders in every dialect.
+  const statement = db.raw(sql.replace(/\$\d+/g, '?'), values)
+
+  // The event has the driver's result, while the promise has what `postProcessResponse` made of it.
+  let result
+  await statement.on('query-response', (_, { response }) => {
+    result = response
   })
+  return result
 }
 
 module.exports = { knex: { accepts: (source) => source.raw && source.client?.driverName, adapt } }

@@ -11,10 +11,16 @@ function adapt(source) {
   // A statement that arrives just as another completes overtakes those that wait. Only a synchronous
   // driver completes statements while the application's branches are still running.
   if (dialect === 'sqlite' && source.rollbackToSavepoint) {
-    throw new TypeError("Kysely's controlled transactions are not supported on SQLite, where rollbackToSavepoint can overtake a write. Use db.transaction().execute()")
+    throw new TypeError(
+      "Kysely's controlled transactions are not supported on SQLite, where rollbackToSavepoint can overtake a write. " +
+        'Use db.transaction().execute()'
+    )
   }
 
-  const send = (sql, parameters) => db.executeQuery({ ...sample, query: { kind: 'RawNode', sqlFragments: [sql], parameters: [] }, sql, parameters })
+  const send = (sql, parameters) => {
+    const query = { kind: 'RawNode', sqlFragments: [sql], parameters: [] }
+    return db.executeQuery({ ...sample, query, sql, parameters })
+  }
 
   return {
     dialect,

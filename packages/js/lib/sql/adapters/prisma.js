@@ -4,7 +4,8 @@ const { setImmediate } = require('node:timers/promises')
 
 // Prisma has no public way to name its database. Only MySQL runs `/*!` comments, and only PostgreSQL
 // nests comments, so the statement is valid in all three.
-const DETECT_DIALECT = "SELECT CASE 0 /*! + 1 */ /* /* */ + 2 -- */\n WHEN 0 THEN 'postgres' WHEN 2 THEN 'sqlite' ELSE 'mysql' END AS dialect"
+const DETECT_DIALECT =
+  "SELECT CASE 0 /*! + 1 */ /* /* */ + 2 -- */\n WHEN 0 THEN 'postgres' WHEN 2 THEN 'sqlite' ELSE 'mysql' END AS dialect"
 /** The dialect of each generated client class. */
 const dialects = new WeakMap()
 
@@ -53,6 +54,7 @@ function inSavepoints(tx) {
   const calls = []
   let batch = Promise.resolve()
 
+  /** Runs the calls that have queued up, and returns their outcomes. */
   async function flush() {
     const batched = calls.splice(0)
     let outcomes
@@ -68,10 +70,13 @@ function inSavepoints(tx) {
   }
 
   return async (call) => {
-    const index = calls.push(call) - 1
+    // The first call of a batch schedules it, after the previous batch has succeeded or failed.
+    const index = calls.length
+    calls.push(call)
     if (index === 0) batch = batch.then(flush, flush)
 
-    const { value, reason } = (await batch)[index]
+    const outcomes = await batch
+    const { value, reason } = outcomes[index]
     if (reason) throw reason
     return value
   }

@@ -7,9 +7,11 @@ const scopes = new WeakMap()
 let lastTag = 0
 
 function adapt(db) {
-  if (db.raw?.sql?.(['SELECT 1']).affectedCount().build().meta.target !== 'postgres') {
+  const target = db.raw?.sql?.(['SELECT 1']).affectedCount().build().meta.target
+  if (target !== 'postgres') {
     throw new TypeError(
-      'This Prisma 8 client is not for PostgreSQL, or is a prerelease. toa-outbox supports Prisma 8 on PostgreSQL, and Prisma 7 on every SQL database. ' +
+      'This Prisma 8 client is not for PostgreSQL, or is a prerelease. ' +
+        'toa-outbox supports Prisma 8 on PostgreSQL, and Prisma 7 on every SQL database. ' +
         'Install prisma@7 and @prisma/client@7, or pass an Adapter'
     )
   }
@@ -22,21 +24,31 @@ function adapt(db) {
   // Middleware can reorder concurrent statements, and delay one until its savepoint has rolled back.
   // So each waits for the previous one. Then either Prisma refuses a late write, or the rollback
   // has removed the tag that the write requires.
-  const send = (call) => (scope.last = Promise.resolve(scope.last).then(call, call))
+  const send = (call) => {
+    scope.last = Promise.resolve(scope.last).then(call, call)
+    return scope.last
+  }
+
   const template = (sql, values) => db.raw.sql(sql.split(/\$\d+/), ...values)
+  const readRows = (sql, values) => db.query(template(sql, values).returnsRow(columnsOf(sql)).build()).toArray()
+  const countRows = async (sql, values) => {
+    const { affectedRows } = await db.execute(template(sql, values).affectedCount().build())
+    return affectedRows
+  }
 
   return {
     dialect: 'postgres',
     isRoot,
     transactionTag: scope.tag,
-    query: (sql, values) => send(() => db.query(template(sql, values).returnsRow(columnsOf(sql)).build()).toArray()),
-    execute: (sql, values) => send(async () => (await db.execute(template(sql, values).affectedCount().build())).affectedRows),
+    query: (sql, values) => send(() => readRows(sql, values)),
+    execute: (sql, values) => send(() => countRows(sql, values)),
   }
 }
 
 /** Prisma returns only declared columns. Ours are text, and named c0, c1 and so on. */
 function columnsOf(sql) {
-  return Object.fromEntries(sql.match(/(?<= AS )c\d+/g).map((name) => [name, { codecId: 'pg/text@1', nullable: true }]))
+  const names = sql.match(/(?<= AS )c\d+/g)
+  return Object.fromEntries(names.map((name) => [name, { codecId: 'pg/text@1', nullable: true }]))
 }
 
 module.exports = { prisma8: { accepts: (source) => source.orm && source.sql, adapt } }

@@ -6,8 +6,13 @@
 const { unsupportedError } = require('../errors')
 const { betterSqlite3, mysql2, pg } = require('./drivers')
 
-const MYSQL = ['mysql', (connection) => mysql2.adapt(connection.promise())]
-const DRIVERS = { postgres: ['postgres', pg.adapt], mysql: MYSQL, mariadb: MYSQL, 'better-sqlite3': ['sqlite', betterSqlite3.adapt] }
+const MYSQL = { dialect: 'mysql', adaptConnection: (connection) => mysql2.adapt(connection.promise()) }
+const DRIVERS = {
+  postgres: { dialect: 'postgres', adaptConnection: pg.adapt },
+  mysql: MYSQL,
+  mariadb: MYSQL,
+  'better-sqlite3': { dialect: 'sqlite', adaptConnection: betterSqlite3.adapt },
+}
 
 /** Accepts a QueryRunner, an EntityManager or a DataSource. */
 function adapt(source) {
@@ -17,14 +22,15 @@ function adapt(source) {
 
   const { type } = dataSource.options
   if (!DRIVERS[type]) throw unsupportedError(`TypeORM with ${type}`)
-  const [dialect, adaptConnection] = DRIVERS[type]
+  const { dialect, adaptConnection } = DRIVERS[type]
 
   const send = (method) => async (sql, values) => {
     if (runner?.isReleased) throw new TypeError('The query runner has been released. Await the call inside the transaction')
 
     const owner = runner ?? dataSource.createQueryRunner()
     try {
-      return await adaptConnection(await owner.connect())[method](sql, values)
+      const adapter = adaptConnection(await owner.connect())
+      return await adapter[method](sql, values)
     } finally {
       if (!runner) await owner.release()
     }

@@ -40,7 +40,9 @@ class MysqlTable extends Table {
 
   /** Returns false for a duplicate. The row's first column must be NOT NULL. */
   *insert(row) {
-    const outcome = insertOutcome(row, checked(yield* this.send([...CHECK, this.#insertIf(IN_TRANSACTION, row)])))
+    const outcomes = yield* this.send([...CHECK, this.#insertIf(IN_TRANSACTION, row)])
+    const outcome = insertOutcome(row, checked(outcomes))
+
     if (outcome === 'skipped') throw autocommitOffError()
     return outcome === 'inserted'
   }
@@ -58,21 +60,24 @@ class MysqlTable extends Table {
   *deleteEvent(id, condition) {
     // Deleting a missing event id would lock the gap, and block other inserts.
     const execute = `DELETE FROM ${this.quoted} WHERE ${IN_TRANSACTION} AND id = ${FOUND_ID} AND ${condition}`
-    return valueOf((yield* this.#findThen(id, condition, { execute })).write) > 0
+    const { write } = yield* this.#findThen(id, condition, { execute })
+    return valueOf(write) > 0
   }
 
   *readEvent(columns, key, value) {
     const read = (lock) => this.read([...columns, 'not_before'], `WHERE ${key} = ? ${lock}`, [value])
-    let [row] = yield* read('')
 
+    let [row] = yield* read('')
     // Only a locking read sees an insert or a cancellation after the transaction's snapshot.
-    if (row?.at(-1) !== null) [row] = yield* read('LOCK IN SHARE MODE')
+    const isMissingOrScheduled = row?.at(-1) !== null
+    if (isMissingOrScheduled) [row] = yield* read('LOCK IN SHARE MODE')
     return row?.slice(0, -1)
   }
 
   *readColumns() {
     try {
-      return (yield* this.query(`SHOW COLUMNS FROM ${this.quoted}`)).map(([name]) => String(name))
+      const rows = yield* this.query(`SHOW COLUMNS FROM ${this.quoted}`)
+      return rows.map(([name]) => String(name))
     } catch (error) {
       if (unwrapError(error).code !== NO_SUCH_TABLE) throw error
       return []
@@ -80,6 +85,7 @@ class MysqlTable extends Table {
   }
 
   *createInbox() {
+    // Releasing the savepoint succeeds only in a transaction.
     const [, { reason }] = yield* this.send(CHECK)
     if (!reason) throw new Error('Cannot create the inbox in a transaction, which MySQL would commit. Call Inbox.open first')
     if (!this.adapter.isRoot && unwrapError(reason).code !== NO_SUCH_SAVEPOINT) throw explain(reason)
@@ -91,25 +97,16 @@ class MysqlTable extends Table {
 
   /**
    * Sends `write` with `FOUND_ID` set to the primary key of the event, if that matches `condition`.
-   *
-   * Under SERIALIZABLE, a SELECT of a missing id locks the gap and blocks other inserts, and no
-   * variable shows the level of the current transaction. HANDLER reads lock nothing at any level.
-   * The SELECT reads only if HANDLER fails, for example because the index has another name.
+   * Returns that `id`, or 0 if there is none, and the outcome of the `write`.
    */
   *#findThen(eventId, condition, write) {
-    // The WHERE clause is never true, because only its assignment is needed.
-    const handler = [
-      { execute: `HANDLER ${this.quoted} OPEN AS toa_outbox` },
-      { query: `HANDLER toa_outbox READ \`${this.unqualified}_by_event\` = (?) WHERE (${FOUND} := IF(${condition}, id, NULL)) < 0`, values: [eventId] },
-      { execute: `SET ${FOUND} = IF(@@error_count, 0, ${FOUND})` },
-      { execute: 'HANDLER toa_outbox CLOSE' },
-    ]
-    // A handler that is never closed outlives the transaction, and blocks DDL.
-    const lookup = this.adapter.isInterruptible ? [{ execute: `SET ${FOUND} = 0` }] : [{ execute: `SET ${FOUND} = NULL` }, ...handler]
+    const lookup = this.#lookUpWithoutLocks(eventId, condition)
+    // This reads only if HANDLER was not used or failed, for example because the index has another name.
+    const fallback = `SELECT id FROM ${this.quoted} WHERE ${FOUND} = 0 AND event_id = ? AND ${condition} INTO ${FOUND}`
 
     const outcomes = yield* this.send([
       ...lookup,
-      { execute: `SELECT id FROM ${this.quoted} WHERE ${FOUND} = 0 AND event_id = ? AND ${condition} INTO ${FOUND}`, values: [eventId] },
+      { execute: fallback, values: [eventId] },
       ...CHECK,
       write,
       { query: `SELECT @@autocommit + 0 AS c0, CAST(${FOUND} AS signed) AS c1` },
@@ -118,17 +115,41 @@ class MysqlTable extends Table {
 
     const [select, savepoint, release, written, found] = outcomes.slice(lookup.length)
     checked([savepoint, release, written])
-    valueOf(select)
+    valueOf(select) // throws if it failed
 
-    const [autocommit, id] = Object.values(valueOf(found)[0]).map(Number)
+    const [row] = valueOf(found)
+    const [autocommit, id] = Object.values(row).map(Number)
     if (!autocommit) throw autocommitOffError()
     return { id, write: written }
+  }
+
+  /**
+   * Returns the statements that set `FOUND`.
+   *
+   * Under SERIALIZABLE, a SELECT of a missing id locks the gap and blocks other inserts, and no
+   * variable shows the level of the current transaction. HANDLER reads lock nothing at any level.
+   */
+  #lookUpWithoutLocks(eventId, condition) {
+    // A handler that is never closed outlives the transaction, and blocks DDL.
+    if (this.adapter.isInterruptible) return [{ execute: `SET ${FOUND} = 0` }]
+
+    // This is never true, because only its assignment is needed.
+    const assignment = `(${FOUND} := IF(${condition}, id, NULL)) < 0`
+    return [
+      { execute: `SET ${FOUND} = NULL` },
+      { execute: `HANDLER ${this.quoted} OPEN AS toa_outbox` },
+      { query: `HANDLER toa_outbox READ \`${this.unqualified}_by_event\` = (?) WHERE ${assignment}`, values: [eventId] },
+      { execute: `SET ${FOUND} = IF(@@error_count, 0, ${FOUND})` },
+      { execute: 'HANDLER toa_outbox CLOSE' },
+    ]
   }
 
   #insertIf(condition, row) {
     const columns = Object.keys(row)
     // A NULL in the first column fails the insert, and a NULL key keeps the trigger from locking.
-    const marks = columns.map((column, index) => (index === 0 || column === 'msg_key' ? `IF(${condition}, ?, NULL)` : '?'))
+    const isConditional = (column, index) => index === 0 || column === 'msg_key'
+    const marks = columns.map((column, index) => (isConditional(column, index) ? `IF(${condition}, ?, NULL)` : '?'))
+
     return { execute: `INSERT INTO ${this.quoted} (${columns}) VALUES (${marks})`, values: Object.values(row) }
   }
 }
@@ -140,8 +161,10 @@ function checked([savepoint, release, write]) {
   return write
 }
 
+/** Returns 'inserted', 'duplicate', or 'skipped' if the condition of `#insertIf` was false. */
 function insertOutcome(row, { reason }) {
   if (!reason) return 'inserted'
+
   const { code, message } = unwrapError(reason)
 
   if (code === DUPLICATE_ENTRY) return 'duplicate'
@@ -154,12 +177,16 @@ function explain(error) {
   if (code === NO_SUCH_SAVEPOINT) return noTransactionError()
   if (code !== UNSUPPORTED_PREPARED_STATEMENT) return error
 
+  const problem = 'Cannot check the transaction, because MySQL does not accept SAVEPOINT as a prepared statement'
   const remedy = 'With Prisma, use new PrismaMariaDb(config, { useTextProtocol: true })'
-  return new TypeError(`Cannot check the transaction, because MySQL does not accept SAVEPOINT as a prepared statement. ${remedy}`, { cause: error })
+  return new TypeError(`${problem}. ${remedy}`, { cause: error })
 }
 
 function autocommitOffError() {
-  return new TypeError('The connection has autocommit off, so a write could outlive its transaction. Run SET autocommit = 1 after connecting, and use BEGIN')
+  return new TypeError(
+    'The connection has autocommit off, so a write could outlive its transaction. ' +
+      'Run SET autocommit = 1 after connecting, and use BEGIN'
+  )
 }
 
 module.exports = { MysqlTable }

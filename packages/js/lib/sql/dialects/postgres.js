@@ -20,7 +20,11 @@ class PostgresTable extends Table {
   addParameter = (value, parameters) => `$${parameters.push(value)}`
   decodeBytes = (parameter) => `decode(${parameter}, 'base64')`
   decodeText = (parameter) => `convert_from(${this.decodeBytes(parameter)}, 'UTF8')`
-  encodeColumn = (column) => `encode(${column === 'payload_bytes' ? column : `convert_to(${column}::text, 'UTF8')`}, 'base64')`;
+
+  encodeColumn(column) {
+    const bytes = column === 'payload_bytes' ? column : `convert_to(${column}::text, 'UTF8')`
+    return `encode(${bytes}, 'base64')`
+  }
 
   /** Returns false if the value of column `unique` is taken. The transaction stays usable. */
   *insert(row, unique, condition = 'true', conditionValues = []) {
@@ -28,7 +32,8 @@ class PostgresTable extends Table {
     const marks = columns.map((column) => (JSON_COLUMNS.includes(column) ? 'CAST(? AS json)' : '?'))
     const insert = `INSERT INTO ${this.quoted} (${columns}) SELECT ${marks} WHERE ${this.#inTransaction} AND ${condition}`
 
-    return yield* this.#write(unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert, [...Object.values(row), ...conditionValues])
+    const statement = unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert
+    return yield* this.#write(statement, [...Object.values(row), ...conditionValues])
   }
 
   /** Returns null if it inserted the event, or else a column and value to find the stored one. */
@@ -40,18 +45,21 @@ class PostgresTable extends Table {
     const absent = `NOT EXISTS (SELECT 1 FROM ${this.quoted} WHERE event_id = ? AND not_before IS NULL)`
     const mayBeNew = `(current_setting('transaction_isolation') = 'serializable' OR ${absent})`
 
-    return (yield* this.insert(row, 'event_id', mayBeNew, [row.event_id])) ? null : ['event_id', row.event_id]
+    const isInserted = yield* this.insert(row, 'event_id', mayBeNew, [row.event_id])
+    return isInserted ? null : ['event_id', row.event_id]
   }
 
   /** Deletes the event if it matches `condition`. Returns true if it did. */
   *deleteEvent(id, condition) {
-    return yield* this.#write(`DELETE FROM ${this.quoted} WHERE ${this.#inTransaction} AND event_id = ? AND ${condition}`, [id])
+    const statement = `DELETE FROM ${this.quoted} WHERE ${this.#inTransaction} AND event_id = ? AND ${condition}`
+    return yield* this.#write(statement, [id])
   }
 
   /** Returns the column names, or none if the table does not exist. */
   *readColumns() {
     const where = `attrelid = to_regclass('${this.quoted}') AND attnum > 0 AND NOT attisdropped`
-    return (yield* this.query(`SELECT attname::text AS c0 FROM pg_attribute WHERE ${where}`)).flat()
+    const rows = yield* this.query(`SELECT attname::text AS c0 FROM pg_attribute WHERE ${where}`)
+    return rows.flat()
   }
 
   *createInbox() {
@@ -63,13 +71,19 @@ class PostgresTable extends Table {
     END $$`)
   }
 
+  /** Returns true if the statement wrote a row. Throws if there is no transaction. */
   *#write(statement, values) {
     // `RETURNING 1` names no column, so it needs no SELECT privilege.
     const query = `WITH written AS (${statement} RETURNING 1) SELECT count(*)::text AS c0 FROM written HAVING ${this.#inTransaction}`
 
-    const [, [row]] = (yield* this.send([{ query: this.#markTransaction }, { query, values }])).map(valueOf)
+    const outcomes = yield* this.send([{ query: this.#markTransaction }, { query, values }])
+    const [, rows] = outcomes.map(valueOf)
+
+    const [row] = rows
     if (!row) throw noTransactionError()
-    return Object.values(row)[0] > 0
+
+    const [count] = Object.values(row)
+    return count > 0
   }
 }
 

@@ -29,11 +29,13 @@ class SqliteTable extends Table {
     const columns = Object.keys(row)
     const insert = `INSERT INTO ${this.quoted} (${columns}) VALUES (${columns.map(() => '?')})`
 
-    return yield* this.#write(unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert, Object.values(row))
+    const statement = unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert
+    return yield* this.#write(statement, Object.values(row))
   }
 
   *insertEventOnce(row) {
-    return (yield* this.insert(row, 'event_id')) ? null : ['event_id', row.event_id]
+    const isInserted = yield* this.insert(row, 'event_id')
+    return isInserted ? null : ['event_id', row.event_id]
   }
 
   *deleteEvent(id, condition) {
@@ -41,7 +43,8 @@ class SqliteTable extends Table {
   }
 
   *readColumns() {
-    return (yield* this.query(`SELECT name FROM pragma_table_info('${this.unqualified}')`)).flat()
+    const rows = yield* this.query(`SELECT name FROM pragma_table_info('${this.unqualified}')`)
+    return rows.flat()
   }
 
   *createInbox() {
@@ -50,6 +53,7 @@ class SqliteTable extends Table {
     yield* this.execute(`CREATE INDEX IF NOT EXISTS ${this.unqualified}_handled ON ${this.quoted} (handled_at)`)
   }
 
+  /** Returns true if the statement wrote a row. Throws if there is no transaction. */
   *#write(execute, values) {
     const [check, write] = yield* this.send([CHECK, { execute, values }])
 

@@ -42,12 +42,14 @@ class Table {
     const list = columns.map((column, index) => `${this.encodeColumn(column)} AS c${index}`)
     const rows = yield* this.query(`SELECT ${list} FROM ${this.quoted} ${clauses}`, values)
 
-    return rows.map((row) => row.map((value) => (value === null ? null : Buffer.from(String(value), this.encoding))))
+    const decode = (value) => (value === null ? null : Buffer.from(String(value), this.encoding))
+    return rows.map((row) => row.map(decode))
   }
 
   /** Returns the columns of the event whose `key` column has this value, if there is one. */
   *readEvent(columns, key, value) {
-    return (yield* this.read(columns, `WHERE ${key} = ?`, [value]))[0]
+    const [row] = yield* this.read(columns, `WHERE ${key} = ?`, [value])
+    return row
   }
 
   /** Sends the statements in one tick. Returns their outcomes like `Promise.allSettled`. */
@@ -57,9 +59,12 @@ class Table {
       return () => (query ? this.adapter.query(...bound) : this.adapter.execute(...bound))
     })
 
-    return yield this.adapter.isSync ? calls.map(settle) : Promise.allSettled(calls.map(async (call) => call()))
+    if (this.adapter.isSync) return yield calls.map(settle)
+    // `async` turns an error that a call throws into a rejection.
+    return yield Promise.allSettled(calls.map(async (call) => call()))
   }
 
+  /** Returns the SQL and its parameters. Numbers and nulls are inlined, and text and bytes encoded. */
   #bind(statement, values) {
     const parameters = []
     let position = 0
@@ -90,7 +95,10 @@ function valueOf({ value, reason }) {
   // Reading a missing count as 0 would make a claim drop its message as a duplicate.
   if (Array.isArray(value) || Number.isInteger(value)) return value
 
-  throw new TypeError('Cannot read the result of a statement: expected rows or a row count. Check your adapter, or any hook that transforms raw results')
+  throw new TypeError(
+    'Cannot read the result of a statement: expected rows or a row count. ' +
+      'Check your adapter, or any hook that transforms raw results'
+  )
 }
 
 module.exports = { Table, valueOf }

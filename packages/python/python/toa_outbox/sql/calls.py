@@ -45,7 +45,9 @@ class _MustAwait(Coroutine[Any, Any, T]):
     """Logs an error if it is dropped unawaited. Python only warns, once, and can be told not to."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], what: str) -> None:
-        self._coroutine, self._what, self._is_used = coroutine, what, False
+        self._coroutine = coroutine
+        self._what = what
+        self._is_used = False
 
     def __await__(self) -> Generator[Any, None, T]:
         return self._use().__await__()

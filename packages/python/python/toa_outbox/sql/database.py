@@ -64,7 +64,9 @@ class Table:
                 "table must be [schema.]table in lowercase letters, digits and underscores, not starting with a "
                 f"digit, with at most 63 and 40 characters, but is {describe(name)}."
             )
-        self._adapter, self.dialect = adapter, adapter.dialect
+
+        self._adapter = adapter
+        self.dialect = adapter.dialect
         if self.dialect == "sqlite" and "." in name:
             raise ValueError(f"table must not have a schema on SQLite, but is {name!r}.")
 
@@ -75,8 +77,9 @@ class Table:
     async def in_transaction(self, work: Callable[[], Awaitable[T]]) -> T:
         """Runs `work`, which may `insert` and `delete`. On PostgreSQL, those complete the check."""
         if self.dialect == "postgres":
-            with number_call(self._adapter.driver) as (oldest, self._call_number):
-                await self.write(ADD_MARK, oldest, self._call_number)
+            with number_call(self._adapter.driver) as (oldest, number):
+                self._call_number = number
+                await self.write(ADD_MARK, oldest, number)
                 return await work()
 
         if self.dialect == "mysql":
@@ -124,11 +127,14 @@ class Table:
 
     async def _read_id(self, statement: str, *values: object) -> int | None:
         result = await self._execute(statement, values)
-        return next((int(row[result.columns.index("id")]) for row in result.rows), None)
+        if not result.rows:
+            return None
+        return int(result.rows[0][result.columns.index("id")])
 
     async def insert(self, row: Mapping[str, object], unique: str | None = None) -> bool:
         """Returns False if the value of column `unique` is taken. The transaction stays usable."""
-        insert, values = f"INSERT INTO {self.quoted} ({', '.join(row)})", [*row.values()]
+        insert = f"INSERT INTO {self.quoted} ({', '.join(row)})"
+        values = list(row.values())
         is_postgres = self.dialect == "postgres"
         marks = ", ".join(_AS_JSON if is_postgres and column in _JSON_COLUMNS else "?" for column in row)
 
@@ -175,12 +181,17 @@ def to_bytes(value: Any) -> bytes:
 
 def _bind_as_ascii(statement: str, values: tuple[object, ...], dialect: str) -> tuple[str, tuple[object, ...]]:
     """Encodes bytes and non-ASCII text in base64, and makes their placeholders decode them."""
-    marks, bound = [], []
+    marks = []
+    bound = []
     for value in values:
-        mark = _DECODE_BYTES[dialect] if isinstance(value, bytes) else "?"
-        if isinstance(value, str) and not value.isascii():
-            mark, value = _DECODE[dialect], value.encode()
-        marks.append(mark)
-        bound.append(base64.b64encode(value).decode() if isinstance(value, bytes) else value)
+        if isinstance(value, bytes):
+            marks.append(_DECODE_BYTES[dialect])
+            value = base64.b64encode(value).decode()
+        elif isinstance(value, str) and not value.isascii():
+            marks.append(_DECODE[dialect])
+            value = base64.b64encode(value.encode()).decode()
+        else:
+            marks.append("?")
+        bound.append(value)
 
     return re.sub(r"\?", lambda _: marks.pop(0), statement), tuple(bound)

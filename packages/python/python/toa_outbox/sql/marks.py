@@ -32,7 +32,8 @@ _lock = threading.RLock()
 def number_call(driver: object) -> Iterator[tuple[int, int]]:
     """Yields the values for `ADD_MARK`. Dropping the marks of finished calls keeps the list short."""
     with _lock:
-        number, running = next(_numbers), _running.setdefault(id(driver), [])
+        number = next(_numbers)
+        running = _running.setdefault(id(driver), [])
         running.append(number)
         oldest = running[0]
 

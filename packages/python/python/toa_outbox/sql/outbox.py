@@ -107,8 +107,11 @@ def cancel_async(connection: Any, id: str | UUID, *, table: str = "outbox") -> C
 
 def _emit(table: str, row: dict[str, Any], *, has_own_id: bool) -> Operation[str]:
     async def operation(adapter: Adapter) -> str:
-        outbox, event_id = Table(adapter, table), str(row["event_id"])
-        if sum(len(to_bytes(row.get(column))) for column in ("headers", "payload", "payload_bytes")) > _MAX_BYTES:
+        outbox = Table(adapter, table)
+        event_id = str(row["event_id"])
+
+        size = sum(len(to_bytes(row.get(column))) for column in ("headers", "payload", "payload_bytes"))
+        if size > _MAX_BYTES:
             raise invalid_argument(
                 "payload and headers are larger than 16 MiB. Store the data elsewhere, and emit its id."
             )
@@ -142,12 +145,16 @@ async def _delete_event(outbox: Table, event_id: str) -> bool:
 
 async def _write_event(outbox: Table, row: dict[str, Any], *, has_own_id: bool) -> bool:
     """Inserts the row unless its id is stored. Returns False if a different event has that id."""
-    columns = ["name", "msg_key", *(["content_type", "payload_bytes"] if "payload_bytes" in row else ["payload"])]
+    payload_columns = ["content_type", "payload_bytes"] if "payload_bytes" in row else ["payload"]
+    columns = ["name", "msg_key", *payload_columns]
 
-    # On MySQL, a failed insert keeps locks that block other inserts, so look first.
-    found = await outbox.find_event(row["event_id"]) if has_own_id and outbox.dialect == "mysql" else None
-    # Read by primary key, because MariaDB also locks the gap before a match in another index.
-    stored = None if found is None else await _read_event(outbox, columns, "id", found)
+    stored = None
+    if has_own_id and outbox.dialect == "mysql":
+        # On MySQL, a failed insert keeps locks that block other inserts, so look first.
+        found = await outbox.find_event(row["event_id"])
+        if found is not None:
+            # Read by primary key, because MariaDB also locks the gap before a match in another index.
+            stored = await _read_event(outbox, columns, "id", found)
 
     # Try twice, because retention can delete the conflicting row before it is read.
     for _ in range(2):
@@ -163,16 +170,21 @@ async def _write_event(outbox: Table, row: dict[str, Any], *, has_own_id: bool) 
 async def _read_event(
     outbox: Table, columns: list[str], key: str, value: str | int, *, is_latest: bool = False
 ) -> list[bytes | None] | None:
+    """Returns the canonical `columns` of the row whose column `key` has `value`, if there is one."""
     selected = (column if column == "payload_bytes" else outbox.as_bytes(column) for column in columns)
     # On MySQL, only a locking read sees a row that committed after the transaction's snapshot.
     lock = " LOCK IN SHARE MODE" if is_latest and outbox.dialect == "mysql" else ""
     select = f"SELECT {', '.join(selected)}, not_before FROM {outbox.quoted} WHERE {key} = ?"
 
     rows = await outbox.query(select + lock, value)
-    if rows and rows[0][-1] is not None and not is_latest:
+    if not rows:
+        return None
+
+    *values, not_before = rows[0]
+    if not_before is not None and not is_latest:
         # The event may have been cancelled since the snapshot.
         return await _read_event(outbox, columns, key, value, is_latest=True)
-    return list(map(_canonical, columns, rows[0])) if rows else None
+    return list(map(_canonical, columns, values))
 
 
 def _canonical(column: str, value: Any) -> bytes | None:

@@ -36,12 +36,13 @@ def build_row(
     not_before: datetime | None,
     integrity: bool,
 ) -> dict[str, Any]:
+    """Returns the values to insert, by column. Raises `ValueError` for an invalid argument."""
     headers = with_trace(headers)
 
     # The digest covers these columns in this order.
     row: dict[str, Any] = {
         "name": to_json(validate_name(name), "name"),
-        "msg_key": None if key is None else _identifier(str(key) if type(key) is int else key, "A non-integer key"),
+        "msg_key": _encode_key(key),
         "headers": _encode(headers, "headers") if headers else None,
         **_encode_payload(payload, content_type),
     }
@@ -56,6 +57,12 @@ def build_row(
 
 def encode_id(event_id: object) -> str:
     return _identifier(event_id, "An event id")
+
+
+def _encode_key(key: object) -> str | None:
+    if key is None:
+        return None
+    return _identifier(str(key) if type(key) is int else key, "A non-integer key")
 
 
 def _identifier(value: object, subject: str) -> str:

@@ -16,7 +16,8 @@ _ER_CANT_CHANGE_TX_CHARACTERISTICS = 1568
 async def would_mysql_autocommit(adapter: Adapter) -> bool:
     """Returns True if the next write would commit at once."""
     driver = adapter.driver
-    if not (driver.get_autocommit() if hasattr(driver, "get_autocommit") else driver.autocommit):
+    has_autocommit = driver.get_autocommit() if hasattr(driver, "get_autocommit") else driver.autocommit
+    if not has_autocommit:
         return False
 
     # Outside a transaction, MySQL discards the savepoint.

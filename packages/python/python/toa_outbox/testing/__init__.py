@@ -96,7 +96,9 @@ def reset_async(source: Any, *, table: str | None = None) -> Awaitable[None]:
 
 
 def _open(source: Any, table: str | None) -> _Store:
-    if not any(base.__module__ in ("toa_outbox.outbox", "toa_outbox.inbox") for base in type(source).__mro__):
+    mongodb_modules = ("toa_outbox.outbox", "toa_outbox.inbox")
+    is_mongodb = any(base.__module__ in mongodb_modules for base in type(source).__mro__)
+    if not is_mongodb:
         return SqlStore(source, table)
     if table is not None:
         raise TypeError("table applies only to SQL. On MongoDB, pass the Outbox of that collection.")

@@ -18,9 +18,11 @@ from ..outbox import AsyncOutbox, Outbox
 class MongoStore:
     def __init__(self, source: Outbox | AsyncOutbox | Inbox | AsyncInbox) -> None:
         self.is_async = isinstance(source, (AsyncOutbox, AsyncInbox))
-        is_inbox = isinstance(source, (Inbox, AsyncInbox))
-        names = ["records"] if is_inbox else ["rows", "keys"]
-        self._collections = [collection for name in names if (collection := getattr(source, name)) is not None]
+
+        collections: list[Any] = (
+            [source.records] if isinstance(source, (Inbox, AsyncInbox)) else [source.rows, source.keys]
+        )
+        self._collections = [collection for collection in collections if collection is not None]
 
     async def row_ids(self) -> set[Any]:
         return {row["$recordId"] for row in await self._find({"_id": True})}
@@ -45,12 +47,13 @@ class MongoStore:
 def _to_event(row: Mapping[str, Any]) -> dict[str, Any]:
     """Converts a row back to the arguments of `emit`."""
     event = row["event"]
-    if "name" not in event:
-        fields = {"before": event["origin"], "after": event["state"]}
-    else:
+    if "name" in event:
         fields = {field: event[field] for field in ("name", "payload", "key") if event[field] is not None}
+    else:
+        fields = {"before": event["origin"], "after": event["state"]}
 
-    if isinstance(key := fields.get("key"), Binary) and key.subtype == UUID_SUBTYPE:
+    key = fields.get("key")
+    if isinstance(key, Binary) and key.subtype == UUID_SUBTYPE:
         fields["key"] = key.as_uuid()
     if "contentType" in event:
         fields["content_type"] = event["contentType"]

@@ -42,12 +42,16 @@ _UUID7 = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-
 
 class SqlStore:
     def __init__(self, source: Any, table: str | None) -> None:
-        self._source, self._table = source, table
+        self._source = source
+        self._table = table
 
         pools = (_POOLS[base.__name__] for base in type(source).__mro__ if base.__name__ in _POOLS)
         pool = next(pools, None)
-        self._lend = pool[0] if pool else None
-        self.is_async = pool[1] if pool else adapt(source).is_async
+        self._lend: str | None = None
+        if pool:
+            self._lend, self.is_async = pool
+        else:
+            self.is_async = adapt(source).is_async
 
     async def row_ids(self) -> set[Any]:
         async def operation(adapter: Adapter) -> set[Any]:
@@ -89,23 +93,33 @@ async def _find_tables(adapter: Adapter, only: str | None) -> list[str]:
     """Returns the outboxes, their counters and the inboxes, which it recognizes by their columns."""
     wanted = None if only is None else Table(adapter, only).unqualified
     schema = (only or "").rpartition(".")[0]
-    statement = _LIST_COLUMNS[adapter.dialect].format(schema=f"'{schema}'" if schema else "NULL")
-
-    columns = defaultdict(set)
-    for table, column in (await adapter.execute(statement)).rows:
-        columns[to_bytes(table).decode()].add(to_bytes(column).decode())
+    columns = await _list_columns(adapter, schema)
+    candidates = [wanted] if wanted else sorted(columns)
 
     found = []
-    for table in [wanted] if wanted else sorted(columns):
+    for table in candidates:
         # A copy of an outbox, such as an archive, has no deliveries table.
         if columns[table] >= _OUTBOX_COLUMNS and f"{table}_deliveries" in columns:
-            found += [table, f"{table}_keys"] if columns[f"{table}_keys"] == _KEYS_COLUMNS else [table]
+            found.append(table)
+            if columns[f"{table}_keys"] == _KEYS_COLUMNS:
+                found.append(f"{table}_keys")
         elif columns[table] == inbox.COLUMNS:
             found.append(table)
 
     if only and not found:
         raise ValueError(f"Cannot reset {only}: it is not an outbox or an inbox. Check the name and the database.")
     return [f"{schema}.{table}" if schema else table for table in found]
+
+
+async def _list_columns(adapter: Adapter, schema: str) -> defaultdict[str, set[str]]:
+    """Returns the column names of each table in `schema`, or in the default one if that is empty."""
+    statement = _LIST_COLUMNS[adapter.dialect].format(schema=f"'{schema}'" if schema else "NULL")
+    result = await adapter.execute(statement)
+
+    columns = defaultdict(set)
+    for table, column in result.rows:
+        columns[to_bytes(table).decode()].add(to_bytes(column).decode())
+    return columns
 
 
 def _to_event(not_before: int | None, payload_bytes: Any, *texts: Any) -> dict[str, Any]:

@@ -30,9 +30,12 @@ class AsyncpgAdapter(Adapter):
         statement = number_placeholders(statement, "$")
         if statement.startswith("SELECT"):
             rows = await self.driver.fetch(statement, *values, record_class=Record)
-            return Result(len(rows), [*rows[0].keys()] if rows else [], [tuple(row) for row in rows])
+            columns = list(rows[0].keys()) if rows else []
+            return Result(len(rows), columns, [tuple(row) for row in rows])
 
-        count = (await self.driver.execute(statement, *values)).rpartition(" ")[2]
+        # The status is a command tag, such as `DELETE 2`.
+        status = await self.driver.execute(statement, *values)
+        count = status.rpartition(" ")[2]
         return Result(int(count) if count.isdigit() else -1)
 
     async def run(self, operation: Operation[T]) -> T:
@@ -51,12 +54,14 @@ class AsyncpgAdapter(Adapter):
                     raise no_transaction(_REMEDY)
 
     def _observe(self, logged: Any) -> None:
-        if isinstance(logged.exception, InterfaceError):
-            statement = logged.query.strip()
-            if statement.upper().startswith("ROLLBACK"):
-                self._missed_rollback = statement
-            elif statement.upper().startswith("COMMIT"):  # the application was told that it failed
-                self._missed_rollback = "ROLLBACK"
+        if not isinstance(logged.exception, InterfaceError):
+            return
+
+        statement = logged.query.strip()
+        if statement.upper().startswith("ROLLBACK"):
+            self._missed_rollback = statement
+        elif statement.upper().startswith("COMMIT"):  # the application was told that it failed
+            self._missed_rollback = "ROLLBACK"
 
     async def _roll_back(self, statement: str) -> None:
         try:

@@ -12,7 +12,8 @@ from .base import Adapter, Operation, Result, T
 
 class DbApiAdapter(Adapter):
     def __init__(self, connection: Any, dialect: str) -> None:
-        self.driver, self.dialect = connection, dialect
+        self.driver = connection
+        self.dialect = dialect
 
     def pin(self) -> None:
         """A DB-API connection has no transaction object, and begins a transaction on demand."""

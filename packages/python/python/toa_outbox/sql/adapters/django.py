@@ -11,7 +11,8 @@ from .dbapi import DbApiAdapter, read_cursor
 
 class DjangoAdapter(DbApiAdapter):
     def __init__(self, connection: Any) -> None:
-        self._connection, self.dialect = connection, dialect_named(connection.vendor)
+        self._connection = connection
+        self.dialect = dialect_named(connection.vendor)
 
     def pin(self) -> None:
         if self._connection.get_autocommit():

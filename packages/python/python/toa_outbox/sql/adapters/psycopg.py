@@ -22,7 +22,9 @@ def adapt_psycopg(source: Any) -> Adapter | None:
 
     if isinstance(connection, psycopg.AsyncConnection):
         return AsyncPsycopgAdapter(connection, transaction)
-    return PsycopgAdapter(connection, transaction) if isinstance(connection, psycopg.Connection) else None
+    if isinstance(connection, psycopg.Connection):
+        return PsycopgAdapter(connection, transaction)
+    return None
 
 
 class PsycopgAdapter(DbApiAdapter):
@@ -45,7 +47,9 @@ class AsyncPsycopgAdapter(Adapter):
     dialect = "postgres"
 
     def __init__(self, connection: Any, transaction: Any) -> None:
-        self.driver, self._transaction, self._is_pinned = connection, transaction, False
+        self.driver = connection
+        self._transaction = transaction
+        self._is_pinned = False
 
     def pin(self) -> None:
         self._is_pinned = True
@@ -56,7 +60,9 @@ class AsyncPsycopgAdapter(Adapter):
             await self._send(cursor, _with_placeholders(statement, cursor), values)
             if not cursor.description:
                 return Result(cursor.rowcount)
-            return Result(cursor.rowcount, [column.name for column in cursor.description], await cursor.fetchall())
+
+            columns = [column.name for column in cursor.description]
+            return Result(cursor.rowcount, columns, await cursor.fetchall())
 
     async def _send(self, cursor: Any, statement: str, values: Sequence[object]) -> None:
         """Runs the statement unless the transaction ends while it waits for the connection.

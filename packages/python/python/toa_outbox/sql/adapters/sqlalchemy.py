@@ -25,7 +25,8 @@ def adapt_sqlalchemy(source: Any) -> Adapter | None:
         return SqlAlchemyAdapter(source.connection, source)
 
     # Importing the extension fails without greenlet.
-    if not (aio := sys.modules.get("sqlalchemy.ext.asyncio")):
+    aio = sys.modules.get("sqlalchemy.ext.asyncio")
+    if not aio:
         return None
 
     if isinstance(source, aio.async_scoped_session):
@@ -57,15 +58,19 @@ class SqlAlchemyAdapter(Adapter):
         self._require_active()
 
         parameters = {f"p{position}": value for position, value in enumerate(values, 1)}
-        with closing(self._connection.execute(text(number_placeholders(statement, ":p")), parameters)) as result:
+        clause = text(number_placeholders(statement, ":p"))
+        with closing(self._connection.execute(clause, parameters)) as result:
             if not result.returns_rows:
                 return Result(result.rowcount)
-            return Result(result.rowcount, [*result.keys()], [tuple(row) for row in result])
+            return Result(result.rowcount, list(result.keys()), [tuple(row) for row in result])
 
     async def run(self, operation: Operation[T]) -> T:
         self._require_active()
-        self._connection = connection = self._owner.connection() if isinstance(self._owner, Session) else self._owner
-        self.dialect, self.driver = dialect_named(connection.dialect.name), connection.connection.driver_connection
+
+        connection = self._owner.connection() if isinstance(self._owner, Session) else self._owner
+        self._connection = connection
+        self.dialect = dialect_named(connection.dialect.name)
+        self.driver = connection.connection.driver_connection
 
         in_sqlite_savepoint = self.dialect == "sqlite" and connection.in_nested_transaction()
         if in_sqlite_savepoint and not event.contains(connection, "release_savepoint", _keep_transaction_open):

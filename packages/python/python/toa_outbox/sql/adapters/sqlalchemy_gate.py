@@ -63,6 +63,7 @@ def _watch(engine: Any) -> None:
 
 
 def _drain(connection: Connection, transaction: object) -> None:
+    """Refuses new calls in `transaction`, and waits for the one that is running."""
     if transaction:
         _ending.add(transaction)
 

@@ -31,4 +31,5 @@ def _is_test_database(connection: Any) -> bool:
         return True
 
     test_name = connection.settings_dict["TEST"]["NAME"]
-    return str(connection.settings_dict["NAME"]).startswith(splitext(test_name)[0] if test_name else "test_")
+    prefix = splitext(test_name)[0] if test_name else "test_"
+    return str(connection.settings_dict["NAME"]).startswith(prefix)
