@@ -27,7 +27,7 @@ updates:
       - dependency-name: '*'
         update-types: ['version-update:semver-major']
 
-  # Omits packages/python/pyproject.toml, which declares minimum versions.
+  # Omits packages/python/pyproject.toml, which declares ranges of versions.
   - package-ecosystem: pip
     directories:
       - /packages/python/tests

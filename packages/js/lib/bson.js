@@ -15,6 +15,11 @@ function toUuid(bytes, session) {
   return new Binary(bytes, UUID_SUBTYPE).toUUID()
 }
 
+/** Returns true if the driver marks its values with the version that `requireStorable` compares. */
+function hasBsonVersion(session) {
+  return session.id?.id?.[BSON_VERSION] !== undefined
+}
+
 function isUuid(value) {
   return value?._bsontype === 'Binary' && value.sub_type === UUID_SUBTYPE && value.length() === 16
 }
@@ -63,4 +68,4 @@ function requireStorable(input, path, session, ancestors = new Set()) {
   ancestors.delete(input)
 }
 
-module.exports = { isObjectId, isUuid, requireStorable, toUuid, unwrap }
+module.exports = { hasBsonVersion, isObjectId, isUuid, requireStorable, toUuid, unwrap }

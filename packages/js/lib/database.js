@@ -1,5 +1,9 @@
 'use strict'
 
+const { hasBsonVersion } = require('./bson')
+const { missingPartError } = require('./private-parts')
+const { hasTransactionIdentity } = require('./transaction')
+
 /**
  * Accepts a driver `Db` or a Mongoose connection. Returns the `Db`, and a function
  * `transaction(work, options)` that runs `work(session)` in a transaction with retries.
@@ -7,6 +11,7 @@
 async function openDatabase(source) {
   const database = isMongooseConnection(source) ? await fromMongoose(source) : fromDriver(source)
   await requireTransactions(database.db)
+  await requirePrivateParts(database.db.client)
   return database
 }
 
@@ -45,6 +50,27 @@ async function requireTransactions(db) {
     'MongoDB is a standalone server and does not support transactions. Start it with --replSet rs0 ' +
       'and run rs.initiate() once in mongosh. A single member is enough'
   )
+}
+
+/** Without these parts, late writes and values of other drivers would go unnoticed. */
+async function requirePrivateParts(client) {
+  const session = client.startSession()
+  try {
+    if (!hasBsonVersion(session)) throw await driverError(client, 'the symbol @@mdb.bson.version')
+
+    const hasIdentity = await hasTransactionIdentity(session)
+    if (!hasIdentity) throw await driverError(client, 'a new ClientSession.transaction for each transaction')
+  } finally {
+    await session.endSession()
+  }
+}
+
+/** Asks the client for its version, because an application may have several copies of the driver. */
+async function driverError(client, part) {
+  // A promise in later versions. Mongoose appends its own version after a bar.
+  const metadata = await client.options?.metadata
+  const version = metadata?.driver?.version?.split('|')[0]
+  return missingPartError('mongodb', part, version)
 }
 
 module.exports = { openDatabase }

@@ -42,4 +42,20 @@ async function inTransaction(session, method, work) {
   }
 }
 
-module.exports = { forAttempt, inTransaction }
+/** Returns true if `inTransaction` can tell two transactions apart. Empty ones send no command. */
+async function hasTransactionIdentity(session) {
+  const first = await runEmptyTransaction(session)
+  const second = await runEmptyTransaction(session)
+  return first !== second
+}
+
+/** Returns the driver's object for the transaction. */
+async function runEmptyTransaction(session) {
+  // A transaction cannot start if it inherits `w: 0` from the client.
+  session.startTransaction({ writeConcern: { w: 1 } })
+  const { transaction } = session
+  await session.abortTransaction()
+  return transaction
+}
+
+module.exports = { forAttempt, hasTransactionIdentity, inTransaction }

@@ -17,6 +17,8 @@ class Inbox {
 
     await run(db, function* (adapter) {
       const inbox = yield* openAutocommitting(adapter, table)
+      if (adapter.requirePrivateParts) yield adapter.requirePrivateParts()
+
       const columns = yield* inbox.readColumns()
       if (!columns.length) {
         yield* inbox.createInbox()

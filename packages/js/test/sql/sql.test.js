@@ -9,5 +9,6 @@ const { libraries } = require('./libraries')
 
 describe('contract', () => libraries.forEach(testContract))
 describe('adapters', () => require('./adapters'))
+describe('private parts', () => require('./private-parts'))
 if (dialect !== 'sqlite') describe('servers', () => require('./servers'))
 after(() => pool.end())

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from .arguments import IdTaken
 from .cancellation import Cancellation
 from .identity import MissingId
+from .private_parts import SUPPORTED as _SUPPORTED
 from .testing import emitted, reset, reset_async
 from .webhooks import InvalidSignature, verify
 
@@ -40,7 +41,7 @@ else:
             if (error.name or "").partition(".")[0] not in ("bson", "pymongo"):
                 raise
             raise ImportError(
-                f"toa_outbox.{name} is for MongoDB and needs pymongo 4.17 or later: pip install 'pymongo>=4.17'. "
+                f"toa_outbox.{name} is for MongoDB and needs pymongo: pip install 'pymongo{_SUPPORTED['pymongo']}'. "
                 "For PostgreSQL, MySQL and SQLite, use toa_outbox.sql."
             ) from error
 

@@ -11,10 +11,16 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
+from pymongo import AsyncMongoClient, MongoClient, WriteConcern
 from pymongo.errors import InvalidOperation
+
+from .private_parts import missing_part
 
 # The session and transaction of the inbox handler that the current task descends from.
 _ATTEMPT: ContextVar[tuple[object, object]] = ContextVar("attempt", default=(None, None))
+
+# A transaction cannot start if it inherits `w=0` from the client.
+_ACKNOWLEDGED = WriteConcern(1)
 
 
 class TransactionGuard(Mapping[str, Any]):
@@ -79,6 +85,32 @@ def attempt(session: object) -> Iterator[None]:
         _ATTEMPT.reset(token)
 
 
+def require_transaction_identity(client: MongoClient[Any]) -> None:
+    """Raises unless the guard can tell two transactions apart. Empty ones send no command."""
+    with client.start_session() as session:
+        with session.start_transaction(write_concern=_ACKNOWLEDGED):
+            first = _current_transaction(session)
+        with session.start_transaction(write_concern=_ACKNOWLEDGED):
+            _require_other_transaction(session, first)
+
+
+async def require_transaction_identity_async(client: AsyncMongoClient[Any]) -> None:
+    """See `require_transaction_identity`."""
+    async with client.start_session() as session:
+        async with await session.start_transaction(write_concern=_ACKNOWLEDGED):
+            first = _current_transaction(session)
+        async with await session.start_transaction(write_concern=_ACKNOWLEDGED):
+            _require_other_transaction(session, first)
+
+
+def _require_other_transaction(session: object, previous: object) -> None:
+    if _current_transaction(session) is previous:
+        raise missing_part("pymongo", "a new ClientSession._transaction.opts for each transaction")
+
+
 def _current_transaction(session: Any) -> object:
     """pymongo has no public transaction identity, but creates new options for each transaction."""
-    return session._transaction.opts
+    try:
+        return session._transaction.opts
+    except AttributeError:
+        raise missing_part("pymongo", "ClientSession._transaction.opts") from None

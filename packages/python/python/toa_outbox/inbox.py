@@ -19,7 +19,7 @@ from pymongo.database import Database
 from pymongo.errors import InvalidOperation, OperationFailure
 from pymongo.read_concern import ReadConcern
 
-from .guard import attempt
+from .guard import attempt, require_transaction_identity, require_transaction_identity_async
 from .identity import record_id
 from .transactions import require_async, require_sync, require_transactions
 
@@ -64,8 +64,8 @@ class Inbox:
                 warning gives the command for an administrator to run.
 
         Raises:
-            RuntimeError: MongoDB is a standalone server, or the index is missing and the user
-                cannot create it.
+            RuntimeError: MongoDB is a standalone server, this version of pymongo is not
+                supported, or the index is missing and the user cannot create it.
             TypeError: `db` is not a database of a `MongoClient`.
             ValueError: The collection contains other documents, which the TTL index would delete.
         """
@@ -74,6 +74,7 @@ class Inbox:
         seconds = _ttl_seconds(keep_days)
 
         require_transactions(db.command("hello"))
+        require_transaction_identity(db.client)
         _require_inbox_record(records.find_one(), collection)
 
         with _explain_unauthorized(records, seconds):
@@ -149,6 +150,7 @@ class AsyncInbox:
         seconds = _ttl_seconds(keep_days)
 
         require_transactions(await db.command("hello"))
+        await require_transaction_identity_async(db.client)
         _require_inbox_record(await records.find_one(), collection)
 
         with _explain_unauthorized(records, seconds):

@@ -19,7 +19,7 @@ from pymongo.errors import OperationFailure
 
 from .arguments import MISSING, Document, describe
 from .cancellation import DEFAULT_LIMIT_SECONDS, LIMIT_PARAMETER, Cancellation, deletions
-from .guard import TransactionGuard
+from .guard import TransactionGuard, require_transaction_identity, require_transaction_identity_async
 from .ids import uuid7
 from .rows import LOSSLESS, EventId, build_event, build_row, encode_id, ordering_key, require_same_event
 from .transactions import require_async, require_sync, require_transactions
@@ -69,12 +69,14 @@ class Outbox:
                 first of the relay's `entity_fields`.
 
         Raises:
-            RuntimeError: MongoDB is a standalone server, which does not support transactions.
+            RuntimeError: MongoDB is a standalone server, which does not support transactions, or
+                this version of pymongo is not supported.
             TypeError: `db` is not a database of a `MongoClient`, or `collection` is not a string.
         """
         require_sync(db, "Outbox")
         name = _outbox_name(collection, outbox)
         require_transactions(db.command("hello"))
+        require_transaction_identity(db.client)
 
         with _ignore_exists_or_unauthorized():
             db.create_collection(name, check_exists=False)
@@ -261,6 +263,7 @@ class AsyncOutbox:
         require_async(db, "Outbox")
         name = _outbox_name(collection, outbox)
         require_transactions(await db.command("hello"))
+        await require_transaction_identity_async(db.client)
 
         with _ignore_exists_or_unauthorized():
             await db.create_collection(name, check_exists=False)

@@ -1,5 +1,6 @@
 'use strict'
 
+const { missingPartError } = require('../../private-parts')
 const { unsupportedError } = require('../errors')
 const { fromDriver } = require('./drivers')
 
@@ -20,9 +21,11 @@ async function send(db, sql, values) {
 
   // The event has the driver's result, while the promise has what `postProcessResponse` made of it.
   let result
-  await statement.on('query-response', (_, { response }) => {
-    result = response
+  await statement.on('query-response', (_, query) => {
+    result = query?.response
   })
+
+  if (result === undefined) throw missingPartError('knex', "the driver's response in the query-response event")
   return result
 }
 

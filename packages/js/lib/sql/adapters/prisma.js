@@ -1,6 +1,7 @@
 'use strict'
 
 const { setImmediate } = require('node:timers/promises')
+const { missingPartError } = require('../../private-parts')
 
 // Prisma has no public way to name its database. Only MySQL runs `/*!` comments, and only PostgreSQL
 // nests comments, so the statement is valid in all three.
@@ -9,14 +10,17 @@ const DETECT_DIALECT =
 /** The dialect of each generated client class. */
 const dialects = new WeakMap()
 
-// Not public, but nothing else identifies a nested transaction. Others work without it.
+// Not public, but nothing else identifies a nested transaction.
 const SCOPE = Symbol.for('prisma.client.transaction.scope_context')
 /** The result of `inSavepoints` for each nested transaction. */
 const senders = new WeakMap()
 
+/** Prisma's default of two seconds could fail the startup of a service whose pool is busy. */
+const CHECK_OPTIONS = { maxWait: 60_000 }
+
 function adapt(client) {
-  // 0 for the outermost transaction, and -1 for one that has ended.
-  const depth = client[SCOPE]?.scopeState?.stack?.indexOf(client[SCOPE].scopeId)
+  const isClient = typeof client.$connect === 'function'
+  const depth = isClient ? 0 : readDepth(client)
   if (depth > 0 && !senders.has(client)) senders.set(client, inSavepoints(client))
 
   const send = senders.get(client) ?? ((call) => sendAlone(client, call))
@@ -29,10 +33,27 @@ function adapt(client) {
       dialects.set(client.constructor, dialect)
       return dialect
     },
-    isRoot: typeof client.$connect === 'function' || depth === -1,
+    isRoot: isClient || depth === -1,
+    // Only a transaction has the scope, so this starts an empty one.
+    async requirePrivateParts() {
+      if (isClient) await client.$transaction(async (tx) => readDepth(tx), CHECK_OPTIONS)
+    },
     query,
     execute: (sql, values) => send((tx) => tx.$executeRawUnsafe(sql, ...values)),
   }
+}
+
+/** Returns the nesting depth: 0 for the outermost transaction, and -1 for one that has ended. */
+function readDepth(tx) {
+  // Before Prisma 7.5, transactions cannot nest and have no scope.
+  if (!tx.$transaction) return 0
+
+  const scopeId = tx[SCOPE]?.scopeId
+  const stack = tx[SCOPE]?.scopeState?.stack
+  if (scopeId === undefined || !Array.isArray(stack)) {
+    throw missingPartError('@prisma/client', `the scopeId and scopeState.stack of ${SCOPE.description}`)
+  }
+  return stack.indexOf(scopeId)
 }
 
 /**

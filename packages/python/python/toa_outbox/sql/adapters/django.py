@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from ...private_parts import missing_part
 from .base import Result, dialect_named, no_transaction
 from .dbapi import DbApiAdapter, read_cursor
 
 
 class DjangoAdapter(DbApiAdapter):
     def __init__(self, connection: Any) -> None:
+        for attribute in "connection", "in_atomic_block":
+            if not hasattr(connection, attribute):
+                raise missing_part("Django", f"DatabaseWrapper.{attribute}")
+
         self._connection = connection
         self.dialect = dialect_named(connection.vendor)
 

@@ -10,6 +10,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
+from ...private_parts import missing_part
 from .base import Adapter, Operation, Result, T, no_transaction, number_placeholders
 from .dbapi import DbApiAdapter, read_cursor
 
@@ -47,6 +48,9 @@ class AsyncPsycopgAdapter(Adapter):
     dialect = "postgres"
 
     def __init__(self, connection: Any, transaction: Any) -> None:
+        if not hasattr(connection, "lock"):
+            raise missing_part("psycopg", "AsyncConnection.lock")
+
         self.driver = connection
         self._transaction = transaction
         self._is_pinned = False

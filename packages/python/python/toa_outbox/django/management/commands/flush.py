@@ -10,11 +10,15 @@ from typing import Any
 from django.core.management.commands import flush
 from django.db import connections
 
+from ....private_parts import missing_part
 from ... import reset
 
 
 class Command(flush.Command):
     def handle(self, **options: Any) -> None:
+        if "allow_cascade" not in self.stealth_options:
+            raise missing_part("Django", "the option allow_cascade of flush")
+
         super().handle(**options)  # type: ignore[no-untyped-call]
 
         alias = options["database"]
