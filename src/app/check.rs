@@ -70,6 +70,7 @@ pub(crate) async fn inspect(
     if inspection.is_reachable {
         inspection.load(database, config, only, &mut probes).await?;
 
+        // A sidecar needs the change stream, unless `defer` makes it poll. Try to open one.
         if !config.settings.defer
             && !inspection.is_service(config)
             && let NewRows::Stream(source) = database.capabilities().new_rows
@@ -121,6 +122,7 @@ impl Inspection {
             }
         };
 
+        // Observing needs both the membership and the registry. Report each that fails to load.
         let membership = MembershipSnapshot::load(database)
             .await
             .map_err(|error| fail(database.groups_name(), error));
@@ -176,7 +178,8 @@ impl Inspection {
         probe
     }
 
-    /// Fills in `probe`: conflicts with the sinks, schema drift, and then the rows.
+    /// Fills in `probe` with the sinks that conflict with the outbox, its schema drift, and the
+    /// problems in its rows. The rows are not read if a part of the schema is missing.
     async fn scan(
         &self,
         database: &DatabaseRef,
@@ -188,6 +191,7 @@ impl Inspection {
         if database.capabilities().is_sharded {
             probe.ordered_across_shards = config.ordered_sink(&outbox.component, &self.registry)?;
         }
+        // Toa still manages this outbox. List its sinks that have no cursor of their own.
         if store.toa_outbox().await?.is_some() {
             let sinks = config
                 .sinks
@@ -249,7 +253,8 @@ impl Inspection {
         configured.chain(served).chain(registered).collect()
     }
 
-    /// Checks a sink, with what the configuration reveals of its destinations.
+    /// Works out which destinations (exchanges, topics or subjects) the routes of `sink` lead to,
+    /// and returns the findings of the sink's own check of them.
     async fn check_sink(
         &self,
         database: &DatabaseRef,
@@ -272,6 +277,8 @@ impl Inspection {
                     continue;
                 }
 
+                // Skip a default entity label that the outbox does not seem to use, unless its
+                // destination has had a consumer.
                 let prefix = template.prefix(&route.message_type, has_label);
                 let is_unused =
                     observed.is_some_and(|observed| observed.unused_labels.contains(&route.id));

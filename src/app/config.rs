@@ -70,7 +70,7 @@ impl Config {
     pub(crate) fn load_with_env(flags: Layer, env: Layer) -> Result<Self> {
         let (file, mut layer) = file::read([&flags, &env])?;
         for overrides in [env, flags] {
-            // Validate values before they are overridden.
+            // Validate the lower layers first, so that an override cannot hide an invalid value.
             Settings::load(&layer)?;
             layer.deserialize::<ProcessConfig>()?;
             layer.values.extend(overrides.values);

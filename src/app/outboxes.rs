@@ -125,7 +125,8 @@ impl Outboxes {
         Ok((statuses, observed))
     }
 
-    /// Adds the skipped outboxes to `observed`, and the settings that match no outbox.
+    /// Compares the configuration with the outboxes that were found, and adds the results to
+    /// `observed`: skipped outboxes, unused variables, and what each sink's patterns match.
     pub(crate) fn compare(
         &self,
         config: &Config,
@@ -139,7 +140,7 @@ impl Outboxes {
             });
         }
 
-        // What matches none of the selected outboxes may match another.
+        // With a filter, a setting that looks unused may apply to an outbox that was left out.
         if self.is_filtered {
             return;
         }
@@ -333,7 +334,8 @@ fn configured_sinks(
 ) -> Vec<ConfiguredSink> {
     let registered = registry.sink_names();
     let mut sinks: BTreeMap<String, Selector> = BTreeMap::new();
-    // With declared components, `outboxes` lacks some that a discovering sink may match.
+    // Add the discovering sinks only if all outboxes were discovered. Otherwise their patterns
+    // could seem to match nothing.
     if config.components.is_empty() {
         for route in registry.latest_selectors() {
             sinks.insert(route.sink.to_string(), Selector::from_route(route));

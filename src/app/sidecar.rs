@@ -108,6 +108,7 @@ impl Sidecar {
         settings.validate("settings")?;
         check_patterns(database, &config).await?;
 
+        // Exclude other relays if the database supports only one, and read the registry.
         let report = |error| health.set_outboxes(0, &[error]);
         let claim = async || attach::claim(database, settings, role).await;
         let (guard, cache) = outlast_outage(report, claim).await?;
@@ -116,6 +117,7 @@ impl Sidecar {
         let mut attacher = Attacher::new(settings, role, cache.clone(), &workers);
         let discovery = Discovery::default();
 
+        // Find the outboxes to start with, and register the sinks for them.
         let register = async || {
             let snapshot = cache.refresh().await?;
             if role == RelayRole::Discovering {
@@ -195,6 +197,7 @@ impl Sidecar {
         }
 
         let mut log_throttle = LogThrottle::default();
+        // These report a failure of the two registry updates below as a health issue.
         let maintenance = |name: &str| {
             self.relay
                 .operations
@@ -205,7 +208,8 @@ impl Sidecar {
 
         loop {
             sleep(MIN_DISCOVERY_INTERVAL).await;
-            // With no outbox attached, there is no change stream to announce the first one.
+            // Wait for the rest of the interval, or until the change stream shows a new outbox.
+            // With no outbox attached there is no such stream, so poll at the minimum interval.
             if !self.relay.dispatchers.list().is_empty() {
                 let interval = self.config.settings.interval;
                 let remaining = interval.saturating_sub(MIN_DISCOVERY_INTERVAL);

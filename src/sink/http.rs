@@ -175,6 +175,7 @@ impl Http {
         let (body, content_type) = self.format.encode(batch)?;
         let mut headers = headers::for_request(&credentials.headers);
 
+        // Only a request for a single message has per-message headers and a templated URL.
         let mut url = None;
         let id = match batch {
             [message] if !self.format.is_batched => {
@@ -243,7 +244,8 @@ impl Http {
             }
         };
 
-        // nginx responds to an expired client certificate with 400.
+        // If the credentials were rotated in the meantime, the refusal is not the message's fault.
+        // 400 counts too, because nginx responds with it to an expired client certificate.
         if let StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN =
             response.status
         {

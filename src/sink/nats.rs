@@ -113,8 +113,8 @@ impl Nats {
         Ok(replies)
     }
 
-    /// Publishes the messages of one subject, and waits for all replies. One that its stream could
-    /// never keep is not sent. A `nonce` gives the messages new ids.
+    /// Publishes the messages of one subject, and returns the reply to each. A message that exceeds
+    /// the limits of its stream is not sent. A `nonce` gives the messages new deduplication ids.
     async fn publish(
         &self,
         connection: &Connection,
@@ -141,6 +141,7 @@ impl Nats {
             Ok(capacity) => capacity,
             Err(error) => return Ok(messages.iter().map(|_| Err(error.clone())).collect()),
         };
+        // The lease may have expired while the limits were looked up.
         if !messages.iter().all(|message| message.deadline.is_valid()) {
             return Ok(messages.iter().map(|_| Err(NoReply::Withheld)).collect());
         }
@@ -161,6 +162,8 @@ impl Sink for Nats {
         "nats"
     }
 
+    /// Publishes a batch for one subject. An ordered batch is sent one message at a time, and stops
+    /// at the first that is not stored.
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let subject = batch[0].destination();
         if let Some(problem) = envelope::subject_error(subject) {

@@ -52,7 +52,9 @@ pub(super) async fn run(events: Option<usize>, options: &Options) -> CliResult {
         })
 }
 
-/// Starts the shop, the warehouse and the relay, and plays the incident through.
+/// Runs the demo on a temporary SQLite database: a shop writes events, and the relay delivers them
+/// to a warehouse that fails some. With a `count` of events, the demo resolves the failures itself.
+/// Otherwise it guides the user through the console.
 async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
     let mut signals = Signals::new();
     let is_unattended = count.is_some();
@@ -75,7 +77,7 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
         path.display()
     ))?;
 
-    // The relay takes the end of the story for its shutdown signal.
+    // The relay stops when the scenario ends. Real signals only interrupt the scenario.
     let done = CancellationToken::new();
     let mut stop = Signals(done.clone().cancelled_owned().into_stream().boxed());
     let relay = run::start(&config, Some(listener), &mut stop, SighupListener::new());
@@ -143,7 +145,9 @@ fn conclude(
     }
 }
 
-/// Takes only `--listen` from the user, so that the demo cannot reach a real store or sink.
+/// Returns the configuration of a relay from `database` to the webhook at `url`, whose console
+/// accepts `token`. Takes only `--listen` from the user, so that the demo cannot reach a real store
+/// or sink.
 fn configure(database: &Path, url: &str, token: &str, options: &Options) -> Result<Arc<Config>> {
     let file = database.with_extension("toml");
     let sink = "name = 'warehouse'\nkind = 'http'\norder = 'key'\ncapture_response = true";

@@ -134,6 +134,7 @@ impl Init {
         config.process.may_create = trigger.is_none();
         let database = &config.connect().await?;
 
+        // With `--from`, either remove the copy trigger and stop, or validate its source table.
         let mut copy = None;
         if let Some(trigger) = &trigger {
             let triggers = database
@@ -369,8 +370,9 @@ impl Initializer<'_> {
         )))
     }
 
-    /// Returns the outboxes that the arguments name, or else the declared ones, or else the default
-    /// one, or else the discovered ones.
+    /// Returns the outboxes to initialize: those named as arguments, and those that match
+    /// `--outbox`. With neither, returns the declared ones, or else the database's default outbox,
+    /// or else all discovered ones.
     async fn select(&self) -> Result<Vec<Selected>> {
         let declared = locate_all(self.database, &self.config.components, self.snapshot).await?;
         let is_filtered = self.args.target.is_filtered();
@@ -450,6 +452,7 @@ impl Initializer<'_> {
         };
         let definer = store.init(options).await?;
 
+        // `--name` replaces the stored name. An outbox that has none yet gets its component's id.
         let former_name = before.and_then(|manifest| manifest.name.as_ref());
         let first_name = former_name.is_none().then(|| outbox.component.id());
         let author = Author::Init {

@@ -78,6 +78,8 @@ impl ReplayArgs {
     ) -> CliResult {
         let Selector { filter, target } = self.selector;
         let filter = Filter::from(filter);
+        // `--key` alone selects only dead letters, which surprises a user who wants to unblock a
+        // key. If that fails or matches nothing, print a hint.
         let is_by_key = filter.key.is_some() && filter.ids.is_empty() && filter.state.is_none();
 
         // The plan checks this too, but a usage error must not need a database.
@@ -89,11 +91,11 @@ impl ReplayArgs {
         }
 
         let (_, outboxes) = target.open(options).await?;
-        // A name that several outboxes share must not widen a change.
+        // Fail if an `--outbox` name is ambiguous, rather than change several outboxes.
         for name in &target.names {
             outboxes.table("--outbox", name)?;
         }
-        // Ignoring such an outbox would look as if none of its rows matched.
+        // Fail on an unusable outbox. Skipping it would look as if none of its rows matched.
         if let Some((name, reason)) = outboxes
             .skipped
             .iter()

@@ -112,6 +112,7 @@ pub(super) async fn list(Selector { filter, target }: Selector, options: &Option
     with_progress(&filter.progress, print).await
 }
 
+/// Formats the state of a row as a whole, with the time at which it ended or is due.
 fn format_state(item: &RowMatch) -> String {
     let row = &item.row;
     if let Some(at) = row.published_at {
@@ -123,6 +124,7 @@ fn format_state(item: &RowMatch) -> String {
         return format!("{state} {at}");
     }
 
+    // A row that is published but has no `published_at` is kept for its dead or skipped deliveries.
     if row.is_published
         && let Some(dead) = row.dead.last()
     {

@@ -36,6 +36,8 @@ struct Http {
     console: Router,
 }
 
+/// Loads the configuration, sets up logging and telemetry, and runs the relay until a signal
+/// arrives. A second signal skips the final flush of the telemetry.
 pub(super) async fn run(options: &Options) -> CliResult {
     let mut signals = Signals::new();
     let sighup = SighupListener::new();

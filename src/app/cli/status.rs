@@ -55,7 +55,8 @@ impl BrokerNode {
     }
 }
 
-/// Fails after printing the rest if an outbox cannot be read. Other issues do not fail it.
+/// Prints the status of the outboxes, sinks and brokers. Exits with a failure only if an outbox
+/// cannot be read, and prints the rest even then.
 pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliResult {
     let (config, outboxes) = target.open(options).await?;
 

@@ -50,7 +50,7 @@ impl Tail {
         }
     }
 
-    /// Prints each new row of the selected outboxes. Returns only an error.
+    /// Prints each new row of the selected outboxes. Runs until it fails.
     async fn follow(
         &self,
         config: &Config,
@@ -162,6 +162,7 @@ impl RowTail {
             None => return Ok(None),
         };
 
+        // The payload is included only on request, and only if the row can be decoded.
         let decoded = inserted.row.ok().filter(|_| self.with_state);
         let event = decoded.as_ref().map(|(row, _)| &row.event);
         let payload = event.map(|event| event.payload_value()).unwrap_or_default();

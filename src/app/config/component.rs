@@ -52,7 +52,8 @@ pub(super) struct LabelTable {
     payload: Option<String>,
 }
 
-/// Validates the components, individually and against each other and the `labels` listed for them.
+/// Builds a component from each `[[component]]` table, and records where it was declared. Fails if
+/// one is invalid, does not fit `labels`, or shares its id or its outbox with another.
 pub(super) fn build_all(
     tables: &[ComponentTable],
     root: &Section<'_>,
@@ -100,6 +101,8 @@ pub(super) fn build_all(
 }
 
 impl ComponentTable {
+    /// Builds the component that this table declares. Its entity fields are `default_fields`,
+    /// unless the table sets its own or takes the component over from Toa.
     fn build(&self, section: &Section<'_>, default_fields: &EntityFields) -> Result<Component> {
         section.require("namespace", &self.namespace)?;
         section.require("name", &self.name)?;

@@ -87,8 +87,11 @@ impl Config {
         (is_used && checked.all(|sink| sink != DEFAULT_SINK)).then_some(note)
     }
 
-    /// Returns what `check` reports if no sink of the default kind is configured. That is an error
-    /// unless each of the `outboxes` has other sinks, and only those.
+    /// Returns the probes that `check` adds if no sink of the default kind (RabbitMQ) is
+    /// configured.
+    ///
+    /// If the default sink may be in use, they report its missing broker as an error. It counts as
+    /// unused only if each of the `outboxes` has other sinks, and is not registered for it.
     pub(crate) async fn probe_missing_broker(
         &self,
         outboxes: &[OutboxHandle],
@@ -128,6 +131,7 @@ impl Config {
             return Ok(vec![Probe::Sink(assumed.target.check(&check).await?)]);
         }
 
+        // The default sink is unused, so a missing broker or sink is only worth a mention.
         Ok(if !has_sinks {
             vec![Probe::NoBroker, Probe::NoLocalSink]
         } else if self.sinks.iter().any(|sink| sink.kind.is_broker()) {

@@ -240,7 +240,8 @@ fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<
         return Err(section.error("kind", problem));
     }
 
-    // A misspelled `kind` key is reported as such, not as a missing one.
+    // Check the keys even if `kind` is missing, so that a typo such as `knid` is reported as one.
+    // With an unknown kind, the valid keys are unknown too.
     if kind.is_some() || common.kind.is_empty() {
         let mut keys: Vec<_> = keys.keys().collect();
         keys.sort();

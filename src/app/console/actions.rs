@@ -100,7 +100,8 @@ impl ActionKind {
     }
 }
 
-/// Parses the rows that an action applies to. Matching all rows in a state requires `all`.
+/// Parses the form `fields` into the search for the rows that an action applies to. Fails if the
+/// action could affect more rows than intended: matching all rows in a state requires `all`.
 pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields) -> Result<Search> {
     // Ignoring a misspelled filter or an unsupported limit would widen the action.
     if let Some((name, _)) = fields.iter().find(|(name, _)| !kind.accepts(name)) {
@@ -108,7 +109,7 @@ pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields)
         return Err(invalid_arg(name, "", problem));
     }
 
-    // The first state is the default.
+    // The states that the action accepts. The first one is the default.
     let states: &[&str] = match kind {
         ActionKind::Replay => &["dead", "skipped", "delivered"],
         ActionKind::Retry => &["retrying"],
@@ -325,13 +326,14 @@ async fn apply(
         }
     };
 
-    // `start` has recorded the action, so the plan needs no actor.
+    // This is no dry run. `start` has written the audit entry, so the plan needs no actor.
     let result = plan.run(&limits, false, None, &progress.stop, report).await;
     progress
         .done
         .store(plan.summary.deliveries, Ordering::Relaxed);
     result?;
 
+    // Summarize the result as a list of the non-zero counts, followed by the warnings.
     let warnings = plan.warnings().await?;
     let mut counts = count_results(kind, &plan, warnings.is_empty(), &progress.stop).await?;
     counts.extend(skipped.iter().map(|(text, count)| (*count, text.as_str())));

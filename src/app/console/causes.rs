@@ -38,7 +38,8 @@ struct RootCause<'a> {
     issues: Vec<&'a Issue>,
 }
 
-/// Returns the causes, worst first.
+/// Groups the delivery failures and the health issues by root cause, and returns the most urgent
+/// cause first.
 fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
     let health = &status.health;
     let mut causes: Vec<_> = status
@@ -61,7 +62,7 @@ fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
         assign(issue, &mut causes, health);
     }
 
-    // No other remedy has an effect without a relay.
+    // A missing relay comes first, because no other remedy has an effect without one.
     causes.sort_by_key(|cause| {
         let has_no_relay = cause
             .issues

@@ -77,9 +77,12 @@ impl View for Review {
         json!({ "count": self.count, "truncated": self.truncated, "examples": self.examples, "warnings": self.warnings })
     }
 
+    /// Renders the confirmation page: what the action will do, its warnings, the form that starts
+    /// it, and a preview of the affected rows.
     fn render(&self, session: &Session) -> Markup {
         let wording = self.wording();
         let [_, deliveries] = deliveries_name(&self.search);
+        // The form repeats the request, with the parsed search in place of the raw search fields.
         let params = self
             .params
             .iter()

@@ -155,6 +155,7 @@ fn render_summary(row: &RowDetails) -> Markup {
     }
 }
 
+/// Renders the table cells of a delivery: sink, label, state, time, reasons and `actions`.
 fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
     let kind = match delivery.state {
         DeliveryState::Delivered => "good",

@@ -329,6 +329,7 @@ fn key_cell(row: &RowSummary) -> Markup {
     }
 }
 
+/// Renders the state of a row as a whole, with the time at which it ended or is due.
 fn state_cell(item: &RowMatch) -> Markup {
     let row = &item.row;
     if let Some(at) = row.published_at {

@@ -98,7 +98,8 @@ impl Search {
         Ok(self)
     }
 
-    /// Derives the filter from `params`, which have no relative time.
+    /// Builds the search from `params`, in which a relative time must already be resolved to
+    /// `until`.
     fn from_params(params: Fields) -> Result<Self> {
         let state = params.parse_field("state", parse_state)?;
 

@@ -160,7 +160,8 @@ impl Target for Broker {
 }
 
 impl AmqpTable {
-    /// Compiles the templates and validates constant values.
+    /// Builds the rules for each message's exchange, routing key and properties. Compiles the
+    /// templates, and validates those that are constant.
     fn addressing(&self, section: &Section<'_>) -> Result<Addressing> {
         let mut addressing = Addressing::default();
         addressing.exchange_type = self.exchange_type;
@@ -195,6 +196,7 @@ impl AmqpTable {
             to_integer(text.into(), u8::MAX).map_err(|error| section.error("priority", error))?;
         }
 
+        // A constant expiration is written as a duration, but sent in milliseconds.
         addressing.expiration = parse("expiration", &self.expiration)?;
         if let Some(text) = addressing
             .expiration
@@ -226,6 +228,7 @@ impl AmqpTable {
         }
 
         section.check_exclusive("url", "url_file")?;
+        // `url_key` is the key that errors refer to. Only the default sink may omit the URL.
         let (url_key, url) = match &self.url_file {
             Some(path) => {
                 let url =

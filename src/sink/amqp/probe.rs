@@ -68,8 +68,8 @@ async fn check_node(node: &Node) -> NodeState {
     }
 }
 
-/// Looks for the exchanges, or the queues of the default exchange, on the first reachable node, up
-/// to the first connection error. Fails on invalid settings.
+/// Checks on the first reachable node that the sink's exchanges exist, or its queues if it uses the
+/// default exchange. Stops at the first connection error. Fails on invalid settings.
 pub(super) async fn check_destinations(
     settings: &Settings,
     addressing: &Addressing,
@@ -138,6 +138,7 @@ impl Survey<'_> {
         }
     }
 
+    /// Counts an exchange that exists or can be created, and reports any other as an error.
     fn add_exchange(&mut self, name: &str, presence: Presence) {
         let has_had_consumer = self
             .check
@@ -218,6 +219,7 @@ async fn look_up(session: &mut Session, name: &str, is_queue: bool) -> Result<Pr
         .map_err(|_| format!("timed out after {}", format_duration(DECLARE_TIMEOUT)))?
 }
 
+/// Asks the broker whether a queue or an exchange exists. Fails on a connection error.
 async fn declare_passively(
     session: &mut Session,
     name: ShortString,

@@ -93,6 +93,7 @@ impl Shared {
             .monitor
             .connection()
             .ok_or_else(|| BatchError::unavailable("not connected to the broker"))?;
+        // A batch for several exchanges cannot use the connection of one. Failing it splits it.
         if is_mixed(batch) && self.has_isolated_exchange(batch) {
             return Err(BatchError::Failed(ISOLATED.into()));
         }
@@ -118,6 +119,7 @@ impl Shared {
             Err(error) => error,
         };
 
+        // If the shared connection has ended, wait for the next one before reporting the failure.
         let is_session_lost = isolated.is_none() && error.ends_connection();
         let result = self.handle_error(error, batch, isolated.is_some());
         if is_session_lost {
@@ -145,8 +147,11 @@ impl Shared {
         }
     }
 
-    /// Returns what `error` means for `batch`. Forgets its exchange if that is gone, and isolates
-    /// it if the batch may close a connection. `is_isolated` tells whether it had one to itself.
+    /// Converts a publish error into outcomes, or into an error for the whole batch.
+    ///
+    /// Also removes a deleted exchange from the cache, and moves the exchange to a connection of
+    /// its own if its messages may close the shared one. `is_isolated` tells whether the batch was
+    /// sent on such a connection.
     fn handle_error(
         &self,
         error: PublishError,
@@ -183,6 +188,7 @@ impl Shared {
                 Err(BatchError::Failed(reason.into()))
             }
 
+            // On the shared connection, another exchange's message may have been the cause.
             PublishError::ConnectionClosed(reason) => {
                 self.isolation.isolate(exchange);
                 if is_isolated {
@@ -213,6 +219,7 @@ impl Shared {
             .ok_or(PublishError::ConnectionLost)?;
         let mut channel = self.open_channel(session).await?;
 
+        // Make sure that each exchange exists, unless the cache says so.
         for (index, (message, exchange)) in batch.iter().zip(&exchanges).enumerate() {
             let name = message.destination();
             let is_repeat = index > 0 && name == batch[index - 1].destination();
@@ -242,6 +249,7 @@ impl Shared {
             return Err(classify(session, Some(error)).await);
         }
 
+        // Reuse the channel only if no confirm is outstanding.
         if responses.iter().all(|(_, response)| response.is_some()) {
             session.put_channel(channel);
             self.metrics.publish_latency.record(sent_at.elapsed());
@@ -300,6 +308,7 @@ impl Shared {
         let presence = lock(&self.exchanges).remove(name);
         let is_known_missing = presence == Some(Presence::Missing) && !must_exist;
 
+        // Look for the exchange, unless an earlier attempt already found it missing.
         if !is_known_missing {
             match self
                 .request(session, find(&channel, exchange.clone()))
@@ -317,6 +326,8 @@ impl Shared {
         let kind = creation_type(addressing, name).map_err(|remedy| {
             PublishError::Unavailable(format!("the exchange does not exist; {remedy}"))
         })?;
+        // The failed lookup has closed the channel. If no new one opens, remember the result, so
+        // that the next attempt skips the lookup.
         if !is_known_missing {
             let opened = self.open_channel(session).await;
             channel = opened.inspect_err(|_| {
@@ -502,6 +513,7 @@ fn outcomes(batch: &[Message], responses: &[Response]) -> Vec<Outcome> {
         }
 
         outcomes[*index] = Some(match response {
+            // Trust an ack that carries another message's return only once all returns are known.
             Some(Ok(Confirmation::Ack(other))) if is_complete || other.is_none() => {
                 Outcome::Delivered
             }
@@ -546,7 +558,8 @@ fn is_return_of(returned: &BasicReturnMessage, message: &Message) -> bool {
         && is(properties.app_id(), message.component())
 }
 
-/// Explains the `error` of an operation, or its interruption. Fails the session if it has ended.
+/// Determines why an operation failed with `error`, or was interrupted if that is `None`. Also
+/// fails the session if `error` means that the connection has ended.
 async fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishError {
     let is_unexplained = error.is_none_or(|error| {
         matches!(
@@ -566,6 +579,7 @@ async fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishErr
             ErrorKind::ProtocolError(reply) => Some(reply),
             _ => None,
         });
+    // In AMQP, a soft error closes the channel, and a hard error closes the connection.
     let failure = match reply.map(|reply| (reply.kind(), reply.get_message().to_string())) {
         Some((AMQPErrorKind::Soft(NOTFOUND), text)) if is_exchange_error(&text) => {
             return PublishError::Missing(text);

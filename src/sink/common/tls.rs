@@ -57,7 +57,9 @@ impl Tls {
         first.map_or(Ok(()), |file| Err(file.invalid(problem)))
     }
 
-    /// Builds a configuration from the current contents of the files. Blocks.
+    /// Builds a client configuration from the current contents of the files. Blocks.
+    ///
+    /// Errors name the setting with `prefix`, as in `oauth_ca`, and give `origin` as its location.
     pub(crate) fn load(&self, origin: &'static str, prefix: &str) -> Result<ClientConfig> {
         let [ca, cert, key] = self.files(origin, prefix);
         let identity = match (cert, key) {
@@ -81,7 +83,7 @@ impl Tls {
             return Ok(builder.with_no_client_auth());
         };
 
-        // A setting with a prefix has other names in a sink's table and in the environment.
+        // A prefixed setting has several spellings, so describe it instead of naming it.
         let owner = match prefix {
             "" => "`cert`",
             _ => "the client certificate",

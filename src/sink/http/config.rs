@@ -23,6 +23,8 @@ use crate::{
 impl Table for HttpConfig {
     const KIND: &'static str = "http";
 
+    /// Validates the sink's table, and turns it into a builder. A header value with a brace is a
+    /// template.
     fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>> {
         let section = context.section;
         if !section.is_set("url") {

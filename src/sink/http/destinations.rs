@@ -78,8 +78,9 @@ impl Destinations {
 
     /// Awaits the `request` for `message`, and confines a failure to its URL.
     ///
-    /// A failure isolates the URL, and a delivery ends its isolation. A pause or a delay is
-    /// returned as a delay of the message's partition, unless it has just isolated the URL.
+    /// A failure isolates the URL, and a delivery ends its isolation. If the server asks for a
+    /// pause or a delay, that applies to the URL's own partition. It applies to the shared
+    /// partition, for at most [`PAUSE`], only if the whole host seems to be failing.
     pub(super) async fn confine(
         &self,
         message: &Message,
@@ -91,6 +92,7 @@ impl Destinations {
             return Ok(vec![Outcome::throttled(reason, Some(REQUEUE_DELAY))]);
         }
 
+        // If this future is dropped on a timeout, the guard isolates the URL.
         let mut unanswered = Unanswered {
             destinations: self,
             message: Some(message),

@@ -103,8 +103,9 @@ impl Response {
         format!("{EXCERPT_PREFIX}{excerpt}")
     }
 
-    /// Returns one outcome per message: its own disposition, or else the overall result of the
-    /// request. `excerpt` is appended to reasons about the whole request.
+    /// Returns one outcome per message. A disposition in the response body takes precedence over
+    /// the status: one for the message's id, or one for the whole request. `excerpt` is appended to
+    /// reasons about the whole request.
     pub(super) fn classify(
         &self,
         batch: &[Message],
@@ -121,7 +122,7 @@ impl Response {
         };
 
         let overall = match overall {
-            // One message may have caused the failure.
+            // A single message may be at fault, so fail the batch, which makes the relay split it.
             Ok(Outcome::Retry(reason) | Outcome::Reject(reason)) if batch.len() > 1 => {
                 Err(BatchError::Failed(reason))
             }
@@ -142,6 +143,7 @@ impl Response {
             };
         }
 
+        // Some messages have their own disposition, so the batch cannot fail as a whole.
         let unlisted = overall.unwrap_or_else(|error| match error {
             BatchError::Failed(reason) => Outcome::Retry(reason),
             error => Outcome::throttled(error.to_string(), None),
@@ -184,7 +186,10 @@ impl Response {
         dispositions.ok_or(INVALID_DISPOSITION)
     }
 
-    /// Parses the body whatever its content type, which is often wrong. Other text is `Null`.
+    /// Parses the body as JSON, whatever its content type, which is often wrong.
+    ///
+    /// Returns `Null` for a body that cannot hold a disposition. Fails if it may hold one, but is
+    /// incomplete, too large or malformed.
     fn json(&self) -> Result<Value, &'static str> {
         let bom = "\u{feff}".as_bytes();
         let text = self

@@ -32,8 +32,8 @@ const REPORT_GRACE: Duration = Duration::from_secs(5);
 pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
     let mut state = BatchState::new(batch, &kafka.config);
 
-    // Under a quota, batches take turns. A single message is too little to matter, and may be a
-    // probe that waits for the timeout.
+    // While the broker throttles this client, send one batch at a time. A single message is exempt:
+    // it adds little load, and may be a probe that would hold the lock until it times out.
     let mut _turn = None;
     if batch.len() > 1 && kafka.monitor.has_quota() {
         _turn = Some(kafka.turn.lock().await);
@@ -45,6 +45,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
         .is_ordered
         .store(state.is_ordered, Ordering::Relaxed);
 
+    // The gapless producer can pipeline the records of one key without reordering them.
     let mut gapless = None;
     if state.needs_gapless() {
         gapless = producer.gapless().await;
@@ -55,6 +56,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
 
     while let Some(round) = plan_round(kafka, &producer, &mut state)? {
         send_round(kafka, &producer, gapless.as_deref(), &mut state, round).await?;
+        // Release the gapless producer as soon as the batch has given it up.
         if !state.uses_gapless() {
             gapless = None;
         }
@@ -88,7 +90,8 @@ fn plan_round(
     )))
 }
 
-/// Produces the records of `round` while it holds their topics, and tells `state` what happened.
+/// Produces the records of `round` while holding the locks of their topics, and applies the
+/// delivery reports to `state`. Fails if an outage leaves the whole batch without an outcome.
 async fn send_round(
     kafka: &Kafka,
     producer: &Producer,
@@ -164,7 +167,8 @@ async fn usable_producer(kafka: &Kafka) -> Result<Arc<Producer>, BatchError> {
     }
 }
 
-/// Explains a failure that is not due to a record. Also returns `true` if it is an outage.
+/// Returns the reason for a failure that is not the record's fault, and whether it is an outage,
+/// for which the whole destination should back off.
 fn explain(kafka: &Kafka, message: &Message, code: Code) -> (String, bool) {
     let topic = message.destination();
     let placement = lock(&kafka.monitor.stalls).place(message, Instant::now());

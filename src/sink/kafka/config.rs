@@ -35,6 +35,7 @@ impl Table for KafkaConfig {
     const DESTINATION: Option<&'static str> = Some("topic");
     const REQUIRES_ORDER: bool = true;
 
+    /// Validates the sink's table, compiles its templates, and turns it into a builder.
     fn build(mut self, context: &Context<'_>) -> Result<Box<dyn Target>> {
         let section = context.section;
         section.require("brokers", &self.brokers.concat())?;

@@ -31,8 +31,8 @@ const TIMEOUT_WITH_ERROR: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Starts a producer that bootstraps from `address`. This also tests the login, and the addresses
-/// that the cluster advertises.
+/// Returns whether a producer that bootstraps from `address` connects in time. This also tests the
+/// login, and the addresses that the cluster advertises.
 pub(super) async fn check_node(settings: &KafkaConfig, address: &str) -> NodeState {
     let mut settings = settings.clone();
     settings.brokers = vec![address.to_owned()];
@@ -42,6 +42,7 @@ pub(super) async fn check_node(settings: &KafkaConfig, address: &str) -> NodeSta
         Err(error) => return NodeState::Unchecked(error.to_string()),
     };
 
+    // Poll until a broker accepts messages, or the wait times out.
     loop {
         if let Some(error) = monitor.token_error() {
             break NodeState::Unchecked(error);

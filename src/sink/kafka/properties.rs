@@ -122,19 +122,20 @@ impl KafkaConfig {
         self.tls == Some(true) || self.certificates.paths().next().is_some() || has_property
     }
 
-    /// Returns the properties, with the contents of the files. A producer can therefore be rebuilt
-    /// from them while the files are being replaced. Blocks.
+    /// Returns the librdkafka properties for these settings. They hold the contents of the secret
+    /// files, so a producer can be rebuilt while those are being replaced. Blocks.
     pub(super) fn load(&self) -> Result<Properties> {
         let mut properties = Properties::new();
         let mut set = |name: &str, value: &str| properties.insert(name.into(), value.into());
 
-        // A request times out early enough to be retried, and on the broker first.
+        // A request gets a third of the message timeout, which leaves time to retry it. The
+        // broker's own timeout is slightly shorter, so that it expires first.
         let timeout_ms = self.timeout().as_millis();
         let request_ms = (timeout_ms / 3).clamp(1000, 300_000);
         set("socket.timeout.ms", &request_ms.to_string());
         set("request.timeout.ms", &(request_ms * 9 / 10).to_string());
 
-        // A later value replaces an earlier one.
+        // The user's properties override the defaults, and the fixed ones override both.
         let own = self
             .properties
             .iter()
@@ -255,7 +256,8 @@ fn canonical(name: &str) -> &str {
     }
 }
 
-/// Returns why a user may not set the property.
+/// Returns why a user may not set the librdkafka property `name` to `value`, or `None` if it is
+/// allowed.
 fn refusal(name: &str, value: &str) -> Option<String> {
     const UNSAFE: &str = "this could lose, reorder or hold up messages; remove it";
 
@@ -270,6 +272,7 @@ fn refusal(name: &str, value: &str) -> Option<String> {
         return Some(UNSAFE.into());
     }
 
+    // Most of these properties have a setting of the sink that replaces them.
     let key = match name {
         "enable.gapless.guarantee" | "transactional.id" | "queuing.strategy" | "enabled_events" => {
             return Some(UNSAFE.into());

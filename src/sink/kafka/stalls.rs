@@ -190,7 +190,10 @@ impl Stalls {
         }
     }
 
-    /// Applies a producer's sample. Waiting counts only if the cluster `is_responsive`.
+    /// Updates the stalls from a producer's statistics `sample`, and notes a new one in `progress`.
+    ///
+    /// A partition is stalled if it has had no leader for too long, or no acknowledgement while
+    /// another partition works. Waiting counts only if the cluster `is_responsive`.
     pub(super) fn update(
         &mut self,
         sample: &Statistics,
@@ -213,12 +216,12 @@ impl Stalls {
             };
             let partitions: Vec<_> = topic.partitions().map(observe).collect();
 
-            // Without one, there is nothing to protect, and the topic fails as a whole.
+            // If no partition works, isolating one helps nothing, and the topic fails as a whole.
             let has_working_partition = partitions
                 .iter()
                 .any(|partition| partition.leader >= 0 && partition.wait.is_zero());
             for partition in &partitions {
-                // librdkafka also forgets the leaders briefly after losing all connections.
+                // Wait first, as librdkafka briefly forgets leaders after losing all connections.
                 let lacks_leader = partition.leader < 0 && partition.wait >= MAX_WAIT;
                 let lags_behind = has_working_partition && partition.wait >= max_wait;
 
@@ -226,6 +229,7 @@ impl Stalls {
                     let new_stall = self.record_stall(name, partition, now);
                     progress.new_stall = progress.new_stall.max(new_stall);
                 } else if let Some(stall) = self.stall_mut(name, partition.id) {
+                    // A change of leader ends the stall.
                     stall.has_ended = stall.has_ended || stall.leader != partition.leader;
                     stall.has_records = partition.has_records;
                 }

@@ -38,7 +38,8 @@ impl Ack {
         self.error.is_none() && self.seq == 0
     }
 
-    /// Fails if the subject is unavailable, whatever the message is.
+    /// Maps this JetStream reply to the outcome of its message. Returns the reason as an error if
+    /// the subject is unavailable for every message.
     fn outcome(self, subject: &str, are_limits_denied: bool) -> Result<Outcome, String> {
         let stream = &self.stream;
         let Some(error) = &self.error else {
@@ -58,6 +59,7 @@ impl Ack {
             )),
             // A file stores no record above 32 MiB. NATS 2.10 says "message to large".
             10077 if description.ends_with(" large") => Ok(Outcome::Reject(reason.into())),
+            // Without access to the limits, a full stream looks like a message that can never fit.
             10002 | 10077 if are_limits_denied => Ok(Outcome::throttled(
                 format!("{reason}; to reject messages that can never fit, {DENIED_REMEDY}"),
                 None,

@@ -64,7 +64,8 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
-    /// Takes the configuration of a stream, and the reply to `$JS.API.INFO` or null.
+    /// Finds the tightest limit on the bytes that a stream can hold, from the stream's `config` and
+    /// the `account`'s reply to `$JS.API.INFO`, which may be null.
     fn new(config: &Value, account: &Value) -> Self {
         let (storage, overhead) = match config["storage"].as_str() {
             Some("memory") => ("memory", MEMORY_OVERHEAD),
@@ -195,7 +196,8 @@ impl Capacities {
                 });
                 Ok(None)
             }
-            // A stream keeps working while its cluster elects the leader that serves the API.
+            // A stream keeps working while the cluster elects the leader that serves the API, so
+            // fall back on the cached limits.
             Err(error @ NoReply::UnknownLimits(_)) => {
                 let stream = state.streams.iter().find(|stream| stream.covers(subject));
                 stream

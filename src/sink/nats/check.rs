@@ -57,7 +57,8 @@ pub(super) async fn nodes(servers: Vec<Server>) -> Vec<NodeStatus> {
     join_all(servers.into_iter().map(check)).await
 }
 
-/// Checks the known subjects, and a pattern for those that depend on the event.
+/// Checks on the first reachable server that streams store the sink's subjects. A subject that
+/// depends on the event is checked as a wildcard, such as `orders.>`.
 pub(super) async fn subjects(servers: Vec<Server>, input: &Check<'_>) -> Vec<Finding> {
     let mut servers = servers.into_iter().zip(input.nodes);
     let Some((server, _)) = servers.find(|(_, node)| node.is_reachable()) else {
@@ -108,6 +109,7 @@ async fn check_subject(connection: &Connection, subject: &str) -> Result<String,
     let streams = elements(&list["streams"]);
     if streams.is_empty() {
         let cause = "no stream covers it";
+        // If there is no stream at all, a subject mapping cannot help either.
         if call(connection, "STREAM.LIST", json!({})).await?["total"] == 0 {
             return Err(Problem::new(
                 Severity::Error,

@@ -25,6 +25,7 @@ impl Table for NatsConfig {
     // It logs the values of headers, and an error for each refused login.
     const SECRET_LOG_TARGETS: &'static [&'static str] = &["async_nats"];
 
+    /// Validates the sink's table, compiles its templates, and turns it into a builder.
     fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>> {
         let section = context.section;
         section.check_exclusive("url", "url_file")?;

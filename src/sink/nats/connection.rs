@@ -136,6 +136,8 @@ impl Connection {
         let serve = shared.clone().serve(server, timeout, opened);
         let closed = shared.closed.clone();
 
+        // The client runs on a thread and a runtime of its own. Closing the connection shuts that
+        // runtime down, which ends all of the client's tasks.
         let thread = thread::Builder::new().name("nats".into()).spawn(move || {
             let _close_guard = closed.clone().drop_guard();
             if let Ok(runtime) = runtime::Builder::new_current_thread().enable_all().build() {
@@ -157,7 +159,8 @@ impl Connection {
         };
 
         // After a round trip, the server has accepted the subscription and sent the account's
-        // `max_payload`. A denial will do.
+        // `max_payload`. The result is irrelevant: even a permission error completes the round
+        // trip.
         let _ = connection.call("INFO", Value::Null).await;
         if connection.is_closed() {
             return Err(diagnose(connection.closed().await));
@@ -275,7 +278,7 @@ impl Connection {
                 continue;
             };
 
-            // An event that looks like a reply must not answer itself.
+            // A message may come back to the inbox. Do not mistake it for its own reply.
             let is_echo = reply.payload == *body;
             if reply.status == Some(StatusCode::NO_RESPONDERS) {
                 slots[index] = Slot::Done(Err(NoReply::NoResponders));
@@ -340,12 +343,13 @@ impl Shared {
     ) -> Result<(Client, String, Subscriber), ConnectFailure> {
         let attempts = AtomicU64::new(0);
         let shared = self.clone();
-        // Unlike the event that reports a disconnect, this call cannot be lost.
+        // The client calls this before each connection attempt. Allow the first. A later one means
+        // that the connection was lost, so close it. The disconnect event could be dropped instead.
         let delay_connect = move |_| {
             if attempts.fetch_add(1, Relaxed) == 0 {
                 return Duration::ZERO;
             }
-            // Queue behind any event with the server's reason.
+            // Close in a new task, so that a queued event with the server's reason comes first.
             let shared = shared.clone();
             spawn(async move { shared.close(CONNECTION_LOST.into()) });
             Duration::MAX

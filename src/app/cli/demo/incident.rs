@@ -40,6 +40,8 @@ impl<'a> Incident<'a> {
         events: &[OrderEvent],
         warehouse: &'a watch::Sender<Warehouse>,
     ) -> Result<Self> {
+        // A locked ledger is retried, which blocks the later events of the same order. Every other
+        // fault ends in a dead letter.
         let is_retried = |event: &OrderEvent| event.fault == Some(Fault::LedgerLocked);
         let failed = events.iter().filter(|event| event.fault.is_some()).count();
         let retrying = events.iter().filter(|event| is_retried(event)).count();
@@ -56,6 +58,7 @@ impl<'a> Incident<'a> {
             waiting: waiting.count(),
         };
 
+        // Wait until each event that the warehouse lacks is a stored failure, or blocked by one.
         wait_for_zero(async || {
             let mut stored = 0;
             for outbox in &incident.outboxes.handles {
@@ -95,7 +98,7 @@ The warehouse is fixed now, and nothing is lost.\n"
         )
     }
 
-    /// Tells the visitor what to do, and reports what arrives. Returns only an error.
+    /// Prints instructions, and then each event that reaches the warehouse. Runs until it fails.
     pub(super) async fn guide(&self, link: &str) -> Result<()> {
         print(&format!(
             "Sign in: {link}

@@ -192,6 +192,7 @@ impl FromTable {
                 header.name == *name || (is_content_type(&header.name) && is_content_type(name))
             };
             let replaced = headers.extract_if(.., is_replaced).last();
+            // A header that replaces the key's header with the same column still holds the key.
             headers.push(Header {
                 name: name.clone(),
                 column: column.clone(),
@@ -209,7 +210,8 @@ impl FromTable {
         Ok(headers)
     }
 
-    /// Returns what to tell the user about the options, without knowing the table.
+    /// Returns a warning for each `--header` that a sink would not forward. If the statements are
+    /// only printed, also warns that the column types were not checked.
     pub(super) fn warnings(&self, config: &Config, is_printed: bool) -> Vec<String> {
         let mut warnings = Vec::new();
         if self.source.is_none() || self.remove {

@@ -44,7 +44,8 @@ pub(in crate::app::cli) struct NarrowArgs {
     yes: bool,
 }
 
-/// Prints what the sink keeps for no running instance, and drops it if `--yes` is given.
+/// Unregisters the routes and selectors of a sink that none of its live instances uses any longer,
+/// and prints the effect on each outbox. Changes nothing without `--yes`, or in a dry run.
 pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
     let name = &args.name;
     let config = options.load_config()?;
@@ -59,7 +60,8 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
     let has_changes = !removals.is_empty() || !selectors.is_empty();
     let is_done = args.yes && !args.dry_run;
     if is_done {
-        // A row that lists the former routes records that they were cancelled.
+        // Route the backlog first, so that its rows list the old routes and record their
+        // cancellation.
         for store in removals.iter().filter_map(|removal| removal.store.as_ref()) {
             route_backlog(store, &[], &Registry::new(database)).await?;
         }
@@ -108,18 +110,24 @@ async fn plan(
     membership: &MembershipSnapshot,
 ) -> Result<(Vec<Removal>, Vec<RouteId>)> {
     let live = live_selector(name, snapshot, membership)?;
+
+    // All selectors but the live one are stale. Without a discovering instance, keep them all.
     let mut selectors = snapshot.selectors(name);
     selectors.retain(|selector| live.is_some_and(|live| live != selector));
 
     let discovering = RegistrationId::new(None, name);
     let narrowed = snapshot.without(&discovering, &selectors);
-    // The tombstones must not mask the selector that stays.
+    // A tombstone masks the selectors of the record that it is written for. So take the records
+    // from a snapshot without the live selector, which must stay in effect.
     let former = snapshot.without(&discovering, live.cloned().as_slice());
 
     let mut removals = Vec::new();
     for record in former.sinks_named(name) {
         let outbox = &record.outbox;
         let mut kept = narrowed.routes_to(outbox, name);
+
+        // A declared outbox keeps the routes that its live instances serve, provided that they
+        // agree.
         if record.is_declared() {
             if membership.declarations(outbox, name) > 1 {
                 return Err(disagreement(name));
@@ -160,7 +168,8 @@ fn live_selector<'a>(
         return Err(refusal(name, problem));
     }
 
-    // A discovering instance reports its selector, and any other has routes once it can deliver.
+    // An instance's events are known once it has written a report, and has either a selector (if it
+    // discovers outboxes) or routes.
     let mut members = membership
         .groups
         .get(name)

@@ -51,7 +51,8 @@ pub(super) struct Removal {
 }
 
 impl Removal {
-    /// Counts what the sink loses if it is left with the `kept` routes. Changes nothing.
+    /// Counts the deliveries that the sink loses in one outbox if `routes` are removed and `kept`
+    /// remain. Changes nothing.
     pub(super) async fn plan(
         outboxes: &Outboxes,
         record: &SinkRecord,

@@ -92,6 +92,7 @@ impl RemoveArgs {
         let name = &self.name;
         require_sink(name, snapshot, database)?;
 
+        // With `--outbox`, the selectors stay, because they apply to the other outboxes too.
         let (only, selectors) = match &self.outbox {
             Some(outbox) => (Some(outboxes.table("--outbox", outbox)?), Vec::new()),
             None => (None, snapshot.selectors(name)),
@@ -108,6 +109,7 @@ impl RemoveArgs {
             }
 
             let routes = snapshot.routes_to(&record.outbox, name);
+            // Once a declaration is gone, the remaining selectors may route the outbox instead.
             let kept = if record.is_declared() {
                 remaining
                     .without(&record.source(), &routes)

@@ -5,7 +5,8 @@
 //! other Kafka partitions. The relay's bisection would repeat the accepted ones. So a batch is sent
 //! in *rounds*, each with as many of the remaining records as [`RoundLimits`] allow.
 //!
-//! A round has only the first remaining record of each run, unless it goes through the
+//! A *run* is a sequence of messages with the same key that must not overtake each other. A round
+//! has only the first remaining record of each run, unless it goes through the
 //! [gapless producer](crate::sink::kafka::producer).
 
 use std::{collections::HashSet, time::Duration};
@@ -93,8 +94,8 @@ pub(super) struct ProducerStatus {
 }
 
 impl<'a> BatchState<'a> {
-    /// Rejects the messages that cannot become records, and withholds those that must not overtake
-    /// them.
+    /// Converts `batch` to records. A message that cannot be converted is rejected. The rest of its
+    /// run is then withheld, or the rest of the batch if that is ordered.
     pub(super) fn new(batch: &'a [Message], config: &KafkaConfig) -> Self {
         let runs = batch.chunk_by(|a, b| a.run_key().is_some() && a.run_key() == b.run_key());
         let mut state = Self {
@@ -162,8 +163,8 @@ impl<'a> BatchState<'a> {
         &mut self.pending
     }
 
-    /// Gives up the records for stalled Kafka partitions, and those that must not overtake them.
-    /// `place` tells where a message goes.
+    /// Withholds the records for stalled Kafka partitions, and the later ones that must not
+    /// overtake them. `place` tells which partition a message goes to.
     ///
     /// # Errors
     ///
@@ -182,7 +183,8 @@ impl<'a> BatchState<'a> {
                 return false;
             }
 
-            // Any other probe would occupy one of the batches of its topic while it waits.
+            // Only sending a record shows whether a partition acknowledges again. Allow that for a
+            // single message, if its wait does not take a batch slot from the rest of the topic.
             let may_probe = is_alone && (message.is_ordered || has_own_partition(message));
             record.partition = match place(message) {
                 Placement::Default => None,
@@ -289,17 +291,19 @@ impl<'a> BatchState<'a> {
         reports: &[Report],
         status: ProducerStatus,
     ) -> Option<(&'a Message, Code)> {
-        // Another batch may have caused an abort. If this one did, later rounds find the record.
+        // The gapless producer is shared, so another batch may have aborted it. Its records are
+        // sent again with the ordinary producer, which also singles out a bad one in this batch.
         let is_interrupted = status.is_connected && has_error(reports, is_purged);
         let was_aborted = round.is_gapless && (status.has_gapless_failed || is_interrupted);
-        // Unlike the other purges, that for a stalled partition leaves a producer that can send.
+        // Purged records are sent again once, if the producer still works. That is the case after a
+        // purge for a stalled partition.
         let may_resend = !self.was_purged && status.is_usable && status.is_connected;
         self.restrict_next_rounds(round, reports, was_aborted);
 
         let mut failure = None;
         let mut failed_runs = RunKeys::default();
         for (record, &report) in self.pending[..round.len].iter().zip(reports) {
-            // Behind a failure in its run, even a success does not count.
+            // After a failure in a run, its later records stay unresolved even if they succeeded.
             if failed_runs.contains(record.message) {
                 continue;
             }
@@ -310,6 +314,7 @@ impl<'a> BatchState<'a> {
             let outcome = &mut self.outcomes[record.index];
             match report {
                 Ok(()) => *outcome = Some(Outcome::Delivered),
+                // The record was alone in flight, so the refusal is its fault.
                 Err(code) if is_refusal(code) && round.is_exclusive => {
                     *outcome = Some(Outcome::Reject(rejection(record, code).into()));
                     self.rejected_runs.insert(record.message);
@@ -321,6 +326,7 @@ impl<'a> BatchState<'a> {
             }
         }
 
+        // A failure ends the batch, and so does a rejection if the batch is ordered.
         let was_rejected = round.is_exclusive && self.was_refused;
         if failure.is_some() || (self.is_ordered && was_rejected) {
             self.pending.clear();
