@@ -268,10 +268,10 @@ impl Inspection {
         let mut names = BTreeSet::new();
         let mut prefixes = BTreeSet::new();
         for outbox in &self.outboxes {
+            let Some(template) = &template else { break };
             let observed = self.observation(outbox);
             let routes = outbox.routes.list.iter();
             for route in routes.filter(|route| *route.id.sink == sink.name) {
-                let Some(template) = &template else { continue };
                 let has_label = route.id.kind() == EventKind::Change;
                 if has_label && !database.capabilities().has_entities {
                     continue;

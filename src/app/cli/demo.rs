@@ -83,7 +83,7 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
     let relay = run::start(&config, Some(listener), &mut stop, SighupListener::new());
 
     let mut rolled_back = 0;
-    let story = async {
+    let scenario = async {
         rolled_back = shop.write(&events).await?;
         let incident = Incident::stage(&config, &events, &warehouse).await?;
         print(&incident.describe())?;
@@ -99,7 +99,7 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
     try_join!(relay.err_into(), async {
         let _stop_relay = done.drop_guard();
         tokio::select! {
-            result = story => result,
+            result = scenario => result,
             () = signals.next() => {
                 if is_unattended { Err("interrupted".into()) } else { Ok(()) }
             }

@@ -468,7 +468,7 @@ impl Initializer<'_> {
         }
 
         let name = manifest.name.unwrap_or_else(|| outbox.component.id());
-        let kept = format_retention(retention, &table);
+        let kept_for = format_retention(retention, &table);
         let mut notes = vec!["ready".to_owned()];
         for applied in pending {
             notes.push(format!(
@@ -477,7 +477,7 @@ impl Initializer<'_> {
             ));
         }
         notes.push(format!(
-            "its name is {name}, and finished rows are kept {kept}"
+            "its name is {name}, and finished rows are kept {kept_for}"
         ));
         if let Some(former) = former_name
             && *former != name

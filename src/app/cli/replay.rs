@@ -166,7 +166,7 @@ async fn execute(
 
     let actor = std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)"));
     let result = tokio::select! {
-        result = plan.run(limits, dry_run, Some(actor.as_str()), &stop, report) => result,
+        result = plan.run(limits, dry_run, Some(&actor), &stop, report) => result,
         () = interrupt => Ok(()),
     };
     bar.finish_and_clear();

@@ -154,8 +154,8 @@ impl ComponentTable {
             return Err(section.error("toa_events", problem));
         }
 
-        let is_missing = |label: &&&str| events.iter().all(|name| name != **label);
-        let missing: Vec<_> = labels.iter().filter(is_missing).collect();
+        let mut missing = labels;
+        missing.retain(|label| events.iter().all(|name| name != label));
         if !missing.is_empty() {
             let problem = format!(
                 "the list is incomplete, it lacks {missing:?}; list Toa's built-in events and \

@@ -109,11 +109,13 @@ impl Node {
             .collect::<Result<_>>()?;
 
         let tls = Arc::new(AmqpTls::new(settings, uris.iter().any(is_secure))?);
-        let node = |uri: AMQPUri| Self {
-            uri,
-            tls: tls.clone(),
-        };
-        Ok(uris.into_iter().map(node).collect())
+        Ok(uris
+            .into_iter()
+            .map(|uri| Self {
+                uri,
+                tls: tls.clone(),
+            })
+            .collect())
     }
 
     /// The URI without credentials.

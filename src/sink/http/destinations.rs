@@ -87,7 +87,8 @@ impl Destinations {
         request: impl Future<Output = Result<Vec<Outcome>, BatchError>>,
     ) -> Result<Vec<Outcome>, BatchError> {
         // The message was queued before its URL was isolated, and would hold up the other URLs.
-        if partition(message).is_empty() && !message.is_ordered && self.has_timed_out(message) {
+        let is_shared = partition(message).is_empty();
+        if is_shared && !message.is_ordered && self.has_timed_out(message) {
             let reason = "not sent: another request to the URL has timed out";
             return Ok(vec![Outcome::throttled(reason, Some(REQUEUE_DELAY))]);
         }
@@ -100,13 +101,14 @@ impl Destinations {
         let result = request.await;
         unanswered.message = None;
 
-        let (reason, delay) = match result.as_deref() {
+        let (reason, mut delay) = match result.as_deref() {
             Ok([Outcome::Delivered]) => {
                 let mut isolated = lock(&self.isolated);
                 isolated.in_a_row = 0;
                 isolated.names.remove(message.destination());
                 return result;
             }
+            // A rejection is specific to the message, and an outage affects the whole host.
             Ok([Outcome::Reject(_)]) | Err(BatchError::Unavailable(_)) => return result,
             Ok(
                 [
@@ -116,8 +118,8 @@ impl Destinations {
                         ..
                     },
                 ],
-            ) => (reason.clone(), retry_after.unwrap_or(PAUSE)),
-            Err(BatchError::Throttled {
+            )
+            | Err(BatchError::Throttled {
                 reason,
                 retry_after,
             }) => (reason.clone(), retry_after.unwrap_or(PAUSE)),
@@ -127,14 +129,14 @@ impl Destinations {
             }
         };
 
-        let delay = if !partition(message).is_empty() {
-            delay
-        } else if self.isolate(message, false) {
-            // A delay would open the breaker of all URLs. The next response repeats it.
-            return Ok(vec![Outcome::throttled(reason, None)]);
-        } else {
-            delay.min(PAUSE)
-        };
+        if is_shared {
+            if self.isolate(message, false) {
+                // This attempt still belongs to the shared partition, where a delay would stop all
+                // URLs. The next attempt is isolated, and its response repeats the delay.
+                return Ok(vec![Outcome::throttled(reason, None)]);
+            }
+            delay = delay.min(PAUSE);
+        }
         Err(BatchError::throttled(reason, Some(delay)))
     }
 

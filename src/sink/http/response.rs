@@ -198,20 +198,24 @@ impl Response {
             .unwrap_or(&self.body)
             .trim_ascii_start();
 
-        let error = match self.end {
-            BodyEnd::CutOff => return Err(CUT_OFF),
-            BodyEnd::Complete if !text.starts_with(b"{") => return Ok(Value::Null),
-            BodyEnd::Complete | BodyEnd::TooLarge => match serde_json::from_slice(text) {
-                Ok(json) => return Ok(json),
-                Err(error) => error,
-            },
+        if self.end == BodyEnd::CutOff {
+            return Err(CUT_OFF);
+        }
+        let is_object = text.starts_with(b"{");
+        if self.end == BodyEnd::Complete && !is_object {
+            return Ok(Value::Null);
+        }
+
+        let error = match serde_json::from_slice(text) {
+            Ok(json) => return Ok(json),
+            Err(error) => error,
         };
 
         if self.end == BodyEnd::TooLarge {
-            let is_declared = self
+            let has_json_type = self
                 .header(CONTENT_TYPE.as_str())
                 .is_some_and(|content_type| content_type.contains("json"));
-            if is_declared || text.starts_with(b"{") || error.is_eof() {
+            if has_json_type || is_object || error.is_eof() {
                 return Err(TOO_LARGE);
             }
         } else if error.is_eof() {

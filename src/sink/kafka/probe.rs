@@ -86,15 +86,12 @@ pub(super) fn check_topics(
             .client
             .client()
             .fetch_metadata(Some(topic), TIMEOUT);
-        let found = metadata
+        // Take a broker from the list: the one that responded may be a bootstrap server, which has
+        // no id.
+        let response = metadata
             .as_ref()
             .ok()
-            .and_then(|metadata| metadata.topics().first());
-        // The broker that responded may be a bootstrap server, which has no id.
-        let broker = metadata
-            .as_ref()
-            .ok()
-            .and_then(|metadata| metadata.brokers().first());
+            .and_then(|metadata| metadata.topics().first().zip(metadata.brokers().first()));
 
         let subject = format!("topic {topic}");
         let passed = |message: &str| Finding::Passed {
@@ -106,7 +103,7 @@ pub(super) fn check_topics(
             Finding::error(IssueKind::Destination, &subject, cause, remedy)
         };
 
-        let Some((found, broker)) = found.zip(broker) else {
+        let Some((found, broker)) = response else {
             findings.push(failed("no broker responds", "run the check again"));
             break;
         };

@@ -136,11 +136,11 @@ impl KafkaConfig {
         set("request.timeout.ms", &(request_ms * 9 / 10).to_string());
 
         // The user's properties override the defaults, and the fixed ones override both.
-        let own = self
+        let configured = self
             .properties
             .iter()
             .map(|(name, value)| (canonical(name), value.as_str()));
-        for (name, value) in DEFAULTS.into_iter().chain(own).chain(FIXED) {
+        for (name, value) in DEFAULTS.into_iter().chain(configured).chain(FIXED) {
             set(name, value);
         }
         set("bootstrap.servers", &self.brokers.join(","));

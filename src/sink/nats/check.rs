@@ -64,17 +64,19 @@ pub(super) async fn subjects(servers: Vec<Server>, input: &Check<'_>) -> Vec<Fin
     let Some((server, _)) = servers.find(|(_, node)| node.is_reachable()) else {
         return Vec::new();
     };
-    let connection = open(server).await;
+    let connection = &open(server).await;
 
     let pattern = |prefix: &String| format!("{}>", prefix.trim_end_matches(|c| c != '.'));
     let patterns: BTreeSet<_> = input.prefixes.iter().map(pattern).collect();
-    let known = input.destinations.iter().map(|subject| (subject, true));
+    let known = input
+        .destinations
+        .iter()
+        .map(|subject| (subject, subject_error(subject)));
 
     let mut checks = Vec::new();
-    for (subject, is_known) in known.chain(patterns.iter().map(|subject| (subject, false))) {
-        let connection = &connection;
+    for (subject, syntax_error) in known.chain(patterns.iter().map(|subject| (subject, None))) {
         checks.push(async move {
-            let result = match (subject_error(subject).filter(|_| is_known), connection) {
+            let result = match (syntax_error, connection) {
                 (Some(problem), _) => {
                     Err(Problem::new(Severity::Error, problem, "change `subject`"))
                 }

@@ -280,13 +280,15 @@ impl Connection {
 
             // A message may come back to the inbox. Do not mistake it for its own reply.
             let is_echo = reply.payload == *body;
-            if reply.status == Some(StatusCode::NO_RESPONDERS) {
-                slots[index] = Slot::Done(Err(NoReply::NoResponders));
-                waiting -= 1;
+            let result = if reply.status == Some(StatusCode::NO_RESPONDERS) {
+                Err(NoReply::NoResponders)
             } else if !is_echo && let Some(parsed) = parse(&reply.payload) {
-                slots[index] = Slot::Done(Ok(parsed));
-                waiting -= 1;
-            }
+                Ok(parsed)
+            } else {
+                continue;
+            };
+            slots[index] = Slot::Done(result);
+            waiting -= 1;
         }
         NoReply::Silence(self.timeout)
     }

@@ -58,8 +58,8 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
     let (mut removals, selectors) = plan(name, &outboxes, &snapshot, &membership).await?;
 
     let has_changes = !removals.is_empty() || !selectors.is_empty();
-    let is_done = args.yes && !args.dry_run;
-    if is_done {
+    let should_apply = args.yes && !args.dry_run;
+    if should_apply {
         // Route the backlog first, so that its rows list the old routes and record their
         // cancellation.
         for store in removals.iter().filter_map(|removal| removal.store.as_ref()) {
@@ -82,13 +82,13 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
     if removals.is_empty() {
         let text = if !has_changes {
             "nothing to narrow, its instances select all that is registered"
-        } else if is_done {
+        } else if should_apply {
             "its earlier `events` are unregistered, no outbox is affected"
         } else {
             "its earlier `events` would be unregistered, no outbox is affected"
         };
         output.print(
-            &json!({ "sink": name, "done": is_done }),
+            &json!({ "sink": name, "done": should_apply }),
             format!("{name}: {text}"),
         )?;
     }
@@ -175,11 +175,11 @@ fn live_selector<'a>(
         .get(name)
         .into_iter()
         .flat_map(Group::live);
-    let is_unknown = |member: &Member| {
+    let is_starting = |member: &&Member| {
         !snapshot.has_report(name, instance_of(&member.id))
             || (selectors.is_empty() && member.routes.is_empty())
     };
-    if let Some(member) = members.find(|member| is_unknown(member)) {
+    if let Some(member) = members.find(is_starting) {
         let problem = format!(
             "{} is not ready; try again once `toa-outbox status` shows the sink as served",
             member.id

@@ -50,7 +50,7 @@ pub(super) struct BatchState<'a> {
     /// By position in the batch.
     outcomes: Vec<Option<Outcome>>,
     /// The outcome of the messages that have none when the rounds end.
-    rest: Outcome,
+    default_outcome: Outcome,
     rejected_runs: RunKeys<'a>,
 
     /// `None` if the batch has no gapless producer, or has given it up.
@@ -60,7 +60,7 @@ pub(super) struct BatchState<'a> {
     /// Whether the broker refused a record of the last round.
     was_refused: bool,
     /// Whether purged records have been sent again, which happens only once.
-    was_purged: bool,
+    has_resent_purged: bool,
 }
 
 /// How a batch may use the gapless producer.
@@ -105,12 +105,12 @@ impl<'a> BatchState<'a> {
             has_quota: false,
             pending: Vec::with_capacity(batch.len()),
             outcomes: vec![None; batch.len()],
-            rest: Outcome::throttled(WITHHELD, Some(Duration::ZERO)),
+            default_outcome: Outcome::throttled(WITHHELD, Some(Duration::ZERO)),
             rejected_runs: RunKeys::default(),
             gapless: None,
             since_refusal: None,
             was_refused: false,
-            was_purged: false,
+            has_resent_purged: false,
         };
 
         for (index, message) in batch.iter().enumerate() {
@@ -278,7 +278,7 @@ impl<'a> BatchState<'a> {
     /// Ends the batch without sending the latest round.
     pub(super) fn on_lease_ended(&mut self) {
         self.pending.clear();
-        self.rest = Outcome::throttled(LEASE_ENDED, None);
+        self.default_outcome = Outcome::throttled(LEASE_ENDED, None);
     }
 
     /// Applies the `reports` of `round`. Each record is delivered, rejected, or stays pending.
@@ -297,7 +297,7 @@ impl<'a> BatchState<'a> {
         let was_aborted = round.is_gapless && (status.has_gapless_failed || is_interrupted);
         // Purged records are sent again once, if the producer still works. That is the case after a
         // purge for a stalled partition.
-        let may_resend = !self.was_purged && status.is_usable && status.is_connected;
+        let may_resend = !self.has_resent_purged && status.is_usable && status.is_connected;
         self.restrict_next_rounds(round, reports, was_aborted);
 
         let mut failure = None;
@@ -321,7 +321,7 @@ impl<'a> BatchState<'a> {
                 }
                 // Another record may be at fault, so this one is sent again.
                 Err(code) if is_refusal(code) || was_aborted => {}
-                Err(code) if is_purged(code) && may_resend => self.was_purged = true,
+                Err(code) if is_purged(code) && may_resend => self.has_resent_purged = true,
                 Err(code) => failure = failure.or(Some((record.message, code))),
             }
         }
@@ -363,7 +363,7 @@ impl<'a> BatchState<'a> {
         if is_outage && self.is_done() && self.outcomes.iter().all(Option::is_none) {
             return Err(BatchError::Unavailable(reason.into()));
         }
-        self.rest = Outcome::throttled(reason, None);
+        self.default_outcome = Outcome::throttled(reason, None);
         Ok(())
     }
 
@@ -371,7 +371,7 @@ impl<'a> BatchState<'a> {
     pub(super) fn into_outcomes(self) -> Vec<Outcome> {
         self.outcomes
             .into_iter()
-            .map(|outcome| outcome.unwrap_or_else(|| self.rest.clone()))
+            .map(|outcome| outcome.unwrap_or_else(|| self.default_outcome.clone()))
             .collect()
     }
 }
