@@ -179,7 +179,7 @@ impl Inspection {
     }
 
     /// Fills in `probe` with the sinks that conflict with the outbox, its schema drift, and the
-    /// problems in its rows. The rows are not read if a part of the schema is missing.
+    /// problems in its rows. The rows are not read if the outbox does not exist.
     async fn scan(
         &self,
         database: &DatabaseRef,
