@@ -50,6 +50,7 @@ pub(crate) fn of(error: &str) -> String {
     }
 
     let mut cause = String::new();
+    // The word before the current one. It can show that a word is a value, or an error code.
     let mut previous = "";
     while let Some(start) = rest.find(is_word_char) {
         let (gap, text) = rest.split_at(start);

@@ -180,7 +180,9 @@ impl Documents for MongoDatabase {
         Ok((reply.get_document("record").ok().cloned(), now))
     }
 
-    // Even a write that changes nothing waits until a majority has the state that it observed.
+    /// Compare-and-swap: replaces, deletes or inserts the document only if it still equals `old`.
+    ///
+    /// Even a write that changes nothing waits until a majority has the state that it observed.
     async fn swap_document(
         &self,
         operation: &'static str,

@@ -44,13 +44,15 @@ pub(super) enum ColumnType {
     DateTime(Precision),
     Date,
     Time(Precision),
-    /// Is sent as the database prints it, whereas Debezium sends this.
+    /// A type whose format we cannot reproduce. Its values are sent as the database prints them.
+    /// Holds what Debezium sends instead, worded for a warning.
     Unmatched(&'static str),
 }
 
 impl ColumnType {
     /// Parses a type as the catalog spells it. A domain must be resolved to its base type.
     pub(super) fn parse(name: &str, dialect: Dialect) -> Self {
+        // Splits `timestamp(3) with time zone` into `timestamp`, `3` and ` with time zone`.
         let (start, rest) = name.split_once('(').unwrap_or((name, ""));
         let (modifier, end) = rest.split_once(')').unwrap_or_default();
         let size = modifier.parse().ok();
@@ -103,8 +105,8 @@ impl ColumnType {
         )
     }
 
-    /// Converts the text that a trigger has stored. Returns `None` if it stays as it is, which
-    /// includes text that does not fit the type.
+    /// Converts the text that a trigger has stored to the value that Debezium would send. Returns
+    /// `None` to keep the text, also if it is not valid for the type.
     pub(super) fn convert(self, text: &str) -> Option<Bson> {
         let text = match self {
             Self::Text | Self::Unmatched(_) => return None,

@@ -80,8 +80,8 @@ fn decides_routes(outbox: &str, params: &mut Params) -> String {
 }
 
 impl SqlHandle {
-    /// Returns the documents of `kind` that match `condition`, each with the text that the table
-    /// has for it, and the server's time.
+    /// Returns the documents of `kind` that match `condition`, each with its stored JSON text, and
+    /// the server's time. On SQLite, a document includes its renewals, but its text does not.
     async fn select(
         &self,
         session: &mut Session,
@@ -103,7 +103,7 @@ impl SqlHandle {
         let mut documents = Vec::new();
         let mut now = 0;
         for record in session.query(&sql, params).await? {
-            // The registry of a former primary may lack a sink.
+            // A read-only server may be a former primary, whose registry is out of date.
             if record.flag(3)? && self.pool.connector.needs_primary() {
                 return Err(self.read_only_error(operation));
             }
@@ -175,8 +175,10 @@ impl SqlHandle {
         }
     }
 
-    /// Applies `edit` to a document and the server's time. Changes nothing and returns `None` if
-    /// another write interferes, or after `deadline`.
+    /// Reads a document, calls `edit` with it and the server's time, and writes the result with a
+    /// compare-and-swap. Returns the output of `edit`.
+    ///
+    /// Changes nothing and returns `None` if another write interferes, or after `deadline`.
     async fn try_modify<T>(
         &self,
         operation: &'static str,
@@ -186,7 +188,7 @@ impl SqlHandle {
     ) -> Result<Option<T>> {
         let mut conflicts = 0;
         loop {
-            // A lease or an edit is valid only if it is prompt, so it waits for one connection.
+            // Leases and deadlines expire, so the read and the write share one prioritized session.
             let mut session = self.prioritized().session(operation, META).await?;
             let mut params = Params::default();
             let placeholder = params.bind(name);
@@ -197,6 +199,7 @@ impl SqlHandle {
             {
                 Ok(found) => found,
                 Err(error) => {
+                    // `explain` may need a session of its own.
                     drop(session);
                     return self.explain(Err(error)).await;
                 }
@@ -251,8 +254,8 @@ impl SqlHandle {
         self.renewals.is_started() && renewals::is_renewal(&old.into(), &new.into())
     }
 
-    /// Returns the statement that replaces the `old` body of a row with the `new` one. Those and
-    /// `name` are placeholders.
+    /// Returns the statement that updates, deletes or inserts a row, if its body is still `old` and
+    /// `deadline` has not passed. `name`, `old` and `new` are placeholders.
     fn swap_statement(
         &self,
         (kind, name): (&str, &str),
@@ -277,6 +280,7 @@ impl SqlHandle {
             ),
         };
 
+        // The caller waits for the standbys afterwards, without holding the row's lock.
         if kind == MEMBERS && self.dialect == Dialect::Postgres {
             format!("{}; {sql}", replicas::COMMIT_LOCALLY)
         } else {

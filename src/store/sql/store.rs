@@ -122,11 +122,13 @@ impl Store for Table {
         until: Option<i64>,
         limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>> {
+        // Start following inserts before the scan, so that `find_recent` continues without a gap.
         let mut tail = self.tail.lock().await;
         if tail.is_none() {
             *tail = Some(inserts::start(self).await?);
         }
 
+        // On a quiet outbox, a cheap combined poll saves the queries below.
         let due = self.marked_due().await?;
         if self.finds_nothing(&due.select("id", 1), NO_PARAMS).await {
             return Ok(Box::new(self.read([], Projection::Full)));
@@ -177,6 +179,7 @@ impl Store for Table {
         lanes: &[u8],
         limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>> {
+        // Deliveries without a time sort before 0. They are due unless a cursor schedules them.
         let earliest = if order.is_due(None, now) {
             UNSCHEDULED
         } else {
@@ -184,7 +187,7 @@ impl Store for Table {
         };
         let labels = named(labels);
 
-        // The marks of the routes leave out the deliveries without a time, and cover all lanes.
+        // Find each route's low-water mark, for all lanes and only the deliveries that have a time.
         let surveys: Vec<_> = labels
             .iter()
             .map(|label| self.marked_routed(self.scan_route(sink, label).starting_at(0)))
@@ -195,6 +198,7 @@ impl Store for Table {
         let mut params = Params::default();
         let sink = params.bind(sink);
         for (label, mut range) in labels.into_iter().zip(ranges) {
+            // The mark must not hide the deliveries without a time.
             if let Some(mark) = &mut range.mark {
                 mark.stragglers.insert(UNSCHEDULED);
             }

@@ -64,7 +64,9 @@ pub(super) fn provide_tokens(credential: &mut Credential) {
 }
 
 impl Identity {
-    /// The variables that redirect the request are those of each cloud's own SDKs.
+    /// Requests an OIDC token for `resource` from the cloud's instance metadata service.
+    ///
+    /// The environment variables that override its address are those of each cloud's own SDKs.
     async fn fetch_token(&self, resource: &str) -> Result<String, BoxError> {
         #[derive(Deserialize)]
         struct AzureToken {

@@ -115,7 +115,8 @@ impl InsertStream {
         Self::open_with(&store.db, stream, vec![inserts(filter), pointer]).await
     }
 
-    /// Sends the request that opens `stream`. On the application's client, the stream is paced.
+    /// Sends the request that opens `stream`. On a client that is borrowed from the application, a
+    /// [`Pacer`] waits between reads instead of the server, so that no connection is held.
     async fn open_with(
         db: &MongoDatabase,
         stream: Watch<'_>,

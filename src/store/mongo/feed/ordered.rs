@@ -224,7 +224,8 @@ impl Feed<'_> {
                 continue;
             }
             if let Some(row) = codec::read_ref(raw) {
-                // The stream may repeat a row that was written around the cursor's start.
+                // The stream may repeat a row that was written around the cursor's start, so
+                // remember such rows in order to drop the repeat.
                 let created_at = row
                     .id
                     .timestamp_millis()

@@ -124,7 +124,8 @@ impl MongoStore {
         let started = Instant::now();
         let (filters, limit) = match depth {
             ScanDepth::Sample => (unpublished_filters().to_vec(), Some(SAMPLE_ROWS.into())),
-            // A validator avoids a collection scan, because it rejects a non-boolean `published`.
+            // Without a validator, `published` may not be a boolean. Finding such rows takes a
+            // collection scan.
             ScanDepth::Full { has_validator } => (Self::suspect_filters(!has_validator), None),
         };
 

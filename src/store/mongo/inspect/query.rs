@@ -472,6 +472,7 @@ impl Filter {
             stages.push(doc! { "$match": condition });
         }
 
+        // Unless the client must validate the row, send a summary instead of the payload.
         if !self.needs_validation() {
             stages.push(doc! { "$set": {
                 "_bytes": { "$bsonSize": "$$ROOT" },
@@ -557,6 +558,7 @@ impl Matches<'_> {
         loop {
             let next = timed(&store.rows(), "reading rows", self.cursor.try_next()).await?;
             let Some(raw) = next else {
+                // The limit may have cut off rows that would replace the rejected ones.
                 let has_reached_limit = self.remaining.take() == Some(0);
                 if has_reached_limit && self.has_rejected {
                     self.cursor = store.open_query(filter, &self.scan, None).await?;
@@ -713,7 +715,8 @@ impl MongoStore {
         timed(&self.rows(), "querying rows", cursor).await
     }
 
-    /// Looks for the first row beyond the window of each scan, which shows where the query stops.
+    /// Returns how much of the matching rows the query covers. Each scan that has a row beyond its
+    /// window is cut short there, and the result is the most incomplete of them.
     pub(crate) async fn coverage(
         &self,
         filter: &Filter,

@@ -323,7 +323,8 @@ impl MongoStore {
         backlog.scheduled = get_u64(&scheduled, "rows");
         backlog.scheduled_truncated = backlog.scheduled >= max;
 
-        // A row with a dead letter is also among the unpublished, unless it has nothing else.
+        // `only_dead` counts the rows that have nothing left but dead letters. Other rows with a
+        // dead letter are already counted as unpublished.
         let mut only_dead = 0;
         if has_dead_index {
             let is_only_dead = doc! { "$cond": [{ "$eq": ["$published", true] }, 1_i64, 0_i64] };
@@ -513,7 +514,8 @@ fn read_stats(totals: &RawDocument, max: u64) -> BacklogStats {
     }
 }
 
-/// Returns the `$group` that [`read_stats`] reads. Only the backlog of one sink has failures.
+/// Returns the `$group` stage that [`read_stats`] reads: the number of rows, the one that has been
+/// due longest and, for the backlog of one sink, its failed deliveries and one of their errors.
 fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
     let mut group = doc! {
         "_id": null,
@@ -539,6 +541,7 @@ fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
         });
     }
 
+    // `$min` compares documents field by field, so it yields the earliest time and its row's id.
     let due_at = doc! { "$cond": [is_toa_managed, NEVER, due_at] };
     group.insert(
         "first",

@@ -29,7 +29,7 @@ use crate::{
 pub(crate) const MORE_OPERATION: &str = "fetching more due rows";
 
 impl MongoStore {
-    /// With a `projection`, returns only one batch.
+    /// Opens a cursor over the rows of `class`. With a `projection`, it returns only one batch.
     pub(crate) async fn open_scan(
         &self,
         class: RowClass<'_>,
@@ -48,7 +48,8 @@ impl MongoStore {
         };
         let filter = update::exclude_full(self.exclude_toa_managed(filter));
 
-        // Cleanup ends when no row is left, so it must also see the writes that lack a majority.
+        // Uses the default read concern: cleanup ends when no row is left, so it must also see the
+        // writes that lack a majority.
         let options = FindOptions::builder()
             .limit(projection.is_some().then_some(BATCH_SIZE))
             // With room for one more, the first reply closes the cursor of a limited query.

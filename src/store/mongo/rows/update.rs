@@ -471,7 +471,8 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
     changes
 }
 
-/// Records the result of an attempt on `route`. Returns `None` if it was delivered.
+/// Returns the fields to set for the result of an attempt on `route`, or `None` if it was
+/// delivered. [`complete`] removes all delivered routes in one stage.
 fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
     let is_current = |attempt: &Attempt| matches_attempt(route, *attempt);
     let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;

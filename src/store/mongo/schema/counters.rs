@@ -120,8 +120,10 @@ impl MongoStore {
         Ok(())
     }
 
-    /// Returns the rows from the highest id, or `None` if the outbox does not seem to be ordered or
-    /// this user may not read the counters, as only writers need to.
+    /// Opens a cursor over the key, number and lane of each row, from the highest id down.
+    ///
+    /// Returns `None` if the outbox does not seem to be ordered, or if this user may not read the
+    /// counters, which only writers need.
     async fn numbered_rows(&self) -> Result<Option<Cursor<RawDocumentBuf>>> {
         let collection = &self.rows();
         let counters = self.counters();
@@ -136,6 +138,8 @@ impl MongoStore {
                 .sort(doc! { "_id": -1 })
                 .projection(doc! { "key": 1, "seq": 1, "lane": 1 })
         };
+        // The counters may have been lost, so also look for a numbered row: among the newest rows,
+        // and among the outstanding ones.
         if !has_counters {
             let newest = fetch_all(collection, OPERATION, rows().limit(SAMPLE_SIZE)).await?;
             let outstanding = with_hint(Some(KEYS_INDEX), |hint| {

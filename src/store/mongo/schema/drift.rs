@@ -74,6 +74,7 @@ fn mongosh_collection(name: &str) -> String {
 }
 
 impl SchemaDrift {
+    /// Returns what the operator should do to repair this difference in `collection`.
     pub(crate) fn remedy(&self, collection: &str) -> String {
         let init = CliCommand::init(collection);
         let target = mongosh_collection(collection);

@@ -26,6 +26,7 @@ use crate::{
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MongoStore {
+    /// Finds out whether a TTL index expires the finished rows, or else whether there are any.
     pub(super) async fn read_finished_rows(&self) -> Result<FinishedRows> {
         let indexes = self
             .visible_indexes()

@@ -93,8 +93,10 @@ impl MongoStore {
         Ok(drift)
     }
 
-    /// Returns the states that `validator` rejects in a row that it accepts as new, or `None` if no
-    /// such row is found. A real row is preferred, as the validator may require the team's fields.
+    /// Tests `validator` on sample rows in each of the [`states`], and returns the names of those
+    /// that it rejects. Returns `None` if it rejects every sample even as a new row.
+    ///
+    /// Tries real rows before made-up ones, as the validator may require the application's fields.
     async fn rejected_states(
         &self,
         validator: &Document,

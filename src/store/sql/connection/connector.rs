@@ -142,6 +142,7 @@ impl Connector {
         let greeting = settings::greeting(self.dialect);
         let output = physical.connection().run(&greeting).await?;
 
+        // SQLite has no server to check.
         if let Some(file) = &self.file {
             physical.files = Some(file.opened());
             return Ok(());

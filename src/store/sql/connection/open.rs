@@ -69,8 +69,10 @@ fn open_hosts<DB: Driver>(hosts: Vec<Options<DB>>, options: &ConnectOptions) -> 
 }
 
 impl SqlHandle {
-    /// Connects with the options of `pool`, but outside of it, so that the application cannot
-    /// starve a heartbeat. All handles beside one pool share the largest `max_connections`.
+    /// Returns a handle that connects with the options of the application's `pool`, but has its
+    /// own connections, so that the application cannot starve a heartbeat.
+    ///
+    /// All handles for one `pool` share those connections, up to the largest `max_connections`.
     pub(crate) fn beside<DB: Driver>(
         pool: &sqlx::Pool<DB>,
         schema: Option<&str>,

@@ -157,7 +157,8 @@ impl Pool {
             };
             lock(&self.state).next_attempt_at = Instant::now() + RETRY_DELAY;
 
-            // If the server allows fewer connections than the budget, share those that it does.
+            // Decide how long to keep trying. If we have other connections, one may become free.
+            // If the server is at its limit, another client may disconnect. Otherwise fail now.
             let limit = if self.has_connections() {
                 REQUEST_TIMEOUT
             } else if SqlFailure::of_any(&error) == Some(SqlFailure::TooManyConnections) {

@@ -149,6 +149,7 @@ impl Session {
             .take()
             .ok_or_else(|| to_error("the previous request was cancelled".into()))?;
 
+        // The prelude and the statement are sent as one script, which cannot have parameters.
         let mut statement = match self.dialect {
             Dialect::Postgres => NO_PARAMS.prepare(&params.inline(sql, self.dialect), self.dialect),
             Dialect::MySql | Dialect::Sqlite => params.prepare(sql, self.dialect),
@@ -162,6 +163,7 @@ impl Session {
         let is_clean = !self.is_in_transaction && !self.is_altered;
         let limit = self.timeout;
         let task = tokio::spawn(async move {
+            // If the task is dropped mid-request, the state of the connection is unknown.
             checkout.is_reusable = false;
             let result = send(&mut checkout, statement, limit).await;
 

@@ -91,6 +91,7 @@ impl Target {
     /// Parses `url` by the rules of its dialect. The error never quotes the URL.
     fn try_parse(url: &str) -> Result<Self, String> {
         match split_scheme(url) {
+            // The scheme names a driver, as in `sqlite+aiosqlite:`, and the path may be relative.
             Some((Dialect::Sqlite, true, rest)) if !rest.starts_with("////") => {
                 Err(AMBIGUOUS_PATH.into())
             }

@@ -41,6 +41,7 @@ impl SqlHandle {
             return Ok(output);
         };
 
+        // Commit a write that waits for the standbys. It inserts nothing if the server has changed.
         let server = server.int(0)?;
         let name = rand::random::<u64>();
         let barrier = format!(

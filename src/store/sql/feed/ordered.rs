@@ -72,7 +72,8 @@ impl SinkRows {
         }
     }
 
-    /// Returns the first page of `range`, and the rest of it. `None` stands for all current ids.
+    /// Returns the event ids of the first page of `range`, and the rest of the range, or `None` if
+    /// it has no rows. Without a `range`, covers all rows that exist now.
     async fn next_page(
         &self,
         range: Option<IdRange>,
@@ -291,11 +292,12 @@ impl Feed<'_> {
         for record in &records {
             lowest.insert(record.int(0)?, record);
         }
-        // The union is complete only up to its first `limit` ids.
+        // Each part of the union is cut off at `limit`, so ids above `end` may be missing from it.
         let end = lowest.keys().nth(limit - 1).copied().unwrap_or(i64::MAX);
 
         // Forget the returned rows that are no longer outstanding, and do not repeat the others.
         self.returned.retain(|id, row| {
+            // A row above `end` may be outstanding although it is not listed.
             let Some(record) = lowest.get(id) else {
                 return *id > end;
             };
@@ -311,11 +313,13 @@ impl Feed<'_> {
         lowest.retain(|id, _| *id <= end);
 
         self.delay = if lowest.is_empty() {
-            // An old snapshot makes empty polls slow.
+            // Back off while idle. An old snapshot makes empty polls slow, so also wait at least
+            // twice as long as this one took.
             (self.delay * 2)
                 .clamp(MIN_POLL_DELAY, MAX_POLL_DELAY)
                 .max(started.elapsed() * 2)
         } else if end < i64::MAX {
+            // The listing was cut off, so more rows are waiting.
             Duration::ZERO
         } else {
             MIN_POLL_DELAY
@@ -364,7 +368,11 @@ impl Feed<'_> {
         (sql, params)
     }
 
-    /// Returns the next [passed rows](FeedEntry::passed_rows), if a scan is due or running.
+    /// Returns the next batch of [rows that bypass this feed](FeedEntry::passed_rows).
+    ///
+    /// Once per interval, starts a scan for scheduled rows that are due and for rows on remote
+    /// routes, and reports the returned rows that are still outstanding. Otherwise continues the
+    /// running scan, if any.
     async fn passed_rows(&mut self) -> Result<Vec<RowRef>> {
         let table = self.table;
         let mut passed = Vec::new();
@@ -382,7 +390,6 @@ impl Feed<'_> {
                 .map(|route| table.scan_route(&route.sink, &route.label))
                 .map(|scan| match &few {
                     Some(rows) => scan.and_time("=", UNSCHEDULED).and(rows),
-
                     None => scan.and_time("<=", UNSCHEDULED),
                 });
             let rows = table.read(remote.chain([scheduled]), Projection::Summary);
@@ -403,6 +410,8 @@ impl Feed<'_> {
 
 #[async_trait]
 impl OrderedFeed for Feed<'_> {
+    /// Returns the next buffered row, and reads more of the last poll when the buffer is empty.
+    /// After the last row of a poll, returns an entry without a row. The next call polls again.
     async fn next(&mut self) -> Result<FeedEntry, FeedError> {
         let mut entry = FeedEntry {
             phase: Phase::Stream,

@@ -47,6 +47,7 @@ impl Table {
             (StateFilter::Unreadable, _) => &[New, Partial, Dead],
             (StateFilter::Scheduled, _) => &[New],
             (StateFilter::Retrying, _) => &[Partial],
+            // Dead letters are found through their own index, below.
             (StateFilter::Dead, _) => &[],
             (StateFilter::Delivered, None) => &[Finished],
             (StateFilter::Delivered | StateFilter::Skipped, _) => &[Partial, Dead, Finished],
@@ -65,6 +66,7 @@ impl Table {
             }
         }
 
+        // Add what the scans by state do not cover. A scheduled row is a new one in the future.
         let mut since = filter.since;
         match filter.state() {
             StateFilter::Dead => scans.push(self.scan_dead(filter.sink.as_deref())),
@@ -73,6 +75,7 @@ impl Table {
             _ => {}
         }
 
+        // A position in an index is a time and an id. This one precedes every row of its time.
         let start_of = |time: Date| (time.0, -i64::MAX);
         let (after, before) = if filter.newest {
             (filter.until, since)

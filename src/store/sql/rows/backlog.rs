@@ -128,8 +128,8 @@ impl Table {
         Ok((rows, bytes))
     }
 
-    /// Returns the first `max` outstanding deliveries of `sink`, among the labels that compare to
-    /// `label` as `operator` says.
+    /// Returns the first `max` outstanding deliveries of `sink` in label order, starting at `label`
+    /// if `operator` is `>=`, or after it if that is `>`.
     async fn list_outstanding(
         &self,
         sink: &str,

@@ -242,6 +242,7 @@ fn try_decode(
     }
 
     let sequence = decode_sequence(record)?;
+    // The row does not need these two columns, but updating it does.
     read_state(record).ok_or("state is not an integer from 0 to 3")?;
     record
         .int(column::STAMP)
@@ -387,6 +388,8 @@ pub(super) fn encode_state(
         }
     }
 
+    // Our relay sets `routed`, so someone else has finished this row. Record when, because our
+    // update changes `published_at`.
     if before.is_published
         && before.routed.is_none()
         && !delivery.contains_key(FINISHED_ELSEWHERE_AT)
@@ -406,8 +409,10 @@ pub(super) fn encode_state(
     (state, json)
 }
 
-/// Copies the unknown fields of the `stored` entries that are still in `list`, and the skipped
-/// entries that are not `known`, because their reason is new.
+/// Carries over into `list` of `delivery` what a newer version has `stored` there: the unknown
+/// fields of the entries that remain, and the skipped entries with an unknown reason.
+///
+/// `known` is the stored state as this version has parsed it, so it lacks the latter.
 fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &[Bson]) {
     const FIELDS: [&str; 10] = [
         "sink",

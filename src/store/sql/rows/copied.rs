@@ -14,7 +14,10 @@ use crate::{
     store::sql::{column_type::ColumnType, dialect::Dialect, schema::columns::COPY_NOTES},
 };
 
-/// Applies and removes the notes in `headers`. Returns `None` if there are none.
+/// Removes the trigger's [notes](COPY_NOTES) from `headers`, and uses the column types that they
+/// list to format the headers, the key and the payload as Debezium would.
+///
+/// Returns the key, content type and null headers of the source's record, or `None` without notes.
 pub(super) fn finish(
     headers: &mut Document,
     payload: &mut Payload,
@@ -32,6 +35,7 @@ pub(super) fn finish(
             .and_then(|text| parse(kind)?.convert(text))
             .unwrap_or_else(|| value.clone())
     };
+    // The notes `key` and `headers` are arrays of a value and its column type.
     let pair = |name| match &notes.get_array(name).ok()?[..] {
         [first, kind] => Some((first, kind)),
         _ => None,
@@ -57,6 +61,7 @@ pub(super) fn finish(
         record.key = Some(key);
     }
 
+    // The source's column of headers holds further headers.
     if let Some((value, kind)) = pair("headers") {
         merge(headers, convert(value, kind));
     }

@@ -66,8 +66,8 @@ struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Returns the entries of the row in `record`, if its state is `row`: one for each outstanding
-    /// delivery, dead letter and message that a partition has dropped.
+    /// Returns the index entries that the row in `record` must have in the state `row`: one for
+    /// each outstanding delivery, dead letter and message that a partition has dropped.
     fn derive(record: &'a Record, row: &'a RowState) -> Vec<Self> {
         let unfinished = |route: &'a RouteId, attempt: Attempt, error: Option<&'a Reason>| Self {
             sink: &route.sink,
@@ -103,7 +103,8 @@ impl<'a> Entry<'a> {
         }
 
         for dead in &row.dead {
-            // A route is both outstanding and dead if it was orphaned while the row was scheduled.
+            // A route has one entry, even if it is both outstanding and dead. That happens if it
+            // was orphaned while the row was scheduled.
             if outstanding
                 .iter()
                 .all(|delivery| delivery.route != dead.route)
@@ -224,7 +225,8 @@ impl Table {
             .matching(has_entries()))
     }
 
-    /// Returns those of the next rows whose entries are missing or wrong, or `None` at the end.
+    /// Compares the next batch of `rows` with the index of deliveries. Returns the rows whose
+    /// entries are missing or wrong, or `None` at the end.
     pub(super) async fn next_unindexed(&self, rows: &mut Rows) -> Result<Option<Vec<RowRef>>> {
         let Some(records) = rows.next().await? else {
             return Ok(None);
@@ -255,7 +257,7 @@ impl Table {
             }
         }
 
-        // Leave out the rows that changed between the two queries.
+        // Read the suspects again. One that has changed meanwhile was only compared mid-update.
         let mut current =
             self.read_entries(suspects.keys().map(|id| (*id, 0)), Projection::Summary);
         let mut unindexed = Vec::new();

@@ -108,7 +108,7 @@ impl Table {
         let database = &self.database;
         let name = &self.name;
 
-        // This comes first, because on MySQL it can hit an entry that has just become live.
+        // On MySQL, this can delete an entry that has just become live. `reindex` then restores it.
         let mut after = Some(i64::MIN);
         while let Some(stale) = self.next_stale(&mut after).await? {
             let sql = format!(

@@ -403,10 +403,12 @@ impl Rows {
         }
     }
 
-    /// Returns the next rows, or `None` at the end. May return no rows.
+    /// Returns the next batch of rows, or `None` at the end. A batch may be empty.
+    ///
+    /// First lists the ids and sizes of a page, and then reads as many rows as the limit allows.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Record>>> {
-        // The rows that were read with their page. Those that this batch leaves are read again,
-        // because a later batch must be more recent.
+        // An inline scan reads small rows together with their page. Those that do not fit this
+        // batch are dropped and read again later, because each batch must be fresh.
         let mut by_id = HashMap::new();
         while self.listed.is_empty() {
             if self.scans.is_empty() {
@@ -458,7 +460,8 @@ impl Rows {
             .collect()
     }
 
-    /// Lists the next entries, and returns those of their rows that are small, by id.
+    /// Like [`list_page`](Self::list_page) for the first scan, but also reads the small rows in the
+    /// same query. Returns those by id.
     async fn read_page(&mut self) -> Result<HashMap<i64, Record>> {
         let mut small = HashMap::new();
         let Some(mut scan) = self.scans.pop_front() else {
@@ -491,8 +494,8 @@ impl Rows {
         Ok(small)
     }
 
-    /// Lists the next page of the first scan, or of all if they run side by side. A scan whose page
-    /// is full is queued again. There must be a scan left.
+    /// Appends the ids and sizes of the next page to `listed`: that of the first scan, or of all if
+    /// they run side by side. There must be a scan left.
     async fn list_page(&mut self) -> Result<()> {
         let count = if self.shared_params.is_some() {
             self.scans.len()
@@ -510,6 +513,7 @@ impl Rows {
                 .sort_by_key(|record| (record.int(entry::TIME).ok(), record.int(entry::ID).ok()));
         }
 
+        // Group the entries by scan. Only a query for several scans has a column for that.
         let mut pages = vec![Vec::new(); count];
         for record in &records {
             let index = if count > 1 {
@@ -523,6 +527,7 @@ impl Rows {
             }
         }
 
+        // A scan whose page is full may have more, so queue it again after its last entry.
         for (mut scan, page) in scans.into_iter().zip(pages) {
             if let Some(last) = page.get(limit - 1) {
                 scan.after = Some(scan.place_of(last, entry::TIME, entry::ID)?);

@@ -114,8 +114,10 @@ impl Table {
         Ok(self.finds_nothing(&sql, NO_PARAMS).await)
     }
 
-    /// Returns the mark of `range`. It includes `inflow`, the times at which entries may yet
-    /// appear.
+    /// Returns the low-water mark of `range`, from the cache if it is recent. Only PostgreSQL has
+    /// marks.
+    ///
+    /// `inflow` is the mark of the rows that may yet enter the range, so the result covers it too.
     async fn survey(&self, range: &Scan, inflow: Option<Mark>) -> Result<Option<Mark>> {
         if self.dialect() != Dialect::Postgres {
             return Ok(None);
@@ -147,10 +149,13 @@ impl Table {
         Ok(slot.clone())
     }
 
-    /// Lists the first live entries of `range`, and counts the entries that the server has passed
-    /// to find them. Returns the mark that follows from both.
+    /// Computes the low-water mark of `range` from the times of its first live entries.
+    ///
+    /// Also counts the index entries, live or dead, that the server has read to find them. That
+    /// decides whether the mark is worth using, and how long it lasts.
     async fn read_mark(&self, range: Scan) -> Result<Mark> {
         let (time, id) = range.order;
+        // The id column tells a range of rows from one of deliveries.
         let table = if id == "id" {
             self.quoted()
         } else {
@@ -163,13 +168,14 @@ impl Table {
              || ARRAY(SELECT relid::oid FROM pg_partition_tree('{table}')))"
         );
 
-        // Finished rows expire in order, so the first has no others to hold back.
+        // Finished rows expire in order, so none is stuck ahead of the others. The first is enough.
         let limit = if time == "done_at" {
             1
         } else {
             BATCH_SIZE as usize
         };
 
+        // One column: the latest allowed floor, the counter, the times, and the counter again.
         let horizon = format!("{} - {MARGIN_MS}", self.dialect().now());
         let range = range.and(format!("{time} < {horizon}"));
         let sql = format!(

@@ -229,7 +229,8 @@ impl Table {
     }
 }
 
-/// Returns the condition that matches `rows`, but no other rows with their ids.
+/// Returns the condition that matches `rows` by id and, where a row has one, by stamp. The stamp
+/// keeps it from matching a later row that reuses the id.
 pub(super) fn is_one_of(
     rows: &[RowRef<StoredId>],
     dialect: Dialect,

@@ -214,6 +214,7 @@ impl Table {
         }
 
         if let Some(largest) = changes.iter().map(|change| change.delivery.len()).max() {
+            // Size the statements by the largest change, so that each stays near `WRITE_BYTES`.
             changes.sort_unstable_by_key(|change| change.key);
             for chunk in changes.chunks(WRITE_BYTES.div_ceil(largest.max(1))) {
                 self.write_rows(session, chunk).await?;

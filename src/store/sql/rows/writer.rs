@@ -254,8 +254,9 @@ impl Writer {
 
         let mut source = format!("VALUES ({})", values.join(", "));
         if self.dialect == Dialect::Postgres && row.has_own_id {
-            // Where it is harmless, the lookup keeps a repeat from taking a number and locking its
-            // key. A scheduled row may have been cancelled since the snapshot was taken.
+            // Skip a known duplicate before the trigger takes a number and locks its key. Not under
+            // `SERIALIZABLE`, where the lookup would conflict with other writers, nor for a
+            // scheduled row, which may have been cancelled since the snapshot was taken.
             source = format!(
                 "SELECT {} WHERE current_setting('transaction_isolation') = 'serializable' \
                  OR NOT EXISTS (SELECT 1 FROM {} WHERE event_id = {} AND not_before IS NULL)",
@@ -345,6 +346,7 @@ impl Writer {
 
         let mut params = Params::binary();
         let to_error = |error| Error::store("reading a row", &self.name, error);
+        // Bytes are compared by the server, which returns the content type only if they are equal.
         let content = match &row.payload {
             NewPayload::Json(_) => self.dialect.encode("payload"),
             NewPayload::Binary { data, .. } => format!(
@@ -401,7 +403,8 @@ impl Writer {
         let mut key = self.dialect.equals("event_id", &params.bind(id));
 
         if self.dialect == Dialect::MySql {
-            // Deleting a missing row would lock the gap, and block other inserts.
+            // Deleting a missing row would lock the gap, and block other inserts. So find the row
+            // first, and delete it by its primary key.
             if !self.may_exist(connection, id, &is_early).await? {
                 return Ok(false);
             }

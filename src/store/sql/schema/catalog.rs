@@ -42,7 +42,8 @@ impl SqlHandle {
         self.catalog(NO_PARAMS, sql).await
     }
 
-    /// Returns those of `columns` that `table` lacks, or `None` if there is no such table.
+    /// Returns those of `columns` that `table` lacks, or `None` if there is no such table. Both
+    /// lists are separated by `, `.
     pub(crate) async fn missing_columns(
         &self,
         table: &str,
@@ -63,7 +64,8 @@ impl SqlHandle {
 
         let existing = self.catalog(&params, &sql).await?;
         if existing.is_empty() {
-            // MySQL's catalog hides the tables that the user has no privilege on.
+            // MySQL's catalog hides the tables that the user has no privilege on, so query the
+            // table to tell a missing privilege from a missing table.
             let sql = format!("SELECT 1 FROM {} WHERE 1 = 0", self.dialect.quote(table));
             let result = self
                 .query("checking the columns", table, &sql, NO_PARAMS)

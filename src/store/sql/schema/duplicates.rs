@@ -48,19 +48,22 @@ pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Re
     );
 
     let sql = match key {
-        // Different events. The sequence started anew, and was then set to its restored value.
+        // These are different events, numbered by a sequence that had restarted. Move it past the
+        // highest id, and renumber.
         "id" => format!(
             "SELECT setval(counter, greatest(nextval(counter), (SELECT max(id) FROM \"{table}\"))) \
              FROM pg_get_serial_sequence('\"{table}\"', 'id') counter \
              WHERE EXISTS (SELECT FROM \"{table}\"); {renew}"
         ),
-        // Of an event that was written again, the copy that is least finished stays.
+        // Of identical events, keep the least finished. Different ones with one id get a new id.
         "event_id" => {
             let event = "event_id, name, msg_key, payload::text, payload_bytes";
             format!("{}; {renew}", delete(event, "state, created_at"))
         }
+        // Of the counters of a key, keep the highest.
         "msg_key" => delete(key, "seq DESC"),
-        // A new group waits for the leases of a deleted one, which covers those of every copy.
+        // Merge the registrations, and delete every copy of a duplicated group. That is safe,
+        // because a new group first waits for the leases of a deleted one to expire.
         _ if table == META => {
             merge_registry(session).await?;
             format!(
@@ -69,7 +72,7 @@ pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Re
                 delete(key, "ctid DESC")
             )
         }
-        // Any record of an inbox will do, and the index of deliveries is compared with the rows.
+        // Keep any copy. Inbox records are equivalent, and the index of deliveries can be rebuilt.
         _ => delete(key, "ctid DESC"),
     };
 

@@ -15,7 +15,8 @@ use crate::{
 };
 
 impl SqlHandle {
-    /// Returns a warning for each. MySQL hides triggers from a user without `TRIGGER`.
+    /// Returns a warning for each trigger or rule on `table` that is not ours. MySQL hides triggers
+    /// from a user without `TRIGGER`.
     pub(crate) async fn foreign_trigger_drift(&self, table: &str) -> Result<Vec<Drift>> {
         let sql = match self.dialect {
             Dialect::Postgres => format!(

@@ -224,8 +224,8 @@ impl SqlHandle {
         Ok(session)
     }
 
-    /// Runs `ddl`, allowing for tables that were restored, copied or renamed. `creates` is `true`
-    /// for the first migration.
+    /// Runs the `ddl` of one migration in a transaction, and creates the section's indexes. Also
+    /// repairs the counters, triggers and foreign keys of tables that were restored or renamed.
     async fn run_ddl(&self, section: Section, table: &str, ddl: &str, creates: bool) -> Result<()> {
         // Asked first, because a pooler may have no second connection while the transaction is
         // open.
@@ -240,10 +240,11 @@ impl SqlHandle {
             session.script(&lock).await?;
         }
 
+        // MySQL's triggers run with the privileges of their definer, the user who creates them.
         let has_definer = self.dialect == Dialect::MySql && section == Section::Keys;
         if has_definer {
             // The script replaces the triggers, so of concurrent callers only the first runs it.
-            // Of the other connections, only the reserved one is sure to become free.
+            // Prioritized, because waiting callers may hold all the other connections.
             let catalog = self.prioritized();
             if creates && catalog.presence(section, table).await? == Presence::Complete {
                 return Ok(());

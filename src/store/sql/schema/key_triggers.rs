@@ -46,7 +46,7 @@ impl SqlHandle {
             return self.probe_triggers(table).await;
         }
 
-        // Its function refuses to work for a table with another name.
+        // After a rename, the trigger's function refuses to work for the table's new name.
         if self.dialect == Dialect::Postgres
             && let Some(stale_link) = self.find_stale_links(Section::Keys, table).await?.pop()
         {

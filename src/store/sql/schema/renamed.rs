@@ -133,7 +133,8 @@ impl SqlHandle {
         let add_key =
             format!("ADD FOREIGN KEY (row_id) REFERENCES {quoted} (id) ON DELETE CASCADE");
 
-        // The entries of the other table are not validated. Rebuilding deletes them.
+        // The new key is not validated, because entries of the other table may remain. Rebuilding
+        // the index deletes them.
         let (kind, repair) = match (self.dialect, section) {
             (Dialect::Sqlite, _) => ("trigger", format!("DROP TRIGGER {object}")),
             (_, Section::Keys) => ("trigger", format!("DROP TRIGGER {object} ON {quoted}")),

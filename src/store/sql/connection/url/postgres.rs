@@ -108,11 +108,12 @@ const VARIABLES: [(&str, &str); 14] = [
     ("PGSERVICE", "service"),
 ];
 
-/// Returns the options, and the schema if the URL names one.
+/// Parses the URL of one host, and fills in what it omits from the environment. Returns the
+/// options, and the schema if the URL names one.
 pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), String> {
     let mut query = Query::parse(url, RULES)?;
 
-    // As in JDBC, `sslmode` overrides the other two.
+    // As in JDBC, `sslmode` overrides `sslfactory` and `ssl`.
     if query.get("sslfactory").is_some() && query.get("sslmode").is_none() {
         query.add("sslmode", "require", RULES)?;
     }

@@ -103,7 +103,8 @@ impl Values<'_> {
         )
     }
 
-    /// Returns the row's `not_before`, which is clamped to the range of valid times.
+    /// Returns the SQL expression for the row's `not_before` in Unix milliseconds, clamped to the
+    /// range of valid times.
     ///
     /// A row that is already due gets null, because a scheduled row would bypass ordering.
     fn not_before(&self) -> String {
@@ -115,6 +116,7 @@ impl Values<'_> {
         let now = format!("({} + {DUE_TOLERANCE})", self.dialect.now());
 
         let due = match (self.dialect, self.known_type(column)) {
+            // The trigger's function has computed it into a variable.
             (Dialect::Postgres, _) => "due".into(),
             (Dialect::MySql, Some(ColumnType::Instant(_))) => {
                 format!("unix_timestamp({value}) * 1000")
@@ -126,7 +128,7 @@ impl Values<'_> {
                 self.text(column)
             ),
             (Dialect::MySql, _) => unix_millis(&format!("greatest({value}, 0)")),
-            // A number in the range of Julian days would be in 1970 as a Unix time.
+            // SQLite reads text and small numbers as dates. Any other value is a Unix time.
             (Dialect::Sqlite, _) => {
                 let due = format!(
                     "coalesce((julianday({value}) - 2440587.5) * 86400000, {})",
@@ -279,8 +281,8 @@ impl Values<'_> {
         ))
     }
 
-    /// Returns `payload`, `content_type` and `payload_bytes`. Exactly one of the first and the last
-    /// is set, and a null value becomes the JSON `null`.
+    /// Returns the SQL expressions for `payload`, `content_type` and `payload_bytes`. Exactly one
+    /// of the first and the last is set, and a null value becomes the JSON `null`.
     fn content(&self) -> [String; 3] {
         let column = &self.trigger.payload;
         let value = self.value(column);
