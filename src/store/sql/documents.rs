@@ -86,7 +86,8 @@ impl SqlHandle {
         &self,
         session: &mut Session,
         operation: &'static str,
-        (kind, condition): (&str, &str),
+        kind: &str,
+        condition: &str,
         params: &Params,
     ) -> Result<(Vec<(Document, String)>, i64)> {
         let renewals = match self.file() {
@@ -137,7 +138,7 @@ impl SqlHandle {
     ) -> Result<(Vec<Document>, i64)> {
         let mut session = self.session(operation, META).await?;
         let result = self
-            .select(&mut session, operation, (kind, clauses), params)
+            .select(&mut session, operation, kind, clauses, params)
             .await;
         drop(session);
 
@@ -194,7 +195,7 @@ impl SqlHandle {
             let placeholder = params.bind(name);
             let condition = format!("AND name = {placeholder}");
             let (mut found, now) = match self
-                .select(&mut session, operation, (kind, &condition), &params)
+                .select(&mut session, operation, kind, &condition, &params)
                 .await
             {
                 Ok(found) => found,
@@ -214,16 +215,18 @@ impl SqlHandle {
 
             let is_renewal = self.is_renewal(&old, &new);
             let body = new.map(|new| text::to_json(&Bson::from(new).into_canonical_extjson()));
-            let bodies = match (self.file(), stored, body) {
-                (Some(file), Some(stored), Some(renewed)) if is_renewal => {
-                    self.renewals
-                        .write(file, (kind, name), Renewal { stored, renewed })?;
-                    return Ok(Some(output));
-                }
-                (_, stored, body) => [stored, body].map(|body| body.map(|body| params.bind(body))),
-            };
+            if is_renewal
+                && let Some(file) = self.file()
+                && let Some((stored, renewed)) = stored.clone().zip(body.clone())
+            {
+                self.renewals
+                    .write(file, (kind, name), Renewal { stored, renewed })?;
+                return Ok(Some(output));
+            }
 
-            let sql = self.swap_statement((kind, &placeholder), bodies, now, deadline);
+            let old_body = stored.map(|body| params.bind(body));
+            let new_body = body.map(|body| params.bind(body));
+            let sql = self.swap_statement(kind, &placeholder, old_body, new_body, now, deadline);
             let result = session.update(&sql, &params).await;
             drop(session);
 
@@ -258,8 +261,10 @@ impl SqlHandle {
     /// `deadline` has not passed. `name`, `old` and `new` are placeholders.
     fn swap_statement(
         &self,
-        (kind, name): (&str, &str),
-        [old, new]: [Option<String>; 2],
+        kind: &str,
+        name: &str,
+        old: Option<String>,
+        new: Option<String>,
         now: i64,
         deadline: i64,
     ) -> String {

@@ -70,8 +70,8 @@ impl Table {
         let sql = format!(
             "SELECT sink, error, attempts, dead_at, {}, {}, due, fault FROM ({}) {} \
              WHERE error IS NOT NULL",
-            self.lookup("name", "TRUE"),
-            self.lookup("event_id", "TRUE"),
+            self.lookup("name"),
+            self.lookup("event_id"),
             scan.select(
                 "sink, error, attempts, dead_at, due, fault, row_id",
                 max_rows

@@ -246,7 +246,7 @@ impl Store for Table {
         let labels = named(labels);
         let keys = format!("msg_key IN ({}) AND seq > {after}", params.bind_all(keys));
         let source = self.dialect().indexed(&self.deliveries(), "by_key");
-        let columns = format!("row_id, {} AS bytes", self.lookup("size", "TRUE"));
+        let columns = format!("row_id, {} AS bytes", self.lookup("size"));
 
         // A routed row has up to one entry per label.
         let sql = format!(
@@ -296,7 +296,7 @@ impl Store for Table {
         let source = self.marked_deliveries("by_key").await?;
         let mut params = Params::default();
         let after = format!("msg_key > {}", params.bind(after));
-        let lane = self.lookup("lane", "TRUE");
+        let lane = self.lookup("lane");
         let sql = self.select_sequenced(&lane, &source, sink, labels, &after, &mut params);
         let sql = format!("{sql} LIMIT {KEY_PAGE_SIZE}");
 

@@ -222,14 +222,8 @@ impl Record {
 }
 
 /// Returns the integer in `column` of each of `records`.
-pub(crate) fn integers<'a>(
-    records: impl IntoIterator<Item = &'a Record>,
-    column: usize,
-) -> Result<Vec<i64>> {
-    records
-        .into_iter()
-        .map(|record| record.int(column))
-        .collect()
+pub(crate) fn integers(records: &[Record], column: usize) -> Result<Vec<i64>> {
+    records.iter().map(|record| record.int(column)).collect()
 }
 
 #[cfg(test)]

@@ -346,8 +346,8 @@ impl Feed<'_> {
 
         let columns = format!(
             "row_id, {} AS bytes, {} AS stamp",
-            table.lookup("size", "TRUE"),
-            table.lookup(STAMP, "TRUE")
+            table.lookup("size"),
+            table.lookup(STAMP)
         );
         for route in self
             .options
@@ -384,11 +384,11 @@ impl Feed<'_> {
                 .marked(table.scan_new())
                 .await?
                 .and_time("<=", (self.options.now)());
-            let few = table.few_outstanding().await?;
+            let few_rows = table.few_outstanding().await?;
             let remote = (self.options.remote_routes)()
                 .into_iter()
                 .map(|route| table.scan_route(&route.sink, &route.label))
-                .map(|scan| match &few {
+                .map(|scan| match &few_rows {
                     Some(rows) => scan.and_time("=", UNSCHEDULED).and(rows),
                     None => scan.and_time("<=", UNSCHEDULED),
                 });

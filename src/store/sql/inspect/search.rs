@@ -164,7 +164,7 @@ impl<'a> Search<'a> {
         }
 
         let on_row = |condition: String| match filter.state() {
-            StateFilter::Dead => format!("{} IS NOT NULL", self.table.lookup("id", &condition)),
+            StateFilter::Dead => format!("{} IS NOT NULL", self.table.lookup_if("id", &condition)),
             _ => condition,
         };
         conditions.into_iter().map(on_row).fold(scan, Scan::and)

@@ -145,7 +145,7 @@ impl Table {
              CASE WHEN attempts > 0 THEN error END, label, fault FROM {source} \
              WHERE due IS NOT NULL AND sink = {} AND label {operator} {} AND {} \
              ORDER BY label, due, row_id LIMIT {}",
-            self.lookup("pending", "TRUE"),
+            self.lookup("pending"),
             params.bind(sink),
             params.bind(label),
             self.is_live(),

@@ -224,10 +224,16 @@ fn try_decode(
     let content_type = record.text_opt(column::CONTENT_TYPE)?;
     let stored_digest = record.text_opt(column::DIGEST)?;
 
-    let (is_intact, payload) = decode_payload(json, bytes, content_type, |content| {
-        stored_digest
-            .is_none_or(|stored| stored.eq_ignore_ascii_case(&digest(name, key, headers, content)))
-    })?;
+    let content: &[&[u8]] = match (&json, &bytes, content_type) {
+        (Some(json), ..) => &[json.as_bytes()],
+        (None, Some(bytes), Some(content_type)) => &[content_type.as_bytes(), bytes],
+        // `decode_payload` rejects these.
+        _ => &[],
+    };
+    let is_intact = stored_digest
+        .is_none_or(|stored| stored.eq_ignore_ascii_case(&digest(name, key, headers, content)));
+
+    let payload = decode_payload(json, bytes, content_type)?;
     if require_digest && stored_digest.is_none() {
         return Err(DIGEST_MISSING.into());
     }
@@ -267,28 +273,17 @@ fn try_decode(
     Ok((Arc::new(row), remaining))
 }
 
-/// Builds the payload from the columns `payload`, `payload_bytes` and `content_type`. Also returns
-/// what `verify` says of the content that the [`digest`] covers.
+/// Builds the payload from the columns `payload`, `payload_bytes` and `content_type`.
 fn decode_payload(
     json: Option<String>,
     bytes: Option<Vec<u8>>,
     content_type: Option<&str>,
-    verify: impl Fn(&[&[u8]]) -> bool,
-) -> Result<(bool, Payload), String> {
+) -> Result<Payload, String> {
     match (json, bytes, content_type) {
-        (Some(json), None, Some(MAYBE_JSON)) => Ok((
-            verify(&[json.as_bytes()]),
-            Payload::json_or_text(json.into_bytes()),
-        )),
-        (Some(json), None, _) => Ok((verify(&[json.as_bytes()]), Payload::json(json)?)),
-        (None, Some(bytes), Some(MAYBE_JSON)) => Ok((
-            verify(&[MAYBE_JSON.as_bytes(), &bytes]),
-            Payload::json_or_text(bytes),
-        )),
-        (None, Some(bytes), Some(content_type)) => Ok((
-            verify(&[content_type.as_bytes(), &bytes]),
-            Payload::binary(content_type, bytes)?,
-        )),
+        (Some(json), None, Some(MAYBE_JSON)) => Ok(Payload::json_or_text(json.into_bytes())),
+        (Some(json), None, _) => Payload::json(json),
+        (None, Some(bytes), Some(MAYBE_JSON)) => Ok(Payload::json_or_text(bytes)),
+        (None, Some(bytes), Some(content_type)) => Payload::binary(content_type, bytes),
         (None, Some(_), None) => Err("payload_bytes is set, but content_type is null".into()),
         (Some(_), Some(_), _) => Err("both payload and payload_bytes are set".into()),
         (None, None, _) => Err("neither payload nor payload_bytes is set".into()),
@@ -414,7 +409,7 @@ pub(super) fn encode_state(
 ///
 /// `known` is the stored state as this version has parsed it, so it lacks the latter.
 fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &[Bson]) {
-    const FIELDS: [&str; 10] = [
+    const KNOWN_FIELDS: [&str; 10] = [
         "sink",
         "label",
         "replays",
@@ -437,7 +432,7 @@ fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &
 
         if let Some(Bson::Document(entry)) = entries.iter_mut().find(|entry| has_route(entry)) {
             let fields = old.clone().into_iter();
-            entry.extend(fields.filter(|(field, _)| !FIELDS.contains(&field.as_str())));
+            entry.extend(fields.filter(|(field, _)| !KNOWN_FIELDS.contains(&field.as_str())));
         } else if list == "skipped"
             && !known
                 .get_array(list)

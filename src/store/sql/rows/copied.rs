@@ -76,11 +76,10 @@ pub(super) fn finish(
     // MySQL prints JSON with spaces, which Debezium leaves out.
     if let Payload::Binary { data, .. } = payload
         && notes.get("payload").and_then(parse) == Some(ColumnType::Json)
-        && str::from_utf8(data).is_ok_and(|text| json::validate(text).is_ok())
+        && let Ok(text) = str::from_utf8(data)
+        && let Some(Bson::String(minified)) = ColumnType::Json.convert(text)
     {
-        let mut bytes = data.to_vec();
-        json::minify(&mut bytes);
-        *data = to_shared(bytes);
+        *data = to_shared(minified.into_bytes());
     }
 
     Some(record)

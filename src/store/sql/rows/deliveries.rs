@@ -172,25 +172,24 @@ impl Table {
         session: &mut Session,
         rows: &[(&Record, RowState)],
     ) -> Result<()> {
-        let table = self.deliveries();
-        let sql = format!(
-            "{} WHERE row_id IN ({})",
-            self.dialect().delete_from(&table),
-            list(integers(
-                rows.iter().map(|(record, _)| *record),
-                column::ID
-            )?)
-        );
-        session.script(&sql).await?;
-
+        let mut ids = Vec::new();
         let mut params = Params::default();
         let mut values = Vec::new();
         for (record, row) in rows {
             let id = record.int(column::ID)?;
+            ids.push(id);
             for entry in Entry::derive(record, row) {
                 values.push(entry.to_sql(id, &mut params));
             }
         }
+
+        let table = self.deliveries();
+        let sql = format!(
+            "{} WHERE row_id IN ({})",
+            self.dialect().delete_from(&table),
+            list(ids)
+        );
+        session.script(&sql).await?;
 
         for values in values.chunks(INSERT_SIZE) {
             let sql = format!(

@@ -264,7 +264,11 @@ impl Table {
     fn scan_deliveries(&self, index: &str, time: &'static str, row_condition: &str) -> Scan {
         let table = self.dialect().indexed(&self.deliveries(), index);
         let source = format!("{table} WHERE {time} IS NOT NULL AND {}", self.is_live());
-        Scan::new(source, (time, "row_id"), self.lookup("size", row_condition))
+        Scan::new(
+            source,
+            (time, "row_id"),
+            self.lookup_if("size", row_condition),
+        )
     }
 
     /// Scans the outstanding deliveries by `due`. The caller must add a sink and a label.
@@ -289,7 +293,12 @@ impl Table {
     }
 
     /// Returns an expression for a `column` of a delivery's row. Unlike a join, it has one plan.
-    pub(crate) fn lookup(&self, column: &str, condition: &str) -> String {
+    pub(crate) fn lookup(&self, column: &str) -> String {
+        self.lookup_if(column, "TRUE")
+    }
+
+    /// Like [`lookup`](Self::lookup), but null unless the row meets `condition`.
+    pub(crate) fn lookup_if(&self, column: &str, condition: &str) -> String {
         format!(
             "(SELECT {column} FROM {} o WHERE o.id = {}.row_id AND {condition})",
             self.quoted(),
@@ -346,7 +355,7 @@ impl Table {
 
     /// Returns the condition that an entry is not stale.
     pub(crate) fn is_live(&self) -> String {
-        format!("{} IS NOT NULL", self.lookup("state", &has_entries()))
+        format!("{} IS NOT NULL", self.lookup_if("state", &has_entries()))
     }
 }
 

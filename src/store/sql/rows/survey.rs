@@ -193,16 +193,18 @@ impl Table {
             unreachable!("three parts of the query return one row each");
         };
 
-        let passed = u32::try_from(after - before).unwrap_or(0);
+        let entries_read = u32::try_from(after - before).unwrap_or(0);
         let now = Instant::now();
         Ok(Mark {
             floor: *times.get(limit - 1).unwrap_or(horizon),
             stragglers: times.iter().copied().collect(),
-            is_needed: range.mark.is_some() || passed >= MIN_ENTRIES,
+            is_needed: range.mark.is_some() || entries_read >= MIN_ENTRIES,
             surveyed_at: now,
             expires_at: range
                 .mark
-                .map_or(now + LIFETIME_PER_ENTRY * passed, |mark| mark.expires_at),
+                .map_or(now + LIFETIME_PER_ENTRY * entries_read, |mark| {
+                    mark.expires_at
+                }),
         })
     }
 }

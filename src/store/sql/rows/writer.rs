@@ -399,25 +399,25 @@ impl Writer {
         let table = &self.table;
         let now = self.dialect.now();
         let mut params = Params::binary();
-        let is_early = format!("state + 0 = {New} AND not_before > {now}");
-        let mut key = self.dialect.equals("event_id", &params.bind(id));
+        let is_scheduled = format!("state + 0 = {New} AND not_before > {now}");
+        let mut has_id = self.dialect.equals("event_id", &params.bind(id));
 
         if self.dialect == Dialect::MySql {
             // Deleting a missing row would lock the gap, and block other inserts. So find the row
             // first, and delete it by its primary key.
-            if !self.may_exist(connection, id, &is_early).await? {
+            if !self.may_exist(connection, id, &is_scheduled).await? {
                 return Ok(false);
             }
 
-            let sql = format!("SELECT id FROM {table} WHERE {key} AND {is_early}");
+            let sql = format!("SELECT id FROM {table} WHERE {has_id} AND {is_scheduled}");
             let found = connection.query(&sql, &params).await.map_err(to_error)?;
             let Some(record) = found.first() else {
                 return Ok(false);
             };
-            key = format!("id = {}", record.int(0)?);
+            has_id = format!("id = {}", record.int(0)?);
         }
 
-        let sql = format!("DELETE FROM {table} WHERE {key} AND {is_early}");
+        let sql = format!("DELETE FROM {table} WHERE {has_id} AND {is_scheduled}");
         Ok(connection.update(&sql, &params).await.map_err(to_error)? > 0)
     }
 

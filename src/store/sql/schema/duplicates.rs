@@ -42,7 +42,7 @@ pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Re
         )
     };
     // Rows are delivered in the order of their ids, so the later one gets a new value.
-    let renew = format!(
+    let regenerate = format!(
         "UPDATE \"{table}\" SET {key} = DEFAULT WHERE {}",
         is_repeat(key, "created_at")
     );
@@ -53,12 +53,12 @@ pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Re
         "id" => format!(
             "SELECT setval(counter, greatest(nextval(counter), (SELECT max(id) FROM \"{table}\"))) \
              FROM pg_get_serial_sequence('\"{table}\"', 'id') counter \
-             WHERE EXISTS (SELECT FROM \"{table}\"); {renew}"
+             WHERE EXISTS (SELECT FROM \"{table}\"); {regenerate}"
         ),
         // Of identical events, keep the least finished. Different ones with one id get a new id.
         "event_id" => {
             let event = "event_id, name, msg_key, payload::text, payload_bytes";
-            format!("{}; {renew}", delete(event, "state, created_at"))
+            format!("{}; {regenerate}", delete(event, "state, created_at"))
         }
         // Of the counters of a key, keep the highest.
         "msg_key" => delete(key, "seq DESC"),

@@ -73,12 +73,12 @@ impl SqlHandle {
                     return Ok(Presence::Broken("no trigger numbers its keys".into()));
                 }
                 Numbering::Broken(problem) => return Ok(Presence::Broken(problem)),
-                // The catalog does not show this user the index of the counters.
-                Numbering::Unverified | Numbering::Working if is_hidden => {
-                    return Ok(Presence::Complete);
-                }
                 Numbering::Unverified | Numbering::Working => {}
             }
+        }
+        // The catalog does not show this user the index of the counters.
+        if is_hidden {
+            return Ok(Presence::Complete);
         }
 
         // SQLite's triggers may still work, and `check` compares their results with the rows.
@@ -103,8 +103,9 @@ impl SqlHandle {
     ) -> Result<()> {
         let mut presence = self.presence(section, table).await?;
         // Building an index of an existing outbox blocks its writers, so that is left to `init`.
-        let is_cheap = !matches!(presence, Presence::Broken(_)) || section != Section::Outbox;
-        if presence != Presence::Complete && may_create && is_cheap {
+        let is_broken_outbox =
+            section == Section::Outbox && matches!(presence, Presence::Broken(_));
+        if presence != Presence::Complete && may_create && !is_broken_outbox {
             self.create(section, table).await?;
             presence = self.presence(section, table).await?;
         }
@@ -189,8 +190,8 @@ impl SqlHandle {
         self.enable_wal().await?;
         for migration in migrations {
             if let Some(ddl) = section.ddl(migration, self.dialect, None, table) {
-                let creates = migration.version == 1;
-                retry_conflicts(|| self.run_ddl(section, table, &ddl, creates)).await?;
+                let is_first_migration = migration.version == 1;
+                retry_conflicts(|| self.run_ddl(section, table, &ddl, is_first_migration)).await?;
             }
         }
         Ok(())
@@ -226,11 +227,18 @@ impl SqlHandle {
 
     /// Runs the `ddl` of one migration in a transaction, and creates the section's indexes. Also
     /// repairs the counters, triggers and foreign keys of tables that were restored or renamed.
-    async fn run_ddl(&self, section: Section, table: &str, ddl: &str, creates: bool) -> Result<()> {
+    async fn run_ddl(
+        &self,
+        section: Section,
+        table: &str,
+        ddl: &str,
+        is_first_migration: bool,
+    ) -> Result<()> {
         // Asked first, because a pooler may have no second connection while the transaction is
         // open.
-        let has_numbers =
-            creates && section == Section::Keys && self.has_numbered_backlog(table).await?;
+        let has_numbers = is_first_migration
+            && section == Section::Keys
+            && self.has_numbered_backlog(table).await?;
 
         let mut session = self.ddl_session("creating the schema", table).await?;
         if self.dialect == Dialect::MySql && matches!(section, Section::Outbox | Section::Keys) {
@@ -246,7 +254,7 @@ impl SqlHandle {
             // The script replaces the triggers, so of concurrent callers only the first runs it.
             // Prioritized, because waiting callers may hold all the other connections.
             let catalog = self.prioritized();
-            if creates && catalog.presence(section, table).await? == Presence::Complete {
+            if is_first_migration && catalog.presence(section, table).await? == Presence::Complete {
                 return Ok(());
             }
             catalog.require_trigger_names(table).await?;

@@ -36,17 +36,17 @@ impl SqlHandle {
             // Other checks report missing tables and privileges.
             let result = session.script(&sql).await;
             if result.is_err_and(|error| error.is_sql(SqlFailure::ReplicaIdentity)) {
-                drift.push(Drift {
-                    kind: DriftKind::Broken,
-                    message: format!(
+                drift.push(Drift::new(
+                    DriftKind::Broken,
+                    format!(
                         "the database refuses to change rows of {table}, because a publication \
                          cannot use its replica identity"
                     ),
-                    remedy: format!(
+                    format!(
                         "run `ALTER TABLE {quoted} REPLICA IDENTITY DEFAULT`, also on any \
                          partitions, or remove the table from the publication"
                     ),
-                });
+                ));
             }
         }
 

@@ -55,11 +55,14 @@ impl Script<'_> {
             );
         }
 
-        let source = self.quoted_source();
-        let values = |row| Values {
+        let new_row = Values {
             dialect,
             trigger,
-            row,
+            row: "NEW",
+        };
+        let source_row = Values {
+            row: &self.quoted_source(),
+            ..new_row
         };
         let separator = match dialect {
             Dialect::Postgres => ",\n                ",
@@ -79,7 +82,7 @@ impl Script<'_> {
             "install",
             &[
                 ("{types}", &postgres_types(trigger)),
-                ("{due}", &values("NEW").postgres_due()),
+                ("{due}", &new_row.postgres_due()),
                 ("{outbox}", &dialect.qualify(self.schema, outbox)),
                 ("{trigger_outbox}", &dialect.qualify(trigger_schema, outbox)),
                 ("{columns}", COLUMNS),
@@ -89,9 +92,9 @@ impl Script<'_> {
                 ("{is_copy_record}", &is_copy_record),
                 ("{needs_copy}", &needs_copy),
                 ("{order_by}", &order_by),
-                ("{parse}", &values("NEW").parse()),
-                ("{new_values}", &values("NEW").list().join(separator)),
-                ("{row_values}", &values(&source).list().join(separator)),
+                ("{parse}", &new_row.parse()),
+                ("{new_values}", &new_row.list().join(separator)),
+                ("{row_values}", &source_row.list().join(separator)),
                 ("{unsent}", trigger.unsent.as_deref().unwrap_or("false")),
             ],
         )
