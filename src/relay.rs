@@ -245,12 +245,14 @@ impl Relay {
         }
 
         self.first_attach.call_once(|| {
+            // With nothing discovered yet, start the initial lease wait of each sink's group now.
             if total == 0 && self.role == RelayRole::Discovering {
                 let workers = self.dispatchers.workers.iter();
                 self.leases
                     .join_early(workers.map(|worker| worker.name.clone()));
             }
             self.start_listener();
+            // A service without routes only writes rows, so it has no backlog to measure.
             let has_routes = outboxes.iter().any(|outbox| !outbox.routes.list.is_empty());
             if has_routes || self.role != RelayRole::Embedded {
                 self.start_gauges();
@@ -348,6 +350,7 @@ impl Relay {
             linger = linger.min(max / 2);
         }
 
+        // Two operations, so that a successful write does not clear the error of a rejected row.
         let recording = || {
             self.operations.add_for(
                 format!("recording results in {}", store.name()),
@@ -409,7 +412,7 @@ impl Relay {
     }
 
     /// Starts one pump for new rows, shared by the sinks without a cursor, one retry pump per sink,
-    /// and the tasks of each sink.
+    /// and the tasks of each sink. `ordered` has the sinks with a cursor, `dispatcher` the others.
     fn start_sources(
         &self,
         dispatcher: Arc<Dispatcher>,
@@ -466,7 +469,8 @@ impl Relay {
     }
 
     /// Starts one change listener for all outboxes, including those attached later. If the database
-    /// has no change stream, makes the pumps poll frequently instead.
+    /// has no change stream, makes the pumps poll frequently instead. Does neither if delivery is
+    /// deferred to the regular polls, or if the commit hook already passes on the new rows.
     fn start_listener(&self) {
         let capabilities = self.database.capabilities();
         // The commit hook is not enough for key order: only a lane's owner sends, so it has to see

@@ -101,12 +101,13 @@ impl GroupMember {
         }
     }
 
-    /// Runs until `leave` is cancelled. Leaving takes at most two heartbeat intervals. If the task
-    /// is aborted instead, peers evict the member.
+    /// Feeds events to the protocol until the member has left, after `leave` is cancelled. Leaving
+    /// takes at most two heartbeat intervals. If the task is aborted instead, peers evict it.
     pub(super) async fn run(mut self) {
         self.load_routes();
         self.handle(Input::Tick);
 
+        // Yields when the group document changes, so that the protocol reacts before a heartbeat.
         let mut hints = None;
         let mut leave_by = None;
         while !self.protocol.has_left()
@@ -136,7 +137,8 @@ impl GroupMember {
         self.release();
     }
 
-    /// Reads which routes to this sink the outboxes serve, and names them for the group.
+    /// Reloads `outboxes` and `served` from the subscriptions. An outbox that no longer serves a
+    /// route to this sink loses its lanes.
     fn load_routes(&mut self) {
         let subscribers = self
             .shared

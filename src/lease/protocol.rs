@@ -628,6 +628,7 @@ impl Protocol {
     /// Returns the most urgent request of a member, if any is due.
     ///
     /// A due heartbeat has priority. Evictions precede acks, because they start a new epoch.
+    /// They need a document that this step has `refreshed`, with current heartbeat counters.
     fn member_request(&mut self, refreshed: bool) -> Option<Request> {
         let now = self.now;
         let timing = &self.timing;
@@ -655,6 +656,7 @@ impl Protocol {
             });
         }
 
+        // A renewal or ack names the current epoch, which is uncertain after a failed write.
         let may_change = !member.needs_refresh && !self.leaving;
         if may_change && let Some(epoch) = member.epoch_to_renew(&self.routes, timing) {
             return Some(Request::Renew {
@@ -676,6 +678,7 @@ impl Protocol {
             });
         }
 
+        // Send a heartbeat early, because its reply contains the current document.
         member
             .refresh_due(now, timing)
             .then(|| member.start_heartbeat(now))

@@ -196,7 +196,8 @@ impl Attacher {
             .collect()
     }
 
-    /// Checks an outbox, and then creates what it lacks of its schema, manifest and cursors.
+    /// Checks an outbox, and then creates its schema, manifest and cursors where they are missing.
+    /// `starting` names the sinks that skip the existing rows.
     async fn prepare(
         &self,
         outbox: &PlannedOutbox,
@@ -251,13 +252,14 @@ impl Attacher {
         Ok(())
     }
 
-    /// Migrates the schema, and then writes the manifest, whose retention needs that schema.
+    /// Migrates the schema, and then writes the manifest, whose retention needs that schema. An
+    /// outbox that no sink needs rows from gets only the manifest.
     async fn migrate(&self, outbox: &PlannedOutbox, snapshot: &RegistrySnapshot) -> Result<()> {
         let registry = &self.cache.registry;
         let settings = &self.settings;
         let store = &*outbox.store;
 
-        // Also without sinks, because writing starts as soon as another instance registers one.
+        // Do this even without sinks, because writing starts once another instance registers one.
         if self.role == RelayRole::Embedded && outbox.component.ordered {
             store.ensure_keys(settings).await?;
         }

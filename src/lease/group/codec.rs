@@ -50,6 +50,7 @@ pub(crate) fn apply(
     request: &Request,
     now: i64,
 ) -> Result<(Response, Option<Document>), String> {
+    // Apply the request to the decoded group. `None` means that its precondition does not hold.
     let current = stored.map_or(Ok(Response::Missing), parse_read)?;
     let state = match (request, current) {
         (Request::Read, current) => return Ok((current, None)),
@@ -74,6 +75,7 @@ pub(crate) fn apply(
         }
     };
 
+    // `GroupState` has no `heartbeatAt`, so add it to the encoded members.
     let mut document = encode_group(group, &state);
     let entries = document
         .get_array_mut("members")

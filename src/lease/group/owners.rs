@@ -27,10 +27,11 @@ pub(crate) struct Owners<'a> {
 }
 
 impl<'a> Owners<'a> {
-    /// Prefers the members whose patterns cover the most routes, unless the sink is unordered.
+    /// Chooses the preferred members, so that all routes of a lane have one owner. An unordered
+    /// sink needs none. The candidates are the members whose patterns cover the most routes.
     ///
-    /// A cursor has one owner. It is picked by a hash of the outbox and sink, which spreads the
-    /// cursors across the group.
+    /// With key order, the candidates that serve the same routes as the first one share the lanes.
+    /// A cursor has one owner, picked by a hash of the outbox and sink to spread the cursors.
     pub(crate) fn new(group: &'a GroupState, outbox: &str, sink: &str, order: Order) -> Self {
         let preferred = match order {
             Order::None => Vec::new(),
@@ -136,6 +137,7 @@ fn widest<'a>(group: &'a GroupState, outbox: &str) -> Vec<(&'a Member, Vec<Route
     let served: Vec<Vec<RouteId>> = group.members.iter().map(routes_of).collect();
     let all: BTreeSet<&RouteId> = served.iter().flatten().collect();
 
+    // A member's coverage counts the routes of all members that it serves or has a pattern for.
     let coverage = |own: &Vec<RouteId>| {
         let is_covered = |route: &RouteId| {
             own.iter()

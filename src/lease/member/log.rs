@@ -93,7 +93,7 @@ impl MembershipLog {
         }
 
         let state = assignment.clone().map(|ownership| ownership.epoch);
-        // A spare has no lanes to lose, so do not log every rebalance.
+        // A spare member has no lanes to lose, so its routine idle reasons are not logged.
         let was_spare = self.last_state == Some(Err(IdleReason::Spare));
         let is_notable = matches!(
             state,
@@ -132,6 +132,7 @@ impl MembershipLog {
                     "{prefix}acquired lanes"
                 );
             }
+            // Before the first assignment, these are normal steps of starting up.
             Err(
                 reason @ (IdleReason::Waiting
                 | IdleReason::Rebalancing

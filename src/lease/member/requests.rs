@@ -93,6 +93,7 @@ impl RequestRunner {
             return self.in_flight.push(ready(unsent).boxed());
         }
 
+        // Unless there is a probe, this request becomes one and gets the longer timeout.
         let mut timeout = self.timing().timeout;
         if self.probe.is_none() {
             let is_join = matches!(request, Request::Join { .. } | Request::Create(_));
@@ -142,6 +143,7 @@ impl RequestRunner {
             }
             Ok(_) => self.last_reply = now,
             Err(RequestError::NotSent) => {}
+            // Report failures only once no write has succeeded for a whole lease.
             Err(error) if now.duration_since(self.last_write) > timing.lease => {
                 let name = self.store.groups_name();
                 let failure = Error::store("maintaining the lease", name, error.to_string());

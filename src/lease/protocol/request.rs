@@ -91,6 +91,7 @@ impl GroupState {
             }
 
             Request::Evict { id, nonce, .. } | Request::Leave { id, nonce } => {
+                // The member must still be in the group.
                 self.member(id)?;
                 self.members.retain(|member| member.id != *id);
                 self.epoch = self.epoch.successor(nonce.clone());

@@ -61,6 +61,7 @@ impl Membership {
             return Err(MembershipLost);
         }
 
+        // Only the creator of a group has no acknowledged epoch. Its initial wait starts here.
         if entry.acked_epoch.is_some() {
             self.waiting_since = None;
         } else {
@@ -70,7 +71,8 @@ impl Membership {
         let peers = document.members.iter().filter(|peer| peer.id != self.id);
         self.peers.observe(now, peers, timing);
 
-        // A heartbeat that is the first write to be answered follows an unanswered join.
+        // After an expiry or an unanswered join, this epoch must be renewed before it is owned.
+        // The join went unanswered if the first reply is that of a heartbeat.
         let is_join_unanswered = is_heartbeat && self.group.is_none();
         if self.lease_expired || is_join_unanswered {
             self.stale_epoch = Some(document.epoch.clone());

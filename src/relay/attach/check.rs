@@ -144,6 +144,7 @@ impl DryRun<'_> {
             self.role
         };
 
+        // The failures that concern the whole database.
         let mut shared = self.database.check_relay(self.settings, role).await;
         if let Err(error) = orders(&self.requests(), self.snapshot) {
             shared.push((IssueKind::OrderConflict, error));

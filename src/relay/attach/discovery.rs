@@ -67,9 +67,10 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    /// Returns the outboxes whose backlog a sink that starts now passes over, after writing their
-    /// manifests. Without one, the rows that this finishes would look like a history that predates
-    /// the relay.
+    /// Returns the outboxes whose existing rows a [starting](starting_now) sink will skip.
+    ///
+    /// Writes their manifests first. Skipping finishes rows, and without a manifest those would
+    /// look like history that predates the relay.
     async fn prepare_passed_over(
         &self,
         attacher: &Attacher,
@@ -162,7 +163,8 @@ impl Discovery {
         Ok((activation, found))
     }
 
-    /// Returns the outboxes that are not prepared yet. Logs each skipped one once.
+    /// Lists the outboxes that earlier rounds have not handled, as candidates to attach or as
+    /// failures. Logs each skipped one once.
     pub(crate) async fn find(&self, attacher: &Attacher) -> Result<Found> {
         let database = attacher.database();
         let snapshot = attacher.cache.snapshot();
@@ -185,6 +187,7 @@ impl Discovery {
 
             match outbox.sidecar_skip_reason {
                 None => found.components.push(component),
+                // A renamed outbox is a failure while it has unfinished rows, and then an archive.
                 Some(SkipReason::Renamed(renamed)) => {
                     let is_archived = lock(&self.archived).contains(&name);
                     if !is_archived && renamed.has_unfinished_rows(database).await {
@@ -201,6 +204,7 @@ impl Discovery {
                 }
                 // Preparing it fails, which reports the problem.
                 Some(reason) if reason.is_error() => found.components.push(component),
+                // A service embeds the relay, but one of our sinks was active on the outbox first.
                 Some(SkipReason::Embedded { kept_by, .. }) if kept_by.iter().any(is_local) => {
                     found.components.push(component);
                 }
@@ -215,8 +219,8 @@ impl Discovery {
         Ok(found)
     }
 
-    /// Prepares each outbox independently. The caller must attach those that are returned, because
-    /// the next round finds only the others again.
+    /// Prepares the `found` outboxes concurrently, and returns the prepared ones and the failures.
+    /// The caller must attach the former, because later rounds do not find them again.
     pub(crate) async fn prepare(
         &self,
         attacher: &Attacher,
@@ -257,6 +261,7 @@ impl Discovery {
                     lock(&self.prepared).insert(name);
                     outboxes.push(outbox);
                 }
+                // No sink of this relay matches the component.
                 Ok(None) => {
                     lock(&self.unmatched).insert(name, component.id());
                 }
@@ -264,7 +269,7 @@ impl Discovery {
             }
         }
 
-        // Only a manifest that is cached can be restored.
+        // Cache the new manifests, so that they can be restored if the registry loses them.
         if !outboxes.is_empty()
             && let Err(error) = attacher.cache.refresh().await
         {

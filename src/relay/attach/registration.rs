@@ -154,6 +154,8 @@ pub(super) async fn register(
         .iter()
         .partition(|request| starting.contains(&request.id.sink));
 
+    // Routing fixes the sinks of a row. So route the existing rows after registering the sinks
+    // that must get them, and before registering those that must not.
     register_all(cache, &early, &before).await?;
     for store in outboxes {
         if late

@@ -96,6 +96,7 @@ struct Batch {
 }
 
 impl Completer {
+    /// Collects completions, and writes them whenever a batch or a retry of rejected ones is due.
     /// Runs until `drained` is cancelled and every completion is written.
     pub(crate) async fn run(
         mut self,
@@ -117,6 +118,7 @@ impl Completer {
                 (PARTIAL_LINGER, self.linger)
             };
 
+            // Write nothing new while the queue of rejected completions is full.
             let is_blocked = rejected.is_full();
             let due = if is_blocked {
                 None
@@ -144,6 +146,7 @@ impl Completer {
                 return;
             }
 
+            // Nothing is due, so wait for more completions or the next deadline.
             let write_at = batch
                 .next_deadline(partial_linger, batch_linger)
                 .filter(|_| !is_blocked);
@@ -180,10 +183,12 @@ impl Completer {
     fn enqueue(&self, batch: &mut Batch, completions: impl IntoIterator<Item = Completion>) {
         let mut claims = self.in_flight.lock();
         for mut completion in completions {
+            // Wake the pumps for what this row leaves outstanding: after its delay, or else below.
             if let Some(delay) = completion.reread_in {
                 self.timer.wake_after(delay);
             }
 
+            // Only a claimed row can have other outcomes to wait for.
             if !completion.holds_claim() {
                 batch.push_ready(completion);
                 continue;
@@ -276,6 +281,7 @@ impl Completer {
         while let Some(chunk) = chunks.pop() {
             match self.try_complete(chunk).await {
                 Ok(true) => {}
+                // The registry snapshot may have been stale, so repeat the update.
                 Ok(false) => chunks.push(chunk),
                 Err(error) if error.is_rejected_write() => {
                     if let [Completion { row, .. }] = chunk {
@@ -308,7 +314,8 @@ impl Completer {
         refused
     }
 
-    /// Runs the updates. Returns `false` if the server may have refused them for a stale snapshot.
+    /// Writes `batch` in at most two updates: a cheap one that publishes the finished rows, and one
+    /// for the rest. Returns `false` if the server may have refused them for a stale snapshot.
     async fn try_complete(&self, batch: &[&Completion]) -> Result<bool> {
         let outbox = self.store.outbox();
         let snapshot = self.registry.fresh_snapshot().await?;
@@ -330,7 +337,8 @@ impl Completer {
             registry: &registry,
         };
         if !rows.is_empty() && self.store.apply(&rows, &publish).await? < rows.len() as u64 {
-            // Some of them list deliveries. Completing those publishes them too.
+            // Some rows did not match, as they already list deliveries. The full update covers
+            // them.
             groups.append(&mut finished);
         }
 
@@ -340,25 +348,27 @@ impl Completer {
             || snapshot.is_fresh())
     }
 
-    /// Groups the rows by their updates on the `served` routes. Returns the groups of new rows that
-    /// finish every registered route, and the others.
+    /// Groups the rows by their updates on the `served` routes. Returns two lists: the groups of
+    /// new rows that finish every registered route, which the cheap update publishes, and the rest.
     fn group(
         &self,
         batch: &[&Completion],
         served: RouteSet,
         registry: &RegisteredRoutes,
     ) -> (Vec<UpdateGroup>, Vec<UpdateGroup>) {
-        // Both map to an index of `groups`. The first only saves planning an outcome twice.
+        // Both map to an index of `groups`, whose flag is `true` for a finished group. `by_outcome`
+        // only saves planning the same outcome twice.
         let mut by_outcome = HashMap::new();
         let mut by_plan = HashMap::new();
         let mut groups: Vec<(bool, UpdateGroup)> = Vec::new();
+        // The ack that identifies the run of the latest unfinished row.
         let mut unfinished_run = &None;
 
         for Completion {
             row, outcome, ack, ..
         } in batch
         {
-            // The cheap update comes first, so it must not finish a run's end without its start.
+            // The cheap update is written first, so it must not overtake an earlier row of the run.
             let follows_unfinished = ack.is_some() && ack == unfinished_run;
             let may_finish = !outcome.is_routed && !follows_unfinished;
 
@@ -452,8 +462,9 @@ impl Completer {
             return updates;
         };
 
-        // The delivery is listed under each of the sink's patterns that selects the event. An entry
-        // that stayed under a removed one would be sent again or dead-lettered by its cleanup.
+        // A row lists the delivery under each of the sink's patterns that selects the event, so
+        // update them all. An entry left under a removed pattern would be sent again or
+        // dead-lettered by that pattern's cleanup.
         let registered = registry.routes.iter().map(|entry| &entry.route);
         let removed = registry
             .removed

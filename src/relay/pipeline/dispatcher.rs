@@ -186,8 +186,8 @@ impl Dispatcher {
         }
     }
 
-    /// Serves those of the outbox's routes that the registry leaves to this instance, including
-    /// those to ordered sinks.
+    /// Updates the routes that this instance serves, including those to ordered sinks, from the
+    /// registry. Warns about each sink that it has to leave to other instances.
     ///
     /// No new poll or commit sends on a withdrawn route. Rows that were already read are drained in
     /// the rebalance that moves the route to the remaining members.
@@ -303,8 +303,8 @@ impl Dispatcher {
         }
     }
 
-    /// Offers a row to a key-ordered sink, and returns the routes that it takes care of. Without
-    /// capacity, a later poll finds the row.
+    /// Offers a row to a key-ordered sink, and returns the routes that the caller must not send
+    /// through the worker. If the sequencer is full, the row is left to a later poll.
     fn offer(
         &self,
         sink: &SinkHandle,
@@ -317,6 +317,7 @@ impl Dispatcher {
         let (Some(sequencer), Some(lease)) = (&sink.sequencer, candidate.lease_for(routes)) else {
             return routes;
         };
+        // A row without a sequence number has no order, so it goes through the worker.
         let Some(sequence) = &row.sequence else {
             sequencer.observe_unnumbered(row, &self.routes.entity_fields);
             return RouteSet::default();
@@ -410,6 +411,7 @@ impl Dispatcher {
             return;
         }
 
+        // `claim` calls the closure only if a route is neither in flight nor already written.
         let attempts = candidate.attempts.restrict(routes);
         let leased = candidate.leases.iter().any(|lease| !lease.by_writer);
         let mut is_duplicate = true;
@@ -448,6 +450,7 @@ impl Dispatcher {
                 return true;
             }
 
+            // Every worker is full, so wait for the first worker or sequencer that has room.
             let mut waits: Vec<_> = self
                 .available_workers(routes)
                 .map(|worker| worker.limit.ready(false).boxed())

@@ -373,7 +373,8 @@ impl Driver {
             } => {
                 state.openings += 1;
 
-                // Thousands of failing partitions must not each have their own messages.
+                // Partitions without metrics share one throttle key, or thousands could flood the
+                // log.
                 let key = if *has_metrics {
                     format!("{name} {reason}")
                 } else {

@@ -59,6 +59,7 @@ pub(crate) fn load(
     routes: &Routes,
     now: i64,
 ) -> Result<Loaded<Sendable>, Reason> {
+    // Collect the leased routes that are due, and the error of any that has failed before.
     let mut attempts = Attempts::default();
     let mut error = None;
     match remaining {
@@ -141,6 +142,8 @@ impl Sequencer {
         }
     }
 
+    /// Returns an issue for each of the first blocked keys, and one if a recent row had a key but
+    /// no sequence number.
     pub(crate) fn health_issues(&self) -> Vec<HealthIssue> {
         let outbox = &self.outbox;
         let keys = lock(&self.keys);

@@ -72,6 +72,7 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
+    /// Creates the worker of `sink`, and spawns its task.
     pub(crate) fn add(
         &mut self,
         name: &str,
@@ -206,8 +207,10 @@ impl Worker {
                 biased;
                 _ = aborts.changed() => queues.clear(),
                 () = &mut stopped, if !jobs.is_closed() => jobs.close(),
+                // Never completes. Polling it keeps the driver's availability current.
                 () = &mut monitor => {}
                 Some(finished) = sending.next() => queues.finish(finished),
+                // Render in slices, and yield to other tasks before each one.
                 () = yield_now(), if is_rendering => receive(&mut queues, None, &mut jobs),
                 first = jobs.recv(), if is_receiving && !is_rendering => {
                     receive(&mut queues, first, &mut jobs);

@@ -112,7 +112,8 @@ impl CommitOrderDelivery {
         })
     }
 
-    /// Delivers whenever this instance owns the sink's cursor.
+    /// Delivers whenever this instance owns the sink's cursor, until `stop` is cancelled. After a
+    /// failure, resumes from the saved cursor.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
         let mut log_throttle = LogThrottle::default();

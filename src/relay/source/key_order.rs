@@ -167,7 +167,8 @@ impl KeyOrderDelivery {
         }
     }
 
-    /// Hands runs to the worker until it has no room left.
+    /// Hands runs to the worker, in one job, until it has no room left. Adds a future for each run
+    /// to `sending`, which resolves once its results are stored.
     fn send_ready(
         &self,
         keys: &mut Keys<Sendable>,
@@ -223,8 +224,9 @@ impl KeyOrderDelivery {
         }
     }
 
-    /// Returns a lookup that runs until it succeeds. `limit` applies if several keys may share it,
-    /// and the future returns the next such limit.
+    /// Selects waiting keys, and returns a future that reads and queues their rows, retrying until
+    /// it succeeds. `limit` is the most rows for keys that share a lookup. The future returns the
+    /// limit for the next one.
     ///
     /// Keys keep waiting while the sink is unavailable or no lane is owned, as after a lease
     /// expiry.
@@ -266,7 +268,8 @@ impl KeyOrderDelivery {
                 .map(|(key, found)| keys.loaded(key, found))
                 .sum();
 
-            // The rows of a long or blocked key may be read in vain, so follow the useful ones.
+            // Adapt the limit of shared lookups. A truncated one may have spent it on the rows of a
+            // long or blocked key, so base the next on the rows that were worth reading.
             let next = match selection.room {
                 Some(_) => limit,
                 None if is_truncated => 2_usize.saturating_mul(useful),
@@ -307,8 +310,8 @@ impl KeyOrderDelivery {
         }
     }
 
-    /// Activates the keys of all routed rows in the owned lanes. Returns how long the queries took,
-    /// or `None` if no lane is owned.
+    /// Pages through the keys of all routed rows in the owned lanes and has each looked up, which
+    /// finds parked rows. Returns how long the queries took, or `None` if no lane is owned.
     async fn scan(&self) -> Result<Option<Duration>> {
         let sequencer = &*self.sequencer;
         let lanes = self.lanes.lanes();

@@ -88,6 +88,7 @@ impl ChangeListener {
         drop(guard);
 
         match result {
+            // The lanes have changed, so reopen at once.
             Ok(None) => {}
             Ok(Some(refusal)) => {
                 self.dispatchers.set_polling(Some(PollRange {
@@ -166,6 +167,7 @@ impl ChangeListener {
                 _ = self.assigned.changed() => return Ok(None),
                 event = stream.next() => event?,
             };
+            // The first response shows that the stream works again.
             if std::mem::take(&mut is_first) {
                 self.operation.set_error(None);
             }

@@ -220,6 +220,7 @@ impl Schedule {
             return tokio::select! {
                 biased;
                 _ = self.tick.tick() => {
+                    // Align with the shared ticks, so that the store can combine the pumps' polls.
                     if self.polling.borrow().is_some() {
                         self.tick.reset_at(next_tick(Instant::now(), self.dispatcher.interval));
                     }
@@ -347,7 +348,9 @@ impl Pump {
             return Ok(0);
         }
 
+        // Stays set if the poll fails, is cancelled or stops early.
         self.is_interrupted = true;
+
         // Resume at `start_lane` and wrap around. It is zero in a fast poll, which therefore has
         // only one segment.
         let start_lane = mem::take(&mut self.start_lane);
@@ -386,8 +389,8 @@ impl Pump {
         let in_flight = self.dispatcher.in_flight.clone();
         let sinks: Vec<_> = self.sinks().cloned().collect();
 
-        // Begin the reads before querying. A document that did not fit in one batch is returned
-        // unchanged in the next, so each batch is attributed to the previous batch's read.
+        // A read guard must predate the rows that it covers. A document that did not fit in one
+        // batch is returned unchanged in the next, so each batch uses the previous batch's guard.
         let mut previous_read = in_flight.begin_read();
         let mut current_read = in_flight.begin_read();
         let mut reading_since = Instant::now();
@@ -402,12 +405,13 @@ impl Pump {
         };
 
         let mut rows = 0;
-        // The right to hold a large batch.
+        // The lock that allows this pump to hold a batch above `LARGE_BATCH_BYTES`.
         let mut turn = None;
         while let Some(batch) = batches.next_batch().await? {
-            // A cursor keeps its batch size, so only a new one can read more.
+            // A cursor keeps its batch size, so a larger one takes a new query, before any
+            // dispatch.
             let has_grown = self.read_size.adapt(&*batch) && rows == 0;
-            // A slow sink may keep the poll waiting for any length of time.
+            // Suspend stall detection, because a slow sink may keep the poll waiting indefinitely.
             let _waiting = self.operation.suspend();
 
             let is_large = batch.size() > LARGE_BATCH_BYTES;
@@ -417,7 +421,7 @@ impl Pump {
             let needs_turn = is_large && turn.is_none();
 
             if has_grown || needs_turn {
-                // Wait without the batch, and then read its rows again.
+                // Free the batch before waiting for the lock, and restart the query.
                 drop((batch, batches));
                 if needs_turn {
                     turn = Some(lock_large_read(&sinks).await);
@@ -436,7 +440,8 @@ impl Pump {
                 return Ok((rows, stopped_at));
             }
 
-            // Let the other pumps go first, and expect the next batch to be large too.
+            // Release the lock so that waiting pumps go first, and take it again for the next
+            // batch.
             if turn.take().is_some() {
                 turn = Some(lock_large_read(&sinks).await);
             }
@@ -493,7 +498,8 @@ impl Pump {
         }
     }
 
-    /// Decodes some of `rows`, or returns `None` at their end. Sets scheduled rows aside.
+    /// Decodes the next chunk of `rows`, or returns `None` at their end. Adds scheduled rows that
+    /// are not routed yet to `scheduled` instead.
     async fn decode(
         &self,
         rows: &mut impl Iterator<Item = Fetched>,

@@ -63,7 +63,7 @@ impl HandlerMonitor {
             };
 
             if handler.is_abandoned {
-                // The completer of any other sink routes the new rows.
+                // Include the unrouted rows only if no active sink has a completer to route them.
                 let is_alone = snapshot
                     .sinks_for(outbox)
                     .all(|sink| sink.is_abandoned || sink.is_removed());
@@ -80,6 +80,7 @@ impl HandlerMonitor {
             let since = previous.get(&key).copied().unwrap_or_else(Instant::now);
             absences.insert(key, since);
 
+            // Mark the handler as abandoned only once its whole backlog is dead-lettered.
             if since.elapsed() >= grace && self.end_deliveries(handler, true).await? {
                 self.cache.registry.abandon(handler).await?;
                 self.cache.refresh().await?;

@@ -101,6 +101,7 @@ pub(super) async fn abandon_route(
                 store.apply(&rows, &transition).await?;
             }
         }
+        // The server refuses an update based on a stale snapshot, so rows may remain.
         if !snapshot.is_fresh() {
             return Ok(false);
         }
@@ -117,8 +118,8 @@ fn is_unchanged(handler: &SinkRecord, snapshot: &RegistrySnapshot) -> bool {
     })
 }
 
-/// Lists each delivery that is outstanding under the pattern `from` under those of its sink's
-/// routes `to` that select the event instead. Leaves it as it is if there are none. Idempotent.
+/// Moves each delivery that is outstanding under the pattern `from` to those patterns in `to` that
+/// select its event. A delivery that none of them selects is left unchanged. Idempotent.
 pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[RouteId]) -> Result<()> {
     let is_other = |route: &RouteId| route != from && route.kind() == EventKind::Named;
     if from.kind() != EventKind::Named || !to.iter().any(is_other) {
@@ -127,6 +128,7 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
 
     let mut batches = store.scan(RowClass::OutstandingOn(from)).await?;
     while let Some(mut batch) = batches.next_batch().await? {
+        // Group the rows by their new patterns, so that each group takes one update.
         let mut groups = HashMap::<Vec<RouteId>, Vec<RowRef>>::new();
         for (row, remaining) in batch.rows().flatten() {
             // Routing lists a row under all patterns, so `from` may not select it.
@@ -178,13 +180,15 @@ pub(crate) async fn release_route(
         return Ok(false);
     }
 
-    // Rows can share an id. A pattern that one of them does not need sends nothing for it.
+    // Find the routes that take over each row's delivery. Rows that share an id get the union,
+    // which is harmless: a pattern sends nothing for a row that it does not select.
     let mut carriers = HashMap::<_, BTreeSet<_>>::new();
     for row in rows {
         let to = snapshot.carriers(outbox, route, row.name.as_deref());
         carriers.entry(row.id).or_default().extend(to);
     }
 
+    // Group the rows by those routes, so that each group takes one update.
     let mut groups = HashMap::<_, Vec<_>>::new();
     for id in ids {
         let to: Vec<_> = carriers

@@ -258,8 +258,8 @@ impl Gauges {
         }
     }
 
-    /// Observes the outboxes that can be counted before `deadline`, and updates their gauges.
-    /// Returns the first error.
+    /// Observes the outboxes that can be counted before `deadline`, updates their gauges and adds
+    /// them to `observed`. Returns the first error. A timeout is none: the caller detects it.
     async fn count(
         &mut self,
         dispatchers: Vec<Arc<Dispatcher>>,
@@ -325,7 +325,8 @@ impl Gauges {
         };
         gauges.updated_at = Instant::now();
 
-        // The age is not assessed: only operator commands report rows that wait for no known sink.
+        // Take the age out of the health assessment: only operator commands report old rows that
+        // wait for no known sink.
         let oldest_age = mem::take(&mut outbox.oldest_age);
         if let Some((metrics, age)) = &mut gauges.backlog {
             *age = oldest_age;
@@ -335,7 +336,8 @@ impl Gauges {
             metrics.oldest.set(*age);
         }
 
-        // A sink that is no longer registered keeps its gauges while it has dead letters.
+        // A sink that is no longer registered has gauges for as long as it has dead letters. Create
+        // the missing ones, and then drop those that are no longer needed.
         for name in outbox.unregistered_dead.keys() {
             gauges.sink(name);
         }
@@ -353,6 +355,7 @@ impl Gauges {
             is_registered || dead > 0
         });
 
+        // The observation has one status for each registered sink, in the same order.
         for (sink, status) in snapshot.sinks_for(table).zip(observation.sinks) {
             let (metrics, age) = gauges.sink(&sink.sink);
             *age = status

@@ -76,6 +76,7 @@ impl Handover {
         }
     }
 
+    /// Reads the sink's routes from the cached registry, and sorts them by who serves them.
     fn registered(&self) -> Registered {
         let store = &self.dispatcher.store;
         let routes = &self.dispatcher.routes;

@@ -203,6 +203,7 @@ impl RegistryMaintainer {
                 for sink in snapshot.sinks_for(outbox) {
                     self.clean_up(&dispatcher, sink, deadline).await?;
                 }
+                // After a failure, prune again without waiting for the next period.
                 if is_prune_due || operation.is_failing() {
                     self.prune(&dispatcher).await?;
                 }

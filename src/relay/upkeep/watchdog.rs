@@ -26,6 +26,7 @@ pub(crate) async fn run(
     let two_leases = settings.heartbeat * 6;
     let write_timeout = MIN_WRITE_TIMEOUT.max(settings.interval * 5);
 
+    // For each sink: an operation that stalls without a lease, and when the sink was last ready.
     let mut sinks = Vec::new();
     for worker in dispatchers.workers.iter() {
         let lease = operations.add(format!("acquiring the lease of sink {}", worker.name));

@@ -49,6 +49,7 @@ impl Driver {
             return Err(Blocked::Suspended);
         }
 
+        // Only a sink that uses the `WHOLE_SINK` partition has a limit across its partitions.
         let shares_limit = state.partitions.get(WHOLE_SINK).is_some();
         let partition = state.partitions.entry(name);
         let mut messages = messages.peekable();
@@ -96,7 +97,8 @@ impl Driver {
     }
 
     /// Measures the leading `messages` that fit in a batch of the partition `name`. There are none
-    /// if it has used up its share. A message that is likely to fail joins no others.
+    /// if it has used up its share of the sink's in-flight limit. A message that is likely to fail
+    /// is only ever the first of a batch.
     fn fit_batch<'m>(
         &self,
         name: &str,

@@ -262,7 +262,8 @@ impl Partition {
         }
     }
 
-    /// Counts a batch that starts with `head` as in flight.
+    /// Counts a batch that starts with `head` as in flight, and returns the ticket that ends it.
+    /// The probe of a failing event counts towards that event's breaker instead of its flow.
     pub(super) fn begin(
         &mut self,
         head: &Message,
@@ -295,7 +296,8 @@ impl Partition {
         }
     }
 
-    /// Frees the capacity of a batch.
+    /// Frees the capacity that [`begin`](Self::begin) took, and returns what the breakers say about
+    /// the batch. The caller fills in the fields that depend on its result.
     pub(super) fn end(&mut self, ticket: &Ticket, messages: usize, now: Instant) -> Ended {
         self.progress_at = now;
         self.concurrency.end();
@@ -566,14 +568,15 @@ impl Partition {
                 // The sink may have withheld the message because its lease ended, or so that it
                 // does not overtake a rejected one.
                 Outcome::Throttled { .. } if follows_rejection || !message.deadline.is_valid() => {}
-                // The message is routed by its content, which the others need not share.
+                // An unroutable message says nothing about others, because its content routes it.
                 Outcome::Retry(_) if is_kept => {}
 
                 Outcome::Retry(reason) | Outcome::Throttled { reason, .. } => {
                     if matches!(outcome, Outcome::Throttled { .. }) {
                         is_refused = true;
                     }
-                    // Sampling more timeouts would hold up the other events for minutes.
+                    // Open the breaker at once: waiting for more timeouts would hold up other
+                    // events.
                     let has_stalled = ended.has_stalled && message.attempt == 1;
                     if ended.is_probe || has_stalled || self.on_failure(message, outcome, now) {
                         failing.insert(EventId::of(message), (message, reason, is_kept));
@@ -586,7 +589,7 @@ impl Partition {
             }
         }
 
-        // The destination has run out of room within the batch, so a larger one would be in vain.
+        // The destination throttled part of a batch, so ramp up again from a small window.
         if is_refused && batch.len() > 1 && ended.kept.is_empty() && self.breaker.is_closed() {
             self.breaker.start_slowly();
         }

@@ -114,7 +114,8 @@ impl Partitions {
         }
     }
 
-    /// Returns the issues of the failing partitions and events, sorted by name.
+    /// Returns the issues of the failing partitions and events, sorted by name. There are at most
+    /// [`MAX_ISSUES`], and the last one counts those that are omitted.
     pub(super) fn issues(&self, now: Instant) -> Vec<HealthIssue> {
         let mut failing = Vec::new();
         for (name, partition) in &self.by_name {
@@ -122,6 +123,7 @@ impl Partitions {
                 Some(reason) => failing.push((&**name, reason)),
                 // The failing events of the whole sink are listed by their own names.
                 None if name == WHOLE_SINK => failing.extend(partition.event_issues(now)),
+                // A named partition is listed once, with the reason of its first failing event.
                 None => {
                     let first = partition.event_issues(now).min();
                     failing.extend(first.map(|(_, reason)| (&**name, reason)));

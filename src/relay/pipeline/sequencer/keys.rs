@@ -6,6 +6,9 @@
 //!                   ▲                                      │
 //!                   └───────────── more to load ───────────┘
 //! ```
+//!
+//! A *lookup* is a query for the first outstanding rows of some keys. A key is *long* if its last
+//! lookup found more rows than it could queue.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -159,7 +162,7 @@ pub(crate) struct Selection<G> {
 }
 
 impl<T> ActiveKey<T> {
-    /// Returns `true` if another polled row may be left to a lookup, while all keys have `total`.
+    /// Returns `true` if `polled` has room for another row. `total` counts those of all keys.
     fn may_lead(&self, total: usize) -> bool {
         self.polled.is_empty() || (self.polled.len() < MAX_LEAD && total < MAX_KEYS)
     }
@@ -297,7 +300,8 @@ impl<T> Keys<T> {
             self.waiting.push_back(name.clone());
         }
 
-        // A polled row is parked if its key turns out to be blocked, or stays slow.
+        // Remember a polled row, to park it if the lookup finds its key blocked. Without room for
+        // that, skip the row, and park it once polls have skipped the key's rows too often.
         if let Some((_, to_ref)) = poll
             && key.last.is_none_or(|last| last < number)
         {
@@ -382,8 +386,9 @@ impl<T> Keys<T> {
         self.blocked.clear();
     }
 
-    /// Takes a waiting key that is known to be long, or else up to `max` of one group. Each must be
-    /// passed to [`loaded`](Self::loaded).
+    /// Selects the keys of the next lookup: one long key, or else up to `max` keys of one group.
+    /// Each must be passed to [`loaded`](Self::loaded). Returns `None` if no key is waiting or the
+    /// byte budget is used up.
     ///
     /// `group_of` returns the group of a lane, or `None` to forget the keys in it.
     pub(crate) fn start_lookup<G: PartialEq>(
@@ -400,7 +405,7 @@ impl<T> Keys<T> {
                     continue;
                 };
 
-                // A long key has a lookup to itself.
+                // Only a long key has a `room`, and it shares its lookup with no other key.
                 let room = key
                     .row_bytes
                     .map(|row_bytes| (free / row_bytes).clamp(1, key.capacity()));
@@ -447,7 +452,8 @@ impl<T> Keys<T> {
         names
     }
 
-    /// Queues as many of the rows as there is room for, and returns their number.
+    /// Applies what a lookup `found` for the key `name`, queuing as many rows as there is room for.
+    /// Returns the number of rows that were worth reading: the queued ones, or the one that blocks.
     pub(crate) fn loaded(&mut self, name: Arc<str>, found: Found<T>) -> usize {
         let (rows, has_more) = match found {
             Found::Rows { rows, has_more } => (rows, has_more),

@@ -189,7 +189,8 @@ impl Jobs {
             .render(&row.row, &row.attempts, &row.lease.deadline);
         if !rendered.failed.is_empty() {
             active.drop_rest_of_run(&ack);
-            // A failure counts only for the first row of a run. This row will start a later one.
+            // Record the failure only for the first row of a run. A later row gets no outcome, so
+            // it stays outstanding and will be the first of another run.
             if self.run.is_some() {
                 rendered = RenderedRow::default();
             }

@@ -416,6 +416,7 @@ impl Queue {
                         self.keep_for_probe(driver, jobs, until, turn.now);
                         return Some(until);
                     }
+                    // These two empty the queue, which ends the loop.
                     Fallback::Postpone(reason) => self.postpone(driver, jobs, reason),
                     Fallback::GiveUp => self.defer(jobs, UNAVAILABLE.into(), None),
                 },

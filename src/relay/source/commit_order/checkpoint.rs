@@ -124,13 +124,14 @@ impl Checkpoint {
         let mut this = take(self);
         owner.complete(take(&mut this.completions)).await?;
 
-        // Rows that are still queued will be delivered in order.
+        // Leave the rows that the stream has passed to the pumps, unless they are still queued.
         let is_queued = |row: &RowRef| queue.iter().any(|item| item.row.as_ref() == Some(row));
         this.passed_rows.retain(|row| !is_queued(row));
         if !this.passed_rows.is_empty() {
             owner.reschedule(&this.passed_rows).await?;
         }
 
+        // Update the cursor in memory. It is saved after a loss, a new phase or enough progress.
         cursor.toa_row = cursor.toa_row.take().max(this.toa_row.take());
         if this.lost > 0 {
             tracing::error!(

@@ -1,4 +1,7 @@
 //! Sends the queued rows of an ordered stream through the sink's driver, one request at a time.
+//!
+//! The *head* is the first unfinished row, and its *neighbour* is the next. If the head keeps
+//! failing, the [neighbour test](super::policy) tells a poison row from an outage.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -79,6 +82,7 @@ impl Stall {
 }
 
 impl<'a> DeliveryLoop<'a> {
+    /// Spawns the reader, which feeds the loop from the position of `cursor`.
     pub(super) fn new(
         owner: &'a Owner<'a>,
         cursor: &'a mut Cursor,
@@ -135,7 +139,8 @@ impl<'a> DeliveryLoop<'a> {
 
         let now = Instant::now();
         let is_reading = !self.items.is_closed() || !self.items.is_empty();
-        // Deliver what the reader has left, unless the head may need a neighbour to get unstuck.
+        // Once the reader has stopped, deliver what it has left. A stalled head without a neighbour
+        // could stay stuck forever, so stop then too.
         let is_stuck = self.stall.is_some() && self.queue.len() == 1;
         if !is_reading && (self.queue.is_empty() || is_stuck) {
             return Err(self.stop_reason().await);
@@ -161,6 +166,7 @@ impl<'a> DeliveryLoop<'a> {
             self.write_checkpoint().await?;
         }
 
+        // A stalled head is read again first, and is sent only if it has changed or is due.
         if self.stall.is_some() && !self.reload_head().await? {
             return Ok(());
         }
@@ -287,7 +293,8 @@ impl<'a> DeliveryLoop<'a> {
         oldest.is_none_or(|at| now_millis() - at > RECHECK_MS)
     }
 
-    /// Sends one request. Returns `true` if the neighbour must follow without delay.
+    /// Sends one request, with the next messages from the head on or, during a neighbour test, one
+    /// of the neighbour. Returns `true` if the head has failed and its neighbour must follow now.
     async fn send(&mut self) -> Result<bool, StopReason> {
         let stream = self.owner.stream;
         let policy = self.stall.as_ref().map(|stall| &stall.policy);
@@ -301,7 +308,7 @@ impl<'a> DeliveryLoop<'a> {
             attempts,
         };
 
-        // Wait for the driver, but not past a due checkpoint unless that would interrupt a test.
+        // Wait for a slot. Give way to a checkpoint that becomes due, except in a neighbour test.
         let (mut indexes, offered) = self.next_messages(is_neighbour);
         let due_at = self.checkpoint.due_at.filter(|_| !is_neighbour);
         let acquire = async {
@@ -315,6 +322,7 @@ impl<'a> DeliveryLoop<'a> {
             return Ok(false);
         };
 
+        // Build the batch. If a queued row was deleted or discarded meanwhile, start over.
         indexes.truncate(slot.size);
         let mut batch: Vec<Message> = offered.into_iter().take(slot.size).cloned().collect();
         for message in &mut batch {
@@ -341,6 +349,7 @@ impl<'a> DeliveryLoop<'a> {
             BatchResult::Aborted => return Err(StopReason::Cancelled),
         };
 
+        // Record the outcomes. A stall ends once the head's message has a final one.
         self.checkpoint.add_request(guard);
         let failed = self.apply(&indexes, &outcomes, attempt);
         if !is_neighbour && failed != Some(0) {
@@ -404,7 +413,8 @@ impl<'a> DeliveryLoop<'a> {
     }
 
     /// Handles a failure of the head or any outcome of its neighbour. Returns `true` if the
-    /// neighbour is next. `is_refused` marks a throttling that the message may have caused.
+    /// neighbour is next. `is_refused` marks an overload or timeout, which the message itself may
+    /// have caused.
     async fn decide(
         &mut self,
         message: &Message,
@@ -415,7 +425,7 @@ impl<'a> DeliveryLoop<'a> {
         let driver = stream.driver();
         let interval = stream.dispatcher.interval;
 
-        // A rejected neighbour has to make way for the next, which a row of Toa cannot.
+        // A rejected neighbour is dead-lettered, which is impossible for a row that Toa manages.
         let is_testable = |item: &Item| item.blocked.is_none() && !item.is_toa_managed;
         let has_neighbour = self.queue.get(1).is_some_and(is_testable);
         let Some(retry) = self.queue.front().map(|head| stream.policy(head)) else {
@@ -442,6 +452,7 @@ impl<'a> DeliveryLoop<'a> {
             policy.on_head_failure(outcome, has_neighbour, retry, interval)
         };
 
+        // Carry out the decision.
         match (decision, outcome.error()) {
             (Decision::Continue, _) => driver.skip_backoff(message),
             (Decision::Retry(delay), Some(reason)) => self.block(delay, reason).await?,
@@ -525,7 +536,7 @@ impl<'a> DeliveryLoop<'a> {
             return Ok(false);
         };
 
-        // Nothing was sent of a blocked row, and an operator may repair it by replacing it.
+        // Match a blocked row by id alone: none of it was sent, and a repair may have replaced it.
         let row = match head.blocked {
             Some(_) => RowRef::any(stall.row.id.clone()),
             None => stall.row.clone(),

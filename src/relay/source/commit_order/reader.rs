@@ -31,7 +31,8 @@ const MAX_BYTES: u32 = 8 * 1024 * 1024;
 pub(super) const MAX_ROW_BYTES: u32 = MAX_BYTES / 2;
 
 impl CommitOrderDelivery {
-    /// Reads the feed until the receiver is dropped.
+    /// Reads the feed from `cursor` and sends its rendered rows to `items`, until the receiver is
+    /// dropped. Waits while the rows that are not yet delivered fill the byte budget.
     pub(super) async fn read(
         self,
         cursor: Cursor,
@@ -57,6 +58,7 @@ impl CommitOrderDelivery {
             }
 
             let entry = feed.next().await?;
+            // The first entry shows that the feed works again.
             if std::mem::take(&mut is_first) {
                 self.operation.set_error(None);
             }
@@ -88,10 +90,10 @@ impl CommitOrderDelivery {
         }
     }
 
-    /// Renders the routes of a row that the stream has to deliver.
+    /// Turns a fetched row into an item with a message for each route that the stream must deliver.
     ///
-    /// If the sink has no dead letters, a row that is malformed or fails to render blocks the
-    /// stream. Otherwise the former is skipped, and the latter is rejected.
+    /// If the sink has dead letters, a malformed row is skipped, and one that fails to render is
+    /// rejected. Without dead letters, either blocks the stream.
     pub(super) fn build_item(
         &self,
         phase: Phase,
@@ -136,6 +138,7 @@ impl CommitOrderDelivery {
             message.position = position.clone();
         }
 
+        // The routes without a message get their result now.
         let first = Attempt::default();
         for route in rendered.unmatched.iter() {
             item.results.push((route, first, Outcome::Delivered));

@@ -94,6 +94,7 @@ impl Results {
             .entry(key.clone())
             .or_insert_with(Found::nothing);
         self.last_key = Some(key);
+        // Ignore the row if an earlier one has blocked the key or ended its rows.
         let Found::Rows { rows, has_more } = found else {
             return;
         };
