@@ -63,7 +63,9 @@ pub(super) struct GroupMember {
     /// Whether the sink is unhealthy and its lanes are left to other members.
     is_yielding: bool,
     held: Option<(Epoch, Arc<SharedDeadline>)>,
-    acks: (mpsc::UnboundedSender<u64>, mpsc::UnboundedReceiver<u64>),
+    /// Carry the ids of the revocations that the relay has acknowledged.
+    ack_tx: mpsc::UnboundedSender<u64>,
+    ack_rx: mpsc::UnboundedReceiver<u64>,
     requests: RequestRunner,
     last_sample: ClockSample,
     log: MembershipLog,
@@ -77,7 +79,7 @@ impl GroupMember {
     ) -> Self {
         let timing = Timing::new(shared.heartbeat);
         let sample = ClockSample::now();
-        let store = shared.store.clone();
+        let (ack_tx, ack_rx) = mpsc::unbounded_channel();
         let name = format!("maintaining the lease of sink {sink}");
         let operation = shared
             .operations
@@ -88,8 +90,9 @@ impl GroupMember {
             timing,
             is_yielding: false,
             held: None,
-            acks: mpsc::unbounded_channel(),
-            requests: RequestRunner::new(store, &sink, timing, operation),
+            ack_tx,
+            ack_rx,
+            requests: RequestRunner::new(shared.store.clone(), &sink, timing, operation),
             last_sample: sample,
             log: MembershipLog::new(&sink, timing.lease),
             sink,
@@ -120,7 +123,7 @@ impl GroupMember {
                     leave_by = Some(BootInstant::now() + self.timing.stop_after);
                     Input::Leave
                 }
-                Some(revocation) = self.acks.1.recv() => Input::Drained { revocation },
+                Some(revocation) = self.ack_rx.recv() => Input::Drained { revocation },
                 Some((request_id, response)) = self.requests.next(&mut self.log) => {
                     Input::Reply { request_id, response }
                 }
@@ -239,7 +242,7 @@ impl GroupMember {
         let revocation = Revocation {
             abort,
             id,
-            acks: self.acks.0.clone(),
+            acks: self.ack_tx.clone(),
         };
         // The relay keeps the receiver for as long as this loop runs.
         let _ = self.revocations.send(revocation);

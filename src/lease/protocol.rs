@@ -408,7 +408,11 @@ impl Protocol {
                 request_id,
                 response,
             } => return self.on_reply(request_id, response),
-            Input::Changed => self.on_changed(),
+            Input::Changed => {
+                if let State::Member(member) = &mut self.state {
+                    member.change_pending = true;
+                }
+            }
             Input::Drained { revocation } => {
                 if revocation == self.last_revocation
                     && matches!(self.holding, Holding::Releasing { .. })
@@ -513,12 +517,6 @@ impl Protocol {
     /// Starts over after losing the membership. The current deadline stays but is not extended.
     fn reset(&mut self) {
         self.state = State::Outside(JoinStep::Read);
-    }
-
-    fn on_changed(&mut self) {
-        if let State::Member(member) = &mut self.state {
-            member.change_pending = true;
-        }
     }
 
     /// Acquires or revokes lanes to match the epoch that the document grants.

@@ -231,12 +231,7 @@ impl Attacher {
                 let sinks: Vec<&str> = self.workers.iter().map(|worker| &*worker.name).collect();
                 registry.mark_discovered(name, &sinks).await?;
                 let served = snapshot.served(name, routes);
-                workers.retain(|worker| {
-                    !routes
-                        .for_sink(&worker.name)
-                        .intersection(served)
-                        .is_empty()
-                });
+                workers.retain(|worker| routes.for_sink(&worker.name).intersects(served));
             }
         }
 

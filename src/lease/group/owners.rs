@@ -147,13 +147,13 @@ fn widest<'a>(group: &'a GroupState, outbox: &str) -> Vec<(&'a Member, Vec<Route
     };
     let counts: Vec<usize> = served.iter().map(coverage).collect();
 
-    let max = counts.iter().max().filter(|max| **max > 0);
+    let max = counts.iter().copied().max().unwrap_or(0);
     group
         .members
         .iter()
         .zip(served)
-        .zip(&counts)
-        .filter(|(_, count)| Some(*count) == max)
+        .zip(counts)
+        .filter(|&(_, count)| count > 0 && count == max)
         .map(|(member, _)| member)
         .collect()
 }

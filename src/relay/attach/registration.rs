@@ -150,22 +150,22 @@ pub(super) async fn register(
 ) -> Result<Activation> {
     // Preparing an outbox may have taken it out of discovery.
     let before = cache.refresh().await?;
-    let (late, early): (Vec<_>, Vec<_>) = requests
+    let (starts_now, gets_backlog): (Vec<_>, Vec<_>) = requests
         .iter()
         .partition(|request| starting.contains(&request.id.sink));
 
     // Routing fixes the sinks of a row. So route the existing rows after registering the sinks
     // that must get them, and before registering those that must not.
-    register_all(cache, &early, &before).await?;
+    register_all(cache, &gets_backlog, &before).await?;
     for store in outboxes {
-        if late
+        if starts_now
             .iter()
             .any(|request| before.would_route(request, store.outbox()))
         {
             route_backlog(store, starting, &cache.registry).await?;
         }
     }
-    register_all(cache, &late, &before).await?;
+    register_all(cache, &starts_now, &before).await?;
     let activation = activate(cache, requests).await?;
 
     // A removed sink that returns unordered may have left a cursor behind.

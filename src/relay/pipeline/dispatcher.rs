@@ -324,13 +324,13 @@ impl Dispatcher {
         };
 
         if keys.has_capacity() {
-            let read = (row, &candidate.remaining);
             let loaded = if lease.by_writer {
                 // Only the owner of the lane may send it.
                 None
             } else {
                 // The time does not matter, because only a lookup queues a row that has failed.
-                sequencer::load(read, sequence.number, lease, &self.routes, 0).ok()
+                let remaining = &candidate.remaining;
+                sequencer::load(row, remaining, sequence.number, lease, &self.routes, 0).ok()
             };
 
             let to_ref = || row.to_ref();
@@ -501,6 +501,15 @@ impl Dispatcher {
         self.sinks
             .iter()
             .filter(move |sink| sink.routes.intersects(routes))
+    }
+
+    /// Returns the labels of `routes`.
+    pub(crate) fn labels(&self, routes: RouteSet) -> Vec<&str> {
+        routes
+            .iter()
+            .filter_map(|index| self.routes.list.get(index))
+            .map(|route| &*route.id.label)
+            .collect()
     }
 
     fn sequencers(&self) -> impl Iterator<Item = &Arc<Sequencer>> {

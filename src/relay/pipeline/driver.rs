@@ -317,8 +317,7 @@ impl Driver {
     /// Returns why `message` has to wait, if the cause is a failure.
     pub(crate) fn last_error(&self, message: &Message) -> Option<Reason> {
         self.read_partition(message, |partition| {
-            let error = partition.last_error(message, Instant::now());
-            error.cloned()
+            partition.last_error(message, Instant::now()).cloned()
         })
     }
 

@@ -53,7 +53,8 @@ pub(crate) struct Sequencer {
 /// Prepares the row with `number` for the sink that `lease` is for, or returns why none of its
 /// deliveries is due at `now`. Replays are left out, because they bypass the order.
 pub(crate) fn load(
-    (row, remaining): (&Arc<Row>, &RemainingRoutes),
+    row: &Arc<Row>,
+    remaining: &RemainingRoutes,
     number: i64,
     lease: &Lease,
     routes: &Routes,
@@ -157,22 +158,25 @@ impl Sequencer {
         if keys.blocked().len() > MAX_REPORTED_KEYS {
             reasons.push(format!("more keys in {outbox} are blocked").into());
         }
-        let issues = reasons.into_iter().map(|reason| HealthIssue {
-            scope: IssueScope::Key,
-            reason,
-        });
+        let mut issues: Vec<_> = reasons
+            .into_iter()
+            .map(|reason| HealthIssue {
+                scope: IssueScope::Key,
+                reason,
+            })
+            .collect();
 
-        let unnumbered = lock(&self.unnumbered_at).filter(|at| at.elapsed() < DEGRADED_PERIOD);
-        let unnumbered = unnumbered.map(|_| HealthIssue {
-            scope: IssueScope::Unnumbered,
-            reason: format!(
-                "rows of {outbox} have a key but no sequence number, and are delivered in no \
-                 order; open the outbox as ordered in every writer or, in SQL, run \
-                 `toa-outbox init --ordered`"
-            )
-            .into(),
-        });
-
-        issues.chain(unnumbered).collect()
+        if lock(&self.unnumbered_at).is_some_and(|at| at.elapsed() < DEGRADED_PERIOD) {
+            issues.push(HealthIssue {
+                scope: IssueScope::Unnumbered,
+                reason: format!(
+                    "rows of {outbox} have a key but no sequence number, and are delivered in no \
+                     order; open the outbox as ordered in every writer or, in SQL, run \
+                     `toa-outbox init --ordered`"
+                )
+                .into(),
+            });
+        }
+        issues
     }
 }

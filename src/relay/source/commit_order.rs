@@ -154,7 +154,7 @@ impl CommitOrderDelivery {
         let registry = &self.dispatcher.registry;
         let outbox = self.dispatcher.store.outbox();
         let served = registry.snapshot().served(outbox, self.routes());
-        if served.intersection(self.sink.routes).is_empty() {
+        if !served.intersects(self.sink.routes) {
             // The cursor belongs to a declaration, whose routes may differ from ours.
             Err(StopReason::Cancelled)
         } else if self.sink.worker.options.starts_now {

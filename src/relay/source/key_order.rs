@@ -261,7 +261,7 @@ impl KeyOrderDelivery {
             let (found, is_truncated) = self.lookups.retry(run).await;
 
             let keys = &mut *lock(&self.sequencer.keys);
-            let useful = lookup
+            let useful: usize = lookup
                 .keys
                 .into_iter()
                 .zip(found)
@@ -272,7 +272,7 @@ impl KeyOrderDelivery {
             // long or blocked key, so base the next on the rows that were worth reading.
             let next = match selection.room {
                 Some(_) => limit,
-                None if is_truncated => 2_usize.saturating_mul(useful),
+                None if is_truncated => 2 * useful,
                 None => 2 * limit,
             };
             next.clamp(MIN_LOOKUP_ROWS, MAX_LOOKUP_ROWS)
@@ -324,8 +324,7 @@ impl KeyOrderDelivery {
         lock(&sequencer.keys).recheck();
         sequencer.offered.notify_one();
 
-        let routes = self.dispatcher.routes.ids(lanes.routes_for(&owned));
-        let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
+        let labels = self.dispatcher.labels(lanes.routes_for(&owned));
 
         let mut after = Arc::from("");
         let mut busy = Duration::ZERO;

@@ -34,7 +34,6 @@ use crate::{
         pump_timer::PollRange,
         worker::{SinkHandle, names_of},
     },
-    routing::routes::RouteSet,
     settings::Settings,
     store::{Fetched, ReadLimit, RemainingRoutes, RowBatch, RowCursor},
     util::clock::{next_tick, sleep_until_opt, ticker},
@@ -317,10 +316,6 @@ impl Pump {
             .filter(move |sink| is_selected(&sink.worker.name))
     }
 
-    fn routes(&self) -> RouteSet {
-        routes_to(self.sinks())
-    }
-
     /// Dispatches every due row in the owned lanes and returns the number of rows.
     pub(crate) async fn run_once(&mut self) -> Result<u64> {
         self.try_poll(PollKind::Full).await
@@ -330,9 +325,13 @@ impl Pump {
     /// poll that has to stop early notes its lane, where the next one resumes.
     async fn try_poll(&mut self, kind: PollKind) -> Result<u64> {
         let _timer = self.sinks().next().map(|sink| sink.metrics.time_poll());
-        let lanes = self.dispatcher.lanes.restrict(self.routes()).lanes();
+        let owned = self
+            .dispatcher
+            .lanes
+            .restrict(routes_to(self.sinks()))
+            .lanes();
         for sink in self.sinks() {
-            let count = lanes.list_for(sink.routes).len();
+            let count = owned.list_for(sink.routes).len();
             sink.metrics.set_lanes(count);
             if count == 0 {
                 sink.metrics.unassigned.increment(1);
@@ -343,8 +342,8 @@ impl Pump {
         let available = self
             .sinks()
             .filter(|sink| sink.worker.driver.is_available());
-        let owned = lanes.list_for(routes_to(available));
-        if owned.is_empty() {
+        let lanes = owned.list_for(routes_to(available));
+        if lanes.is_empty() {
             return Ok(0);
         }
 
@@ -355,7 +354,7 @@ impl Pump {
         // only one segment.
         let start_lane = mem::take(&mut self.start_lane);
         let (wrapped, leading): (Vec<u8>, Vec<u8>) =
-            owned.into_iter().partition(|&lane| lane < start_lane);
+            lanes.into_iter().partition(|&lane| lane < start_lane);
 
         let mut rows = 0;
         for segment in [leading, wrapped] {
@@ -364,7 +363,7 @@ impl Pump {
                 continue;
             }
 
-            let (count, stopped_at) = self.dispatch(kind, &segment, &lanes).await?;
+            let (count, stopped_at) = self.dispatch(kind, &segment, &owned).await?;
             rows += count;
             if let Some(lane) = stopped_at {
                 self.start_lane = lane;
@@ -406,7 +405,7 @@ impl Pump {
 
         let mut rows = 0;
         // The lock that allows this pump to hold a batch above `LARGE_BATCH_BYTES`.
-        let mut turn = None;
+        let mut large_read = None;
         while let Some(batch) = batches.next_batch().await? {
             // A cursor keeps its batch size, so a larger one takes a new query, before any
             // dispatch.
@@ -415,16 +414,16 @@ impl Pump {
             let _waiting = self.operation.suspend();
 
             let is_large = batch.size() > LARGE_BATCH_BYTES;
-            if is_large && turn.is_none() {
-                turn = lock_large_read(&sinks).now_or_never();
+            if is_large && large_read.is_none() {
+                large_read = lock_large_read(&sinks).now_or_never();
             }
-            let needs_turn = is_large && turn.is_none();
+            let needs_lock = is_large && large_read.is_none();
 
-            if has_grown || needs_turn {
+            if has_grown || needs_lock {
                 // Free the batch before waiting for the lock, and restart the query.
                 drop((batch, batches));
-                if needs_turn {
-                    turn = Some(lock_large_read(&sinks).await);
+                if needs_lock {
+                    large_read = Some(lock_large_read(&sinks).await);
                 }
                 (previous_read, current_read) = (in_flight.begin_read(), in_flight.begin_read());
                 reading_since = Instant::now();
@@ -442,8 +441,8 @@ impl Pump {
 
             // Release the lock so that waiting pumps go first, and take it again for the next
             // batch.
-            if turn.take().is_some() {
-                turn = Some(lock_large_read(&sinks).await);
+            if large_read.take().is_some() {
+                large_read = Some(lock_large_read(&sinks).await);
             }
             previous_read = mem::replace(&mut current_read, in_flight.begin_read());
             reading_since = Instant::now();
@@ -588,8 +587,7 @@ impl Pump {
         };
 
         let owned = dispatcher.lanes.lanes().routes_for(lanes);
-        let route_ids = dispatcher.routes.ids(self.routes().intersection(owned));
-        let labels: Vec<&str> = route_ids.iter().map(|route| &*route.label).collect();
+        let labels = dispatcher.labels(routes_to(self.sinks()).intersection(owned));
         let order = self
             .sinks()
             .next()

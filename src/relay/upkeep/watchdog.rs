@@ -29,17 +29,17 @@ pub(crate) async fn run(
     // For each sink: an operation that stalls without a lease, and when the sink was last ready.
     let mut sinks = Vec::new();
     for worker in dispatchers.workers.iter() {
-        let lease = operations.add(format!("acquiring the lease of sink {}", worker.name));
-        lease.expect_within(two_leases);
-        sinks.push((worker, lease, Instant::now()));
+        let acquiring = operations.add(format!("acquiring the lease of sink {}", worker.name));
+        acquiring.expect_within(two_leases);
+        sinks.push((worker, acquiring, Instant::now()));
     }
 
     let mut tick = tokio::time::interval(settings.heartbeat / 2);
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
         let mut unhealthy = UnhealthySinks::default();
-        for (worker, lease, ready_at) in &mut sinks {
+        for (worker, acquiring, ready_at) in &mut sinks {
             if dispatchers.has_lease(&worker.name) {
-                lease.expect_within(two_leases);
+                acquiring.expect_within(two_leases);
             }
 
             // An open breaker does not count: the destination is likely down for every instance.

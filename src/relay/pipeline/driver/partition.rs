@@ -523,8 +523,10 @@ impl Partition {
                 // While other requests are in flight, the lower concurrency limit may be enough.
                 let is_last = self.concurrency.in_flight() == self.event_probes;
                 let head = &batch[0];
-                let is_new = is_last && self.events.holding(head).is_none();
-                let is_failing = ended.is_probe || (is_new && cause == Some(Cause::Destination));
+                let is_new_outage = is_last
+                    && self.events.holding(head).is_none()
+                    && cause == Some(Cause::Destination);
+                let is_failing = ended.is_probe || is_new_outage;
                 is_failing.then(|| self.open_event(head, reason, now))
             }
             // Bisection will show which messages fail.

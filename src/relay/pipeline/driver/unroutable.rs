@@ -25,7 +25,7 @@ impl Driver {
         }
 
         let consumers = &mut state.consumers;
-        let mut has_news = consumers.on_batch(batch, outcomes);
+        let mut needs_storing = consumers.on_batch(batch, outcomes);
 
         let mut kept = Vec::new();
         for (index, (message, outcome)) in batch.iter().zip(outcomes).enumerate() {
@@ -37,11 +37,11 @@ impl Driver {
                 *outcome = self.kept_outcome(message);
                 kept.push(index);
             } else if self.mandatory.is_none() && consumers.on_skipped(message) {
-                has_news = true;
+                needs_storing = true;
             }
         }
 
-        if has_news {
+        if needs_storing {
             self.consumer_found.notify_one();
         }
         kept

@@ -214,10 +214,9 @@ impl SinkHandle {
                 ..
             } => metrics.record_failed(route, name, FailureKind::Unavailable),
             Outcome::Reject(_) => metrics.record_failed(route, name, FailureKind::Rejected),
-            Outcome::Throttled {
-                retry_after: None, ..
+            Outcome::Throttled { .. } | Outcome::Pause { .. } => {
+                metrics.record_failed(route, name, FailureKind::Interrupted);
             }
-            | Outcome::Pause { .. } => metrics.record_failed(route, name, FailureKind::Interrupted),
         }
     }
 }

@@ -199,8 +199,11 @@ impl<'a> Queues<'a> {
 
         let mut queues = Vec::new();
         for (partition, by_group) in &mut self.by_partition {
-            let groups = by_group.iter_mut();
-            queues.extend(groups.map(|(group, queue)| (partition, *group, queue)));
+            queues.extend(
+                by_group
+                    .iter_mut()
+                    .map(|(group, queue)| (partition, *group, queue)),
+            );
         }
 
         let now = Instant::now();

@@ -121,39 +121,42 @@ impl Checkpoint {
         cursor: &mut Cursor,
         last_save: &mut LastSave,
     ) -> Result<(), StopReason> {
-        let mut this = take(self);
-        owner.complete(take(&mut this.completions)).await?;
+        let mut progress = take(self);
+        owner.complete(take(&mut progress.completions)).await?;
 
         // Leave the rows that the stream has passed to the pumps, unless they are still queued.
         let is_queued = |row: &RowRef| queue.iter().any(|item| item.row.as_ref() == Some(row));
-        this.passed_rows.retain(|row| !is_queued(row));
-        if !this.passed_rows.is_empty() {
-            owner.reschedule(&this.passed_rows).await?;
+        progress.passed_rows.retain(|row| !is_queued(row));
+        if !progress.passed_rows.is_empty() {
+            owner.reschedule(&progress.passed_rows).await?;
         }
 
         // Update the cursor in memory. It is saved after a loss, a new phase or enough progress.
-        cursor.toa_row = cursor.toa_row.take().max(this.toa_row.take());
-        if this.lost > 0 {
+        cursor.toa_row = cursor.toa_row.take().max(progress.toa_row.take());
+        if progress.lost > 0 {
             tracing::error!(
                 outbox = owner.stream.dispatcher.store.name(),
                 sink = owner.stream.driver().name(),
-                rows = this.lost,
+                rows = progress.lost,
                 "rows of Toa were deleted before they were delivered"
             );
-            cursor.record_deleted(this.lost);
+            cursor.record_deleted(progress.lost);
         }
 
-        let phase = this.phase.unwrap_or(cursor.phase);
-        if !last_save.is_outdated_by(&this, phase) && this.lost == 0 && phase == cursor.phase {
+        let phase = progress.phase.unwrap_or(cursor.phase);
+        let must_save = last_save.is_outdated_by(&progress, phase)
+            || progress.lost > 0
+            || phase != cursor.phase;
+        if !must_save {
             return Ok(());
         }
 
         cursor.phase = phase;
         last_save.at = Instant::now();
-        if this.row.is_some() {
+        if progress.row.is_some() {
             last_save.has_failure = false;
         }
-        this.save_cursor(owner, cursor).await
+        progress.save_cursor(owner, cursor).await
     }
 
     /// Moves the stored cursor to this checkpoint's position. Retries while the lease is valid.

@@ -365,17 +365,29 @@ impl<'a> DeliveryLoop<'a> {
                 .await;
         }
 
+        self.prepare_next_batch(started_at, rows).await?;
+        Ok(false)
+    }
+
+    /// Follows a successful request of `rows` rows. Sets how long the next batch may fill, and
+    /// writes the checkpoint if its row limit would cut a batch of the same size short.
+    async fn prepare_next_batch(
+        &mut self,
+        started_at: Instant,
+        rows: usize,
+    ) -> Result<(), StopReason> {
+        let order = &self.owner.stream.order;
+
         // Once the queue has run empty, give the next batch an interval to fill.
         self.linger_until = started_at;
         if self.queue.is_empty() {
-            self.linger_until += stream.order.interval;
+            self.linger_until += order.interval;
         }
 
-        // Do not let the checkpoint's limit cut the next batch short.
-        if self.checkpoint.rows + rows > stream.order.batch_size {
+        if self.checkpoint.rows + rows > order.batch_size {
             self.write_checkpoint().await?;
         }
-        Ok(false)
+        Ok(())
     }
 
     /// Finishes the messages with a final outcome, and returns the position of the first without

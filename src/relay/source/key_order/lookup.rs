@@ -32,8 +32,7 @@ impl Lookup {
         dispatcher: &Dispatcher,
         sink: &str,
     ) -> Result<(Vec<Found<Sendable>>, bool)> {
-        let routes = dispatcher.routes.ids(self.lease.routes);
-        let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
+        let labels = dispatcher.labels(self.lease.routes);
         let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
         let mut batches = dispatcher
             .store
@@ -104,7 +103,7 @@ impl Results {
 
         let loaded = match fetched {
             Ok((row, remaining)) => {
-                sequencer::load((row, remaining), number, lease, &dispatcher.routes, now)
+                sequencer::load(row, remaining, number, lease, &dispatcher.routes, now)
             }
             Err(malformed) => {
                 dispatcher.report_malformed(malformed);
