@@ -113,11 +113,13 @@ pub(crate) fn assess(observed: Observations) -> Report {
         sink.assess(&observed, &mut report);
     }
 
+    // Most severe first. Within a severity, a missing relay goes before the other issues.
     report.issues.sort_by_key(|issue| {
         let is_no_relay = issue.kind == IssueKind::NoRelay;
         Reverse((issue.severity, is_no_relay, issue.urgency()))
     });
 
+    // A configured sink that no outbox routes to is listed separately, as idle or worse.
     for sink in &observed.configured {
         if !observed.is_bound(&sink.name) {
             let (state, issues) = report.of_sink(&sink.name, None);

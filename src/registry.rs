@@ -133,7 +133,8 @@ impl RegistrationRequest {
 }
 
 impl RegistrySnapshot {
-    /// Adds a registry document. Ignores unknown kinds.
+    /// Decodes a registry document into the snapshot. The fields of its `_id` tell its kind; see
+    /// the [module documentation](self). Ignores unknown kinds.
     fn insert(&mut self, mut document: Document) -> bson::error::Result<()> {
         let id = document.get_document("_id").ok();
         let key = |field| id?.get_str(field).ok().map(str::to_owned);
@@ -148,6 +149,7 @@ impl RegistrySnapshot {
             self.streaks
                 .insert(sink, streaks::parse(&document).unwrap_or_default());
         } else if id.is_some_and(|id| id.contains_key("collection")) {
+            // A registration. An order from a newer release is noted rather than rejected.
             let unknown = records::take_unknown::<Order>(&mut document, "order");
             let sink: records::StoredSink = bson::deserialize_from_document(document)?;
             if let Some(setting) = unknown.filter(|_| !sink.routes.is_empty()) {

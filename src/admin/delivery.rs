@@ -191,6 +191,7 @@ impl Delivery {
         }
     }
 
+    /// Describes a skipped delivery. Its `error` explains the cause to an operator.
     fn from_skipped(skipped: &SkippedDelivery) -> Self {
         let details = match skipped.cause {
             SkipCause::Discarded => "an operator discarded it",

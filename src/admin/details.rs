@@ -133,8 +133,8 @@ pub(crate) async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<
     Ok(details)
 }
 
-/// Renders a row for each route that applies to it, and finds the state of that delivery. A row
-/// that cannot be decoded gets none.
+/// Builds the detail view of a stored row: its fields and, for each route that applies to it, the
+/// rendered message and the state of the delivery. A row that cannot be decoded has no deliveries.
 fn describe_row(
     outbox: &OutboxHandle,
     stored: RowDescription,
@@ -149,7 +149,7 @@ fn describe_row(
     if let Some(row) = &decoded {
         let mut routes = candidate_routes(outbox, &summary, registry);
         routes.retain(|route| match row.event.name() {
-            // Routes are displayed by the event's name, so leave out the patterns that miss it.
+            // A named event shows only the patterns that match it, and its dead letters.
             Some(name) => {
                 matches_name(route, name) || matches!(summary.state(route), RouteState::Dead(_))
             }
@@ -160,7 +160,8 @@ fn describe_row(
             let rendered = render(outbox, row, &route);
 
             let registration = registry.registration(name, &route);
-            // A route that is only configured has had no row yet.
+            // The row may predate the route, in which case it was skipped rather than delivered.
+            // A route that is configured but not registered has no start time.
             let since = registration.map_or(Date(i64::MIN), |entry| entry.since);
             summary.skip_unless_sent(&route, since);
 
@@ -170,6 +171,7 @@ fn describe_row(
                 && registration.is_some()
                 && !membership.is_covered(name, &route);
 
+            // Display the event's name, and keep the pattern that it replaces in `route_label`.
             delivery.route = summary.display_route(&route);
             delivery.route_label = (delivery.route != route).then(|| route.label.to_string());
             add_delivery(&mut deliveries, (delivery, rendered));

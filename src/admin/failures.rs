@@ -80,8 +80,11 @@ pub(crate) async fn failure_groups(
     Ok(groups)
 }
 
-/// Returns the groups of one outbox: one for each sink that is blocked as a whole, and one for each
-/// of the `reasons` in its rows that such a group does not explain.
+/// Summarizes the failures of one outbox. Returns a group for each sink that is paused or down,
+/// followed by one for each of the `reasons` recorded in rows that no such group accounts for.
+///
+/// `mask` is the function that has redacted the errors in `sinks`, if any. It is applied to
+/// `reasons` only to compare the two.
 fn outbox_groups(
     outbox: &OutboxHandle,
     reasons: Vec<FailureStats>,
@@ -170,7 +173,7 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
     let (likely_cause, error, since) = paused.or(issue)?;
     let reason = FailureStats {
         sink: sink.sink.clone(),
-        // A mask already stands for a cause, and looks like an id.
+        // A masked error looks like an id, which `cause::of` would strip.
         cause: if is_masked {
             error.clone()
         } else {

@@ -63,8 +63,10 @@ impl RenderedMessage {
     }
 }
 
-/// Renders `row` for a route. Falls back to another pattern of the sink or the same label on
-/// another sink, and to the default format for a sink that is not configured here.
+/// Renders the message that `row` yields on the route `id`, using the local configuration.
+///
+/// If that route is not configured, uses another pattern of the sink that matches the event, or
+/// else the same label on another sink. A sink that is not configured gets the default format.
 pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
     let routes = &outbox.routes.list;
     let exact = routes.iter().find(|route| route.id == *id);

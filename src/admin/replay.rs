@@ -426,6 +426,7 @@ impl<'a> Plan<'a> {
         let mut warnings = BTreeSet::new();
         for (outbox, route, name) in routes {
             let sink = &route.sink;
+            // The registered routes through which the sink would get this event.
             let carriers = self.registry.carriers(outbox, route, name);
             if let Some(pause) = self.registry.paused.get(&**sink) {
                 let reason = &pause.reason;

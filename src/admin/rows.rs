@@ -52,7 +52,8 @@ pub(super) async fn search<'a: 'f, 'f>(
         return scan(outboxes, registry, filter).await;
     }
 
-    // No index has a key's finished rows in sequence order, so read them all and keep the first.
+    // No index has a key's finished rows in sequence order, so read them all, sort them in memory
+    // and keep the first `limit`.
     let unlimited = Filter {
         limit: 0,
         newest: scans_newest_first(filter),
@@ -204,7 +205,8 @@ pub(crate) async fn load_page(
     let has_more = rows.len() > PAGE_SIZE;
     rows.truncate(PAGE_SIZE);
 
-    // The rows of a key are sorted after the scan, so any page can lack some.
+    // Find out whether the scan stopped at its limit. That affects only the last page, unless the
+    // rows are those of a key, which are sorted after the scan.
     let may_lack_rows = !has_more || filter.key.is_some();
     let coverage = if may_lack_rows {
         let scanned = Filter {

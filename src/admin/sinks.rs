@@ -316,6 +316,7 @@ impl Resumption<'_> {
     ) -> Result<()> {
         let name = self.name;
         loop {
+            // An operator or the destination may have paused the sink in the meantime.
             if let Some(pause) = self.registry.load().await?.paused.get(name) {
                 return Err(Error::action_failed(format!(
                     "{name}: paused again: {}; see `{}`",

@@ -51,7 +51,8 @@ pub(crate) struct Status {
 }
 
 impl Status {
-    /// Assesses what [`load_status`] has `observed` in `handles`, and groups their failures.
+    /// Builds the status from the results of [`load_status`]: assesses health, and queries the
+    /// failures of each readable outbox. `observed.outboxes` is in the order of `handles`.
     pub(crate) async fn new(
         handles: &[OutboxHandle],
         outboxes: Vec<OutboxBacklog>,
@@ -81,7 +82,8 @@ impl Status {
             .collect();
         let mut health = assess(observed);
 
-        // A failed count is only a lower bound. The assessment would take that for a large backlog.
+        // The counts of an unreadable outbox are only lower bounds. Mark them after the assessment,
+        // which would take the flags for a large backlog.
         for SinkHealth { status, .. } in &mut health.sinks {
             if unreadable.contains(&status.outbox) {
                 status.outstanding_more = true;
@@ -263,7 +265,8 @@ async fn observe_configured(
         .collect();
     let mut unregistered = unregistered_routes(outbox, membership, registry);
 
-    // This only shortens lists, so a failure is no issue of the outbox.
+    // Find the routes for a kind of event that the outbox does not have, to hide them. That is
+    // cosmetic, so errors are ignored.
     let kinds = outbox.store.sample_kinds().await;
     let mut unused = Vec::new();
     if let Ok(kinds) = &kinds {
@@ -317,8 +320,9 @@ fn unregistered_routes(
         .collect()
 }
 
-/// Returns those of the default `routes` whose kind of event is not among the sampled `kinds`. An
-/// orphaned route that has rows is in use.
+/// Returns the default `routes` that the outbox does not appear to need, because their kind of
+/// event is not among the sampled `kinds`. A route that has outstanding rows and no relay is never
+/// returned, so that it stays visible.
 async fn unused_routes(
     outbox: &OutboxHandle,
     mut routes: Vec<&RouteId>,
@@ -327,10 +331,13 @@ async fn unused_routes(
     registry: &RegistrySnapshot,
 ) -> Result<Vec<RouteId>> {
     let is_change = |route: &&RouteId| route.kind() == EventKind::Change;
+    // A database without entities has no change events at all.
     if !registry.has_entities {
         return Ok(routes.into_iter().filter(is_change).cloned().collect());
     }
 
+    // A custom label for changes shows that they are expected, even if the sample has none. The
+    // catch-all route for named events is unused only if the sample has nothing but changes.
     let defaults = Label::defaults();
     let is_custom = |route: &&RouteId| {
         is_change(route) && defaults.iter().all(|label| label.name() != &*route.label)
@@ -359,6 +366,7 @@ impl OutboxBacklog {
         })
     }
 
+    /// Summarizes the `backlog` of one outbox, and which instance owns its lanes for each sink.
     fn new(
         title: OutboxName,
         backlog: &LaneBacklog,

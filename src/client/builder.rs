@@ -464,7 +464,8 @@ impl<D> Builder<D> {
         routes: Routes,
     ) -> Result<StartedRelay> {
         let role = RelayRole::Embedded;
-        // Name the outbox rather than the registry if the user may write neither.
+        // Check this first, so that a user who may write neither the outbox nor the registry gets
+        // an error about the outbox.
         store.check_access(role).await?;
         let (guard, cache) = attach::claim(database, &self.settings, role).await?;
 

@@ -78,6 +78,7 @@ impl Inbox {
             return Err(Error::standalone(database, reason));
         }
 
+        // The TTL index would delete the documents of a collection that is used for something else.
         let store_error = |error| Error::store("opening an inbox", inbox.namespace(), error);
         let sample = inbox.records.find_one(doc! {}).await.map_err(store_error)?;
         if sample.is_some_and(|document| !is_inbox_record(&document)) {

@@ -324,7 +324,10 @@ impl Outbox {
         }
     }
 
-    /// Inserts the row for `event`, using `id` unless the event has its own.
+    /// Inserts the row for `event` in the session's transaction, using `id` unless the event has
+    /// its own. Returns the existing row if the same event was already written under its own id.
+    ///
+    /// With `bypass_limit`, the row counts towards the backlog limit but is never refused by it.
     async fn write_row(
         &self,
         session: &mut ClientSession,
@@ -346,8 +349,8 @@ impl Outbox {
         }
 
         let mut row = self.build_row(content, event.id.unwrap_or(id), event.not_before)?;
-        // Reject the row before taking a number, or a transaction that continues would leave a gap.
-        // The placeholder has the same encoded size as the real number.
+        // Check the size before taking a sequence number, or a transaction that continues after the
+        // error would leave a gap. The placeholder has the same encoded size as the real number.
         let key = self.key_of(&row)?;
         row.sequence = key.clone().map(|key| Sequence { key, number: 1 });
         let mut document = self.encode_row(&row)?;
@@ -431,8 +434,10 @@ impl Outbox {
         document.map_err(|error| encode_error(&self.inner.component, "the event", error))
     }
 
-    /// Builds an unnumbered row. Unless it is scheduled, a row that this process will publish on
-    /// commit is due after the gap, so that polls skip it, and any other row is due now.
+    /// Builds a row without a sequence number, and chooses its lane and the time it is due.
+    ///
+    /// A scheduled row is due at `not_before`. One that this process will publish on commit is due
+    /// after [`Settings::gap`], so that polls do not send it too. Any other row is due now.
     fn build_row(&self, event: EventData, id: RowId, not_before: Option<i64>) -> Result<Row> {
         let event = RawEvent::encode(&event)
             .map_err(|error| encode_error(&self.inner.component, "the event", error))?;

@@ -108,7 +108,8 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         self.open_with(true).await
     }
 
-    /// Opens the outbox. It gets a relay if `with_relay` is set and it has a route.
+    /// Opens the outbox, and creates its table if `auto_migrate` is set. Starts a relay if
+    /// `with_relay` is set and there is a route; otherwise the outbox only inserts rows.
     async fn open_with(mut self, with_relay: bool) -> Result<SqlOutbox<DB>> {
         let mut schema = None;
         if self.component.names_outbox() {
@@ -138,6 +139,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         if self.settings.auto_migrate {
             let is_ordered = self.component.ordered;
             let mut result = handle.ensure_outbox(&table, is_ordered).await;
+            // A relay writes the manifest when it starts, so only a writer does that here.
             if !has_relay && result.is_ok() {
                 result = self.declare(&database, &*store, &snapshot).await;
             }
@@ -259,13 +261,14 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
         };
         let is_stored = match admission {
             Ok(()) => writer.write_row(connection, &row).await?,
-            // A repeated event needs no capacity.
+            // The backlog is full, but a duplicate of a stored event needs no capacity.
             Err(full) if row.has_own_id => {
                 writer.compare(connection, &row, false).await?.ok_or(full)?
             }
             Err(full) => return Err(full),
         };
 
+        // The id is stored, but for a different event.
         if !is_stored {
             return Err(Error::IdTaken {
                 id: row.id,

@@ -178,6 +178,7 @@ impl SubscriptionHub {
             sender,
         };
 
+        // Join the running broadcaster. One without subscribers is about to stop, so replace it.
         let mut current = self.0.lock().await;
         if let Some(broadcaster) = current.upgrade() {
             let mut subscribers = lock(&broadcaster.subscribers);
@@ -231,6 +232,8 @@ impl Broadcaster {
         !subscribers.is_empty()
     }
 
+    /// Sends the messages of an inserted row to the subscribers whose pattern matches.
+    ///
     /// Skips rows and labels that fail to decode or render. The relay reports those.
     fn broadcast(&self, inserted: &Insert) {
         let Ok((row, remaining)) = &inserted.row else {

@@ -68,6 +68,7 @@ impl Value {
         Ok(String::from_utf8(json)?)
     }
 
+    /// Appends the value to `json`, as described for [`to_json`](Self::to_json).
     fn write_json(&self, json: &mut Vec<u8>) -> Result<(), BoxError> {
         match self {
             Self::Scalar(RawBson::Double(number)) if !number.is_finite() => {

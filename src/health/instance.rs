@@ -47,7 +47,8 @@ pub(crate) struct LocalSink {
 }
 
 impl Instance {
-    /// Reports whatever keeps this instance from delivering, and passes what is in order.
+    /// Adds to `report` the issues of this instance's sinks, database connection, startup and
+    /// background operations. A crashed relay is reported alone.
     pub(super) fn assess(&self, report: &mut Report) {
         if self.has_crashed {
             let cause = "a task of the relay has died, so this instance delivers nothing";

@@ -115,7 +115,8 @@ fn idle_instances(sink: &str, observed: &Observations) -> Option<Issue> {
     ))
 }
 
-/// Reports the members that keep the group of `sink` from owning all lanes.
+/// Warns about each member of the group of `sink` that is unresponsive or has not acknowledged the
+/// current assignment of lanes, and reports how many are alive.
 fn assess_group(sink: &str, group: &Group, report: &mut Report) {
     let subject = format!("group {sink}");
 

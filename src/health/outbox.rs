@@ -47,6 +47,7 @@ pub(crate) struct ObservedOutbox {
     pub(crate) hazards: Vec<Hazard>,
 }
 
+/// Adds to `report` the issues that concern an outbox as a whole, rather than one of its sinks.
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
     let mut tables_by_name = HashMap::new();
     for outbox in &observed.outboxes {

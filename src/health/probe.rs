@@ -216,6 +216,7 @@ fn unobservable(subject: &str, cause: &Error) -> Issue {
     error(IssueKind::Unobservable, subject, cause.to_string(), remedy)
 }
 
+/// Reports a reachable database server, its long-running transactions and its clock skew.
 fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
     report.pass(kind, server.description);
 

@@ -178,7 +178,8 @@ impl SinkStatus {
         ))
     }
 
-    /// Checks for an old or large backlog that the issues in `report` do not fully account for.
+    /// Returns a "lagging" issue if the backlog is old or too large to count. Returns `None` if it
+    /// has another explanation: the sink is down, or all its rows are retrying or unreadable.
     fn lag_issue(&self, observed: &Observations, report: &Report) -> Option<Issue> {
         if self.age() <= LAG_AGE && !self.outstanding_more {
             return None;

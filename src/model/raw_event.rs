@@ -92,6 +92,7 @@ impl RawEvent {
         validate(RawBsonRef::Document(fields))
             .map_err(|error| format!("event is invalid BSON: {error}"))?;
 
+        // An entity change has a `state` and no name. Without a `state`, it is a named event.
         let name = match get(fields, "state") {
             RawBsonRef::Document(_) => match get(fields, "origin") {
                 RawBsonRef::Document(_) | RawBsonRef::Null => None,
@@ -151,6 +152,7 @@ impl RawEvent {
         let key_size = match &key {
             RawBson::Null => 0,
             RawBson::String(key) => key.len(),
+            // Measure any other type by encoding it.
             key => RawDocumentBuf::from_iter([(cstr!(""), key.as_raw_bson_ref())])
                 .as_bytes()
                 .len(),

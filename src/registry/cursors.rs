@@ -98,6 +98,8 @@ impl SinkCursor {
         let mut cursor =
             doc! { "_id": &self.id, "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str() };
 
+        // With a commit log, also record where the change stream starts. A sink that skips the
+        // existing rows counts those of Toa as delivered.
         if let Some(log) = self.log() {
             let time = match start {
                 Start::Since(time) | Start::At(time) => time,
@@ -121,7 +123,7 @@ impl SinkCursor {
             }
         }
 
-        // The rows of an outbox that is still empty follow the log from the first one.
+        // An empty outbox needs no snapshot, because the stream will return all its rows.
         if phase == Phase::Snapshot
             && let Some(log) = self.log()
             && log.max_id(self.store.outbox()).await?.is_none()
@@ -277,12 +279,13 @@ impl SinkCursor {
         reason: &str,
         pauses_on_loss: bool,
     ) -> Result<Option<Recovery>> {
-        // Only a log has a history.
+        // Only a commit log can lose its history.
         let Some(log) = self.log() else {
             return Ok(None);
         };
 
-        // The stream was to stand in for the snapshot, but has returned nothing.
+        // A cursor that began in the `stream` phase relied on the lost history for the existing
+        // rows. If it has never advanced, it needs a snapshot after all.
         let needs_snapshot = cursor.phase == Phase::Stream && cursor.is_unused();
         let start = log.next_start().await?;
         // This durable write makes every commit before `start` visible to the next reads.
@@ -294,7 +297,8 @@ impl SinkCursor {
         if let Some(row) = toa_row.clone().map(RowRef::any)
             && self.rows.find_existing(&[row]).await?.is_empty()
         {
-            // Later rows may have expired too, and nothing is left to count them by.
+            // The last delivered row of Toa has expired, so undelivered ones may have too. Zero
+            // stands for an unknown number.
             cursor.record_deleted(0);
         }
 
@@ -317,7 +321,8 @@ impl SinkCursor {
             cursor.reset(start, Phase::Stream, None);
         }
 
-        // The history can expire again before the sink has caught up, for example during the pause.
+        // Without a backlog, no order is lost. Nor is a loss recorded twice, if the history expires
+        // again before the sink has caught up.
         if !has_backlog || cursor.is_out_of_order() {
             return Ok(self.write(cursor).await?.then_some(Recovery::Restarted));
         }

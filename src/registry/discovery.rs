@@ -123,6 +123,8 @@ fn except(sinks: &[String]) -> String {
 }
 
 impl Candidate {
+    /// Classifies a collection by its sampled `contents`. Beyond what no one can use, a sidecar
+    /// also skips an outbox that its own service relays, and one that has never been used.
     fn new(
         component: Component,
         contents: SampledContents,
@@ -164,7 +166,9 @@ impl Candidate {
         }
     }
 
-    /// Skips the outbox if it is among the `renamed`, or may have had one of the `vacant` names.
+    /// Marks the candidate as skipped if it is, or may be, another outbox under a new table name.
+    ///
+    /// `renamed` are the known renames. `vacant` are the component names whose table is gone.
     async fn check_renamed(
         self,
         database: &DatabaseRef,
@@ -180,6 +184,8 @@ impl Candidate {
             ));
         }
 
+        // Without a known rename, suspect only a usable, unnamed outbox that would not take over a
+        // vacant name anyway, and only if its finished rows show that it was relayed before.
         if vacant.is_empty()
             || vacant.contains(&self.component.id())
             || self.skip_reason.is_some()
@@ -227,6 +233,7 @@ pub(crate) async fn discover(
     if sampled.is_empty() {
         return Ok(Vec::new());
     }
+    // One unreadable collection is only skipped. If all are, return the first error.
     let failures = sampled
         .iter()
         .filter(|(_, contents, _)| contents.is_err())
@@ -238,6 +245,7 @@ pub(crate) async fn discover(
 
     // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
     let registry = Registry::new(database).load().await?;
+    // Looking for renames takes queries, and only an outbox without a name can be one.
     let are_all_named = sampled
         .iter()
         .all(|(name, ..)| registry.stored_name(name).is_some());

@@ -307,7 +307,8 @@ impl RegistrySnapshot {
         })
     }
 
-    /// Fails if a discovering sink would lose events of `outbox` once that is called `name`.
+    /// Fails if renaming `outbox` to `name` would drop a route of a discovering sink, because its
+    /// selectors match the current name but not the new one.
     fn check_rename(&self, outbox: &str, name: &str) -> Result<()> {
         let (Some(former), Some(renamed)) =
             (self.component(outbox), Component::discovered(name, outbox))
@@ -469,7 +470,7 @@ impl Registry {
             ));
         }
 
-        // A new, empty outbox would take the place of one that was renamed.
+        // Refuse the former name of a renamed outbox, or a new, empty one would take its place.
         for (_, OutboxRecord { manifest, .. }) in present() {
             if let Some(name) = &manifest.name
                 && manifest.former_name.as_ref() == Some(&id)
@@ -581,6 +582,7 @@ impl Registry {
             return Err(error);
         }
 
+        // Existing finished rows decide whether the outbox is adopted, so that its rows may expire.
         let finished_rows = match snapshot.manifest(outbox) {
             Some(manifest) if manifest.is_settled() => None,
             _ => Some(store.finished_rows().await?),
@@ -598,6 +600,7 @@ impl Registry {
         let operation = "writing the manifest of an outbox";
         let id = outbox_id(outbox);
         let written = self.upsert(operation, &id, |record, _| {
+            // Leave a manifest of a newer release alone. `check_format` reports it below.
             if Manifest::parse_newer(record).is_none() {
                 update.apply(record);
                 for (_, id) in &ids {

@@ -61,7 +61,8 @@ impl RegistrySnapshot {
 }
 
 impl Registry {
-    /// Writes back what `previous` has and `current` has lost. Returns `true` if there was any.
+    /// Restores the outbox records and sink registrations that were deleted from the registry
+    /// between the `previous` and the `current` snapshot. Returns `true` if there were any.
     pub(crate) async fn restore(
         &self,
         previous: &RegistrySnapshot,

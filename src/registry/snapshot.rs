@@ -433,8 +433,10 @@ impl RegistrySnapshot {
             .collect()
     }
 
-    /// Applies the rules of this module to one sink. Returns `None` if it has no route from
-    /// `outbox`, and no removed one that rows may still list.
+    /// Returns the routes and settings that `sink` has in `outbox`: from its selectors if it may
+    /// discover the outbox, or else from its declaration.
+    ///
+    /// Returns `None` if it has no route there, and no removed one that rows may still list.
     fn resolve_sink(&self, outbox: &str, sink: &str) -> Option<SinkRecord> {
         let declared = self.stored_sink(Some(outbox), sink);
         let discovered = self

@@ -70,7 +70,9 @@ pub(crate) fn variant<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     T::deserialize(String::deserialize(input)?.into_deserializer()).map(Some)
 }
 
-/// Returns the keys of a struct that derives `Deserialize`.
+/// Returns the field names of a struct that derives `Deserialize`.
+///
+/// The derived code passes them to `deserialize_struct`, so a stub deserializer can record them.
 pub(crate) fn keys<T: serde::de::DeserializeOwned>() -> &'static [&'static str] {
     use serde::de::{Visitor, value};
 

@@ -57,6 +57,7 @@ impl<'a> Query<'a> {
                 continue;
             }
 
+            // The parameter is unknown. It is dropped, unless `check_unknown` finds a problem.
             if pair.contains('@') && !base.contains('@') {
                 return Err("special characters in a password have to be percent-encoded".into());
             }
@@ -67,7 +68,8 @@ impl<'a> Query<'a> {
             let is_word = name
                 .chars()
                 .all(|c| c.is_alphanumeric() || "-_.".contains(c));
-            // The rest of a password with an unescaped `&` looks like a parameter.
+            // The rest of a password with an unescaped `&` looks like a parameter, so refer to it
+            // by position if its name could be a secret.
             if is_word && query.get("password").is_none() {
                 return Err(format!("parameter `{name}` {problem}"));
             }

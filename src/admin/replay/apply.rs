@@ -85,8 +85,10 @@ impl Plan<'_> {
         result
     }
 
-    /// Applies the items in order, until one does not fit the `limits`. With a canary, waits for
-    /// the first changed row to be delivered before it goes on.
+    /// Writes the plan's rows in order, and stops at the first that would exceed `limits`. Updates
+    /// the summary and calls `report` for each delivery.
+    ///
+    /// With a canary, waits for the first changed row to be delivered before it goes on.
     async fn apply(
         &mut self,
         limits: &ActionLimits,
@@ -102,7 +104,8 @@ impl Plan<'_> {
         for item in &mut self.items {
             let now = self.registry.now();
             if !dry_run && item.steps.iter().any(|(_, step)| step.needs_hold(now)) {
-                // The wait does not count towards the time limit.
+                // A relay may be about to send this row, so put the sinks on hold first. Waiting
+                // for that does not count towards the time limit.
                 started += hold.ensure(self.operator.database, stop).await?;
             }
             if stop.is_cancelled() || !self.summary.has_room(limits, item.bytes, started.elapsed())
@@ -110,7 +113,7 @@ impl Plan<'_> {
                 break;
             }
 
-            // The server refuses to route a row by a stale snapshot.
+            // A discard may have to route the row, which the store refuses with a stale snapshot.
             if !is_replay && !self.registry.is_fresh() {
                 self.registry = Registry::new(self.operator.database).load().await?;
             }

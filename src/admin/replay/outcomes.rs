@@ -30,8 +30,8 @@ pub(crate) struct Outcomes {
 }
 
 impl Plan<'_> {
-    /// Waits until every replayed delivery was attempted, `stop` is cancelled, or none was
-    /// attempted for `idle_timeout`.
+    /// Polls the replayed deliveries, and returns how many are in each state. Stops once all were
+    /// attempted, `stop` is cancelled, or no row has made progress for `idle_timeout`.
     pub(crate) async fn outcomes(
         &self,
         idle_timeout: Duration,
@@ -99,7 +99,8 @@ impl Outcomes {
     }
 }
 
-/// Waits until the replayed deliveries of `item` are delivered, or `stop` is cancelled.
+/// Waits until the replayed deliveries of `item` are delivered, or `stop` is cancelled. Fails if
+/// one is dead-lettered or skipped, or after `timeout`.
 pub(super) async fn await_canary(
     item: &PlanItem<'_>,
     timeout: Duration,

@@ -65,8 +65,10 @@ pub(super) struct Overtaken {
 }
 
 impl Overtaken {
-    /// Counts the `events` of one outbox. Finished rows may not be indexed by key, so this examines
-    /// a bounded number of them.
+    /// Counts the `events` of one outbox that a replay would deliver out of order, that is, after
+    /// a later event with the same key.
+    ///
+    /// Finished rows may not be indexed by key, so only a bounded number of them is examined.
     pub(super) async fn add(
         &mut self,
         outbox: &OutboxHandle,
@@ -116,6 +118,7 @@ impl Overtaken {
                 _ => replayed.contains(&(&*row.id, &*route.sink)),
             };
 
+            // A later event may also be among the rows that were not read, or that have expired.
             if deliveries.clone().any(is_received) {
                 self.certain += 1;
             } else if deliveries.any(is_under_way)
@@ -167,7 +170,8 @@ impl History {
             .filter(|other| Position::of(&other.row).is_after(event.position))
     }
 
-    /// Reads the rows of the keys of `events`, from the earliest of those on.
+    /// Reads the rows that share a key with one of `events`, from the time of the earliest event.
+    /// The history is incomplete if the scan reaches its limit.
     async fn load(
         outbox: &OutboxHandle,
         registry: &RegistrySnapshot,

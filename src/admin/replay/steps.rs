@@ -98,7 +98,8 @@ pub(super) fn by_delivery<'a>(
     steps.chunk_by(move |(a, _), (b, _)| a.for_event(name) == b.for_event(name))
 }
 
-/// Returns a step for each delivery of `row` that `filter` selects.
+/// Plans what `operation` does to `row`: one step for each delivery that `filter` selects. A
+/// delivery that is selected but cannot be changed gets [`Step::Skip`].
 pub(super) async fn select_steps(
     operation: Operation,
     filter: &Filter,
@@ -125,6 +126,7 @@ pub(super) async fn select_steps(
         steps = whole_row;
     }
 
+    // Only Toa may change its own rows.
     if row.is_toa_managed {
         let refuse = |(route, _)| (route, Step::Skip(SkipReason::ToaManaged));
         return Ok(steps.into_iter().map(refuse).collect());
@@ -134,7 +136,8 @@ pub(super) async fn select_steps(
     }
 
     drop_empty_resends(&mut steps, outbox, row).await?;
-    // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
+    // If the filter names only the row and it has skipped deliveries, replay just those, so that
+    // the other sinks get no duplicates.
     let is_skipped = |step: &Step| matches!(step, Step::Unskip | Step::Unconfirmed);
     if !is_explicit(filter) && steps.iter().any(|(_, step)| is_skipped(step)) {
         steps.retain(|(_, step)| !matches!(step, Step::Resend));
@@ -227,8 +230,10 @@ fn discard_step(
     }
 }
 
-/// An unreadable or scheduled row may accept no update of a single route. If `steps` cover all that
-/// is unfinished among its `routes`, returns steps that finish it in one update instead.
+/// Returns steps that discard the row in a single update, to replace the per-route `steps`.
+///
+/// That is needed for an unreadable or scheduled row, which may reject the update of one route.
+/// Returns `None` for other rows, or unless every unfinished delivery is selected.
 fn discard_whole_row(
     filter: &Filter,
     outbox: &OutboxHandle,
@@ -254,7 +259,8 @@ fn discard_whole_row(
         })
         .collect();
     let is_selected = if unfinished.is_empty() {
-        // The row does not tell which routes it is outstanding on, or none is registered yet.
+        // The row does not tell which routes it is outstanding on. Assume all registered routes,
+        // or the configured ones if none is registered yet.
         unfinished.extend(registry.route_ids(&stored.outbox));
         if unfinished.is_empty() {
             unfinished.extend(outbox.routes.list.iter().map(|route| &route.id));
@@ -290,6 +296,8 @@ fn replay_step(
         return Some(Step::Skip(SkipReason::Unreadable(problem.clone())));
     }
 
+    // No registered route of the sink selects this event any more. The dead letter of a sink that
+    // is not registered at all can still be replayed.
     let is_orphaned = registry
         .carriers(&stored.outbox, route, row.name.as_deref())
         .is_empty();

@@ -152,6 +152,7 @@ impl Builder<Database> {
     ) -> Self {
         let name = name.into();
         let handler = Arc::new(handler);
+        // The outbox and the inbox do not exist yet. `open` sends them through this channel.
         let context = self.context.0.subscribe();
 
         self.consume(name.clone(), pattern, move |message| {
@@ -169,6 +170,7 @@ impl Builder<Database> {
                     let has_run = has_run.clone();
                     async move |tx: &mut Transaction| -> Result<(), BoxError> {
                         let key = dedup_key(&consumer, &message)?;
+                        // A duplicate has been handled before, so acknowledge it.
                         if !inbox.insert_key(tx.session(), &key).await? {
                             return Ok(());
                         }
@@ -249,6 +251,7 @@ impl Builder<Database> {
         Ok(outbox)
     }
 
+    /// Opens an outbox that only inserts rows, for another process to deliver.
     async fn open_writer(mut self) -> Result<Outbox> {
         // Reject an invalid configuration before connecting.
         self.routes()?;

@@ -60,8 +60,10 @@ pub(crate) trait TransactionContext {
     }
 }
 
-/// Runs `body` and commits it with majority write concern, retrying until `timeout`.
-/// `collection` is `<database>.<collection>`.
+/// Runs `body` in a transaction and commits it with majority write concern. After a transient
+/// error in either, runs `body` again with backoff, until `timeout`.
+///
+/// `collection` is `<database>.<collection>`. Dropping the future aborts the transaction.
 pub(crate) async fn run_transaction<C, T, E, F, M>(
     collection: &str,
     timeout: Duration,

@@ -169,6 +169,7 @@ impl Outbox {
         };
         increments.insert(self.version_field(), 1_i64);
 
+        // Fail before the transaction if either cannot be encoded.
         self.encode_document("the update", &update)?;
         self.encode_document("the event", &doc! { "input": &input })?;
 
@@ -178,6 +179,7 @@ impl Outbox {
                 return Ok(state);
             }
 
+            // Retry a version conflict, but not a missing entity.
             if self.find(filter.clone()).await?.is_none() {
                 return Err(self.not_found(&filter.into()));
             }

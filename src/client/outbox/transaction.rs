@@ -107,6 +107,7 @@ impl Transaction {
 
         match outbox.inner.mode {
             Mode::Relayed(..) | Mode::Writer(_) => {
+                // Without sinks the row stays queued, in case one is registered before the commit.
                 self.unwritten.push((outbox.clone(), event, id.clone()));
                 if outbox.has_sinks() {
                     self.write_rows(None).await?;
@@ -280,6 +281,7 @@ impl Outbox {
             return Ok(value);
         }
 
+        // A standalone server has no transactions and stores no rows.
         let value = body(&mut tx).await?;
         publish_inline(tx.inline_rows, timeout).await?;
         Ok(value)

@@ -189,7 +189,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
                 let key = message_key(consumer, &message)?;
                 let _permit = budget.acquire().await?;
 
-                // An outage costs no attempts.
+                // `unavailable` keeps a database outage from using up the message's attempts.
                 let mut tx = pool
                     .begin_with(DB::DIALECT.begin())
                     .await
@@ -199,7 +199,8 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
                 if claim.map_err(BatchError::unavailable)? == Inserted::New {
                     handler(&mut tx, message).await?;
 
-                    // Committing a transaction that the server has aborted reports success.
+                    // Committing a transaction that the server has aborted reports success, so
+                    // check that the inbox record is still there.
                     if !inbox.has_key(DB::erase(&mut tx), &key).await? {
                         let problem = "the handler ignored an error that aborted its transaction";
                         return Err(problem.into());

@@ -168,7 +168,10 @@ pub(crate) struct OutboxCounts {
 }
 
 impl OutboxCounts {
-    /// Counts up to `max` unpublished rows of each class, and up to [`MAX_COUNT`] for each sink.
+    /// Queries the backlog of an outbox, in total and for each of `sinks`, in their order.
+    ///
+    /// The total is that of new rows, which no sink has had, and of partly delivered ones. Each is
+    /// counted up to `max`, and the rows of a sink up to [`MAX_COUNT`].
     pub(crate) async fn load(
         store: &StoreRef,
         registry: &RegistrySnapshot,
@@ -176,6 +179,7 @@ impl OutboxCounts {
         max: u64,
     ) -> Result<Self> {
         let mut total = store.stats(RowFilter::New, max).await?;
+        // Set if the Toa framework also writes to this collection.
         let toa = store.toa_outbox().await?;
 
         // Without our indexes, each of the other counts would scan all the rows that Toa retains.
@@ -187,6 +191,7 @@ impl OutboxCounts {
             unregistered_dead = count_unregistered_dead(store, sinks).await?;
         }
 
+        // Look for rows that something other than a relay has marked as finished since then.
         let first_registered = sinks
             .iter()
             .flat_map(|sink| &sink.routes)
@@ -204,7 +209,7 @@ impl OutboxCounts {
             } else {
                 SinkCounts::default()
             };
-            // A row without `deliveries` is outstanding for every registered sink.
+            // A new row is outstanding for every registered sink.
             if !sink.is_removed() {
                 count.outstanding.merge(total.clone());
             }
@@ -346,7 +351,8 @@ struct Coverage<'a> {
 }
 
 impl<'a> Coverage<'a> {
-    /// `is_unused` tells whether the outbox has never had a row.
+    /// Sorts the `routes` of `sink` into served and orphaned ones, and collects the members that
+    /// serve them. `is_unused` tells whether the outbox has never had a row.
     fn new(
         sink: &SinkRecord,
         routes: &[RouteId],

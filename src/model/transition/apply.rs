@@ -54,7 +54,8 @@ impl Transition<'_> {
         Some(row)
     }
 
-    /// Makes the change that is specific to this transition, in a routed row that it matches.
+    /// Makes the change that is specific to this transition. [`apply`](Self::apply) has checked
+    /// that it matches `row`, and updates the row's overall state afterwards.
     fn change(&self, row: &mut RowState, now: Date) {
         match *self {
             // The relay's transitions.
@@ -118,8 +119,10 @@ impl Transition<'_> {
         }
     }
 
-    /// Returns `true` if the transition applies to `row` at `now`.
+    /// Returns `true` if the precondition of the transition holds for `row` at `now`. It keeps a
+    /// delayed or repeated write from changing a row that has moved on.
     fn matches(&self, row: &RowState, now: Date) -> bool {
+        // A decision that was based on a stale registry could miss a new sink.
         let is_fresh = |read_at: i64| now.0 < read_at + millis(REGISTRY_MAX_AGE);
         if let Some(registry) = self.registry()
             && !is_fresh(registry.read_at)
@@ -154,6 +157,7 @@ impl Transition<'_> {
                 !row.is_published && row.delivery(route).is_some_and(is_unscheduled)
             }
 
+            // An operator's transitions.
             Self::Replay(letter) | Self::Discard(letter) => {
                 let is_same =
                     |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
@@ -298,7 +302,8 @@ impl RowState {
         }
     }
 
-    /// Records the result of a delivery. Only a success applies if its attempt is outdated.
+    /// Records the result of a delivery on `route`. A result that names an attempt is ignored
+    /// unless that is still the current one. A success always applies.
     fn record(&mut self, route: &RouteId, update: &DeliveryUpdate, now: Date) {
         match update {
             DeliveryUpdate::Delivered => self.clear(route),

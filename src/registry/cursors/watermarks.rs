@@ -49,8 +49,9 @@ pub(crate) struct Watermarks {
 }
 
 impl Watermarks {
-    /// Creates the missing watermarks of a discovering sidecar's ordered `sinks`, before they are
-    /// registered. Returns `None` if a cursor can order the rows that predate it.
+    /// Stores a watermark for each of the ordered `sinks` that has none. Call it before they are
+    /// registered. Returns `None` if there are no sinks, or if the database has no commit log and
+    /// so needs no watermarks.
     pub(crate) async fn open(database: &DatabaseRef, sinks: Vec<Arc<str>>) -> Result<Option<Self>> {
         let Some(log) = database
             .capabilities()
