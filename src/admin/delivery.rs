@@ -246,14 +246,17 @@ pub(super) fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rend
             ..unattempted(DeliveryState::Skipped, Some(CONDITION_UNMET))
         },
         RouteState::Outstanding(pending) => Delivery::from_pending(pending),
-        RouteState::Unattempted if row.scheduled_for().is_some() => Delivery {
-            next_attempt_at: row.pending,
-            ..unattempted(DeliveryState::Scheduled, None)
-        },
-        RouteState::Unattempted => Delivery {
-            next_attempt_at: row.pending,
-            ..unattempted(DeliveryState::Outstanding, None)
-        },
+        RouteState::Unattempted => {
+            let state = if row.scheduled_for().is_some() {
+                DeliveryState::Scheduled
+            } else {
+                DeliveryState::Outstanding
+            };
+            Delivery {
+                next_attempt_at: row.pending,
+                ..unattempted(state, None)
+            }
+        }
         RouteState::Skipped(skipped) => Delivery::from_skipped(skipped),
         RouteState::Delivered => {
             let attempt = Attempt {

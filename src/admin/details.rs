@@ -141,7 +141,7 @@ fn describe_row(
     registry: &RegistrySnapshot,
     membership: &MembershipSnapshot,
 ) -> RowDetails {
-    let name = outbox.name();
+    let table = outbox.name();
     let decoded = stored.fetched.ok().map(|(row, _)| row);
     let mut summary = stored.summary;
 
@@ -159,17 +159,17 @@ fn describe_row(
         for route in routes {
             let rendered = render(outbox, row, &route);
 
-            let registration = registry.registration(name, &route);
+            let registration = registry.registration(table, &route);
             // The row may predate the route, in which case it was skipped rather than delivered.
             // A route that is configured but not registered has no start time.
             let since = registration.map_or(Date(i64::MIN), |entry| entry.since);
             summary.skip_unless_sent(&route, since);
 
             let mut delivery = delivery_status(&summary, &route, &rendered);
-            delivery.issue = find_issue(&delivery, &rendered, registry, membership, name);
+            delivery.issue = find_issue(&delivery, &rendered, registry, membership, table);
             delivery.is_orphaned = delivery.state == DeliveryState::Outstanding
                 && registration.is_some()
-                && !membership.is_covered(name, &route);
+                && !membership.is_covered(table, &route);
 
             // Display the event's name, and keep the pattern that it replaces in `route_label`.
             delivery.route = summary.display_route(&route);
@@ -181,7 +181,7 @@ fn describe_row(
     RowDetails {
         outbox: registry
             .names([outbox.component.table_and_name()])
-            .get(name),
+            .get(table),
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         not_before: summary.not_before,
         finished_at: summary.published_at,

@@ -126,12 +126,12 @@ fn outbox_groups(
         let cause = mask.map_or_else(|| reason.cause.clone(), |mask| mask(&reason.error));
 
         // A sink-wide group already includes the rows that its outage has failed.
-        let includes = |group: &FailureSummary| {
-            let is_same =
+        let covers_reason = |group: &FailureSummary| {
+            let has_same_cause =
                 group.likely_cause == likely_cause || cause::covers(&cause, &group.reason.cause);
-            group.is_blocked && group.reason.sink == reason.sink && is_same
+            group.is_blocked && group.reason.sink == reason.sink && has_same_cause
         };
-        if reason.is_dead || !groups.iter().any(includes) {
+        if reason.is_dead || !groups.iter().any(covers_reason) {
             groups.push(FailureSummary {
                 truncated: if reason.is_dead {
                     is_dead_capped
@@ -153,24 +153,24 @@ fn outbox_groups(
 ///
 /// There is only one, although every instance and cursor may describe an outage in its own words.
 fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureStats)> {
-    let paused = sink.paused.as_ref().map(|pause| {
-        let reason = format!("sink is paused: {}", pause.reason);
-        (LikelyCause::Paused, reason, Some(pause.since))
-    });
-
     let cause_of = |issue: &HealthIssue| match issue.scope {
         IssueScope::Sink => issue.fault.map_or(LikelyCause::Destination, Into::into),
         _ => LikelyCause::Database,
     };
-    // An issue of all outboxes goes first, so that their groups merge.
-    let issue = sink
-        .reported
-        .iter()
-        .filter(|issue| !issue.is_partial())
-        .min_by_key(|issue| (cause_of(issue), issue.outbox.is_some(), issue.since))
-        .map(|issue| (cause_of(issue), issue.reason.clone(), issue.since));
 
-    let (likely_cause, error, since) = paused.or(issue)?;
+    let (likely_cause, error, since) = if let Some(pause) = &sink.paused {
+        let error = format!("sink is paused: {}", pause.reason);
+        (LikelyCause::Paused, error, Some(pause.since))
+    } else {
+        // Prefer an issue that affects all outboxes, so that their groups merge.
+        let issue = sink
+            .reported
+            .iter()
+            .filter(|issue| !issue.is_partial())
+            .min_by_key(|issue| (cause_of(issue), issue.outbox.is_some(), issue.since))?;
+        (cause_of(issue), issue.reason.clone(), issue.since)
+    };
+
     let reason = FailureStats {
         sink: sink.sink.clone(),
         // A masked error looks like an id, which `cause::of` would strip.

@@ -183,6 +183,14 @@ pub(crate) async fn store_with_rows(
     Ok(store.has_rows().await?.then_some(store))
 }
 
+/// The state of something that a resume waits for.
+#[derive(PartialEq)]
+enum Progress {
+    Pending,
+    Done,
+    Failed,
+}
+
 struct Resumption<'a> {
     registry: Registry,
     sinks: Vec<(StoreRef, SinkRecord)>,
@@ -204,7 +212,14 @@ impl Resumption<'_> {
         }
 
         if let Some(max_time) = limits.max_time {
-            let drained = || async { Ok((self.backlog().await?.rows == 0).then_some(true)) };
+            let drained = || async {
+                let is_empty = self.backlog().await?.rows == 0;
+                Ok(if is_empty {
+                    Progress::Done
+                } else {
+                    Progress::Pending
+                })
+            };
             let failure = format!("the backlog did not drain within {}", self.terms.max_time);
             self.wait_or_pause(started + max_time, drained, &failure)
                 .await?;
@@ -244,10 +259,9 @@ impl Resumption<'_> {
         Ok(by_outbox)
     }
 
-    /// Returns `Some(true)` if any canary was delivered, otherwise `Some(false)` if any was
-    /// dead-lettered, and `None` while all are outstanding.
-    async fn canary_result(&self, canaries: &[Vec<StoredId>]) -> Result<Option<bool>> {
-        let mut has_dead = false;
+    /// Returns `Done` if any canary was delivered, otherwise `Failed` if any was dead-lettered.
+    async fn canary_result(&self, canaries: &[Vec<StoredId>]) -> Result<Progress> {
+        let mut progress = Progress::Pending;
         for ((store, sink), rows) in self.sinks.iter().zip(canaries) {
             for row in store.summaries(rows).await? {
                 if row.is_published && !row.was_relayed() {
@@ -258,13 +272,15 @@ impl Resumption<'_> {
                 // Nothing is sent during a pause, so a newer dead letter dates from this resume.
                 let is_dead =
                     |state| matches!(state, RouteState::Dead(dead) if dead.at > self.pause.since);
-                has_dead |= states.clone().any(is_dead);
+                if states.clone().any(is_dead) {
+                    progress = Progress::Failed;
+                }
                 if states.all(|state| matches!(state, RouteState::Delivered)) {
-                    return Ok(Some(true));
+                    return Ok(Progress::Done);
                 }
             }
         }
-        Ok(has_dead.then_some(false))
+        Ok(progress)
     }
 
     async fn backlog(&self) -> Result<BacklogStats> {
@@ -307,8 +323,9 @@ impl Resumption<'_> {
         Ok(())
     }
 
-    /// Polls until `Some(true)`. Restores the pause on `Some(false)`, timeout or cancellation.
-    async fn wait_or_pause<F: Future<Output = Result<Option<bool>>>>(
+    /// Calls `poll` until it is done. If it fails, `deadline` passes or the command is cancelled,
+    /// restores the pause and returns an error, which `failure` describes in the first two cases.
+    async fn wait_or_pause<F: Future<Output = Result<Progress>>>(
         &self,
         deadline: Instant,
         poll: impl Fn() -> F,
@@ -324,13 +341,13 @@ impl Resumption<'_> {
                 )));
             }
 
-            let is_done = poll().await?;
-            if is_done == Some(true) {
+            let progress = poll().await?;
+            if progress == Progress::Done {
                 return Ok(());
             }
 
             let is_stopped = self.stop.is_cancelled();
-            if is_stopped || is_done == Some(false) || Instant::now() >= deadline {
+            if is_stopped || progress == Progress::Failed || Instant::now() >= deadline {
                 self.registry.pause(name, &self.pause).await?;
                 if is_stopped {
                     return Err(Error::action_failed(format!(

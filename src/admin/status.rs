@@ -392,7 +392,6 @@ impl OutboxBacklog {
         Self {
             component: title.name.clone(),
             name: name.to_owned(),
-            title: title.clone(),
             embedded: registry.outbox(name).is_some_and(|record| record.embedded),
             unpublished: backlog.unpublished,
             unpublished_more: backlog.is_truncated,
@@ -407,6 +406,7 @@ impl OutboxBacklog {
             alive,
             owners: owners.collect(),
             is_incompatible: instances == 0 && !membership.parse_errors.is_empty(),
+            title,
         }
     }
 }

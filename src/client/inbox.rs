@@ -127,16 +127,14 @@ impl Inbox {
             return Ok(());
         }
 
-        Err(Error::Unsupported {
-            database: self.records.namespace().db,
-            problem: format!(
-                "cannot create the inbox's TTL index; ask an administrator to run: \
-                 db.getCollection('{}').createIndex({{ at: 1 }}, {{ expireAfterSeconds: {} }}); \
-                 if the index exists, grant this user the listIndexes privilege",
-                self.records.name().escape_debug(),
-                RETENTION.as_secs(),
-            ),
-        })
+        let problem = format!(
+            "cannot create the inbox's TTL index; ask an administrator to run: \
+             db.getCollection('{}').createIndex({{ at: 1 }}, {{ expireAfterSeconds: {} }}); \
+             if the index exists, grant this user the listIndexes privilege",
+            self.records.name().escape_debug(),
+            RETENTION.as_secs(),
+        );
+        Err(Error::unsupported(self.records.namespace().db, problem))
     }
 
     /// Runs `handler` in a transaction, unless `consumer` has already handled `message`.

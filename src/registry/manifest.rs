@@ -9,7 +9,7 @@
 //!   relays expire nothing in it until it is *adopted*: by `init --retention`, or by a relay that
 //!   declares it and has a `retention`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bson::Document;
 use serde::{Deserialize, Deserializer, de};
@@ -431,22 +431,15 @@ impl Registry {
 
         let id = component.id();
         let default = component.outbox_name();
-        let listed = match self.database.outbox_names().await {
-            Err(error) if error.is_unauthorized() => None,
-            result => Some(result?),
-        };
 
-        let is_present = |name: &str| {
-            listed
-                .as_ref()
-                .is_none_or(|listed| !snapshot.is_gone(name, listed))
-        };
-        let present = || {
-            snapshot
-                .outboxes
-                .iter()
-                .filter(|(outbox, _)| is_present(outbox))
-        };
+        // Ignore the records of outboxes that no longer exist, if the user may list them.
+        let mut present: BTreeMap<_, _> = snapshot.outboxes.iter().collect();
+        match self.database.outbox_names().await {
+            Ok(listed) => present.retain(|outbox, _| !snapshot.is_gone(outbox, &listed)),
+            Err(error) if error.is_unauthorized() => {}
+            Err(error) => return Err(error),
+        }
+
         let refuse = |problem| {
             Err(Error::Component {
                 component: id.clone(),
@@ -455,8 +448,9 @@ impl Registry {
         };
 
         // Prefer the outbox whose manifest has the name.
-        let found: Vec<&str> = present()
-            .map(|(outbox, _)| outbox.as_str())
+        let found: Vec<&str> = present
+            .keys()
+            .map(|outbox| outbox.as_str())
             .filter(|outbox| snapshot.stored_name(outbox) == Some(&id))
             .collect();
         if found.contains(&&*default) {
@@ -471,7 +465,7 @@ impl Registry {
         }
 
         // Refuse the former name of a renamed outbox, or a new, empty one would take its place.
-        for (_, OutboxRecord { manifest, .. }) in present() {
+        for OutboxRecord { manifest, .. } in present.values() {
             if let Some(name) = &manifest.name
                 && manifest.former_name.as_ref() == Some(&id)
             {
@@ -483,13 +477,12 @@ impl Registry {
         }
 
         // Use an outbox that discovery would give this name, if only that one exists.
-        let is_recorded = |name: &str| snapshot.outbox(name).is_some() && is_present(name);
         let unprefixed = snapshot
             .namings()
             .find_map(|naming| naming.unprefixed_outbox(&id));
         if let Some(other) = unprefixed.filter(|name| snapshot.stored_name(name).is_none())
-            && (is_recorded(&other) || self.holds_rows(&other).await?)
-            && !(is_recorded(&default) || self.holds_rows(&default).await?)
+            && (present.contains_key(&other) || self.holds_rows(&other).await?)
+            && !(present.contains_key(&default) || self.holds_rows(&default).await?)
         {
             return Ok(component.outbox(other));
         }
@@ -568,16 +561,15 @@ impl Registry {
         if let Author::Declaration(name) = author {
             snapshot.check_name(outbox, name)?;
         }
-        // No event was ever written under the derived name of an empty outbox.
+
+        // A new name must not cost a sink its routes, unless the outbox has never had an event.
+        let is_used = snapshot.outbox(outbox).is_some_and(OutboxRecord::is_used);
         if let Author::Declaration(name)
         | Author::Init {
             name: Some(name), ..
         } = author
             && let Err(error) = snapshot.check_rename(outbox, name)
-            && (snapshot
-                .outbox(outbox)
-                .is_some_and(|record| record.is_used())
-                || store.has_rows().await?)
+            && (is_used || store.has_rows().await?)
         {
             return Err(error);
         }
@@ -596,15 +588,15 @@ impl Registry {
             format: LATEST,
         };
 
-        let ids = self.database.outbox_uuids(&[outbox]).await?;
+        let uuids = self.database.outbox_uuids(&[outbox]).await?;
         let operation = "writing the manifest of an outbox";
         let id = outbox_id(outbox);
         let written = self.upsert(operation, &id, |record, _| {
             // Leave a manifest of a newer release alone. `check_format` reports it below.
             if Manifest::parse_newer(record).is_none() {
                 update.apply(record);
-                for (_, id) in &ids {
-                    add_names(record, "ids", &[id])?;
+                for (_, uuid) in &uuids {
+                    add_names(record, "ids", &[uuid])?;
                 }
             }
             Ok(record.clone())

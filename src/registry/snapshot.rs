@@ -471,8 +471,12 @@ impl RegistrySnapshot {
             })
             .collect();
 
+        if routes.is_empty() && removed.is_empty() {
+            return None;
+        }
+
         let registered_at = source.routes.iter().map(|entry| entry.at).max();
-        (!routes.is_empty() || !removed.is_empty()).then(|| SinkRecord {
+        Some(SinkRecord {
             outbox: outbox.to_owned(),
             sink: sink.to_owned(),
             kind: source.kind.clone(),

@@ -243,9 +243,7 @@ impl RowWriter<'_> {
         step: &Step,
         is_row_changed: bool,
     ) -> Result<bool> {
-        let Some(transition) =
-            step.transition(self.is_replay, route, &self.routes, &self.registered)
-        else {
+        let Some(transition) = self.transition(route, step) else {
             return Ok(matches!(step, Step::RetrySink));
         };
         if self.dry_run {
@@ -260,6 +258,26 @@ impl RowWriter<'_> {
             Err(error) if error.is_too_large() && item.problem.is_some() => Ok(false),
             result => result,
         }
+    }
+
+    /// Returns the update for `step` on `route`, or `None` if the step leaves the row unchanged.
+    fn transition<'a>(&'a self, route: &'a RouteId, step: &'a Step) -> Option<Transition<'a>> {
+        Some(match step {
+            Step::Skip(_) | Step::RetrySink => return None,
+            Step::Dead(dead) if self.is_replay => Transition::Replay(dead),
+            Step::Dead(dead) => Transition::Discard(dead),
+            Step::Resend | Step::Unskip => Transition::Reopen(route),
+            Step::Unconfirmed if self.is_replay => Transition::ReopenUnconfirmed(route),
+            Step::Unconfirmed => Transition::DiscardUnconfirmed(route),
+            Step::ClearBackoff => Transition::ClearBackoff(route),
+            Step::DiscardOutstanding { .. } => Transition::SkipOutstanding {
+                registry: &self.registered,
+                route,
+                cause: SkipCause::Discarded,
+            },
+            Step::DiscardDropped => Transition::DiscardDropped(route),
+            Step::DiscardRow => Transition::DiscardRow(&self.routes),
+        })
     }
 }
 
@@ -283,32 +301,6 @@ impl Step {
             // The problem includes the database command that deletes the row.
             (Self::DiscardRow, Some(problem)) => SkipReason::Unreadable(problem.clone()),
             _ => SkipReason::Conflict,
-        }
-    }
-
-    /// Returns the update for this step on `route`. `routes` are those of all the row's steps.
-    fn transition<'a>(
-        &'a self,
-        is_replay: bool,
-        route: &'a RouteId,
-        routes: &'a [RouteId],
-        registry: &'a RegisteredRoutes,
-    ) -> Option<Transition<'a>> {
-        match self {
-            Self::Skip(_) | Self::RetrySink => None,
-            Self::Dead(dead) if is_replay => Some(Transition::Replay(dead)),
-            Self::Dead(dead) => Some(Transition::Discard(dead)),
-            Self::Resend | Self::Unskip => Some(Transition::Reopen(route)),
-            Self::Unconfirmed if is_replay => Some(Transition::ReopenUnconfirmed(route)),
-            Self::Unconfirmed => Some(Transition::DiscardUnconfirmed(route)),
-            Self::ClearBackoff => Some(Transition::ClearBackoff(route)),
-            Self::DiscardOutstanding { .. } => Some(Transition::SkipOutstanding {
-                registry,
-                route,
-                cause: SkipCause::Discarded,
-            }),
-            Self::DiscardDropped => Some(Transition::DiscardDropped(route)),
-            Self::DiscardRow => Some(Transition::DiscardRow(routes)),
         }
     }
 }

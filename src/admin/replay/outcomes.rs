@@ -109,28 +109,27 @@ pub(super) async fn await_canary(
 ) -> Result<()> {
     let started = Instant::now();
     let ids = std::slice::from_ref(&item.stored.id);
+    let failed =
+        |problem| Error::action_failed(format!("replay stopped: canary row {} {problem}", item.id));
 
     while !stop.is_cancelled() {
         let rows = item.store.summaries(ids).await?;
         let outcomes = Outcomes::default().add(item, rows.first());
-        let problem = match outcomes.problem {
-            Some(problem) => problem,
-            None if outcomes.retrying + outcomes.outstanding == 0 => break,
-            None if started.elapsed() < timeout => {
-                sleep(POLL_INTERVAL).await;
-                continue;
-            }
-            None => format!(
+        if let Some(problem) = outcomes.problem {
+            return Err(failed(problem));
+        }
+        if outcomes.retrying + outcomes.outstanding == 0 {
+            break;
+        }
+
+        if started.elapsed() >= timeout {
+            return Err(failed(format!(
                 "was not delivered within {}; check `{}` and the relay's log",
                 format_duration(timeout),
                 terms.status
-            ),
-        };
-
-        return Err(Error::action_failed(format!(
-            "replay stopped: canary row {} {problem}",
-            item.id
-        )));
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

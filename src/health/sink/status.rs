@@ -418,7 +418,7 @@ impl SinkStatus {
         let is_unused = outstanding.rows == 0 && record.is_none_or(|record| !record.is_used());
         let coverage = Coverage::new(sink, &routes, membership, is_unused);
         let is_served = coverage.orphaned.len() < routes.len();
-        let silent = coverage
+        let without_report = coverage
             .members
             .iter()
             .map(|member| instance_of(member))
@@ -453,7 +453,7 @@ impl SinkStatus {
             since: sink.since,
             active_at: sink.active_at,
             is_served,
-            silent,
+            silent: without_report,
             served_by: coverage.members.into_iter().map(str::to_owned).collect(),
             declarations: membership.declarations(&sink.outbox, &sink.sink),
             orphaned: coverage.orphaned,

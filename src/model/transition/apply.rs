@@ -136,11 +136,15 @@ impl Transition<'_> {
             return false;
         }
 
-        let has_ended_any = !row.dead.is_empty() || !row.skipped.is_empty();
+        let has_dead_or_skipped = !row.dead.is_empty() || !row.skipped.is_empty();
         match *self {
-            Self::Publish { .. } => !row.is_routed() && !has_ended_any && !row.has_malformed_dead,
+            // The relay's transitions.
+            Self::Publish { .. } => {
+                !row.is_routed() && !has_dead_or_skipped && !row.has_malformed_dead
+            }
+            // A late success still clears the dead letter or skip of a published row.
             Self::Complete { .. } | Self::DeadLetterAbandoned { .. } => {
-                !row.is_published || has_ended_any
+                !row.is_published || has_dead_or_skipped
             }
             Self::AddRoutes { .. } => true,
             Self::Reassign { from, .. } => row.delivery(from).is_some(),
