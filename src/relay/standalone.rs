@@ -1,6 +1,9 @@
 //! Inline delivery for a standalone MongoDB server, which has no transactions.
 //!
 //! No row is stored. The write waits for the sinks, and the outcomes are returned to the caller.
+//!
+//! A sink may request a *pause*, which normally lasts until an operator resumes it. That is not
+//! possible in this mode, so a pause fails the write and is cleared at once (`take_pause`).
 
 use std::{sync::Arc, time::Duration};
 
@@ -52,8 +55,10 @@ fn timeout_error(worker: &Worker) -> String {
     }
 }
 
-/// Sends the row's messages to one sink until none is left to retry. Keeps the latest error in
-/// `last_error`, which outlives this future if it times out.
+/// Sends the row's messages to one sink until none is left to retry. Fails if a message fails
+/// permanently, or the sink requests a pause.
+///
+/// Keeps the latest error in `last_error`, which outlives this future if it times out.
 async fn deliver_to(
     worker: &Arc<Worker>,
     routes: &Arc<Routes>,
@@ -64,22 +69,26 @@ async fn deliver_to(
     while !attempts.routes.is_empty() {
         let completion = send_once(worker, routes, row, &attempts).await;
 
-        // Another write may have caused the pause while these messages were delivered.
+        // Fail only if the pause has left one of this row's messages without a result. Otherwise it
+        // was caused by a concurrent write.
         if let Some(pause) = take_pause(&worker.driver)
             && !completion.unattempted().is_empty()
         {
             return Err(pause.reason);
         }
 
+        // Retry the routes without a result, and those that failed, after the longest delay.
         let mut retries = attempts.restrict(completion.unattempted());
         let mut delay = RETRY_DELAY;
         for (route, update) in completion.outcome.failures {
             let (increment, retry_after, error) = match update {
+                // These need no retry.
                 DeliveryUpdate::Delivered
                 | DeliveryUpdate::Filtered { .. }
                 | DeliveryUpdate::Unroutable { .. }
                 | DeliveryUpdate::Parked => continue,
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),
+                // The destination has asked for a delay, which does not count as an attempt.
                 DeliveryUpdate::Postponed { delay, error, .. } => (0, delay, error),
                 DeliveryUpdate::Failed { delay, error, .. } => (1, delay, error),
             };
@@ -120,13 +129,18 @@ async fn send_once(
         // The write that caused the pause may have been cancelled before it could clear it.
         () = worker.driver.pause_requested() => drop(take_pause(&worker.driver)),
     }
+    // `true`, here and in `try_send`, marks the row as fresh. Unlike a backlog, it may use all of
+    // the worker's capacity.
     worker.limit.ready(true).await;
 
+    // Build a temporary handle, which makes the worker report to this function instead of to the
+    // task that stores results.
     let (completions, mut receiver) = mpsc::unbounded_channel();
     let sink = SinkHandle {
         worker: worker.clone(),
         all_routes: routes.clone(),
         routes: attempts.routes,
+        // `true`: MongoDB rows can hold entity changes, so their labels get counters.
         metrics: routes.metrics(&worker.name, true),
         completions,
         sequencer: None,
@@ -135,6 +149,7 @@ async fn send_once(
     let sendable = Sendable {
         row: row.clone(),
         attempts: attempts.clone(),
+        // No other instance can see the row, so the right to send it never expires.
         lease: Lease {
             routes: attempts.routes,
             deadline: LeaseDeadline::Never,
@@ -146,7 +161,8 @@ async fn send_once(
     // Without room, or if the worker has stopped, every route stays unattempted.
     JobBuilder::try_send(&Arc::new(sink), sendable, true);
 
-    // The worker may send one completion per message.
+    // The worker may send one completion per message. The channel closes once it has finished the
+    // job and dropped the handle.
     let mut completion = Completion::new(&row.to_ref(), attempts.clone());
     while let Some(parts) = receiver.recv().await {
         parts.into_iter().for_each(|part| completion.merge(part));

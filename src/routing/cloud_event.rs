@@ -47,17 +47,20 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
     if let Some(time) = message.rfc3339_time() {
         add("time", time.into());
     }
+    // A row of an ordered outbox has a key, and a position among the rows of that key.
     if let Some((key, sequence)) = message.numbering() {
         add("partitionkey", key.into());
         // The `sequence` extension is a string that must sort lexicographically.
         add("sequence", format!("{sequence:020}").into());
     }
 
+    // This library's own extensions. `toadelivery` is `live` or `replay`.
     add("toarow", message.row_id().into());
     add("toalabel", message.label().into());
     add("toaattempt", message.attempt().into());
     add("toadelivery", delivery_kind(message).into());
 
+    // The extensions that come from the event's headers.
     for (name, value) in extensions(message)? {
         attributes.push((name.into(), value.into()));
     }

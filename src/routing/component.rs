@@ -1,4 +1,8 @@
 //! Component declarations and the routes derived from them.
+//!
+//! A *component* is a collection of *entities* together with its outbox. A *label* is a name under
+//! which a change of an entity is published, such as `created`. A *redaction* removes or hashes a
+//! field before the change is stored in the outbox.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -461,6 +465,7 @@ impl Component {
             ));
         }
 
+        // The names of the entity fields that have a special meaning, such as the id.
         let fields = self.fields();
         if !fields.is_valid() {
             let expected = EntityFields::EXPECTED;

@@ -180,6 +180,9 @@ impl StoredFormat {
 struct PlainValue<'a>(RawBsonRef<'a>, StoredFormat);
 
 impl Serialize for PlainValue<'_> {
+    /// Writes the value without Extended JSON wrappers such as `$oid`: a BSON type that the output
+    /// lacks becomes a string, a number, a map or null. `format` is how the payload was stored,
+    /// which decides how decimals are written.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(value, format) = *self;
         match value {
@@ -196,6 +199,7 @@ impl Serialize for PlainValue<'_> {
             RawBsonRef::ObjectId(id) => serializer.collect_str(&id),
             RawBsonRef::DateTime(date) => match Date::from(date).to_rfc3339() {
                 Some(text) => serializer.serialize_str(&text),
+                // RFC 3339 cannot express this year, so fall back to Unix milliseconds.
                 None => serializer.serialize_i64(date.timestamp_millis()),
             },
             RawBsonRef::Decimal128(value) => serialize_decimal(value, format, serializer),

@@ -94,6 +94,8 @@ impl Format {
 
         if let Some(template) = &self.routing_key {
             let key = template.eval(message)?;
+            // A key of plain bytes is kept as it is too, for sinks whose keys are bytes, such as
+            // Kafka. The others use the text form below.
             if let Bson::Binary(binary) = &key
                 && binary.subtype == BinarySubtype::Generic
             {

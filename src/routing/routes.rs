@@ -162,6 +162,8 @@ impl Route {
         let event = &row.event;
         let encoding = renderer.format.encoding;
 
+        // A label, such as `created`, can define its own payload for an entity change. That does
+        // not apply to named events, or to a sink that wants the whole event (`full_event`).
         let custom_payload = match (event.kind(), &self.label) {
             (EventKind::Change, Some(label)) if !renderer.full_event => {
                 label.render_payload(event, &self.message_type.entity_fields)?
@@ -178,6 +180,8 @@ impl Route {
             encoding.encode_payload(event)?
         };
 
+        // By default, events that come from the Toa framework, or from a component that was
+        // migrated from it, keep the envelope that its consumers expect.
         let is_from_toa = row.is_toa_managed || self.message_type.was_taken_over;
         Ok(Message {
             row_id: row.id.to_string(),
@@ -188,14 +192,17 @@ impl Route {
             encoding,
             has_toa_envelope: renderer.format.envelope.is_toa(is_from_toa),
             message_type: match event.name() {
+                // A named event uses its own name as the label.
                 None => self.message_type.clone(),
                 Some(name) => Arc::new(self.message_type.with_label(name)),
             },
             address: Address::default(),
             partition: None,
             entity: OnceLock::new(),
+            // The row counts past attempts, and the message has the number of this one.
             attempt: attempt.attempts.saturating_add(1),
             replays: attempt.replays,
+            // Later stages set these fields, as far as they apply to the sink.
             mandatory: None,
             is_ordered: false,
             is_in_run: false,

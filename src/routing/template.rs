@@ -143,6 +143,7 @@ impl Template {
             rest = &from_brace[end + 1..];
         }
 
+        // An empty template still gets one segment, the empty literal.
         if !rest.is_empty() || segments.is_empty() {
             segments.push(Segment::Literal(rest.to_owned()));
         }

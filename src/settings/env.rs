@@ -19,7 +19,7 @@ fn is_service_link(name: &str, value: &str) -> bool {
 }
 
 /// Collects the settings in `vars`. An unknown `TOA_OUTBOX_*` variable is an error, unless it is a
-/// service link.
+/// service link: a variable that Kubernetes or Docker injects for a service named `toa-outbox`.
 pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<Layer> {
     let mut layer = Layer::default();
     let mut events = Map::new();
@@ -30,7 +30,7 @@ pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<L
         let value = value.trim();
 
         if let Some(key) = key_for_var(&name) {
-            // Toa defines these variables as bare numbers.
+            // The Toa framework defines these variables as bare numbers, so add the unit it means.
             let unit = match (key, value.parse::<u64>()) {
                 ("interval" | "heartbeat", Ok(_)) => "ms",
                 ("retention", Ok(_)) => "s",
@@ -40,8 +40,10 @@ pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<L
         } else if name.starts_with(PREFIX) && !is_service_link(&name, value) {
             let known: Vec<_> = accepted_keys().map(var_name).collect();
             let problem = unknown_name(&name, &known);
+            // The value may be a secret, so the error omits it.
             return Err(Error::setting(name, "environment", "…", problem));
         } else if name.starts_with(EVENTS_PREFIX) {
+            // `TOA_EVENTS_<NAMESPACE>_<NAME>` lists the events that one component publishes.
             let labels: Vec<_> = value.split_whitespace().map(str::to_owned).collect();
             events.insert(name.into_owned(), labels);
         }

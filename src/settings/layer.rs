@@ -36,7 +36,8 @@ impl Layer {
         self.origins.insert(key.into(), Origin { name, location });
     }
 
-    /// Rejects empty values, and resolves aliases and keys such as `store_file`.
+    /// Rejects empty values, renames aliases to their keys, and loads the values that are given as
+    /// files: `store_file`, for example, sets `store`. Fails if a key is set in two of these ways.
     pub(crate) fn finish(mut self) -> Result<Self> {
         let is_empty = |value: &Value| value.clone().into_string().is_ok_and(|s| s.is_empty());
         if let Some((key, _)) = self.values.iter().find(|(_, value)| is_empty(value)) {
@@ -55,6 +56,7 @@ impl Layer {
         }
 
         for (key, file_key) in FILE_KEYS {
+            // `origins` has the name and location of each key that is set, for error messages.
             let Some(Origin { name, location }) = self.origins.get(file_key) else {
                 continue;
             };

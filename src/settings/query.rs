@@ -53,14 +53,16 @@ impl<'a> Query<'a> {
             let Some((name, value)) = pair.split_once('=') else {
                 return Err(format!("parameter {number} is not of the form name=value"));
             };
+            // `add` handles a parameter that `rules` know, and returns `false` for any other.
             if query.add(name, value, rules)? {
                 continue;
             }
 
-            // The parameter is unknown. It is dropped, unless `check_unknown` finds a problem.
+            // The URL's only `@` comes after the `?`, so that `?` is probably part of a password.
             if pair.contains('@') && !base.contains('@') {
                 return Err("special characters in a password have to be percent-encoded".into());
             }
+            // An unknown parameter is dropped, unless it may affect security or looks like a typo.
             let Some(problem) = check_unknown(name, value, rules) else {
                 continue;
             };

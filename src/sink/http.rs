@@ -179,9 +179,11 @@ impl Http {
         let mut url = None;
         let id = match batch {
             [message] if !self.format.is_batched => {
+                // A CloudEvent has the metadata in its body.
                 if !self.format.is_cloud_events {
                     headers::add_metadata(&mut headers, message)?;
-                    // A configured content type describes the sink's encoding.
+                    // A configured content type describes the sink's encoding, which a binary
+                    // payload bypasses. Remove it, so that the payload's own is set below.
                     if message.is_binary() {
                         headers.remove(CONTENT_TYPE);
                     }
@@ -198,6 +200,7 @@ impl Http {
         // The client would omit this header for an empty body, which some servers refuse.
         headers.insert(CONTENT_LENGTH, body.len().into());
 
+        // These headers follow the Standard Webhooks specification.
         let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         if !credentials.keys.is_empty() {
             let signature = sign(&credentials.keys, &id, timestamp, &body);
@@ -206,6 +209,7 @@ impl Http {
         headers.insert("webhook-id", id.try_into()?);
         headers.insert("webhook-timestamp", timestamp.into());
 
+        // Tell the receiver whether an operator has replayed any of the messages.
         let replay = batch.iter().find(|message| message.is_replay());
         let delivery = replay.map_or("live", delivery_kind);
         let attempt = batch.iter().map(Message::attempt).max().unwrap_or(1);
@@ -228,7 +232,8 @@ impl Http {
         };
 
         let mut result = credentials.pooled.execute(request()?).await;
-        // The server may have closed an idle connection just as the request was sent. The other
+        // `Failed` means that the connection was established, but no response came. The server may
+        // have closed an idle connection just as the request was sent, so try once more. The other
         // idle connections are probably stale too, so bypass the pool.
         if let Err(error) = &result
             && let BatchError::Failed(_) = self.transport_error(error)
@@ -239,6 +244,7 @@ impl Http {
         let response = match result {
             Ok(response) => Response::read(response).await,
             Err(error) => {
+                // The cause may be a certificate that has been renewed on disk.
                 self.credentials.reload_async().await;
                 return Err(self.transport_error(&error));
             }
@@ -250,6 +256,7 @@ impl Http {
             response.status
         {
             self.credentials.reload_async().await;
+            // A reload replaces the `Arc` only if the files have changed.
             if !Arc::ptr_eq(&credentials, &self.credentials.current()) {
                 let address = self.address();
                 let status = response.status;
@@ -258,11 +265,14 @@ impl Http {
             }
         }
 
+        // If the sink is configured to, quote the start of the body in errors, without secrets.
         let excerpt = if self.captures_response {
             response.excerpt(&credentials.redactions)
         } else {
             String::new()
         };
+        // `destinations` is set if the URL is a template. HTTP 410 then rejects only this message
+        // instead of pausing the sink.
         if self.destinations.is_some() {
             response.classify_for_url(batch, &excerpt)
         } else {

@@ -121,6 +121,7 @@ impl KeyOrderDelivery {
     async fn deliver(&self, sending: &mut FuturesUnordered<BoxFuture<'static, Sent>>) {
         let sequencer = &*self.sequencer;
         let worker = &*self.sink.worker;
+        // The running lookup, which is "terminated" while there is none, and its row limit.
         let mut lookup = pin!(Fuse::terminated());
         let mut limit = MAX_LOOKUP_ROWS;
         let mut parking = FuturesUnordered::new();
@@ -143,6 +144,7 @@ impl KeyOrderDelivery {
                     parking.push(self.park(&lanes, parked));
                 }
 
+                // Wake the tasks that wait for room in `keys`, which the steps above may have made.
                 sequencer.advanced.notify_waiters();
                 let needs_lookup = keys.needs_lookup() && lookup.is_terminated();
                 (keys.peek_run().is_some(), needs_lookup)
@@ -159,9 +161,13 @@ impl KeyOrderDelivery {
                     }
                 }
                 Some(rows) = parking.next() => lock(&sequencer.keys).parked(rows),
+                // The worker has room for the next run. `false` means that the rows count as
+                // backlog, which may not use the capacity that is reserved for fresh rows.
                 () = worker.limit.ready(false), if needs_permit => {}
                 () = sequencer.offered.notified() => {}
                 _ = availability.changed() => {}
+                // A lookup could not start, for example because the lease has expired. Its renewal
+                // sends no notification, so check again.
                 () = sleep(LEASE_CHECK_INTERVAL), if needs_lookup => {}
             }
         }
@@ -175,10 +181,12 @@ impl KeyOrderDelivery {
         sending: &FuturesUnordered<BoxFuture<'static, Sent>>,
     ) {
         let is_available = self.sink.worker.driver.is_available();
+        // `false`: the rows count as backlog, and may not use the capacity reserved for fresh rows.
         let mut job = JobBuilder::new(&self.sink, false);
 
         while let Some(next) = keys.peek_run() {
-            // Give up a run that cannot be sent. A later lookup finds its rows again.
+            // Give up a run while the sink is down or the lease has expired. `failed` makes a later
+            // lookup find its rows again.
             if !is_available || !next.row.lease.deadline.is_valid() {
                 if let Some((key, _)) = keys.pop_run(|_| false) {
                     keys.failed(key);
@@ -189,8 +197,10 @@ impl KeyOrderDelivery {
                 break;
             }
 
+            // Note the first row, so that the key can be blocked on it if the run fails.
             let head = (next.row.row.to_ref(), next.number);
             let is_waiting = next.has_failed;
+            // Move the key's rows into the job, until the run ends or the worker is full.
             let add_to_job = |next: Loaded<Sendable>| {
                 job.push(next.row);
                 job.admission.has_room()
@@ -198,6 +208,7 @@ impl KeyOrderDelivery {
             let Some((key, len)) = keys.pop_run(add_to_job) else {
                 break;
             };
+            // `written` resolves once the results of all `len` rows are stored.
             let (ack, written) = Ack::new(len);
             job.end_run(len, &ack);
 
@@ -225,11 +236,13 @@ impl KeyOrderDelivery {
     }
 
     /// Selects waiting keys, and returns a future that reads and queues their rows, retrying until
-    /// it succeeds. `limit` is the most rows for keys that share a lookup. The future returns the
-    /// limit for the next one.
+    /// it succeeds.
     ///
-    /// Keys keep waiting while the sink is unavailable or no lane is owned, as after a lease
-    /// expiry.
+    /// A key that is known to have many rows gets a lookup of its own. Other keys share one, which
+    /// reads at most `limit` rows. The future returns the `limit` for the next lookup.
+    ///
+    /// Returns `None` if no lookup can start. Keys keep waiting while the sink is unavailable or no
+    /// lane is owned, for example because this instance's lease has expired.
     fn next_lookup<'a>(
         &'a self,
         keys: &mut Keys<Sendable>,
@@ -241,25 +254,31 @@ impl KeyOrderDelivery {
             return None;
         }
 
+        // Keys can share a query only if their lanes are leased for the same routes.
         let group_of = |lane| lanes.leases(lane).pop().map(LeaseGroup);
-        // Half the limit, so that keys with a single row are not truncated.
+        // Select at most `limit / 2` keys, so that a lookup of keys with one row each stays below
+        // the limit, and does not count as truncated.
         let selection = keys.start_lookup(limit / 2, group_of)?;
         let shared_limit = limit.min(selection.keys.len() * SHARE_ROWS);
         let lookup = Lookup {
+            // `room` is set only for a key with a lookup of its own: how many rows it can queue.
             limit: selection.room.unwrap_or(shared_limit),
             after: selection.after,
             keys: selection.keys,
             lease: selection.group.0,
+            // Read at most half of the memory budget that the queues of all keys share.
             max_bytes: keys.budget / 2,
         };
 
         Some(async move {
             let run = || async {
+                // A sink runs one lookup at a time across its outboxes, which bounds the memory.
                 let _turn = worker.limit.lock_lookup().await;
                 lookup.run(&self.dispatcher, &worker.name).await
             };
             let (found, is_truncated) = self.lookups.retry(run).await;
 
+            // Queue the rows of each key, and count those that were queued or that block a key.
             let keys = &mut *lock(&self.sequencer.keys);
             let useful: usize = lookup
                 .keys
@@ -310,17 +329,21 @@ impl KeyOrderDelivery {
         }
     }
 
-    /// Pages through the keys of all routed rows in the owned lanes and has each looked up, which
-    /// finds parked rows. Returns how long the queries took, or `None` if no lane is owned.
+    /// Pages through the keys that have outstanding deliveries for this sink, and requests a lookup
+    /// for those in the owned lanes, which finds parked rows. Returns how long the queries took, or
+    /// `None` if no lane is owned.
     async fn scan(&self) -> Result<Option<Duration>> {
         let sequencer = &*self.sequencer;
         let lanes = self.lanes.lanes();
         let owned = lanes.list();
         if owned.is_empty() {
+            // The blocked keys now belong to another instance, so stop reporting them.
             lock(&sequencer.keys).clear_blocked();
             return Ok(None);
         }
 
+        // Look up the blocked keys again, because an operator may have discarded their first rows.
+        // `offered` wakes `deliver`, which runs the lookups.
         lock(&sequencer.keys).recheck();
         sequencer.offered.notify_one();
 
@@ -329,6 +352,7 @@ impl KeyOrderDelivery {
         let mut after = Arc::from("");
         let mut busy = Duration::ZERO;
         loop {
+            // Only a limited number of keys is held in memory, so wait until there is room.
             sequencer.wait_until(Keys::has_capacity).await;
             let started = Instant::now();
             let page = self
@@ -343,6 +367,7 @@ impl KeyOrderDelivery {
             };
             after = last.key.clone();
 
+            // `activate` requests the lookup. The lane is `None` if the row's is malformed.
             for (sequence, lane) in &page {
                 if let Some(lane) = lane.filter(|lane| owned.contains(lane)) {
                     lock(&sequencer.keys).activate(sequence, lane);

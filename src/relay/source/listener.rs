@@ -71,7 +71,8 @@ impl ChangeListener {
         let lanes = self.lanes();
         if lanes.is_empty() {
             self.operation.set_error(None);
-            // Use a timeout, because renewing an expired lease sends no notification.
+            // Wait for lanes. Use a timeout, because renewing an expired lease sends no
+            // notification.
             if let Ok(Err(_)) = tokio::time::timeout(REOPEN_INTERVAL, self.assigned.changed()).await
             {
                 // The membership task has ended, so no lane will be assigned again.
@@ -81,7 +82,8 @@ impl ChangeListener {
         }
 
         let reopen_at = Instant::now() + REOPEN_INTERVAL;
-        // Start tracking before opening the stream, which may yield any row written from now on.
+        // Make the in-flight sets remember delivered rows, until `guard` is dropped. This comes
+        // before opening the stream, which may yield any row written from then on.
         self.dispatchers.set_listening(true);
         let guard = ListenGuard(self.dispatchers.clone());
         let result = self.listen(&lanes).await;
@@ -90,6 +92,7 @@ impl ChangeListener {
         match result {
             // The lanes have changed, so reopen at once.
             Ok(None) => {}
+            // The server does not permit the stream, so enable fast polls until the next try.
             Ok(Some(refusal)) => {
                 self.dispatchers.set_polling(Some(PollRange {
                     min: POLL_INTERVAL,
@@ -134,8 +137,9 @@ impl ChangeListener {
             .collect()
     }
 
-    /// Dispatches inserts until the lane assignment changes or the stream fails. Returns the
-    /// server's refusal if it does not open the stream at all.
+    /// Dispatches the rows that are inserted into `lanes`, until the lane assignment changes
+    /// (`Ok(None)`) or the stream fails (`Err`). Returns `Ok(Some(error))` if the server is
+    /// reachable but refuses to open the stream.
     async fn listen(&mut self, lanes: &[u8]) -> Result<Option<Error>> {
         let outboxes = self.outboxes();
 
@@ -149,6 +153,7 @@ impl ChangeListener {
             result => result?,
         };
 
+        // The stream replaces the fast polls that an earlier refusal has enabled.
         self.dispatchers.set_polling(None);
         tracing::debug!(lanes = lanes.len(), "change stream opened");
         // The pumps find the rows committed before the stream opened.
@@ -158,6 +163,7 @@ impl ChangeListener {
         let mut fences = FenceTracker::default();
         let mut is_first = true;
         loop {
+            // Set a new fence if there is none, and delivered rows are waiting to be evicted.
             fences.refresh(&*self.source, &self.dispatchers).await?;
 
             let started = Instant::now();
@@ -172,9 +178,11 @@ impl ChangeListener {
                 self.operation.set_error(None);
             }
 
+            // `event` is `None` if the stream has caught up and has no new row.
             self.record_progress(event.as_deref());
 
-            // Parsing the resume token is expensive, so skip it unless there is a fence.
+            // Evict the remembered rows once the stream has passed the fence. Its position comes
+            // from the resume token, which is expensive to parse, so check for a fence first.
             if fences.active.is_some()
                 && fences.clear_if_passed(event.as_deref(), stream.cluster_time())
             {
@@ -188,6 +196,7 @@ impl ChangeListener {
             {
                 match outboxes.get(name) {
                     Some(outbox) => outbox.dispatch(inserted).await,
+                    // This instance does not serve the outbox yet, so have it discovered.
                     None => self.discovery.notify_one(),
                 }
                 self.dispatchers
@@ -238,6 +247,7 @@ impl WatchedOutbox {
     async fn dispatch(&self, inserted: &dyn InsertEvent) {
         let dispatcher = &self.dispatcher;
         let fetched = inserted.row(&*dispatcher.store);
+        // `accept` reports and drops a malformed row, and ignores one that Toa manages.
         let Some((row, remaining)) = fetched.and_then(|fetched| dispatcher.accept(fetched)) else {
             return;
         };
@@ -247,17 +257,22 @@ impl WatchedOutbox {
         let candidate = dispatcher.candidate(row, remaining, leases);
         let row = &candidate.row;
 
-        // The writer's clock may be slightly ahead. A scheduled row may have been cancelled.
+        // Leave two kinds of rows to the pump, and wake it when they are due. One is a row whose
+        // `pending` time is still ahead, if only by clock skew. The other is a scheduled row
+        // (`not_before`), which may have been cancelled since it was inserted.
         let delay = Date(row.pending).duration_since(Date(dispatcher.registry.now()));
         if !delay.is_zero() || row.not_before.is_some() {
-            // A writer leaves key-ordered sinks to the lane's owner, so those need not wait.
+            // `pending` gives the writer time to send the row itself. It never does that for
+            // key-ordered sinks, so those get the row now.
             dispatcher.offer_streamed(&candidate);
             return dispatcher.timer.wake_after(delay);
         }
 
+        // This instance does not own the row's lane for any sink.
         if routes.is_empty() {
             return;
         }
+        // The sinks are full. Waiting would stall the other outboxes, so have the pump poll later.
         if !dispatcher.has_capacity_soon(routes).await {
             return dispatcher.timer.wake_after(LAG_THRESHOLD);
         }

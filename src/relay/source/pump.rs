@@ -8,6 +8,11 @@
 //!
 //! A row that waits for a failing partition or event stays due, because updating it again would
 //! cost more than reading it. A sink's pump pauses in proportion to the time that such reads take.
+//!
+//! A new row is implicitly outstanding for every sink. *Routing* it stores an explicit delivery for
+//! each. A *scheduled* row, which has a `not_before` time, is routed before it is sent, because
+//! that update waits for any open transaction that cancels the row. The pumps of its sinks then
+//! find it.
 
 use std::{
     mem,
@@ -194,14 +199,18 @@ impl Schedule {
     /// Waits until a poll is due, and returns its kind.
     async fn wait(&mut self) -> PollKind {
         loop {
-            // Keep a wakeup until a full poll has covered it, even if the timer has replaced it.
+            // `scheduled` is the time for which another task has requested a poll. Keep the
+            // earliest such time until a full poll has started after it, even if it has been
+            // replaced since.
             self.wake_at = [self.wake_at, *self.scheduled.borrow_and_update()]
                 .into_iter()
                 .flatten()
                 .filter(|&due_at| due_at > self.full_at)
                 .min();
 
-            // A fast poll waits for at least `range.min`. A nudge skips the rest of the delay.
+            // `range` bounds the delay between fast polls, and is `None` while they are disabled. A
+            // fast poll always waits for `range.min`. The rest of the delay is skipped if a writer
+            // in this process signals `new_rows`.
             let allows_fast_polls = self.reads_new_rows && !self.has_failed;
             let range = self
                 .polling
@@ -219,7 +228,8 @@ impl Schedule {
             return tokio::select! {
                 biased;
                 _ = self.tick.tick() => {
-                    // Align with the shared ticks, so that the store can combine the pumps' polls.
+                    // While fast polls are enabled, make the pumps of all outboxes tick at the same
+                    // instants, so that the store can combine their queries.
                     if self.polling.borrow().is_some() {
                         self.tick.reset_at(next_tick(Instant::now(), self.dispatcher.interval));
                     }
@@ -230,6 +240,7 @@ impl Schedule {
                 () = any_available(&mut self.availability) => PollKind::Full,
                 () = sleep_until_opt(self.wake_at) => PollKind::Full,
                 () = fast_poll_due => PollKind::Fast,
+                // The requested time or the range has changed, so compute the deadlines again.
                 _ = self.scheduled.changed() => continue,
                 _ = self.polling.changed() => continue,
             };
@@ -324,7 +335,9 @@ impl Pump {
     /// Dispatches the due rows in the lanes of the available sinks, and returns their number. A
     /// poll that has to stop early notes its lane, where the next one resumes.
     async fn try_poll(&mut self, kind: PollKind) -> Result<u64> {
+        // Records the duration of the poll when dropped.
         let _timer = self.sinks().next().map(|sink| sink.metrics.time_poll());
+        // The lanes that this instance owns for the pump's sinks.
         let owned = self
             .dispatcher
             .lanes
@@ -338,7 +351,8 @@ impl Pump {
             }
         }
 
-        // Sinks can own different lanes, and a poll stops at a row that no sink can accept.
+        // Sinks can own different lanes. Leave out those that only an unavailable sink owns,
+        // because the poll would stop at their first row, which no sink can accept.
         let available = self
             .sinks()
             .filter(|sink| sink.worker.driver.is_available());
@@ -347,17 +361,18 @@ impl Pump {
             return Ok(0);
         }
 
-        // Stays set if the poll fails, is cancelled or stops early.
+        // Stays set if the poll fails, is cancelled or stops early, which makes the next one full.
         self.is_interrupted = true;
 
-        // Resume at `start_lane` and wrap around. It is zero in a fast poll, which therefore has
-        // only one segment.
+        // Resume at the lane where the last poll stopped and wrap around, so that no lane starves.
+        // `start_lane` is zero in a fast poll, which therefore has only one segment.
         let start_lane = mem::take(&mut self.start_lane);
         let (wrapped, leading): (Vec<u8>, Vec<u8>) =
             lanes.into_iter().partition(|&lane| lane < start_lane);
 
         let mut rows = 0;
         for segment in [leading, wrapped] {
+            // Check again, because the sinks may have gone down during the first segment.
             let is_available = self.sinks().any(|sink| sink.worker.driver.is_available());
             if segment.is_empty() || !is_available {
                 continue;
@@ -378,7 +393,8 @@ impl Pump {
     /// Dispatches the due rows of `lanes`. Returns the number of rows and, if the poll was
     /// interrupted, the lane where it stopped.
     ///
-    /// `owned` must predate the query: once it expires, another instance may deliver these rows.
+    /// `owned` holds the leases under which the rows are sent. It must predate the query: if a
+    /// lease expires meanwhile, another instance may deliver these rows.
     async fn dispatch(
         &mut self,
         kind: PollKind,
@@ -388,8 +404,10 @@ impl Pump {
         let in_flight = self.dispatcher.in_flight.clone();
         let sinks: Vec<_> = self.sinks().cloned().collect();
 
-        // A read guard must predate the rows that it covers. A document that did not fit in one
-        // batch is returned unchanged in the next, so each batch uses the previous batch's guard.
+        // A read guard makes `in_flight` remember the rows that are completed while it lives, so
+        // that a stale copy from the query is not sent again. It must predate the read of a row.
+        // The server may read a row for one batch and return it only in the next, so each batch
+        // uses the guard that was taken before the previous batch.
         let mut previous_read = in_flight.begin_read();
         let mut current_read = in_flight.begin_read();
         let mut reading_since = Instant::now();
@@ -404,11 +422,12 @@ impl Pump {
         };
 
         let mut rows = 0;
-        // The lock that allows this pump to hold a batch above `LARGE_BATCH_BYTES`.
+        // A pump holds its batch while it waits for the sinks. To bound memory, pumps take turns to
+        // hold a batch above `LARGE_BATCH_BYTES`, and this is the lock for that turn.
         let mut large_read = None;
         while let Some(batch) = batches.next_batch().await? {
-            // A cursor keeps its batch size, so a larger one takes a new query, before any
-            // dispatch.
+            // `adapt` fits the read size to this batch, and returns `true` if that doubled it. Only
+            // a new query can use the new size, so restart if no row has been dispatched yet.
             let has_grown = self.read_size.adapt(&*batch) && rows == 0;
             // Suspend stall detection, because a slow sink may keep the poll waiting indefinitely.
             let _waiting = self.operation.suspend();
@@ -420,7 +439,8 @@ impl Pump {
             let needs_lock = is_large && large_read.is_none();
 
             if has_grown || needs_lock {
-                // Free the batch before waiting for the lock, and restart the query.
+                // Free the batch before waiting for the lock. Then restart with the query of a full
+                // poll, which reads the dropped rows again.
                 drop((batch, batches));
                 if needs_lock {
                     large_read = Some(lock_large_read(&sinks).await);
@@ -452,6 +472,9 @@ impl Pump {
 
     /// Decodes and dispatches a batch in chunks, and then routes its scheduled rows. Returns the
     /// number of dispatched rows and, if the poll has to stop, the lane of the next one.
+    ///
+    /// `read` is the guard that keeps rows which were completed since the query from being sent
+    /// again. `reading_since` is when the read of this batch began.
     async fn dispatch_batch(
         &self,
         mut batch: Box<dyn RowBatch>,
@@ -468,10 +491,12 @@ impl Pump {
             && let Some(candidates) = self.decode(&mut fetched, owned, &mut scheduled).await
         {
             let read_time = reading_since.elapsed();
+            // `send` stops early if no sink can accept a row, or if `read` has expired.
             let count = self.send(&candidates, read).await;
             stopped_at = candidates.get(count).map(|unsent| unsent.row.lane);
             rows += count as u64;
 
+            // Limit the database load from reading rows that still wait for a failing partition.
             self.pause_for_rereads(candidates.len(), read_time).await;
             reading_since = Instant::now();
         }
@@ -497,8 +522,9 @@ impl Pump {
         }
     }
 
-    /// Decodes the next chunk of `rows`, or returns `None` at their end. Adds scheduled rows that
-    /// are not routed yet to `scheduled` instead.
+    /// Decodes the next chunk of `rows`, and pairs each row with the leases on its lane in `owned`.
+    /// Returns `None` at their end. Adds scheduled rows that are not routed yet to `scheduled`
+    /// instead.
     async fn decode(
         &self,
         rows: &mut impl Iterator<Item = Fetched>,
@@ -511,12 +537,15 @@ impl Pump {
             && bytes < DECODE_BYTES
             && let Some(fetched) = rows.next()
         {
-            // Nothing else yields while the sinks have capacity.
+            // Yield to other tasks now and then. While the sinks have capacity, no other await in a
+            // poll's loop over a batch does.
             tokio::task::coop::consume_budget().await;
+            // `accept` reports and drops a malformed row, and ignores one that Toa manages.
             let Some((row, remaining)) = self.dispatcher.accept(fetched) else {
                 continue;
             };
 
+            // `All` means that the row has no explicit deliveries, so it is not routed yet.
             if row.not_before.is_some() && remaining == RemainingRoutes::All {
                 scheduled.push(row.to_ref());
                 continue;

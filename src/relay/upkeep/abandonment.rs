@@ -1,9 +1,9 @@
 //! Ends the wait for a handler that no instance has run for its grace period.
 //!
-//! Handlers come and go with the code of a service, and one that was deleted must not fill the
-//! outbox. Its backlog becomes dead letters, and later rows are skipped as `abandoned`, so that
-//! retention applies to them. It stays registered, so those rows are still written, reported and
-//! open to a replay.
+//! A *handler* is a sink that runs a function of the service. Handlers come and go with its code,
+//! and one that was deleted must not fill the outbox. Its backlog becomes dead letters, and later
+//! rows are skipped as `abandoned`, so that retention applies to them. It stays registered, so
+//! those rows are still written, reported and open to a replay.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
@@ -47,23 +47,30 @@ impl HandlerMonitor {
     }
 
     /// Abandons the handlers that have been absent for their grace period, and skips the deliveries
-    /// of those that are abandoned already. Returns the absences to pass to the next call.
+    /// of those that are abandoned already.
+    ///
+    /// `previous` holds the time at which each handler was first found absent. Returns those times
+    /// for the next call.
     async fn run_once(&self, previous: Absences) -> Result<Absences> {
         let outbox = self.store.outbox();
         let snapshot = self.cache.snapshot();
         let mut absences = Absences::new();
+        // A newer release has upgraded the outbox, so this one must not update its rows.
         if snapshot.newer_format(outbox).is_some() {
             return Ok(absences);
         }
 
         for handler in snapshot.sinks_for(outbox).filter(|sink| !sink.is_removed()) {
+            // Only handlers have a grace period, and one that this instance runs is not absent.
             let is_local = !self.routes.for_sink(&handler.sink).is_empty();
             let Some(grace) = handler.grace.filter(|_| !is_local) else {
                 continue;
             };
 
             if handler.is_abandoned {
-                // Include the unrouted rows only if no active sink has a completer to route them.
+                // New rows list no deliveries until a sink's first result is stored, so an active
+                // sink adds this handler's entry. If there is none, the new rows must be included
+                // here.
                 let is_alone = snapshot
                     .sinks_for(outbox)
                     .all(|sink| sink.is_abandoned || sink.is_removed());
@@ -76,11 +83,13 @@ impl HandlerMonitor {
                 continue;
             }
 
+            // The key includes the registration time, so a handler that returns resets its absence.
             let key = (handler.sink.clone(), handler.registered_at);
             let since = previous.get(&key).copied().unwrap_or_else(Instant::now);
             absences.insert(key, since);
 
-            // Mark the handler as abandoned only once its whole backlog is dead-lettered.
+            // Mark the handler as abandoned only once its whole backlog is dead-lettered. `true`
+            // includes the new rows, which list no deliveries yet.
             if since.elapsed() >= grace && self.end_deliveries(handler, true).await? {
                 self.cache.registry.abandon(handler).await?;
                 self.cache.refresh().await?;

@@ -1,4 +1,9 @@
 //! Updates the rows of routes that are new, changed, abandoned or removed.
+//!
+//! A *route* is one label of entity changes, or one *pattern* of named events, from an outbox to a
+//! sink. *Routing* a row lists a delivery in it for each route in the *registry*, the stored list
+//! of sinks. A *handler* is a sink that runs a function of the service. It is *abandoned* once no
+//! instance has run it for its grace period.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -66,10 +71,12 @@ pub(super) async fn abandon_route(
         let mut dead = Vec::new();
         for fetched in batch.rows() {
             let rows = match &fetched {
+                // The route does not carry this event, so there is nothing to deliver.
                 Ok((row, _)) if !carries(route, row.event.name().map(|name| &**name)) => {
                     &mut unselected
                 }
-                // Retention must not delete a row that an operator has just replayed.
+                // A skipped row expires. One that an operator has replayed must not, so it becomes
+                // a dead letter again, as does a malformed row.
                 Ok((_, remaining)) if handler.is_abandoned && !remaining.is_replayed(route) => {
                     &mut skipped
                 }
@@ -79,12 +86,15 @@ pub(super) async fn abandon_route(
         }
         drop(batch);
 
-        // Read after the rows, so that none of them was committed after the handler returned.
+        // Stop if an instance has registered the handler again. The registry is read after the
+        // rows, so that no row which was committed after such a registration is ended.
         let snapshot = registry.load_routes(outbox).await?;
         if !is_unchanged(handler, &snapshot) {
             return Ok(false);
         }
 
+        // The updates also route the rows that are not routed yet, which takes all registered
+        // routes. `Delivered` only completes the route for the unselected rows.
         let registry = &snapshot.registered_routes(outbox, &Routes::default());
         let updates = &[(route.clone(), DeliveryUpdate::Delivered)];
         let skip = Transition::SkipOutstanding {
@@ -121,6 +131,7 @@ fn is_unchanged(handler: &SinkRecord, snapshot: &RegistrySnapshot) -> bool {
 /// Moves each delivery that is outstanding under the pattern `from` to those patterns in `to` that
 /// select its event. A delivery that none of them selects is left unchanged. Idempotent.
 pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[RouteId]) -> Result<()> {
+    // Only patterns can take over each other's deliveries, and `to` needs one besides `from`.
     let is_other = |route: &RouteId| route != from && route.kind() == EventKind::Named;
     if from.kind() != EventKind::Named || !to.iter().any(is_other) {
         return Ok(());
@@ -130,6 +141,7 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
     while let Some(mut batch) = batches.next_batch().await? {
         // Group the rows by their new patterns, so that each group takes one update.
         let mut groups = HashMap::<Vec<RouteId>, Vec<RowRef>>::new();
+        // `flatten` drops malformed rows. `remaining` holds a row's outstanding routes.
         for (row, remaining) in batch.rows().flatten() {
             // Routing lists a row under all patterns, so `from` may not select it.
             let Some(name) = row.event.name().filter(|name| matches_name(from, name)) else {
@@ -141,6 +153,7 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
                 .filter(|route| matches_name(route, name))
                 .cloned()
                 .collect();
+            // The update would change nothing if the row keeps `from` and has all targets already.
             let is_listed =
                 targets.contains(from) && targets.iter().all(|route| remaining.contains(route));
             if !targets.is_empty() && !is_listed {
@@ -161,7 +174,8 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
 /// Deletes a removed route from one batch of rows. Hands each delivery to those of the sink's
 /// remaining patterns that select it, and cancels it if there are none.
 ///
-/// Returns `false` if no rows remain or the route was registered again.
+/// Returns `true` if it has handled a batch and should be called again, and `false` if no rows
+/// remain or the route was registered again.
 pub(crate) async fn release_route(
     store: &StoreRef,
     route: &RouteId,
@@ -175,13 +189,15 @@ pub(crate) async fn release_route(
     let rows = store.summaries(&ids).await?;
     let outbox = store.outbox();
     let mut snapshot = registry.load().await?;
+    // A snapshot covers only the outboxes that were ever declared or attached, so add this one.
     snapshot.include(outbox);
     if snapshot.registration(outbox, route).is_some() {
         return Ok(false);
     }
 
-    // Find the routes that take over each row's delivery. Rows that share an id get the union,
-    // which is harmless: a pattern sends nothing for a row that it does not select.
+    // Find the routes that take over each row's delivery. Ids can repeat, as after a restore. Such
+    // rows get the union, which is harmless: a pattern sends nothing for a row that it does not
+    // select.
     let mut carriers = HashMap::<_, BTreeSet<_>>::new();
     for row in rows {
         let to = snapshot.carriers(outbox, route, row.name.as_deref());
@@ -202,6 +218,8 @@ pub(crate) async fn release_route(
 
     for (to, rows) in &groups {
         let transition = if to.is_empty() {
+            // The update does not apply if the registry was read too long ago, because the route
+            // may have been registered again since.
             let read_at = snapshot.read_at;
             Transition::Cancel { route, read_at }
         } else {

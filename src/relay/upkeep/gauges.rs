@@ -163,13 +163,15 @@ impl Gauges {
             configured: self.configured_sinks(),
             ..Observations::default()
         };
+        // `count` fills `observed`, and sets `updated_at` for each outbox that it has counted.
         let deadline = started + COUNT_TIMEOUT;
         let mut failure = self
             .count(dispatchers, &names, &snapshot, deadline, &mut observed)
             .await
             .err();
 
-        // The outboxes that were not counted are still assessed, from the registry alone.
+        // The outboxes that were not counted are still assessed, from the registry of sinks alone.
+        // They count as timed out, unless `count` has already returned an error.
         for (outbox, gauges) in &self.outboxes {
             if gauges.updated_at >= started {
                 continue;
@@ -189,6 +191,7 @@ impl Gauges {
             failure = failure.or(uncounted.failure);
             observed.outboxes.push(uncounted.outbox);
             observed.sinks.extend(uncounted.sinks);
+            // Let the age gauges grow from their last values.
             gauges.extrapolate();
         }
 
@@ -258,8 +261,11 @@ impl Gauges {
         }
     }
 
-    /// Observes the outboxes that can be counted before `deadline`, updates their gauges and adds
-    /// them to `observed`. Returns the first error. A timeout is none: the caller detects it.
+    /// Counts the rows of the outboxes until `deadline`, updates their gauges and adds them to
+    /// `observed`. Returns the first error.
+    ///
+    /// Reaching the deadline is not an error. The caller detects it by the gauges that were not
+    /// updated.
     async fn count(
         &mut self,
         dispatchers: Vec<Arc<Dispatcher>>,
@@ -268,6 +274,8 @@ impl Gauges {
         deadline: Instant,
         observed: &mut Observations,
     ) -> Result<()> {
+        // The membership tells which instances serve each sink. Keep a copy, with which the caller
+        // assesses the outboxes that cannot be counted.
         let load = MembershipSnapshot::load(self.cache.registry.database());
         let Ok(membership) = timeout_at(deadline, load).await else {
             return Ok(());
@@ -281,6 +289,7 @@ impl Gauges {
             let observer = OutboxObserver {
                 name: names.get(outbox),
                 sinks: snapshot.sinks_for(outbox).collect(),
+                // The relay does not look for routes whose kind of event the outbox lacks.
                 unused: &[],
                 membership,
                 registry: snapshot,
@@ -297,6 +306,8 @@ impl Gauges {
         while let Some(result) = counts.next().await {
             match result {
                 Ok((observation, report)) => {
+                    // `report` lists rows that cannot be decoded. It is empty unless a few old rows
+                    // stay behind, which makes `observe_and_scan` sample them.
                     let probe = UnreadableProbe {
                         name: observation.outbox.name.clone(),
                         wording: self.cache.registry.database().capabilities().wording,
@@ -325,9 +336,11 @@ impl Gauges {
         };
         gauges.updated_at = Instant::now();
 
-        // Take the age out of the health assessment: only operator commands report old rows that
-        // wait for no known sink.
+        // The age of the oldest row goes to the gauge only. `take` zeroes it for the health
+        // assessment, because only operator commands report old rows that wait for no known sink.
         let oldest_age = mem::take(&mut outbox.oldest_age);
+        // `backlog` is `None` if the totals per outbox are not reported. The age is also kept, so
+        // that it can be extrapolated while counting fails.
         if let Some((metrics, age)) = &mut gauges.backlog {
             *age = oldest_age;
             metrics
@@ -368,7 +381,9 @@ impl Gauges {
             metrics.oldest.set(*age);
             metrics.retrying.set(status.retrying as f64);
             metrics.dead.set(status.dead as f64);
+            // A route is orphaned if it is registered, but no instance serves it.
             metrics.set_orphaned(!status.orphaned.is_empty());
+            // A sink that an operator has removed has no health state, and is not assessed.
             if sink.is_removed() {
                 metrics.set_state(None);
             } else {

@@ -76,7 +76,10 @@ impl Handover {
         }
     }
 
-    /// Reads the sink's routes from the cached registry, and sorts them by who serves them.
+    /// Reads the sink's routes from the cached registry, and sorts them into those that this
+    /// instance serves (`own`), the `others`, and those that an operator has `removed`.
+    ///
+    /// A route is either a pattern of named events, or a label of entity changes.
     fn registered(&self) -> Registered {
         let store = &self.dispatcher.store;
         let routes = &self.dispatcher.routes;
@@ -98,10 +101,13 @@ impl Handover {
             let is_named = entry.route.kind() == EventKind::Named;
             if served.contains(&entry.route) {
                 registered.own.insert(entry.route.clone());
+                // Rows may lack an entry for a new pattern, so note when the latest was registered.
                 if is_named {
                     registered.since = registered.since.max(Some(entry.since));
                 }
             } else if is_named || snapshot.has_entities {
+                // Labels are left out if the database has no entity changes (SQL), because they are
+                // registered there but never used.
                 registered.others.insert(entry.route.clone());
             }
         }

@@ -1,5 +1,10 @@
 //! Refreshes the registry, applies its pauses, keeps this instance's sinks registered, and cleans
 //! up after removals.
+//!
+//! The *registry* is the stored list of sinks and their state, which all instances share. It also
+//! records *consumers*: the partitions, such as exchanges, that have ever had a recipient. An
+//! `Operation` logs the failures and stalls of a recurring task, and adds them to the health
+//! report.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -102,7 +107,8 @@ impl RegistryMaintainer {
             tokio::select! {
                 () = stop.cancelled() => {}
                 _ = tick.tick() => {}
-                // Store it promptly, so that a crash is unlikely to lose it.
+                // Store a new consumer promptly, so that a crash is unlikely to lose it. The
+                // interval lets many of them share one write.
                 () = self.consumer_found(store_consumers_at) => {
                     store_consumers_at = Instant::now() + CONSUMER_WRITE_INTERVAL;
                     let _ = stop.run_until_cancelled(self.store_consumers()).await;
@@ -114,6 +120,7 @@ impl RegistryMaintainer {
                 }
                 Ok(()) = snapshots.changed() => {
                     let snapshot = snapshots.borrow_and_update().clone();
+                    // The registry decides which routes this instance serves.
                     for dispatcher in self.dispatchers.list() {
                         dispatcher.follow(&snapshot);
                     }
@@ -121,6 +128,7 @@ impl RegistryMaintainer {
                 }
             }
 
+            // Report the task as stalled if the refresh hangs.
             self.progress.expect_within(Duration::ZERO);
             let Some(result) = stop.run_until_cancelled(self.run_once()).await else {
                 break;
@@ -182,8 +190,10 @@ impl RegistryMaintainer {
         Ok(())
     }
 
-    /// Cleans up the routes and dead letters of each outbox, even if another one fails.
+    /// Removes the deliveries of removed routes and the expired dead letters from each outbox, even
+    /// if another one fails. Skips the outboxes whose format is too new for this release.
     async fn clean_up_outboxes(&mut self, snapshot: &RegistrySnapshot) {
+        // The outboxes share this budget for removed routes. The next refresh continues the work.
         let deadline = Instant::now() + CLEANUP_BUDGET;
         let is_prune_due = self.pruned_at.elapsed() >= self.settings.interval * PRUNE_INTERVALS;
 
@@ -203,7 +213,7 @@ impl RegistryMaintainer {
                 for sink in snapshot.sinks_for(outbox) {
                     self.clean_up(&dispatcher, sink, deadline).await?;
                 }
-                // After a failure, prune again without waiting for the next period.
+                // Prune the expired dead letters. After a failure, do not wait for the next period.
                 if is_prune_due || operation.is_failing() {
                     self.prune(&dispatcher).await?;
                 }

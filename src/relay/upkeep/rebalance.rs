@@ -95,8 +95,12 @@ impl Rebalance {
         self.flush_tx.send_replace(*draining > 0);
     }
 
-    /// Aborts the sink's sends if a leased row is in flight. After an expiry, rows that this
-    /// process wrote count too.
+    /// Aborts all sends of `sink` if one of them could arrive under the next owner of its lane, and
+    /// waits briefly for them to end.
+    ///
+    /// Normally, that applies only to rows that were sent under a lane lease. `is_expired` means
+    /// that the lease ran out without a renewal. Rows from the commit hook then count too, because
+    /// this process may have been stalled or cut off until after their `pending` time.
     async fn abort_sends(&self, sink: &str, is_expired: bool) {
         let sending = |counts: RouteCounts| {
             if is_expired {

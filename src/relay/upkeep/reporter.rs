@@ -87,10 +87,13 @@ impl Reporter {
         let operation = self
             .operations
             .add_for_sink(name, sink, IssueScope::Maintenance(None));
+        // An instance that discovers outboxes also reports which events it selects, so that
+        // `sinks narrow` does not remove them.
         let selector = self.selectors.iter().find(|route| route.sink == *sink);
 
         loop {
             tick.tick().await;
+            // Combine the sink's own issues with the failing database operations that affect it.
             let mut issues = worker.health_issues();
             let failures = self.operations.failures_of(sink).into_iter();
             issues.extend(failures.map(|(scope, cause)| (scope, sanitize_reason(&cause.into()))));
@@ -103,6 +106,8 @@ impl Reporter {
                 .registry
                 .report_issues(sink, &self.instance, selector, &issues)
                 .await;
+            // After a failed write, the next tick tries again. Renewing at a third of the report's
+            // lifetime leaves time for such retries.
             if operation.record(result).is_some() {
                 stored = issues;
                 renew_at = Instant::now() + ISSUE_TTL / 3;

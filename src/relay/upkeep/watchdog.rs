@@ -13,8 +13,11 @@ use crate::{
 /// Minimum time that writes must stall before lanes are given up. Longer than a MongoDB election.
 const MIN_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Tells the membership task which sinks have been disconnected for two lease periods, or have
-/// results that cannot be recorded. Runs until `stop` is cancelled.
+/// Tells the membership task, through `sender`, which sinks this instance cannot serve, so that
+/// their lanes move to other instances. Runs until `stop` is cancelled.
+///
+/// A sink is unhealthy if it has been disconnected for two lease periods, or if its delivery
+/// results have been waiting too long to be written to the database.
 pub(crate) async fn run(
     dispatchers: Dispatchers,
     operations: Operations,
@@ -26,7 +29,8 @@ pub(crate) async fn run(
     let two_leases = settings.heartbeat * 6;
     let write_timeout = MIN_WRITE_TIMEOUT.max(settings.interval * 5);
 
-    // For each sink: an operation that stalls without a lease, and when the sink was last ready.
+    // For each sink: its worker, an operation that the health report shows as stalled unless
+    // `expect_within` is called again in time, and when the sink was last connected.
     let mut sinks = Vec::new();
     for worker in dispatchers.workers.iter() {
         let acquiring = operations.add(format!("acquiring the lease of sink {}", worker.name));
@@ -38,11 +42,13 @@ pub(crate) async fn run(
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
         let mut unhealthy = UnhealthySinks::default();
         for (worker, acquiring, ready_at) in &mut sinks {
+            // Holding the lease counts as progress, and postpones the stall.
             if dispatchers.has_lease(&worker.name) {
                 acquiring.expect_within(two_leases);
             }
 
-            // An open breaker does not count: the destination is likely down for every instance.
+            // `is_ready` reflects only the connection. An open circuit breaker does not count,
+            // because the destination is then likely down for every instance.
             if worker.driver.is_ready() {
                 *ready_at = Instant::now();
             }
@@ -54,6 +60,7 @@ pub(crate) async fn run(
             }
         }
 
+        // Notify the membership task only if the set has changed.
         sender
             .send_if_modified(|current| std::mem::replace(current, unhealthy.clone()) != unhealthy);
     }

@@ -215,14 +215,21 @@ pub(super) fn unmetered(expression: &IdedExpr) -> &IdedExpr {
 fn meter_as(expression: &mut IdedExpr, payment: Option<&'static str>) {
     let payment = match &mut expression.expr {
         Expr::Ident(name) => {
+            // A macro's accumulator must stay bare, or the `cel` crate would not optimize its loop.
+            // The `optional` in `optional.of(x)` is a namespace, not a variable.
             payment.filter(|_| ![ACCUMULATOR, OPTIONAL_NAMESPACE].contains(&&**name))
         }
         Expr::Select(select) => {
+            // In `a.b`, only the selected part is paid for, so `a` itself is free. A `test`, which
+            // is `has(a.b)`, does not use the value at all.
             meter_as(&mut select.operand, None);
             payment.filter(|_| !select.test)
         }
+        // A call can be a reference too, as in `a[0]`.
         Expr::Call(call) => meter_call(call, payment),
         Expr::Comprehension(comprehension) => {
+            // A loop, such as `all` or `map`. Wrap the collection in a `RANGE` call, which pays for
+            // the `body` nodes once per item.
             let body =
                 count_nodes(&comprehension.loop_cond) + count_nodes(&comprehension.loop_step);
             let body = CelInt::from(i64::try_from(body).unwrap_or(i64::MAX));

@@ -101,7 +101,9 @@ impl Normalized {
         Self::parse(&text)
     }
 
-    /// Parses a displayed integer, double or decimal, such as `-1.50E+3`. Returns `None` for NaN.
+    /// Parses a displayed integer, double or decimal into the form `sign * 0.digits * 10^exponent`,
+    /// which is unique for each number. For example, `-1.50E+3` becomes `-0.15 * 10^4`. Returns
+    /// `None` for NaN.
     fn parse(text: &str) -> Option<Self> {
         let (sign, text) = match text.strip_prefix('-') {
             Some(rest) => (-1, rest),
@@ -110,6 +112,7 @@ impl Normalized {
         if text == "NaN" {
             return None;
         }
+        // The largest exponent makes an infinity compare beyond every finite number.
         if matches!(text, "inf" | "Infinity") {
             return Some(Self {
                 sign,
@@ -123,9 +126,11 @@ impl Normalized {
         let digits = format!("{whole}{fraction}");
         let digits = digits.trim_start_matches('0');
         if digits.is_empty() {
+            // Zero, of either sign.
             return Some(Self::default());
         }
 
+        // The number of places that the decimal point moves left to precede the first digit.
         let shift = i32::try_from(digits.len()).ok()? - i32::try_from(fraction.len()).ok()?;
         Some(Self {
             sign,

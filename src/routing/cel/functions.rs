@@ -130,12 +130,16 @@ fn are_equal(args: &[CowVal<'_, '_>]) -> Result<bool, ExecutionError> {
 /// Like CEL's equality, but a decimal equals any number of the same value, at any depth. Records
 /// its work in the budget.
 fn equals(left: &dyn Val, right: &dyn Val) -> bool {
+    // Pay for this level only, and for the smaller side, where a comparison ends at the latest. The
+    // recursive calls pay for the nested values.
     budget::record(shallow_size(left).min(shallow_size(right)));
 
     if is_decimal(left) || is_decimal(right) {
         return decimal::compare(left, right) == Some(Ordering::Equal);
     }
 
+    // Recurse into lists, maps and optionals here, because CEL's equality would find the decimals
+    // in them unequal to other numbers.
     if let Some(left) = left.downcast_ref::<CelList<'_>>()
         && let Some(right) = right.downcast_ref::<CelList<'_>>()
     {

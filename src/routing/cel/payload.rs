@@ -17,8 +17,11 @@ use super::{
 /// Maps, lists and conditionals are evaluated outside CEL, so that plain paths inside them keep
 /// their BSON type and field order.
 pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Result<Bson, String> {
+    // `unmetered` strips the call that charges a path to the evaluation's budget. Whatever is not
+    // handled here goes to `evaluate`, the CEL interpreter.
     match &unmetered(payload).expr {
         Expr::Map(map) => {
+            // A map with a computed key or an optional entry is left to CEL.
             let Some(fields) = literal_fields(map) else {
                 return evaluate(payload, variables);
             };
@@ -34,6 +37,7 @@ pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Res
             }
             Ok(document.into())
         }
+        // So is a list with an optional element, as in `[?a]`, which may be omitted.
         Expr::List(list) if list.optional_indices.is_empty() => list
             .elements
             .iter()
@@ -41,6 +45,7 @@ pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Res
             .collect::<Result<_, _>>()
             .map(Bson::Array),
         Expr::Call(call) if call.func_name == operators::CONDITIONAL => {
+            // The arguments of `a ? b : c`, in that order.
             let condition = as_bool(&evaluate(&call.args[0], variables)?)?;
             let branch = if condition {
                 &call.args[1]
@@ -49,6 +54,7 @@ pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Res
             };
             eval_payload(branch, variables)
         }
+        // A plain path, such as `state.total`, is copied straight from the BSON.
         other => match FieldRef::from_expr(variables, other) {
             Some(FieldRef::Value(value)) => Ok(value.clone()),
             Some(FieldRef::Document(document)) => Ok(document.clone().into()),

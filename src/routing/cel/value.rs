@@ -42,6 +42,7 @@ pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
         Bson::Double(value) => Box::new(CelDouble::from(*value)),
         Bson::Boolean(value) => Box::new(CelBool::from(*value)),
         Bson::Null | Bson::Undefined | Bson::DbPointer(_) => Box::new(CelNull),
+        // A CEL timestamp covers only the years 1 to 9999. Other dates become Unix milliseconds.
         Bson::DateTime(date) => match DateTime::from_timestamp_millis(date.timestamp_millis()) {
             Some(date) if (1..=9999).contains(&date.year()) => {
                 Box::new(CelTimestamp::from(date.fixed_offset()))
@@ -54,6 +55,7 @@ pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
             _ => Box::new(CelBytes::from(&binary.bytes[..])),
         },
         Bson::Decimal128(value) => Box::new(Decimal(*value)),
+        // MongoDB's internal timestamp, with the field names of Extended JSON.
         Bson::Timestamp(timestamp) => Box::new(CelMap::from(HashMap::from([
             (CelMapKey::from("t"), int(timestamp.time)),
             (CelMapKey::from("i"), int(timestamp.increment)),
@@ -99,6 +101,8 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
     scalar_to_bson(value)
 }
 
+/// Converts a CEL value that is not a collection. Fails for a type that BSON lacks, such as a
+/// duration.
 fn scalar_to_bson(value: &dyn Val) -> Result<Bson, String> {
     let cel_type = value.get_type();
     Ok(match Value::try_from(value) {

@@ -169,6 +169,7 @@ impl AmqpTable {
         addressing.format.headers = self.headers.compile(section)?;
         addressing.format.encoding = self.encoding.unwrap_or_default();
         addressing.format.envelope = self.envelope.unwrap_or(addressing.format.envelope);
+        // The envelope of the Toa framework, which wraps the payload, exists only as JSON.
         if self.envelope == Some(Envelope::Toa) && !addressing.format.encoding.is_json() {
             return Err(section.error("encoding", "envelope = \"toa\" requires JSON"));
         }
@@ -184,6 +185,7 @@ impl AmqpTable {
             }
             addressing.set_routing_key(key);
         } else if addressing.is_default_exchange() {
+            // The default exchange delivers to the queue that the routing key names.
             return Err(section.error("exchange", NO_QUEUE_NAME));
         }
 
@@ -192,11 +194,12 @@ impl AmqpTable {
             template.map_err(|problem| section.error(key, problem))
         };
         addressing.priority = parse("priority", &self.priority)?;
+        // A constant priority is checked now. A template is checked for each message.
         if let Some(text) = addressing.priority.as_ref().and_then(Template::as_literal) {
             to_integer(text.into(), u8::MAX).map_err(|error| section.error("priority", error))?;
         }
 
-        // A constant expiration is written as a duration, but sent in milliseconds.
+        // A constant expiration is written as a duration, but sent as 32-bit milliseconds.
         addressing.expiration = parse("expiration", &self.expiration)?;
         if let Some(text) = addressing
             .expiration
@@ -215,8 +218,8 @@ impl AmqpTable {
 
     /// Returns the process's settings, with the URIs, certificates and timeout of this table.
     ///
-    /// Only the default sink inherits the top-level `amqp*` settings, so that one broker's
-    /// credentials are never sent to another.
+    /// Only the default sink, which is named `amqp`, inherits the top-level `amqp*` settings, so
+    /// that one broker's credentials are never sent to another.
     fn settings(&self, context: &Context<'_>) -> Result<Settings> {
         let section = context.section;
         let mut settings = context.settings.clone();
@@ -241,6 +244,7 @@ impl AmqpTable {
         };
 
         if let Some(url) = url {
+            // Only the default sink can have inherited a URL, and it must not have two.
             if !settings.amqp.is_empty() {
                 let other = section.layer.location("amqp");
                 let problem = format!(
@@ -250,6 +254,7 @@ impl AmqpTable {
                 return Err(section.error(url_key, problem));
             }
             settings.amqp = url.split_whitespace().map(str::to_owned).collect();
+            // Keep the path, so that the file can be read again when the credentials rotate.
             settings.amqp_file = self.url_file.clone();
         }
 
@@ -258,6 +263,8 @@ impl AmqpTable {
         settings.amqp_key = self.tls.key.clone().or(settings.amqp_key);
         settings.confirm_timeout = self.batching.timeout.unwrap_or(settings.confirm_timeout);
 
+        // Check the values, URIs and certificates now. `locate` makes an error refer to this
+        // table's key instead of the top-level setting.
         let locate = |error| locate(error, section, url_key);
         settings.validate("settings").map_err(locate)?;
         if !settings.amqp.is_empty() {

@@ -83,7 +83,8 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Validates the configured URIs and certificates without connecting.
+    /// Returns one broker node for each configured URI. Validates the URIs and certificates without
+    /// connecting.
     pub(super) fn from_settings(settings: &Settings) -> Result<Vec<Self>> {
         let uris = &settings.amqp;
         if uris.is_empty() {
@@ -99,6 +100,7 @@ impl Node {
                     "expected amqp://user:password@host:port/vhost or amqps://…, URI {number} of {}: {problem}",
                     uris.len()
                 );
+                // The URI contains a password, so the error gives only its position.
                 Error::setting("amqp", "settings", "…", expected)
             })
         };
@@ -159,7 +161,9 @@ fn parse(uri: &str) -> Result<AMQPUri, String> {
     }
 
     let ipv6 = ipv6_host(authority);
+    // Drops the parameters that only tune an application's own client.
     let query = Query::parse(uri, RULES)?;
+    // Refuse to connect in plain text if the user evidently expects TLS.
     if plain.is_some() && (query.is("ssl", "true") || query.is("verify", "verify_peer")) {
         return Err(format!("a parameter asks for TLS; {USE_AMQPS}"));
     }
@@ -178,7 +182,7 @@ fn parse(uri: &str) -> Result<AMQPUri, String> {
     }
 
     uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
-    // Zero means unlimited.
+    // Zero means unlimited, and is replaced by the default like a missing value.
     let frame_max = uri.query.frame_max.filter(|&bytes| bytes > 0);
     uri.query.frame_max = Some(frame_max.unwrap_or(DEFAULT_FRAME_MAX));
     Ok(uri)
@@ -297,7 +301,8 @@ impl Socket {
     }
 }
 
-/// Connects and logs in. Stores a duplicate of the TCP handle in `socket` as soon as there is one.
+/// Connects and logs in. Stores a duplicate of the TCP handle in `socket` as soon as there is one,
+/// so that the caller can abort the connection even while lapin, the AMQP client, has data queued.
 async fn handshake(
     uri: AMQPUri,
     tls: Option<Arc<ClientConfig>>,
@@ -311,12 +316,14 @@ async fn handshake(
         uri,
         runtime,
         async move |uri: AMQPUri, runtime| {
+            // This closure runs on lapin's I/O thread, which would log passwords and bodies.
             silence_lapin_logs();
             let host = uri.authority.host.clone();
             let addresses = lookup_host((&*host, uri.authority.port)).await?.collect();
             let connect = |address: SocketAddr| AsyncTcpStream::connect(&runtime, address);
             let plain = connect_any(addresses, CONNECT_TIMEOUT, connect).await?;
 
+            // `socket` is gone if the caller has given up, as on a timeout.
             if let (AsyncTcpStream::Plain(stream), Some(socket)) = (&plain, socket.upgrade()) {
                 let duplicate = stream.get_ref().as_fd().try_clone_to_owned()?;
                 *lock(&socket.0) = Some(TcpStream::from(duplicate));

@@ -1,4 +1,8 @@
 //! The background task that keeps the shared connection open.
+//!
+//! A *session* is one connection and its channels. The `monitor` tells the senders and the health
+//! report about its state. `isolation` holds the separate connections of exchanges whose messages
+//! may make the broker close a connection.
 
 use std::{fs, path::Path, pin::pin, sync::Arc, time::Duration};
 
@@ -66,12 +70,15 @@ impl Connector {
                     shared.isolation.close_all();
                     session.close().await;
                 }
+                // The connection must be replaced but still works, so close it gracefully.
                 CloseReason::Retired(reason) => {
                     tracing::info!(address, reason, "reconnecting to the broker");
                     shared.monitor.on_disconnected(reason.into());
                     shared.isolation.close_all();
                     session.close().await;
                 }
+                // Shut the socket down, so that nothing that is still queued is sent later. The
+                // separate connections may still work, and stay open.
                 CloseReason::Lost(reason) => {
                     tracing::warn!(address, reason, "lost the connection to the broker");
                     shared.monitor.on_disconnected(reason);
@@ -79,6 +86,7 @@ impl Connector {
                 }
             }
 
+            // Avoid a tight loop if connections keep ending right after they open.
             stop.run_until_cancelled(sleep_until(reconnect_at)).await;
         }
     }
@@ -151,6 +159,8 @@ impl Connector {
             shared.monitor.on_blocked(reason);
         };
 
+        // The broker blocks publishers while it is short of memory or disk. That may have happened
+        // before this listener existed.
         let mut events = pin!(session.connection.events_listener());
         if session.connection.status().blocked() {
             on_blocked("already blocked when connecting");
@@ -169,11 +179,15 @@ impl Connector {
                         tracing::info!(address, "broker unblocked the connection");
                         shared.monitor.on_connected();
                     }
+                    // Only an error that has closed the connection matters here. `fail` aborts the
+                    // session, so the next iteration returns.
                     Some(Event::Error(error)) if !session.is_open() => session.fail(error),
                     Some(_) => {}
                     None => return CloseReason::Lost("the AMQP client stopped".into()),
                 },
+                // A sender has found that the connection can open no more channels.
                 () = session.retired.cancelled() => return CloseReason::Retired("cannot open a channel"),
+                // `reload` reads the files again, and returns `true` if they are changed and valid.
                 () = shared.reload.notified() => if self.reload() {
                     return CloseReason::Retired("the URI or certificate files changed");
                 },

@@ -75,11 +75,13 @@ pub(super) async fn check_destinations(
     addressing: &Addressing,
     check: &Check<'_>,
 ) -> Result<Vec<Finding>> {
+    // Unreachable nodes are reported by the check that has filled `check.nodes`.
     let Some(node) = check.nodes.iter().position(NodeStatus::is_reachable) else {
         return Ok(Vec::new());
     };
     let mut session = Session::open(&Node::from_settings(settings)?[node]).await;
 
+    // On the default exchange, a destination is a queue name behind `QUEUE_PREFIX`.
     let is_queue = addressing.is_default_exchange();
     let prefix = if is_queue { QUEUE_PREFIX } else { "" };
     let mut survey = Survey {
@@ -138,8 +140,10 @@ impl Survey<'_> {
         }
     }
 
-    /// Counts an exchange that exists or can be created, and reports any other as an error.
+    /// Counts an exchange that exists or that the relay can create, and reports any other as an
+    /// error.
     fn add_exchange(&mut self, name: &str, presence: Presence) {
+        // `consumed` lists the partitions of the sink that have ever delivered to a queue.
         let has_had_consumer = self
             .check
             .consumed
@@ -148,6 +152,8 @@ impl Survey<'_> {
 
         match presence {
             Presence::Exists => self.existing += 1,
+            // The relay does not create such an exchange again, because the bindings of its queues
+            // would still be missing.
             Presence::Missing if has_had_consumer => {
                 let cause = "it has had a consumer, but no longer exists";
                 self.add_issue(
@@ -219,7 +225,8 @@ async fn look_up(session: &mut Session, name: &str, is_queue: bool) -> Result<Pr
         .map_err(|_| format!("timed out after {}", format_duration(DECLARE_TIMEOUT)))?
 }
 
-/// Asks the broker whether a queue or an exchange exists. Fails on a connection error.
+/// Asks the broker whether a queue or an exchange exists, with a passive declaration, which creates
+/// nothing. Fails on a connection error.
 async fn declare_passively(
     session: &mut Session,
     name: ShortString,
@@ -240,6 +247,7 @@ async fn declare_passively(
         return Ok(Presence::Exists);
     };
 
+    // In AMQP, a soft error closes only the channel, and a hard error closes the connection.
     let ErrorKind::ProtocolError(reply) = error.kind() else {
         return Err(error.to_string());
     };

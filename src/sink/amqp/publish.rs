@@ -1,4 +1,13 @@
 //! Publishes one batch and classifies the broker's responses.
+//!
+//! The broker *confirms* each message with an ack or a nack, and first *returns* one that no queue
+//! is bound for. A *session* is one connection, made with the lapin client. The broker does not say
+//! which message made it close a connection, so a suspect exchange is *isolated*: it temporarily
+//! gets a connection of its own.
+//!
+//! `BatchError::Failed` makes the relay bisect the batch to find the message at fault.
+//! `BatchError::Unavailable` makes it back off, and a throttled message is sent again later.
+//! Neither of those two counts an attempt.
 
 use std::{
     pin::Pin,
@@ -82,8 +91,8 @@ type Publish<F> = (usize, Pin<Box<MaybeDone<F>>>);
 type Response = (usize, Option<lapin::Result<Confirmation>>);
 
 impl Shared {
-    /// Publishes `batch` on the shared connection, or on that of its exchange if it is a retry or
-    /// the exchange is isolated.
+    /// Publishes `batch` on the shared connection, or on its exchange's own if the exchange is
+    /// isolated. Retries also use the latter, because they may close the connection again.
     pub(super) async fn send(
         &self,
         addressing: &Addressing,
@@ -93,7 +102,7 @@ impl Shared {
             .monitor
             .connection()
             .ok_or_else(|| BatchError::unavailable("not connected to the broker"))?;
-        // A batch for several exchanges cannot use the connection of one. Failing it splits it.
+        // A batch for several exchanges cannot use the connection of one, so have it bisected.
         if is_mixed(batch) && self.has_isolated_exchange(batch) {
             return Err(BatchError::Failed(ISOLATED.into()));
         }
@@ -103,6 +112,7 @@ impl Shared {
         let result = match &isolated {
             None => self.publish(&session, addressing, batch).await,
             Some(connection) => {
+                // One batch at a time, so that an error on this connection is that batch's fault.
                 let _in_use = connection.in_use.lock().await;
                 let own = connection.session(&session.node).await.map_err(|error| {
                     BatchError::unavailable(format!("cannot open a separate connection: {error}"))
@@ -113,13 +123,16 @@ impl Shared {
 
         let error = match result {
             Ok(outcomes) => {
+                // Track the exchanges that drop messages, for the health report. If the broker has
+                // refused every message, fail the whole batch so that the relay backs off.
                 self.observe_unrouted(batch, &outcomes);
                 return back_off_if_refused(batch, outcomes);
             }
             Err(error) => error,
         };
 
-        // If the shared connection has ended, wait for the next one before reporting the failure.
+        // If the shared connection has ended, wait until the sink's readiness reflects that. The
+        // relay leaves the rows unchanged only if it knows that the whole sink is down.
         let is_session_lost = isolated.is_none() && error.ends_connection();
         let result = self.handle_error(error, batch, isolated.is_some());
         if is_session_lost {
@@ -164,7 +177,7 @@ impl Shared {
             PublishError::Invalid(reason) => Err(BatchError::Failed(reason.into())),
             PublishError::Unavailable(reason) => Err(BatchError::Unavailable(reason.into())),
 
-            // Separate batches will show which exchange is at fault.
+            // The batch has several exchanges. Bisecting it will show which one is at fault.
             PublishError::Missing(reason) | PublishError::ChannelClosed(reason)
                 if is_mixed(batch) =>
             {
@@ -172,12 +185,15 @@ impl Shared {
             }
             PublishError::Missing(mut reason) => {
                 lock(&self.exchanges).remove(exchange);
+                // The relay does not create such an exchange again, because its bindings are lost.
+                // The sink's name is unknown here, so the hint has a placeholder.
                 if batch[0].has_had_consumer {
                     reason += &format!("; {}", restoration_hint("SINK", exchange));
                 }
                 Err(BatchError::Unavailable(reason.into()))
             }
 
+            // The message was alone on its channel, so it is the cause.
             PublishError::ChannelClosed(reason) if batch.len() == 1 => {
                 Ok(vec![Outcome::Reject(reason.into())])
             }
@@ -213,6 +229,7 @@ impl Shared {
         let exchanges = encode_exchanges(addressing, batch)?;
         let args = encode_args(addressing, batch, session.frame_max())?;
 
+        // A connection has a limited number of channels, so wait for one to be free.
         let _permit = session
             .reserve()
             .await
@@ -229,6 +246,8 @@ impl Shared {
 
             // The default exchange always exists, and the broker refuses to be asked about it.
             if !addressing.is_default_exchange() {
+                // An exchange that has had a consumer must still exist: a new one would lack the
+                // bindings of its queues.
                 channel = self
                     .declare(
                         session,
@@ -249,7 +268,8 @@ impl Shared {
             return Err(classify(session, Some(error)).await);
         }
 
-        // Reuse the channel only if no confirm is outstanding.
+        // A response is `None` if its confirm has not arrived. Reuse the channel only if all have.
+        // Otherwise the wait has timed out, or the connection has ended.
         if responses.iter().all(|(_, response)| response.is_some()) {
             session.put_channel(channel);
             self.metrics.publish_latency.record(sent_at.elapsed());
@@ -305,6 +325,7 @@ impl Shared {
         must_exist: bool,
     ) -> Result<Channel, PublishError> {
         let name = exchange.as_str();
+        // Take the entry out of the cache. The caller adds it again on success.
         let presence = lock(&self.exchanges).remove(name);
         let is_known_missing = presence == Some(Presence::Missing) && !must_exist;
 
@@ -316,6 +337,7 @@ impl Shared {
             {
                 Ok(()) => return Ok(channel),
                 Err(PublishError::Missing(_)) if !must_exist => {}
+                // No message was published yet, so none is at fault for the closed channel.
                 Err(PublishError::ChannelClosed(text)) => {
                     return Err(PublishError::Unavailable(text));
                 }
@@ -517,11 +539,13 @@ fn outcomes(batch: &[Message], responses: &[Response]) -> Vec<Outcome> {
             Some(Ok(Confirmation::Ack(other))) if is_complete || other.is_none() => {
                 Outcome::Delivered
             }
+            // A nack or a missing confirm is not the message's fault, so it uses no attempt.
             Some(Ok(Confirmation::Nack(_))) => Outcome::throttled(NACKED, None),
             _ => Outcome::throttled(CONFIRM_TIMED_OUT, None),
         });
     }
 
+    // A message is left unpublished only if its lease had expired before its turn.
     let unpublished = || Outcome::throttled("the lease on its lane expired", None);
     outcomes
         .into_iter()
@@ -561,6 +585,7 @@ fn is_return_of(returned: &BasicReturnMessage, message: &Message) -> bool {
 /// Determines why an operation failed with `error`, or was interrupted if that is `None`. Also
 /// fails the session if `error` means that the connection has ended.
 async fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishError {
+    // These errors say only that the connection or channel is closed, but not why.
     let is_unexplained = error.is_none_or(|error| {
         matches!(
             error.kind(),
@@ -572,6 +597,7 @@ async fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishErr
         let _ = timeout(CLOSE_REASON_TIMEOUT, session.aborted.cancelled()).await;
     }
 
+    // Use the broker's reply in `error`, or else the one that has ended the session.
     let reply = error
         .into_iter()
         .chain(session.error())
@@ -581,6 +607,8 @@ async fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishErr
         });
     // In AMQP, a soft error closes the channel, and a hard error closes the connection.
     let failure = match reply.map(|reply| (reply.kind(), reply.get_message().to_string())) {
+        // An error about the exchange applies to all its messages. Any other soft error was caused
+        // by one of them.
         Some((AMQPErrorKind::Soft(NOTFOUND), text)) if is_exchange_error(&text) => {
             return PublishError::Missing(text);
         }
@@ -595,6 +623,7 @@ async fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishErr
         Some((AMQPErrorKind::Hard(_), text)) => PublishError::ConnectionClosed(text),
     };
 
+    // Soft errors have returned above, so the connection has ended.
     if let Some(error) = error {
         session.fail(error.clone());
     }

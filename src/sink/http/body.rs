@@ -17,7 +17,8 @@ pub(super) struct BodyFormat {
 }
 
 impl BodyFormat {
-    /// Returns the body and its content type.
+    /// Returns the body and its content type. If the sink batches, the body is a JSON array even
+    /// for one message, so that the receiver always gets the same shape.
     pub(super) fn encode(self, batch: &[Message]) -> Result<(Vec<u8>, &str), BoxError> {
         if !self.is_batched
             && let [message] = batch

@@ -226,18 +226,21 @@ impl HttpBuilder {
         config.batching.validate(ORIGIN)?;
 
         let timeout = config.batching.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        // The configured batching overrides these defaults.
         let limits = config.batching.apply(Limits {
             batch_size: 1,
             batch_bytes: BATCH_BYTES,
             concurrency: DEFAULT_CONCURRENCY,
             timeout: Some(timeout),
             keeps_order: true,
+            // HTTP has no response that means "accepted, but there is no recipient".
             reports_unroutable: false,
             ..Limits::default()
         });
 
         let is_batched = limits.batch_size > 1;
         let templates = Templates::new(&config.url, &self.header_templates, is_batched)?;
+        // A header cannot have both a template and a constant value.
         for (name, _) in &self.header_templates {
             let is_constant = self
                 .sources
@@ -256,6 +259,7 @@ impl HttpBuilder {
         let templates = Arc::new(templates);
         Ok(Http {
             url,
+            // With a templated URL, track the failing URLs so that they do not delay the others.
             destinations: templates
                 .has_url()
                 .then(|| Destinations::new(templates.clone())),

@@ -32,6 +32,7 @@ impl Table for HttpConfig {
         }
         section.check_exclusive("secret", "secret_file")?;
         section.check_exclusive("password", "password_file")?;
+        // Some keys are valid only together with another one.
         check_pairs(section)?;
 
         let mut http = HttpBuilder::new(self.clone()).login(&self.login);
@@ -55,6 +56,7 @@ impl Table for HttpConfig {
             };
         }
 
+        // Check the URL now, while the error can still point to its place in the file.
         parse_url(&self.url).map_err(|error| section.locate(error))?;
         Ok(Box::new(http))
     }

@@ -158,8 +158,11 @@ impl CredentialSources {
         self.paths().map(|path| fs::read(path).ok()).collect()
     }
 
-    /// Reads all files, and creates clients with new connection pools. Blocks.
+    /// Reads all files, and creates clients with new connection pools. Blocks the thread.
     fn load(&self, url: &Url, timeout: Duration) -> Result<Credentials> {
+        // Collect the secrets to remove from quoted responses. The URL's path and query often
+        // contain a token. Very short ones would match ordinary text. The longest go first, so that
+        // a secret which contains another is removed whole.
         let mut redactions = vec![url.path().to_owned()];
         redactions.extend(url.query().map(str::to_owned));
         let headers = self.load_headers(&mut redactions)?;
@@ -172,10 +175,12 @@ impl CredentialSources {
             Client::builder()
                 .tls_backend_preconfigured(tls.clone())
                 .http1_only()
+                // A redirect could send the event and the credentials to another host.
                 .redirect(redirect::Policy::none())
                 // With no retries allowed, reqwest does not copy each request.
                 .retry(retry::never().max_retries_per_request(0))
-                // Must expire before the request timeout, which would count as an attempt.
+                // Must expire before the request timeout. A failure to connect is an outage,
+                // whereas a request timeout would use up one of the message's attempts.
                 .connect_timeout(MAX_CONNECT_TIMEOUT.min(timeout / 2))
                 .pool_idle_timeout(IDLE_TIMEOUT)
                 .pool_max_idle_per_host(max_idle)
@@ -185,6 +190,7 @@ impl CredentialSources {
 
         Ok(Credentials {
             pooled: client(usize::MAX)?,
+            // Always opens a new connection, for a resend after a pooled one has turned out stale.
             unpooled: client(0)?,
             headers,
             keys,
@@ -206,7 +212,8 @@ impl CredentialSources {
         Ok(keys)
     }
 
-    /// Returns the headers of every request, and adds their secrets to `redactions`.
+    /// Returns the headers of every request. Adds their secrets to `redactions`, the texts that are
+    /// removed from a response before it is quoted in an error.
     fn load_headers(&self, redactions: &mut Vec<String>) -> Result<HeaderMap> {
         let mut headers = HeaderMap::new();
         for HeaderSource {

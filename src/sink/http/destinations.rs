@@ -86,7 +86,9 @@ impl Destinations {
         message: &Message,
         request: impl Future<Output = Result<Vec<Outcome>, BatchError>>,
     ) -> Result<Vec<Outcome>, BatchError> {
-        // The message was queued before its URL was isolated, and would hold up the other URLs.
+        // If the URL has timed out since this message was queued, sending it in the shared
+        // partition would hold up the other URLs. Have it requeued into the URL's own partition. In
+        // commit order that gains nothing, because the others must wait for it anyway.
         let is_shared = partition(message).is_empty();
         if is_shared && !message.is_ordered && self.has_timed_out(message) {
             let reason = "not sent: another request to the URL has timed out";
@@ -101,6 +103,7 @@ impl Destinations {
         let result = request.await;
         unanswered.message = None;
 
+        // Only a request for a pause or a delay continues below this `match`.
         let (reason, mut delay) = match result.as_deref() {
             Ok([Outcome::Delivered]) => {
                 let mut isolated = lock(&self.isolated);
@@ -124,12 +127,15 @@ impl Destinations {
                 retry_after,
             }) => (reason.clone(), retry_after.unwrap_or(PAUSE)),
             _ => {
+                // Any other failure. `false` records that it was not a timeout.
                 self.isolate(message, false);
                 return result;
             }
         };
 
         if is_shared {
+            // `isolate` returns `false` if so many URLs have failed in a row that the host is the
+            // likely cause. The delay then applies to the shared partition.
             if self.isolate(message, false) {
                 // This attempt still belongs to the shared partition, where a delay would stop all
                 // URLs. The next attempt is isolated, and its response repeats the delay.

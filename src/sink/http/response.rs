@@ -1,5 +1,11 @@
 //! Reads a response and maps it to outcomes. A disposition in the body overrides the status.
 //!
+//! A *disposition* is the receiver's explicit result in a JSON body, such as
+//! `{"disposition":"retry"}`. It applies to the whole request, or to the message with a given id.
+//!
+//! `Retry` uses up one of the message's attempts, `Reject` dead-letters it, and `Throttled` delays
+//! it without using an attempt. `Pause` stops the sink until an operator resumes it.
+//!
 //! A response is untrusted and may contain sensitive data, so reasons quote it only on request.
 
 use std::{
@@ -111,10 +117,12 @@ impl Response {
         batch: &[Message],
         excerpt: &str,
     ) -> Result<Vec<Outcome>, BatchError> {
+        // `listed` has the dispositions by message id, and `overall` applies to all other messages.
         let (overall, mut listed) = match self.dispositions(batch) {
             Ok(Dispositions::All(all)) => (Ok(all.into_outcome(excerpt)), HashMap::new()),
             Ok(Dispositions::Each(each)) => (self.status_outcome(excerpt), each),
-            // The body may have been meant as a refusal, so do not trust the 2xx.
+            // The body may hold a disposition that cannot be read. It may have been meant as a
+            // refusal, so do not trust the 2xx.
             Err(reason) if self.status.is_success() => {
                 return Err(BatchError::Failed(format!("{reason}{excerpt}").into()));
             }
@@ -206,12 +214,15 @@ impl Response {
             return Ok(Value::Null);
         }
 
+        // What remains is a complete body that starts like an object, or the start of a large one.
         let error = match serde_json::from_slice(text) {
             Ok(json) => return Ok(json),
             Err(error) => error,
         };
 
         if self.end == BodyEnd::TooLarge {
+            // Only the start was read. It may hide a disposition if it is declared as JSON, starts
+            // like an object, or is valid JSON as far as it goes.
             let has_json_type = self
                 .header(CONTENT_TYPE.as_str())
                 .is_some_and(|content_type| content_type.contains("json"));
@@ -222,6 +233,7 @@ impl Response {
             // Only the JSON shows that a body without a declared length was cut off.
             return Err(CUT_OFF);
         } else if String::from_utf8_lossy(text).contains("\"disposition") {
+            // Malformed JSON matters only if it appears to contain a disposition.
             return Err(INVALID_DISPOSITION);
         }
         Ok(Value::Null)
@@ -248,9 +260,11 @@ impl Response {
                 circuit: None,
                 retry_after: delay,
             }),
+            // The server has said how long to wait.
             429 | 503 if delay.is_some() => {
                 Ok(Outcome::throttled(reason(long_delay_hint(delay)), delay))
             }
+            // Overload without a delay, for which the relay lowers its concurrency.
             429 | 502..=504 => Err(BatchError::Overloaded(reason(""))),
             // One message can trigger a firewall rule, name an unknown entity or slow the upload.
             403 | 404 | 408 => Ok(Outcome::Retry(reason(status_hint(status)))),

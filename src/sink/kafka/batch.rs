@@ -1,4 +1,9 @@
 //! Sends a batch. [`BatchState`] decides what to send, and this module does the I/O for it.
+//!
+//! A *round* is the part of a batch that is in flight together. The *gapless* producer is a second
+//! librdkafka producer that stops at the first refused record, so that no later record of the same
+//! key can overtake it. A record is *purged* if its producer gives it up without an answer from the
+//! broker. A Kafka partition is *stalled* if it has long lacked a leader or acknowledgements.
 
 mod state;
 
@@ -37,15 +42,19 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
     let mut _turn = None;
     if batch.len() > 1 && kafka.monitor.has_quota() {
         _turn = Some(kafka.turn.lock().await);
+        // Also keeps the rounds small.
         state.on_quota();
     }
 
     let producer = usable_producer(kafka).await?;
+    // The producer's thread purges its records when a partition stalls. Tell it whether the sink
+    // has commit order, in which it must not, because nothing may pass the stalled partition.
     producer
         .is_ordered
         .store(state.is_ordered, Ordering::Relaxed);
 
-    // The gapless producer can pipeline the records of one key without reordering them.
+    // The gapless producer can pipeline the records of one key without reordering them. If it is
+    // not needed or cannot start, each round has at most one record of such a sequence.
     let mut gapless = None;
     if state.needs_gapless() {
         gapless = producer.gapless().await;
@@ -56,7 +65,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
 
     while let Some(round) = plan_round(kafka, &producer, &mut state)? {
         send_round(kafka, &producer, gapless.as_deref(), &mut state, round).await?;
-        // Release the gapless producer as soon as the batch has given it up.
+        // The batch falls back to the ordinary producer if the gapless one fails, so release it.
         if !state.uses_gapless() {
             gapless = None;
         }
@@ -100,10 +109,12 @@ async fn send_round(
     round: Round,
 ) -> Result<(), BatchError> {
     let records = state.records(round);
+    // An exclusive round has its topic to itself, so that a refusal is its one record's fault.
     let _locks = producer
         .topic_locks
         .acquire(records, round.is_exclusive)
         .await;
+    // The lease may have expired during the wait, and another instance may now send these rows.
     if !records
         .iter()
         .all(|record| record.message.deadline.is_valid())
@@ -114,6 +125,8 @@ async fn send_round(
 
     let gapless = gapless.filter(|_| round.is_gapless);
     let max_wait = kafka.config.timeout();
+    // `produce` closes its producer if a report is overdue. librdkafka may report a timeout late,
+    // so the ordinary producer, which all batches need, gets extra time.
     let reports = match gapless {
         Some(gapless) => gapless.produce(records, max_wait).await,
         None => producer.produce(records, max_wait + REPORT_GRACE).await,
@@ -124,17 +137,22 @@ async fn send_round(
         has_gapless_failed: gapless.is_some_and(Producer::has_failed),
         is_usable: producer.is_usable(),
     };
+    // In commit order, rounds grow while the broker accepts them, and shrink after a refusal.
     if state.is_ordered {
         lock(&producer.limits).update(records, &reports);
     }
+    // Record the outcomes. This returns the first failure that sending again would not cure, which
+    // ends the batch.
     let Some((message, code)) = state.on_reports(round, &reports, status) else {
         return Ok(());
     };
 
+    // librdkafka keeps asking for such topics, so the producer is replaced once there are too many.
     if is_missing_topic(code) || code == Code::TopicAuthorizationFailed {
         lock(&producer.missing_topics).insert(message.destination().to_owned());
     }
     let (reason, is_outage) = explain(kafka, message, code);
+    // The messages without an outcome are retried later, without using an attempt.
     state.postpone(reason, is_outage)
 }
 
@@ -184,6 +202,7 @@ fn explain(kafka: &Kafka, message: &Message, code: Code) -> (String, bool) {
     } else if is_timeout && let Placement::Stalled(_, reason) = placement {
         reason
     } else if is_timeout && kafka.monitor.has_quota() {
+        // The broker is only enforcing its quota on this client, which is not an outage.
         return (THROTTLED.into(), false);
     } else if is_timeout {
         format!(
@@ -197,7 +216,9 @@ fn explain(kafka: &Kafka, message: &Message, code: Code) -> (String, bool) {
         format!("cannot write to topic {topic}: {code}")
     };
 
-    // A purge without an outage is the result of abandoning another batch.
+    // A purge while the brokers are connected is a side effect of another batch or a stalled
+    // partition, so a retry can follow at once. A policy violation comes from a broker that works,
+    // and need not apply to other records. Neither is an outage.
     let is_brief = is_purged(code) && !kafka.monitor.is_disconnected();
     (reason, !is_brief && code != Code::PolicyViolation)
 }

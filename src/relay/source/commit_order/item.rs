@@ -1,4 +1,7 @@
 //! A row on its way through an ordered stream.
+//!
+//! A *route* is one label, or one pattern of event names, from the outbox to the sink. A row can
+//! have a result for each of its routes.
 
 use bson::Bson;
 use tokio::sync::OwnedSemaphorePermit;
@@ -139,7 +142,10 @@ impl Item {
         self.unsent.iter().map(|(_, message)| message.body())
     }
 
-    /// Returns the results to write to the row, or `None` if there are none or Toa manages it.
+    /// Returns the results to write to the row, or `None` if there are none.
+    ///
+    /// Also returns `None` for a row that the Toa framework manages. Such a row cannot record a
+    /// result, so only the stream's cursor tracks its delivery.
     pub(super) fn to_completion(&self, sink: &SinkHandle) -> Option<Completion> {
         let has_results = !self.results.is_empty() || !self.filtered.is_empty();
         if !has_results || self.is_toa_managed {
@@ -152,11 +158,14 @@ impl Item {
 
         for (route, attempt, result) in &self.results {
             completion.attempts.add(*route, *attempt);
+            // Only an unroutable message records its partition, such as the exchange without a
+            // queue. The other outcomes ignore the name.
             let partition = self
                 .partitions
                 .iter()
                 .find(|(routes, _)| routes.contains(*route))
                 .map_or("", |(_, name)| name);
+            // Applies the retry policy to the outcome, and logs a failure.
             let update = sink.resolve(
                 &row.id,
                 self.event_name(),
@@ -168,6 +177,7 @@ impl Item {
             completion.record(*route, update);
         }
 
+        // The sink's filter left these routes out, so they end without a send.
         for route in self.filtered.iter() {
             let attempt = Attempt::default();
             completion.attempts.add(route, attempt);

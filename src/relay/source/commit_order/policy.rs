@@ -89,8 +89,11 @@ impl HeadPolicy {
         self.step = Step::Head;
     }
 
-    /// Handles a `Retry` of the head, or a `Reject` that `policy` does not dead-letter. `interval`
-    /// is the longest delay once an outage is suspected.
+    /// Counts a failed attempt of the head, and decides what to do next.
+    ///
+    /// `outcome` is a `Retry`, or a `Reject` that `policy` does not dead-letter. `has_neighbour`
+    /// tells whether a row follows the head. `interval` is the longest delay once an outage is
+    /// suspected.
     pub(super) fn on_head_failure(
         &mut self,
         outcome: &Outcome,
@@ -105,17 +108,25 @@ impl HeadPolicy {
         let is_exhausted = exhausts(self.failures);
 
         if self.step == Step::Confirm || (self.is_overtaken && is_exhausted) {
+            // The head is poison: it keeps failing although its neighbour was delivered, either
+            // just now (`Confirm`) or in an earlier test that was triggered by time.
             Decision::DeadLetter
         } else if was_exhausted && has_neighbour && self.requests() >= self.next_test {
+            // The head has failed once more after its last attempt, so start the neighbour test.
+            // `next_test` spaces the tests out during an outage.
             self.step = Step::Neighbour;
             Decision::Continue
         } else if is_exhausted {
+            // No test is possible or due yet. The cause may be an outage, so keep the head.
             Decision::Retry(delay.min(interval))
         } else if let Outcome::Reject(_) = outcome
             && let RetryDecision::Retry(delay) = policy.after_rejection(self.failures)
         {
+            // A policy that retries forever has a separate backoff for rejected messages.
             Decision::Retry(delay)
         } else if !policy.dead_letters() && self.failures >= OUTAGE_FAILURES {
+            // Without dead letters there is no neighbour test, so repeated failures count as an
+            // outage.
             Decision::Outage(delay.min(interval))
         } else {
             Decision::Retry(delay)

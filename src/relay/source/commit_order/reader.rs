@@ -1,4 +1,9 @@
 //! Prefetches and renders the rows of an ordered sink.
+//!
+//! The *feed* yields the outbox's rows in delivery order, starting at the sink's stored *cursor*.
+//! Each entry has the *phase* in which it was read (existing rows by id, or the change stream), and
+//! may have a resume *token*. A *route* is one label, or one pattern of event names, from the
+//! outbox to the sink. *Rendering* turns a row into the messages for its routes.
 
 use std::sync::Arc;
 
@@ -52,6 +57,7 @@ impl CommitOrderDelivery {
         let mut is_first = true;
         let mut yielded_at = Instant::now();
         loop {
+            // Rendering runs user code and may be slow, so let other tasks run regularly.
             if yielded_at.elapsed() >= RENDER_SLICE {
                 yield_now().await;
                 yielded_at = Instant::now();
@@ -63,6 +69,8 @@ impl CommitOrderDelivery {
                 self.operation.set_error(None);
             }
 
+            // The feed never returns some due rows, such as scheduled ones. Pass their ids on in an
+            // item without a row, so that the next checkpoint hands them to the pumps.
             if !entry.passed_rows.is_empty() {
                 let item = Item {
                     passed_rows: entry.passed_rows,
@@ -79,6 +87,8 @@ impl CommitOrderDelivery {
                     checked_at: entry.read_at,
                     ..self.build_item(entry.phase, row, entry.token, &deadline)
                 },
+                // An entry without a row only advances the cursor. `is_lost` reports that the Toa
+                // framework deleted one of its own rows before the feed could read it.
                 None => Item {
                     is_lost: entry.is_deleted_toa_row,
                     ..Item::new(entry.phase, None, entry.token)
@@ -107,7 +117,8 @@ impl CommitOrderDelivery {
         let dead_letters = self.policy(&item).dead_letters();
         let (row, remaining) = match fetched {
             Ok(decoded) => decoded,
-            // Skip the row. The scan finds it once it is fixed, unless its id is unsupported.
+            // Skip the row: the feed's periodic scan finds it again once it is fixed. A row whose
+            // id has an unsupported type (`item.row` is `None`) is always skipped, and for good.
             Err(malformed) if dead_letters || item.row.is_none() => {
                 self.dispatcher.report_malformed(&malformed);
                 return item;
@@ -122,7 +133,8 @@ impl CommitOrderDelivery {
         item.created_at = Some(row.created_at());
         item.event = Some(EventKey::new(&row.event));
 
-        // The pump handles deliveries that have a `nextAttemptAt`.
+        // Send on the routes that are outstanding, belong to this sink and may select the event. A
+        // delivery with a due time (`nextAttemptAt`) is left to the pump.
         let outstanding = self
             .dispatcher
             .outstanding(&row, &remaining, |_, due_at| due_at.is_none());
@@ -133,12 +145,14 @@ impl CommitOrderDelivery {
 
         item.filtered = rendered.filtered;
         item.unsent = rendered.messages;
+        // Tell the sink where the row stands in commit order.
         let position = item.token.as_ref().and_then(token_position).map(Arc::from);
         for (_, message) in &mut item.unsent {
             message.position = position.clone();
         }
 
-        // The routes without a message get their result now.
+        // The routes without a message get their result now. An unmatched route, such as a label
+        // whose condition is false, has nothing to send and counts as delivered.
         let first = Attempt::default();
         for route in rendered.unmatched.iter() {
             item.results.push((route, first, Outcome::Delivered));

@@ -12,7 +12,10 @@ use crate::{
 
 impl Owner<'_> {
     /// Resets the cursor to deliver the outstanding rows in id order, then stream from now. If
-    /// there are any, also records the loss and pauses an audit sink.
+    /// there are any, also records `reason` as the cause of the lost order, and pauses a sink that
+    /// must not continue out of order without an operator's approval (an audit sink).
+    ///
+    /// Fails with `Superseded` if another instance has taken over the cursor.
     pub(super) async fn recover(
         &self,
         cursor: &mut Cursor,
@@ -26,6 +29,7 @@ impl Owner<'_> {
         let recovery = stream.cursors.recover(cursor, &routes, reason, pauses);
 
         match recovery.await?.ok_or(StopReason::Superseded)? {
+            // No row was outstanding, or the loss of order has been recorded before.
             Recovery::Restarted => tracing::info!(
                 outbox,
                 sink,

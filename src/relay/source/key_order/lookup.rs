@@ -1,4 +1,7 @@
 //! Reads the first outstanding rows of some keys in one query.
+//!
+//! The rows of a key are delivered in the order of their numbers, so no row may pass one that
+//! cannot be sent yet. A key is *blocked* if that is its first row.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -76,14 +79,17 @@ impl Results {
         self.read_bytes.max(self.kept_bytes)
     }
 
-    /// Appends a row to those of its key. A row that cannot be sent now ends them, and blocks the
-    /// key if it is the first.
+    /// Appends a row to those of its key. The rows arrive ordered by key and number.
+    ///
+    /// A row that is malformed or waits for a retry is not kept, and neither are the key's later
+    /// rows. If it is the first, it blocks the key.
     fn add(&mut self, fetched: &Fetched, lease: &Lease, dispatcher: &Dispatcher, now: i64) {
         self.rows += 1;
         let sequence = match fetched {
             Ok((row, _)) => &row.sequence,
             Err(malformed) => &malformed.sequence,
         };
+        // Without a readable key and number, the row cannot be assigned to a key.
         let Some(Sequence { key, number }) = sequence.clone() else {
             return;
         };
@@ -92,6 +98,7 @@ impl Results {
             .by_key
             .entry(key.clone())
             .or_insert_with(Found::nothing);
+        // If the query stops at its limit, this is the key that may have unread rows.
         self.last_key = Some(key);
         // Ignore the row if an earlier one has blocked the key or ended its rows.
         let Found::Rows { rows, has_more } = found else {
@@ -103,6 +110,7 @@ impl Results {
 
         let loaded = match fetched {
             Ok((row, remaining)) => {
+                // Fails if none of the row's deliveries to this sink is due at `now`.
                 sequencer::load(row, remaining, number, lease, &dispatcher.routes, now)
             }
             Err(malformed) => {
@@ -118,6 +126,7 @@ impl Results {
                 rows.push(row);
             }
             Err(reason) if rows.is_empty() => *found = Found::Blocked { number, reason },
+            // The earlier rows can be sent. `has_more` makes the key look up the rest afterwards.
             Err(_) => *has_more = true,
         }
     }
