@@ -137,15 +137,18 @@ impl Nats {
         let size = |(headers, body): &(_, Bytes)| capacity::size(subject, headers, body);
         let sizes: Vec<_> = requests.iter().map(size).collect();
         let largest = sizes.iter().copied().max().unwrap_or_default();
+        // `None` means that there is no limit to check: the messages fit, or the limit is hidden.
         let capacity = match self.capacities.get(connection, subject, largest).await {
             Ok(capacity) => capacity,
             Err(error) => return Ok(messages.iter().map(|_| Err(error.clone())).collect()),
         };
-        // The lease may have expired while the limits were looked up.
+        // The lease on the messages' lanes may have expired while the limits were looked up, and
+        // another instance may be sending them by now.
         if !messages.iter().all(|message| message.deadline.is_valid()) {
             return Ok(messages.iter().map(|_| Err(NoReply::Withheld)).collect());
         }
 
+        // An oversized request becomes an error, which `request` returns in place of its reply.
         let check = |(request, size)| {
             if let Some(capacity) = &capacity {
                 capacity.check(size)?;
@@ -188,6 +191,8 @@ impl Sink for Nats {
             }
         }
 
+        // Let the monitor notice the lost connection before the batch fails. The relay then knows
+        // that the whole sink is down, and leaves the rows unchanged.
         if connection.is_closed() {
             self.connector
                 .monitor

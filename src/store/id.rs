@@ -102,6 +102,8 @@ pub(crate) fn any_rows(ids: impl IntoIterator<Item = StoredId>) -> Vec<RowRef<St
 }
 
 /// Returns every BSON value that `text` may denote as an `_id` or a key.
+///
+/// An operator's input does not tell the stored type, so a query matches all of these with `$in`.
 pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
     use serde_json::Value;
 
@@ -115,6 +117,7 @@ pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
         values.push(unescaped.into());
     }
 
+    // A writer may have stored a UUID as binary, or as a string with or without hyphens.
     if let Ok(uuid) = uuid::Uuid::try_parse(text) {
         values.push(bson::Uuid::from_bytes(*uuid.as_bytes()).into());
         values.push(uuid.to_string().into());
@@ -129,6 +132,7 @@ pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
     } else if let Ok(value @ (Value::Object(_) | Value::Number(_) | Value::Bool(_))) =
         serde_json::from_str(text)
     {
+        // Extended JSON. `is_literal` drops what `$in` would take for a pattern or an operator.
         values.extend(Bson::try_from(value).ok().filter(is_literal));
     }
     values

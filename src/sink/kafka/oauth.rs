@@ -60,7 +60,8 @@ struct Token {
 }
 
 impl OAuth {
-    /// Validates everything but the files.
+    /// Validates everything but the files. The token must come either from `oauth_token_file`
+    /// alone, or from `oauth_token_url` with a client id and exactly one source for its secret.
     pub(super) fn validate(&self) -> Result<()> {
         if self.oauth_token_file.is_some() {
             let only_file = Self {
@@ -131,6 +132,7 @@ impl OAuth {
         };
         let client = Client::builder()
             .tls_backend_preconfigured(tls.load(ORIGIN, "oauth_")?)
+            // A redirect would send the request to a URL that nobody configured.
             .redirect(redirect::Policy::none())
             .timeout(REQUEST_TIMEOUT)
             .build()
@@ -154,6 +156,7 @@ impl OAuth {
             self.oauth_client_secret.clone(),
             self.oauth_client_secret_file.as_deref(),
         );
+        // RFC 6749, section 2.3.1, wants the id and the secret form-encoded inside Basic auth.
         Ok(client
             .post(self.url()?)
             .basic_auth(encode(id), Some(encode(&secret.read()?)))
@@ -191,11 +194,11 @@ impl OAuth {
 }
 
 /// Returns the token in the response to a request that was sent at `started_at`, or why there is
-/// none.
+/// none. The token is renewed after half its lifetime, which leaves time to retry a failed renewal.
 fn parse_response(status: StatusCode, body: &[u8], started_at: Instant) -> Result<Token, String> {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     let Some(token) = body["access_token"].as_str().filter(|text| is_token(text)) else {
-        // The description is omitted, because it may quote the credentials.
+        // Report only the error code. `error_description` may quote the credentials.
         let code = body["error"].as_str().filter(|text| is_token(text));
         let remedy = match status.as_u16() {
             400 | 401 | 403 => "check the client's credentials and `oauth_scope`",
@@ -215,6 +218,7 @@ fn parse_response(status: StatusCode, body: &[u8], started_at: Instant) -> Resul
         .as_u64()
         .or_else(|| expires_in.as_str()?.parse().ok())
         .map_or(DEFAULT_LIFETIME, |seconds| {
+            // The cap keeps the addition to `started_at` from overflowing.
             Duration::from_secs(seconds.min(u32::MAX.into()))
         });
     Ok(Token {

@@ -36,6 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) async fn check_node(settings: &KafkaConfig, address: &str) -> NodeState {
     let mut settings = settings.clone();
     settings.brokers = vec![address.to_owned()];
+    // Without a list of brokers to name in its messages, the monitor logs no connection failures.
     let monitor = Arc::new(Monitor::new(&settings, String::new()));
     let _producer = match producer::start(settings, monitor.clone()) {
         Ok(producer) => producer,
@@ -44,10 +45,12 @@ pub(super) async fn check_node(settings: &KafkaConfig, address: &str) -> NodeSta
 
     // Poll until a broker accepts messages, or the wait times out.
     loop {
+        // Without an OAuth token we cannot log in, which says nothing about the broker.
         if let Some(error) = monitor.token_error() {
             break NodeState::Unchecked(error);
         }
 
+        // `failure` is for how long no broker has accepted messages, and the error if there is one.
         let cause = match monitor.failure() {
             None => break NodeState::Up,
             Some((elapsed, Some(error))) if elapsed > TIMEOUT_WITH_ERROR => error,
@@ -76,6 +79,7 @@ pub(super) fn check_topics(
     let never_create = ("allow.auto.create.topics".into(), "false".into());
     settings.properties.push(never_create);
 
+    // Without a list of brokers to name in its messages, the monitor logs no connection failures.
     let monitor = Arc::new(Monitor::new(&settings, String::new()));
     let current = producer::start(settings.clone(), monitor)?;
     let producer = current.borrow().clone();
@@ -86,8 +90,8 @@ pub(super) fn check_topics(
             .client
             .client()
             .fetch_metadata(Some(topic), TIMEOUT);
-        // Take a broker from the list: the one that responded may be a bootstrap server, which has
-        // no id.
+        // `creates_topics` needs a broker id to read the configuration. Take one from the list: the
+        // broker that responded may be a bootstrap server, which has no id.
         let response = metadata
             .as_ref()
             .ok()
@@ -104,6 +108,7 @@ pub(super) fn check_topics(
         };
 
         let Some((found, broker)) = response else {
+            // Each of the other topics would wait for the same timeout.
             findings.push(failed("no broker responds", "run the check again"));
             break;
         };

@@ -262,11 +262,13 @@ fn refusal(name: &str, value: &str) -> Option<String> {
     const UNSAFE: &str = "this could lose, reorder or hold up messages; remove it";
 
     if let Some(&(_, fixed)) = FIXED.iter().find(|(fixed_name, _)| *fixed_name == name) {
+        // The user may repeat a fixed value. `acks = -1` is another spelling of `all`.
         let is_same = value.eq_ignore_ascii_case(fixed) || (name, value) == ("acks", "-1");
         return (!is_same).then(|| format!("the sink depends on the value {fixed}; remove it"));
     }
 
-    // A mock cluster acknowledges messages and stores nothing.
+    // The `test.` properties start librdkafka's mock cluster, which acknowledges messages and
+    // stores nothing. The random partitioner spreads a key over partitions, which reorders it.
     let is_mock = name.starts_with("test.");
     if is_mock || (name, value) == ("partitioner", "random") {
         return Some(UNSAFE.into());
@@ -282,6 +284,7 @@ fn refusal(name: &str, value: &str) -> Option<String> {
         "bootstrap.servers" | "metadata.broker.list" => "brokers",
         "message.timeout.ms" | "delivery.timeout.ms" => "timeout",
         "compression.type" | "compression.codec" => "compression",
+        // The message below adds the outer backticks.
         "security.protocol" => "tls` or `sasl_mechanism",
         "sasl.mechanism" | "sasl.mechanisms" => "sasl_mechanism",
         "sasl.username" => "username",

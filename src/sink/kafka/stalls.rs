@@ -201,9 +201,12 @@ impl Stalls {
         is_responsive: bool,
         now: Instant,
     ) {
+        // The limit for an acknowledgement is `MAX_WAIT` plus an allowance for slow round trips.
         let max_wait = progress.max_wait(sample.round_trip(), now);
 
         for (name, topic) in &sample.topics {
+            // Update each partition's queue from the sample. `wait` is for how long it has lacked
+            // an acknowledgement or a leader, and `leader` is negative if there is none.
             let queues = progress.topics.entry(name.clone()).or_default();
             let observe = |(id, partition): (i32, &Partition)| {
                 let queue = queues.entry(id).or_default();
@@ -226,15 +229,19 @@ impl Stalls {
                 let lags_behind = has_working_partition && partition.wait >= max_wait;
 
                 if lacks_leader || lags_behind {
+                    // Returns a cause only if the producer should give up its queued records, so
+                    // that their batches can end. `NoLeader` outranks the other cause.
                     let new_stall = self.record_stall(name, partition, now);
                     progress.new_stall = progress.new_stall.max(new_stall);
                 } else if let Some(stall) = self.stall_mut(name, partition.id) {
-                    // A change of leader ends the stall.
+                    // The partition has stalled before. An acknowledgement ends that stall
+                    // elsewhere, and a change of leader ends it here.
                     stall.has_ended = stall.has_ended || stall.leader != partition.leader;
                     stall.has_records = partition.has_records;
                 }
             }
 
+            // Finding the partition of a key needs the number of partitions.
             let count = partitions.len() as u32;
             progress.partition_counts.insert(name.clone(), count);
             if let Some(known) = self.topics.get_mut(name) {

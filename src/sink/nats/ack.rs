@@ -40,9 +40,13 @@ impl Ack {
 
     /// Maps this JetStream reply to the outcome of its message. Returns the reason as an error if
     /// the subject is unavailable for every message.
+    ///
+    /// `are_limits_denied` is `true` if our user may not read the stream's size limits, so that the
+    /// message was sent without checking that it can ever fit.
     fn outcome(self, subject: &str, are_limits_denied: bool) -> Result<Outcome, String> {
         let stream = &self.stream;
         let Some(error) = &self.error else {
+            // A stream numbers the messages that it stores from 1.
             return Ok(match self.seq {
                 0 => Outcome::throttled(format!("stream {stream} has not stored it"), None),
                 _ => Outcome::Delivered,
@@ -75,11 +79,14 @@ impl Ack {
 }
 
 /// Returns one outcome per reply, or an error if `subject` was unavailable for all of them.
+///
+/// `are_limits_denied` is `true` if our user may not read the stream's size limits.
 pub(super) fn outcomes(
     subject: &str,
     replies: Vec<Result<Ack, NoReply>>,
     are_limits_denied: bool,
 ) -> Result<Vec<Outcome>, BatchError> {
+    // `Ok` is the outcome of one message. `Err` says why the whole subject seems unavailable.
     let classify = |reply: Result<Ack, NoReply>| match reply {
         Ok(ack) => ack.outcome(subject, are_limits_denied),
         Err(NoReply::Oversized(reason)) => Ok(Outcome::Reject(reason.into())),
@@ -107,6 +114,8 @@ pub(super) fn outcomes(
         return Err(BatchError::unavailable(reason));
     }
 
+    // Some messages have an outcome, so the batch cannot fail as a whole. The others are retried
+    // without counting an attempt.
     let throttle = |reason| Outcome::throttled(reason, None);
     Ok(results
         .into_iter()

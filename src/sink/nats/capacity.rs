@@ -67,18 +67,21 @@ impl Capacity {
     /// Finds the tightest limit on the bytes that a stream can hold, from the stream's `config` and
     /// the `account`'s reply to `$JS.API.INFO`, which may be null.
     fn new(config: &Value, account: &Value) -> Self {
+        // `storage` is the word for this kind of storage in the names of the account's limits.
         let (storage, overhead) = match config["storage"].as_str() {
             Some("memory") => ("memory", MEMORY_OVERHEAD),
             _ => ("storage", FILE_OVERHEAD),
         };
 
         let replicas = config["num_replicas"].as_u64().unwrap_or(1).max(1);
-        // The limits of a tier apply to each replica, and others to all replicas together.
+        // An account has either limits per tier, such as `R3` for streams with three replicas, or
+        // one set of limits. A tier counts each byte once, and the latter once per replica.
         let (account, copies) = match &account["tiers"][format!("R{replicas}")] {
             Value::Null => (&account["limits"], replicas),
             tier => (&tier["limits"], 1),
         };
 
+        // Zero and -1 mean no limit.
         let positive = |limit: &Value| limit.as_u64().filter(|&limit| limit > 0);
         let mut max_bytes = positive(&config["max_bytes"]).unwrap_or(u64::MAX);
         if config["discard"] == "new" {
@@ -181,6 +184,8 @@ impl Capacities {
         subject: &str,
         size: u64,
     ) -> Result<Option<Capacity>, NoReply> {
+        // No lookup is needed if the cache is fresh and shows that `size` fits, or if a lookup was
+        // denied recently.
         if !lock(&self.0).begin_lookup(subject, size) {
             return Ok(None);
         }
@@ -189,6 +194,7 @@ impl Capacities {
         let state = &mut *lock(&self.0);
         match result {
             Ok(found) => Ok(state.update(subject, size, found)),
+            // Our user lacks the permission to list streams. Warn, and send without the check.
             Err(NoReply::Denied) => {
                 state.denied_at = Some(Instant::now());
                 state.log_throttle.log("denied", |count| {

@@ -66,6 +66,8 @@ pub(super) async fn subjects(servers: Vec<Server>, input: &Check<'_>) -> Vec<Fin
     };
     let connection = &open(server).await;
 
+    // A prefix is the fixed start of such a subject. A wildcard stands only for whole tokens, so
+    // cut the prefix back to its last dot: `orders.eu-` becomes `orders.>`.
     let pattern = |prefix: &String| format!("{}>", prefix.trim_end_matches(|c| c != '.'));
     let patterns: BTreeSet<_> = input.prefixes.iter().map(pattern).collect();
     let known = input
@@ -119,13 +121,15 @@ async fn check_subject(connection: &Connection, subject: &str) -> Result<String,
                 "create one with `nats stream add`",
             ));
         }
-        // A client cannot read the server's subject mappings.
+        // Only a warning: the server may map the subject to one that a stream covers, and a client
+        // cannot read those mappings.
         let remedy = "create one with `nats stream add`, or change `subject`; if the server maps \
                       it into a stream, set that stream's `max_msg_size`, because the relay \
                       cannot read its limits";
         return Err(Problem::new(Severity::Warning, cause, remedy));
     }
 
+    // A subject without a fixed start is checked as `>`, which matches every stream.
     if subject == ">" {
         let cause = "not checked, because it depends on the event";
         return Err(Problem::new(

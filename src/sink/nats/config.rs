@@ -30,6 +30,8 @@ impl Table for NatsConfig {
         let section = context.section;
         section.check_exclusive("url", "url_file")?;
         section.check_exclusive("password", "password_file")?;
+
+        // At most one way to log in.
         let logins = ["username", "token", "token_file", "credentials_file"];
         for (index, key) in logins.iter().enumerate() {
             for other in &logins[index + 1..] {
@@ -52,6 +54,7 @@ impl Table for NatsConfig {
 
         let locate = |error| section.locate(error);
         nats.check_settings().map_err(locate)?;
+        // Inline URLs can be validated now. A URL file is only read later.
         if nats.config.url_file.is_none() {
             nats.config.addresses().map_err(locate)?;
         }

@@ -131,6 +131,7 @@ impl Connection {
     /// Connects and logs in. `timeout` is how long a request waits for its reply.
     pub(super) async fn open(server: Server, timeout: Duration) -> Result<Self, ConnectFailure> {
         let shared = Arc::new(Shared::default());
+        // Closes the connection if this future fails or is dropped, and later when `Self` is.
         let close_guard = shared.closed.clone().drop_guard();
         let (opened, result) = oneshot::channel();
         let serve = shared.clone().serve(server, timeout, opened);
@@ -147,6 +148,7 @@ impl Connection {
         });
         thread.map_err(diagnose)?;
 
+        // The outer error means that the thread ended early, the inner one that connecting failed.
         let stopped = |_| diagnose(shared.close_reason("cannot run the client"));
         let (client, inbox) = result.await.map_err(stopped)??;
         let connection = Self {
@@ -199,6 +201,7 @@ impl Connection {
         let call = self.next_call.fetch_add(1, Relaxed);
         let (sender, mut replies) = mpsc::unbounded_channel();
         lock(&self.shared.calls).insert(call, (subject.to_owned(), sender));
+        // If this future is dropped, closing the connection discards the requests still queued.
         let close_guard = self.shared.closed.clone().drop_guard();
 
         let mut slots = Vec::new();
@@ -270,15 +273,17 @@ impl Connection {
                 reason = self.closed() => return NoReply::Closed(reason),
                 () = &mut timeout => break,
             };
-            // A denial drops the sender.
+            // When the server denies publishing to the subject, `on_error` drops the sender.
             let Some((index, reply)) = reply else {
                 return NoReply::Denied;
             };
+            // Ignore any further reply to a request that already has its result.
             let Some(Slot::Waiting(body)) = slots.get(index) else {
                 continue;
             };
 
-            // A message may come back to the inbox. Do not mistake it for its own reply.
+            // A copy of our own message may come back to the inbox, and its body could parse as a
+            // reply. Keep waiting after that, and after any reply that `parse` does not accept.
             let is_echo = reply.payload == *body;
             let result = if reply.status == Some(StatusCode::NO_RESPONDERS) {
                 Err(NoReply::NoResponders)
@@ -346,7 +351,8 @@ impl Shared {
         let attempts = AtomicU64::new(0);
         let shared = self.clone();
         // The client calls this before each connection attempt. Allow the first. A later one means
-        // that the connection was lost, so close it. The disconnect event could be dropped instead.
+        // that the connection was lost, so close it and delay the attempt forever. The client's
+        // disconnect event is no alternative, because the client may drop events.
         let delay_connect = move |_| {
             if attempts.fetch_add(1, Relaxed) == 0 {
                 return Duration::ZERO;

@@ -101,6 +101,7 @@ impl NatsConfig {
             }
             Ok(match url.password() {
                 Some(password) => options.user_and_password(decode(user), decode(password)),
+                // In a NATS URL, a user name without a password is a token.
                 None => options.token(decode(user)),
             })
         } else if let Some(user) = &self.login.username {

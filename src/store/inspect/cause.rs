@@ -41,11 +41,11 @@ const MAX_CODE_LEN: usize = 6;
 
 /// Returns `error` with `*` in place of ids, numbers, times, email addresses and quoted values.
 pub(crate) fn of(error: &str) -> String {
-    // Storing an error also trims it.
+    // A stored error is cut at `MAX_ERROR_LEN`. It is also trimmed, so it may be one shorter.
     let is_truncated = error.chars().count() >= MAX_ERROR_LEN - 1;
     let mut rest = error;
     if is_truncated {
-        // The last word may be the start of an id.
+        // Drop the last word: it may be the start of an id, too short to be recognized as one.
         rest = rest.trim_end_matches(|c| is_word_char(c) || c == ELLIPSIS);
     }
 
@@ -56,6 +56,8 @@ pub(crate) fn of(error: &str) -> String {
         let (gap, text) = rest.split_at(start);
         cause.push_str(gap);
 
+        // A value is recognized by its context, such as quotes or `id=`, and may then span several
+        // words. Or it is one word that looks like a value, unless it is a code, as in `HTTP 422`.
         let word = first_word(text);
         let value_len = delimited_value(&cause, previous, gap, text);
         if value_len.is_some() || (is_value(word) && !is_code(previous, gap, text)) {

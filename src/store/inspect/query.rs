@@ -1,4 +1,8 @@
 //! The row query behind `list`, `replay`, `discard` and the console.
+//!
+//! A *route* is one label, or one pattern of event names, to one sink. A row has one *delivery* for
+//! each route that carries its event. It lists the outstanding, dead and skipped ones, but not
+//! those that succeeded. A new row lists none, and is outstanding on every registered route.
 
 use std::{
     sync::{
@@ -306,11 +310,13 @@ impl Filter {
         is_selected.then_some(matched)
     }
 
-    /// Returns `true` if a selected delivery of the row is in the selected state.
+    /// Returns `true` if a delivery that the filter's sink, labels and reason select is in the
+    /// filter's state. `routes` are those of the row's outbox.
     fn has_state(&self, matched: &RowMatch, routes: &[KnownRoute]) -> bool {
         let row = &matched.row;
 
-        // New and delivered rows do not list their routes.
+        // New and delivered rows do not list their routes, so infer the selected ones from
+        // `routes`. A filter without sink, labels or reason needs no such route.
         let mut implied = routes
             .iter()
             .filter(|known| matched.had_route(known) && self.matches(row, &known.route, None))
@@ -327,6 +333,7 @@ impl Filter {
             .filter(|skipped| self.matches_skipped(row, skipped));
 
         match self.state() {
+            // A new row, which has no list of outstanding deliveries.
             StateFilter::Outstanding if row.outstanding.is_none() => {
                 is_implied && row.scheduled_for().is_none()
             }
@@ -337,6 +344,7 @@ impl Filter {
             }
             StateFilter::Dead => self.dead_deliveries(matched).next().is_some(),
 
+            // Delivered on a selected route, with none of them unfinished or, by default, skipped.
             StateFilter::Delivered if self.restricts_routes() => {
                 // A route that was registered after the row was routed does not count against it.
                 let counts = |skipped: &SkippedDelivery| skipped.cause != SkipCause::BeforeStart;
@@ -344,6 +352,8 @@ impl Filter {
                     && unfinished.next().is_none()
                     && (self.allows_skipped || !skipped.any(counts))
             }
+            // The whole row was finished by a relay, rather than by another program, and by default
+            // none of its deliveries was dropped or is unconfirmed.
             StateFilter::Delivered => {
                 row.published_at.is_some()
                     && row.was_relayed()
@@ -351,6 +361,7 @@ impl Filter {
             }
 
             StateFilter::Skipped => skipped.next().is_some(),
+            // A defect no longer matters once the row is finished or has only dead letters.
             StateFilter::Unreadable => row.is_stuck() && matched.problem.is_some(),
             StateFilter::All => {
                 is_implied || skipped.next().is_some() || unfinished.next().is_some()

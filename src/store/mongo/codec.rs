@@ -90,7 +90,8 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     Ok(raw)
 }
 
-/// Decodes a row, and verifies its digest if it has one.
+/// Decodes a row, and verifies its digest if it has one. The digest is the writer's hash of the
+/// event, which shows whether that was altered. Also returns the routes that still need the row.
 pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
     let malformed = |defect, problem: &str| describe_malformed(raw, options, defect, problem);
     let invalid = |problem: &str| malformed(Defect::Invalid, problem);
@@ -104,10 +105,13 @@ pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
             .ok_or_else(|| invalid("_id is not a UUID, ObjectId or string"))?,
         lane: decode_lane(raw).ok_or_else(|| invalid("lane is not an integer from 0 to 127"))?,
         pending,
+        // A row that is scheduled for later is outside the order of its key.
         sequence: sequence.filter(|_| not_before.is_none()),
         not_before,
+        // The stamp, which tells rows with one id apart, is derived from `pending` and `lane`.
         stamp: None,
         event: decode_event(raw).map_err(|problem| invalid(&problem))?,
+        // Whether the Toa framework delivers this row itself, so that we must not modify it.
         is_toa_managed: is_toa_managed(raw, options.takes_over),
         trail: read_trail(raw),
     };

@@ -104,6 +104,7 @@ impl Database for MongoDatabase {
         Ok(ids.into_iter().filter_map(with_former).collect())
     }
 
+    /// Returns every reason why a relay could not run on this database. Changes nothing.
     async fn check_relay(&self, _: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)> {
         let hello = match self.topology().await {
             Ok(hello) => hello,
@@ -136,6 +137,9 @@ impl Database for MongoDatabase {
         if let Err(error) = documents::check_access(&self.database()).await {
             failures.push((IssueKind::Privileges, error));
         }
+
+        // A relay must read the shard key of each outbox. A sidecar checks that privilege up front.
+        // A relay that is embedded in a service learns of it from the check of its own outbox.
         if role != RelayRole::Embedded
             && self.is_sharded()
             && let Err(error) = sharding::check_access(&self.database()).await

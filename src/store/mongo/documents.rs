@@ -75,6 +75,8 @@ impl MongoDatabase {
     ) -> Result<bool> {
         let (collection, id) = self.locate(key);
         if let Key::Audit(_) = key {
+            // The deadline applies only to the registry, so an audit entry is a plain insert. The
+            // TTL index is created here, as the audit collection may not exist yet.
             // Best effort: without the `createIndex` privilege, entries never expire.
             let _ = collection.create_index(ttl_index(AUDIT_RETENTION)).await;
             return match timed(&collection, operation, collection.insert_one(new)).await {
@@ -181,6 +183,8 @@ impl Documents for MongoDatabase {
     }
 
     /// Compare-and-swap: replaces, deletes or inserts the document only if it still equals `old`.
+    /// `None` stands for a missing document. Returns `false` if the document differs, or if the
+    /// write reaches the server after `deadline`, in Unix milliseconds.
     ///
     /// Even a write that changes nothing waits until a majority has the state that it observed.
     async fn swap_document(
@@ -199,7 +203,8 @@ impl Documents for MongoDatabase {
                 return self.insert(operation, key, new, deadline).await;
             }
 
-            // Confirm that the document is missing. Without `upsert`, this inserts nothing.
+            // Confirm that the document is missing, with a write rather than a read in order to
+            // wait for a majority. Without `upsert`, this inserts nothing.
             let no_op = doc! { "$setOnInsert": { "_id": id } };
             let request = collection
                 .find_one_and_update(filter, no_op)

@@ -151,6 +151,11 @@ impl Store for MongoStore {
         Arc::new(SinkRows::new(self, sink))
     }
 
+    /// Returns up to `limit` rows of `keys` with numbers above `after`, sorted by key and number.
+    /// Each is new, or outstanding for `sink` under one of `labels`.
+    ///
+    /// Reads one snapshot, because an ordinary scan could return a row without its predecessor, if
+    /// that is committed or updated behind the position of the scan.
     async fn find_sequenced(
         &self,
         sink: &str,
@@ -162,7 +167,8 @@ impl Store for MongoStore {
         let collection = &self.rows();
         let keys: Vec<&str> = keys.iter().map(|key| &**key).collect();
 
-        // Each clause is a complete index range, so that the server merges them without sorting.
+        // A new row has no `deliveries` yet, and a routed one lists them. Each of the two clauses
+        // is a complete index range, so that the server merges them without sorting.
         let mut new = self.exclude_toa_managed(is_sequenced(doc! { "$in": keys }, after));
         let mut routed = new.clone();
         new.insert("deliveries.sink", bson::Bson::Null);

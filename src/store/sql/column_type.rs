@@ -51,6 +51,9 @@ pub(super) enum ColumnType {
 
 impl ColumnType {
     /// Parses a type as the catalog spells it. A domain must be resolved to its base type.
+    ///
+    /// `Unmatched` is a type whose Debezium format we cannot reproduce. Its text completes a
+    /// warning about what Debezium sends instead. A precision of `None` is taken from each value.
     pub(super) fn parse(name: &str, dialect: Dialect) -> Self {
         // Splits `timestamp(3) with time zone` into `timestamp`, `3` and ` with time zone`.
         let (start, rest) = name.split_once('(').unwrap_or((name, ""));
@@ -59,11 +62,14 @@ impl ColumnType {
         let precision = size.or(Some(MAX_PRECISION));
 
         match &*format!("{start}{end}") {
+            // MySQL prints JSON with spaces, which Debezium omits.
             "json" if dialect == Dialect::MySql => Self::Json,
             "text" | "tinytext" | "mediumtext" | "longtext" | "character varying" | "varchar"
             | "char" | "\"char\"" | "uuid" | "enum" | "set" | "json" | "jsonb" | "xml" | "inet"
             | "cidr" | "macaddr" | "int4range" | "int8range" => Self::Text,
+            // An extension's type, so its name may be qualified by a schema.
             name if name.rsplit('.').next() == Some("citext") => Self::Text,
+            // Any writer can name a type, so the limit bounds how much padding can grow a row.
             "character" if size.is_some_and(|len| len > MAX_PADDING) => {
                 Self::Unmatched("it padded with spaces")
             }
@@ -75,9 +81,13 @@ impl ColumnType {
             "bit" if size.is_none_or(|bits| bits == 1) => Self::Boolean,
             "tinyint" | "smallint" | "mediumint" | "int" | "integer" | "bigint" | "oid"
             | "year" => Self::Integer,
+            // Without a fixed scale, Debezium sends the scale along with each value.
             "numeric" if modifier.is_empty() => Self::Unmatched("a structure"),
+            // A negative scale, as in `numeric(5,-2)`, is left unmatched.
             "numeric" | "decimal" if !modifier.contains('-') => Self::Decimal,
             "real" | "double" | "double precision" => Self::Float,
+            // The long names are PostgreSQL's. The short ones are MySQL's, whose `timestamp` is a
+            // point in time.
             "timestamp with time zone" => Self::Instant(precision),
             "timestamp" => Self::Instant(None),
             "timestamp without time zone" => Self::DateTime(precision),
@@ -111,6 +121,7 @@ impl ColumnType {
         let text = match self {
             Self::Text | Self::Unmatched(_) => return None,
             Self::Binary => {
+                // The trigger stores bytes in hexadecimal, and 16 of them as a UUID with hyphens.
                 let bytes = hex::decode(text.replace('-', "")).ok()?;
                 let subtype = BinarySubtype::Generic;
                 return Some(Binary { subtype, bytes }.into());
@@ -126,12 +137,15 @@ impl ColumnType {
                 String::from_utf8(bytes).ok()?
             }
             Self::Boolean => (text.parse::<u8>().ok()? > 0).to_string(),
-            // Java has no unsigned integers.
+            // Java has no unsigned integers, so a value above `i64::MAX` wraps around. A negative
+            // one fails to parse, and keeps its text.
             Self::Integer => text.parse::<u64>().ok()?.cast_signed().to_string(),
             Self::Decimal => java_decimal(text)?,
             Self::Float => java_float(text.parse().ok()?)?,
+            // MySQL's trigger stores Unix seconds, and PostgreSQL's a date and a time.
             Self::Instant(None) => unix_instant(text)?,
             Self::Instant(Some(precision)) => iso_instant(text, precision)?,
+            // Milliseconds or microseconds since 1970, depending on the precision.
             Self::DateTime(precision) => {
                 let micros = match text {
                     "infinity" => INFINITY,
@@ -140,6 +154,7 @@ impl ColumnType {
                 };
                 in_unit(micros, precision, text)
             }
+            // Days since 1970. The two constants are what Debezium sends for the infinities.
             Self::Date => match text {
                 "infinity" => "-2147472692".into(),
                 "-infinity" => "-2147472691".into(),

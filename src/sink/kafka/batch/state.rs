@@ -7,7 +7,13 @@
 //!
 //! A *run* is a sequence of messages with the same key that must not overtake each other. A round
 //! has only the first remaining record of each run, unless it goes through the
-//! [gapless producer](crate::sink::kafka::producer).
+//! [gapless producer](crate::sink::kafka::producer). That is a second producer, which fails for
+//! good when a record is refused, so that no later record can overtake it.
+//!
+//! A record is *purged* if its producer gave it up without an answer from the broker, and
+//! *withheld* if the batch leaves it unsent, for the relay to retry. A Kafka partition is *stalled*
+//! if it has no leader or acknowledges nothing. From its first stall on, the relay treats it as a
+//! partition of the sink, with its own batches and circuit breaker, apart from its topic's.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -105,6 +111,7 @@ impl<'a> BatchState<'a> {
             has_quota: false,
             pending: Vec::with_capacity(batch.len()),
             outcomes: vec![None; batch.len()],
+            // A withheld message is not at fault, so it is retried soon and costs no attempt.
             default_outcome: Outcome::throttled(WITHHELD, Some(Duration::ZERO)),
             rejected_runs: RunKeys::default(),
             gapless: None,
@@ -183,8 +190,9 @@ impl<'a> BatchState<'a> {
                 return false;
             }
 
-            // Only sending a record shows whether a partition acknowledges again. Allow that for a
-            // single message, if its wait does not take a batch slot from the rest of the topic.
+            // Only sending a record shows whether a partition acknowledges again. Such a probe may
+            // wait until it times out, so allow it only for a batch of one, and only if nothing
+            // else could be sent meanwhile: the sink is ordered, or the partition is batched apart.
             let may_probe = is_alone && (message.is_ordered || has_own_partition(message));
             record.partition = match place(message) {
                 Placement::Default => None,
@@ -202,7 +210,9 @@ impl<'a> BatchState<'a> {
         let Some(reason) = first_reason else {
             return Ok(());
         };
-        // The stall of one Kafka partition is no outage of its topic.
+        // Back off only if that delays no healthy partition: an ordered sink has to wait anyway,
+        // and a partition that is batched apart has its own circuit breaker. `postpone` then fails
+        // if the batch has nothing left to send and no outcome.
         let is_outage = self.is_ordered || has_own_partition(&self.batch[0]);
         self.postpone(reason, is_outage)
     }
@@ -291,19 +301,23 @@ impl<'a> BatchState<'a> {
         reports: &[Report],
         status: ProducerStatus,
     ) -> Option<(&'a Message, Code)> {
-        // The gapless producer is shared, so another batch may have aborted it. Its records are
-        // sent again with the ordinary producer, which also singles out a bad one in this batch.
+        // The gapless producer is shared, so a refusal in another batch may have made it fail or
+        // purge our records. They are sent again with the ordinary producer, which also singles out
+        // a bad one in this batch. Without a connection, a purge is due to the outage instead.
         let is_interrupted = status.is_connected && has_error(reports, is_purged);
         let was_aborted = round.is_gapless && (status.has_gapless_failed || is_interrupted);
         // Purged records are sent again once, if the producer still works. That is the case after a
         // purge for a stalled partition.
         let may_resend = !self.has_resent_purged && status.is_usable && status.is_connected;
+
+        // Sets `was_refused`, and gives up the gapless producer after a refusal or an abort.
         self.restrict_next_rounds(round, reports, was_aborted);
 
         let mut failure = None;
         let mut failed_runs = RunKeys::default();
         for (record, &report) in self.pending[..round.len].iter().zip(reports) {
             // After a failure in a run, its later records stay unresolved even if they succeeded.
+            // They are then sent again after the failed one, which restores their order.
             if failed_runs.contains(record.message) {
                 continue;
             }
@@ -326,7 +340,8 @@ impl<'a> BatchState<'a> {
             }
         }
 
-        // A failure ends the batch, and so does a rejection if the batch is ordered.
+        // A failure ends the batch, and so does a rejection if the batch is ordered. An exclusive
+        // round has one record, so a refusal in it was a rejection.
         let was_rejected = round.is_exclusive && self.was_refused;
         if failure.is_some() || (self.is_ordered && was_rejected) {
             self.pending.clear();

@@ -109,6 +109,7 @@ pub(crate) async fn run_update(
             .await?;
         let mut reply: Reply = bson::deserialize_from_document(reply)?;
 
+        // The server reports these failures inside a successful reply, so `run_command` does not.
         if let Some(error) = reply.write_errors.pop() {
             return Err(ErrorKind::Write(WriteFailure::WriteError(error)).into());
         }

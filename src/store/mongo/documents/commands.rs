@@ -1,5 +1,8 @@
 //! Encodes membership requests as MongoDB commands and decodes their replies.
 //!
+//! A *group* is the set of relay instances that share the lanes of one sink. Its state is one
+//! document, and each change to it is one conditional update.
+//!
 //! Raw commands bypass the driver's retries, read preference and error handling.
 
 use std::time::Duration;
@@ -52,6 +55,7 @@ pub(super) fn command(
         Request::Leave { id, nonce } => leave(id, nonce),
     };
 
+    // A document of another protocol version matches nothing, and so is never changed.
     let mut query = doc! { "_id": group, "protocol": PROTOCOL_VERSION };
     query.extend(precondition);
     let command =

@@ -103,6 +103,11 @@ impl CommitLog for MongoDatabase {
         timed(cursors, operation, request).await.map(drop)
     }
 
+    /// Saves an ordered sink's `cursor`, its position in one outbox, and pauses the sink by setting
+    /// `fields` in the document `pause_id`, in one transaction.
+    ///
+    /// Returns `false` and changes nothing if another instance has taken the cursor over, which
+    /// increments its `epoch`, or if this or a later `version` is stored already.
     async fn save_and_pause(
         &self,
         cursor: &Document,
@@ -131,7 +136,8 @@ impl CommitLog for MongoDatabase {
             Ok(true)
         };
 
-        // The sink's other outboxes usually lose their history at the same time.
+        // When the oplog no longer reaches back to a cursor, that usually holds for the sink's
+        // other outboxes too. Their transactions then conflict on the pause document, so retry.
         retry_transient(|| timed(cursors, SAVE_OPERATION, transaction())).await
     }
 }

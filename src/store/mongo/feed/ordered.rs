@@ -4,6 +4,10 @@
 //! reset by hand, or predate its start. To find them, the feed lists the outstanding rows every
 //! interval and then reads the cluster time as a fence. Once the stream passes the fence, it
 //! reports the listed rows as passed.
+//!
+//! The sink's *cursor* is a document with its position and its phase. In `Snapshot`, existing rows
+//! are made outstanding for a new sink. In `Backlog`, they are delivered in `_id` order. In
+//! `Stream`, new rows are delivered in commit order.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -79,6 +83,8 @@ impl OrderedRows for SinkRows {
         }))
     }
 
+    /// Applies `transition` to `rows` in a transaction during which the cursor stays in the
+    /// snapshot phase. Returns the number of matched rows, or `None` in any other phase.
     async fn apply_in_snapshot(
         &self,
         rows: &[RowRef<StoredId>],
@@ -101,6 +107,7 @@ impl OrderedRows for SinkRows {
                 return Ok(None);
             }
 
+            // The rows that the Toa framework delivers itself must not be modified.
             let RowUpdate { filter, update } = RowUpdate::new(rows, transition)
                 .exclude_toa_managed(self.outbox.options.takes_over);
             let request = collection.update_many(filter, update);
@@ -217,15 +224,18 @@ impl Feed<'_> {
             }
         };
 
+        // The change stream starts at this cluster time, which is in seconds.
         let start_ms = i64::from(self.start.time.time) * 1000;
         while self.store.advance(rows).await? {
             let raw = rows.current();
+            // A row with `notBefore` may not be due yet. It bypasses the order: the pump sends it.
             if codec::is_scheduled(raw) {
                 continue;
             }
             if let Some(row) = codec::read_ref(raw) {
                 // The stream may repeat a row that was written around the cursor's start, so
-                // remember such rows in order to drop the repeat.
+                // remember such rows in order to drop the repeat. Their times come from the
+                // writer's clock, hence the margin. A row without a time might be one of them.
                 let created_at = row
                     .id
                     .timestamp_millis()

@@ -1,6 +1,7 @@
 //! Follows an outbox's inserts in commit order, and reads each row from the outbox.
 //!
-//! The oplog only points at rows. It also has those that a restore has undone, and shows no edits.
+//! An insert in the oplog serves only as a *pointer* to its row. The oplog also has inserts that a
+//! restore has undone, and its copy of a row shows no later edits.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -125,11 +126,12 @@ impl<'a> PointerStream<'a> {
         }
     }
 
-    /// Reads the rows of the `ready` pointers with one query.
+    /// Reads the rows of the `ready` pointers with one query, and stores each in its pointer.
     ///
     /// Reads the primary's latest data, because the majority snapshot of a new primary may lack a
     /// row. One that is missed anyway stays outstanding, and the feed's scan finds it.
     async fn read_rows(&mut self) -> Result<()> {
+        // A pointer has no target if it is no insert of a valid row, or the row is scheduled.
         let targets: Vec<_> = self.ready.iter().map(Pointer::target).collect();
         let ids: Vec<_> = targets
             .iter()
@@ -144,6 +146,7 @@ impl<'a> PointerStream<'a> {
         let read_at = now_millis();
         let query = collection
             .find(doc! { "_id": { "$in": ids } })
+            // With room for one more than can match, the first reply closes the cursor.
             .batch_size(MAX_ROWS as u32 + 1)
             .read_concern(ReadConcern::local());
         let rows = fetch_all(collection, "reading the rows of an ordered sink", query).await?;
@@ -159,7 +162,8 @@ impl<'a> PointerStream<'a> {
         let mut missing = 0_usize;
         for (pointer, target) in self.ready.iter_mut().zip(targets) {
             let Some(target) = target else { continue };
-            // Another row may have taken the id. It has its own pointer.
+            // A later row may have reused the id. `matches` tells them apart, and that row has its
+            // own pointer.
             if rows
                 .get(&target.id)
                 .is_some_and(|(row, _)| target.matches(row))

@@ -76,7 +76,8 @@ fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
 }
 
 impl FailureStats {
-    /// Parses one result of the [`pipeline`]. Returns `None` if its sink or error is not text.
+    /// Parses one result of the [`pipeline`]: the dead letters, if `is_dead`, or else the
+    /// outstanding deliveries that share a sink and an error. Returns `None` if either is not text.
     fn from_raw(group: &RawDocument, is_dead: bool) -> Option<Self> {
         let key = group.get_document("_id").ok()?;
         let sink = key.get_str("sink").ok()?;
@@ -87,8 +88,10 @@ impl FailureStats {
             let entry = entry.ok()?.as_document()?;
             let route = RouteId::new(sink, entry.get_str("label").ok()?);
             let name = entry.get_str("name").ok();
+            // For a named event, show its name instead of the pattern that selected it.
             Some(route.for_event(name).label.to_string())
         });
+        // `PARKED` is no real time. It marks a delivery that waits for an earlier row of its key.
         let next_attempt = codec::get_i64(group, "next").filter(|&at| at != PARKED);
         let get_date = |field| group.get_datetime(field).ok().map(Date::from);
 

@@ -55,7 +55,10 @@ impl MongoStore {
         }
     }
 
-    /// Splits the finished `rows` into [slices](SCAN_WINDOW), and returns the condition of each.
+    /// Splits the finished rows that match the condition `rows` into slices of about
+    /// [`SCAN_WINDOW`] rows by `publishedAt`, and returns the condition of each. Searching one
+    /// slice per request keeps each request from timing out.
+    ///
     /// Rows with equal times share a slice, and so do all rows if `publishedAt` has no index.
     pub(super) fn slices(
         &self,
@@ -79,11 +82,13 @@ impl MongoStore {
                     .nth_published_at(rest.clone(), direction, SCAN_WINDOW)
                     .await?;
                 let Some(end) = end else {
+                    // What is left is the last slice.
                     return Ok(Some((rest, None)));
                 };
 
                 progress.add_slice();
                 let slice = doc! { "$and": [rest], "publishedAt": { within: end } };
+                // The new bound implies the earlier ones, so start from `rows` to avoid nesting.
                 let rest = doc! { "$and": [rows], "publishedAt": { beyond: end } };
                 Ok(Some((slice, Some(rest))))
             }

@@ -123,6 +123,7 @@ impl MongoStore {
     ) -> Result<bool> {
         let started = Instant::now();
         let (filters, limit) = match depth {
+            // A sample covers only the first unpublished rows of each index.
             ScanDepth::Sample => (unpublished_filters().to_vec(), Some(SAMPLE_ROWS.into())),
             // Without a validator, `published` may not be a boolean. Finding such rows takes a
             // collection scan.
@@ -152,6 +153,7 @@ impl MongoStore {
                 scanned += 1;
             }
 
+            // The query returned as many rows as it may, so there are probably more.
             if limit == Some(scanned) {
                 is_complete = false;
             }

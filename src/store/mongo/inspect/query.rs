@@ -2,6 +2,10 @@
 //!
 //! [`Filter::select`] decides. The conditions here choose the indexes, and keep the server from
 //! sending the rows that plainly do not match.
+//!
+//! A query consists of *scans*, each over a range of one index. A scan's *residual* holds the
+//! conditions that its index cannot answer. To bound the cost of a console page, a scan may examine
+//! only a *window*: a fixed number of index entries from the start of its range.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -446,11 +450,13 @@ impl Filter {
 
     /// Returns the stages that select, sort and project the rows of `scan`.
     fn pipeline(&self, scan: &Scan) -> Vec<Document> {
-        // Only the client can tell whether a row is unreadable, and sorting all suspects is costly.
+        // Only the client can tell whether a row is unreadable, so the server returns every row
+        // that might be. Sorting all of those would be costly.
         let is_sortable = self.state() != StateFilter::Unreadable;
 
         // The window counts index entries, so it precedes the other conditions.
         let mut stages = vec![doc! { "$match": self.index_range(scan) }];
+        // `is_sorted` means that the index yields time order, so this sort costs nothing.
         if is_sortable && scan.is_sorted {
             stages.push(doc! { "$sort": self.time_order(scan) });
         }
@@ -472,7 +478,8 @@ impl Filter {
             stages.push(doc! { "$match": condition });
         }
 
-        // Unless the client must validate the row, send a summary instead of the payload.
+        // Unless the client must validate the row, send a summary instead of the payload. What the
+        // summary needs from the payload is computed first.
         if !self.needs_validation() {
             stages.push(doc! { "$set": {
                 "_bytes": { "$bsonSize": "$$ROOT" },
@@ -484,7 +491,7 @@ impl Filter {
 
         if is_sortable && !scan.is_sorted {
             // A sort in memory orders equal times differently for each limit, so pages would
-            // overlap.
+            // overlap. `_id` breaks the ties.
             let mut order = self.time_order(scan);
             order.insert("_id", 1);
             stages.push(doc! { "$sort": order });
@@ -547,6 +554,9 @@ struct Matches<'a> {
 
 impl Matches<'_> {
     /// Returns the next row that the filter selects, or `None` at the end of the scan.
+    ///
+    /// The first pass asks the server for only as many rows as the filter wants, and `remaining`
+    /// counts them down. If `select` rejects any, a second pass repeats the scan without a limit.
     async fn next(&mut self) -> Result<Option<RowMatch>> {
         let store = self.store;
         let Query {
@@ -558,7 +568,8 @@ impl Matches<'_> {
         loop {
             let next = timed(&store.rows(), "reading rows", self.cursor.try_next()).await?;
             let Some(raw) = next else {
-                // The limit may have cut off rows that would replace the rejected ones.
+                // The limit may have cut off rows that would replace the rejected ones. `take`
+                // clears it, so there is at most one more pass.
                 let has_reached_limit = self.remaining.take() == Some(0);
                 if has_reached_limit && self.has_rejected {
                     self.cursor = store.open_query(filter, &self.scan, None).await?;
@@ -567,7 +578,8 @@ impl Matches<'_> {
                 return Ok(None);
             };
 
-            // The repeated scan skips the rows that the first one returned.
+            // The second pass skips the rows that the first one returned. Ids can be reused, and
+            // the stamp tells such rows apart.
             let matched = store.to_match(component, &raw, filter.needs_validation());
             let id = (matched.row.id.clone(), matched.stored.stamp);
             if let Some(remaining) = &mut self.remaining {
@@ -577,6 +589,8 @@ impl Matches<'_> {
                 continue;
             }
 
+            // `select` would miss a row whose delivery state is malformed, although `status` counts
+            // it. Trust the server's match for such a row.
             if filter.reads_broken_list(&raw) {
                 return Ok(Some(matched.with_routes(routes)));
             }
@@ -619,7 +633,8 @@ impl MongoStore {
         }
     }
 
-    /// Opens a stream for each scan. A long search of the finished rows is read in slices.
+    /// Opens a stream of matching rows for each scan. `routes` are those of the outbox, and tell
+    /// which sinks a row is for if it does not list them.
     pub(crate) async fn query(
         &self,
         component: &str,
@@ -634,6 +649,8 @@ impl MongoStore {
 
         let open = |scan: Scan| async move {
             let query = query.clone();
+            // The TTL index covers all finished rows. A filter that matches few of them could time
+            // out unless a window bounds it, so it reads one time range, a slice, per request.
             let needs_slices =
                 scan.index == TTL_INDEX && filter.is_selective() && filter.window().is_none();
             if !needs_slices {
@@ -729,6 +746,7 @@ impl MongoStore {
                 continue;
             };
 
+            // Fetch the time of the first row beyond the window.
             let mut stages = vec![doc! { "$match": filter.index_range(&scan) }];
             if scan.is_sorted {
                 stages.push(doc! { "$sort": filter.time_order(&scan) });
@@ -743,6 +761,7 @@ impl MongoStore {
             let mut cursor = timed(&self.rows(), "querying rows", cursor).await?;
             let next = timed(&self.rows(), "reading rows", cursor.try_next()).await?;
             if let Some(row) = next.as_deref().map(summarize) {
+                // Only a scan in time order can tell up to which time it is complete.
                 let time = row.published_at.or(row.pending).filter(|_| scan.is_sorted);
                 coverage = coverage.max(Coverage::stopping_at(time, filter));
             }

@@ -42,6 +42,9 @@ fn display_at(document: &RawDocument, path: &str) -> Option<String> {
 }
 
 /// Reads each field that is valid, and leaves the others empty.
+///
+/// If another program marked the row as published while it still listed deliveries, those count as
+/// abandoned, and are shown as skipped.
 pub(crate) fn summarize(raw: &RawDocument) -> RowSummary {
     let number = |field: &str| codec::get_i64(raw, field);
     let date = |field: &str| raw.get_datetime(field).ok().map(Date::from);
@@ -53,9 +56,11 @@ pub(crate) fn summarize(raw: &RawDocument) -> RowSummary {
             .iter()
             .find_map(|path| display_at(event?, path))
     };
-    // A query that projects the state away computes `_eventKey` first.
+    // Prefer the ordering key to the event's own key or entity id. A query that omits the payload
+    // provides the latter as `_eventKey`.
     let key = display_at(raw, "key").or_else(|| display_at(raw, "_eventKey"));
 
+    // `None` means outstanding on every registered route: the row is new, or its list is malformed.
     let outstanding = if is_published {
         Some(Vec::new())
     } else if let Ok(RemainingRoutes::Only(deliveries)) = state::parse_remaining(raw) {

@@ -199,6 +199,8 @@ impl Backlog for MongoStore {
         Ok(names.map(str::to_owned).collect())
     }
 
+    /// Counts the rows that `sink` has dropped, as unroutable or abandoned, in each of its
+    /// `partitions`, such as exchanges. Examines up to `max` rows, and omits partitions with none.
     async fn count_dropped(
         &self,
         sink: &str,
@@ -209,9 +211,11 @@ impl Backlog for MongoStore {
         let own = filter_array("$skipped", &matches_sink(sink));
         let names = map_array(own, "$$this.partition");
         let filter = doc! {
+            // Repeats the condition of the partial index, so that the server can use it.
             "skipped.partition": { "$exists": true },
             "skipped": { "$elemMatch": entry },
         };
+        // As a set, so that a row counts once per partition, however many entries it has there.
         let selected = doc! { "$setIntersection": [names, { "$literal": partitions }] };
         let stages = [
             doc! { "$match": filter },
@@ -307,7 +311,8 @@ impl Backlog for MongoStore {
 }
 
 impl MongoStore {
-    /// Counts the rows in each state, up to `max` of each class.
+    /// Counts the rows in each state, up to `max` of each class. Dead letters are counted only if
+    /// the outbox `has_dead_index`, because that would otherwise scan every row.
     async fn count_by_state(
         &self,
         max: Option<u64>,
@@ -338,10 +343,11 @@ impl MongoStore {
         }
 
         if backlog.is_truncated {
-            // The count may not have seen the oldest row.
+            // The count stopped at `max`, so it may not have seen the oldest row.
             let oldest = self.find_oldest(server_time).await?;
             backlog.oldest = backlog.oldest.max(oldest.map(|oldest| oldest.age));
         } else if !backlog.scheduled_truncated && !backlog.dead_truncated {
+            // Finished rows are too many to count. Derive their number, if no count was capped.
             let total = self.rows().estimated_document_count().await?;
             let unfinished = backlog.unpublished + backlog.scheduled + only_dead;
             backlog.finished = Some(total.saturating_sub(unfinished));
@@ -516,6 +522,9 @@ fn read_stats(totals: &RawDocument, max: u64) -> BacklogStats {
 
 /// Returns the `$group` stage that [`read_stats`] reads: the number of rows, the one that has been
 /// due longest and, for the backlog of one sink, its failed deliveries and one of their errors.
+///
+/// The expression `is_toa_managed` is true for the rows that the Toa framework delivers itself.
+/// They are also counted separately, and rank last for the oldest row.
 fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
     let mut group = doc! {
         "_id": null,
@@ -524,10 +533,12 @@ fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
         "now": { "$first": server_now() },
     };
 
+    // A row is due from its `pending` time.
     let mut due_at = pending_expr();
     if let RowFilter::OutstandingFor(sink) = kind {
         let entries = filter_array("$deliveries", &matches_sink(sink));
-        // A replay has been due only since it was requested, however old its row is.
+        // A replay that has not been attempted has been due only since it was requested, however
+        // old its row is. That time is still in its `nextAttemptAt`.
         let is_new_replay = doc! { "$and": ["$$this.replays", { "$not": ["$$this.attempts"] }] };
         let entry_due_at = doc! { "$cond": [is_new_replay, "$$this.nextAttemptAt", &due_at] };
         let earliest = doc! { "$min": map_array(&entries, entry_due_at) };
@@ -537,6 +548,7 @@ fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
         let failure = doc! { "error": "$$this.error", "fault": "$$this.fault" };
         group.extend(doc! {
             "failed": { "$sum": { "$size": distinct_deliveries(failed.clone()) } },
+            // Any error will do. The inner `$max` picks one per row, and the outer one among rows.
             "failure": { "$max": { "$max": map_array(failed, failure) } },
         });
     }

@@ -29,13 +29,16 @@ use crate::{
 pub(crate) const MORE_OPERATION: &str = "fetching more due rows";
 
 impl MongoStore {
-    /// Opens a cursor over the rows of `class`. With a `projection`, it returns only one batch.
+    /// Opens a cursor over the rows of `class`. With a `projection`, it returns only one batch,
+    /// for a caller that updates those rows and then asks again.
     pub(crate) async fn open_scan(
         &self,
         class: RowClass<'_>,
         projection: Option<Document>,
     ) -> Result<RawBatchCursor> {
         let filter = match class {
+            // New rows, except those that are scheduled for later. Their index starts with `lane`,
+            // so the query needs a bound on it.
             RowClass::Unrouted => update::exclude_early(
                 doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } },
             ),
@@ -46,6 +49,8 @@ impl MongoStore {
                 doc! { "dead": { "$elemMatch": { "sink": sink, "at": { "$lt": before } } } }
             }
         };
+        // Callers repeat the scan until it is empty, so leave out the rows that no update changes:
+        // those that the Toa framework delivers itself, and those near MongoDB's size limit.
         let filter = update::exclude_full(self.exclude_toa_managed(filter));
 
         // Uses the default read concern: cleanup ends when no row is left, so it must also see the

@@ -1,4 +1,14 @@
 //! The MongoDB filter and update for each [`Transition`].
+//!
+//! A *route* is one label, or one pattern of event names, to one sink, and the *registry* lists an
+//! outbox's routes. A row has an entry for a route in `deliveries` while it is outstanding, and in
+//! `dead` or `skipped` if it ended undelivered. A delivered route has no entry.
+//!
+//! A *new* row has no `deliveries`, and is outstanding on every registered route. Its first update
+//! *routes* it: it lists those routes in `deliveries`, and records their hashes in `routed`. An
+//! update without a registry snapshot must require `is_routed`, or an entry in `deliveries`, as it
+//! would otherwise finish a new row. One with a snapshot requires that it `is_fresh` by the
+//! server's clock, so that a delayed request cannot act on outdated routes.
 
 #[cfg(test)]
 mod property_tests;
@@ -237,6 +247,7 @@ fn to_filter(transition: &Transition<'_>) -> Document {
         Transition::Publish { registry } => may_publish(registry),
         Transition::Complete { registry, .. }
         | Transition::DeadLetterAbandoned { registry, .. } => may_complete(registry),
+        // A delivery has no time while it waits for the cursor of an ordered sink.
         Transition::Schedule(route) => is_outstanding(route, doc! { "nextAttemptAt": null }),
 
         // Changes of routes, and retention.
@@ -267,13 +278,17 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             let dropped = doc! { "reason": { "$in": SkipCause::DROPPED.map(SkipCause::as_str) } };
             doc! { "skipped": has_entry_with(route, dropped), "$or": is_routed() }
         }
+        // Any row that is not finished, however malformed it is.
         Transition::DiscardRow(_) => {
             doc! { "$nor": [{ "published": true, "publishedAt": { "$type": "date" } }] }
         }
+        // Only a route that was delivered or skipped.
         Transition::Reopen(route) => {
             let absent = doc! { "$not": has_entry(route) };
             doc! { "$or": is_routed(), "deliveries": &absent, "dead": &absent }
         }
+        // Unconfirmed means that another program finished the row. The route may then still be in
+        // `deliveries`, so only a dead letter rules it out.
         Transition::ReopenUnconfirmed(route) | Transition::DiscardUnconfirmed(route) => {
             doc! { "$or": is_routed(), "dead": { "$not": has_entry(route) } }
         }
@@ -338,6 +353,8 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             doc! { "$set": fields, "$currentDate": { "publishedAt": true } }.into()
         }
         Transition::RenewTtl => {
+            // The TTL index counts from `publishedAt`. If another program finished the row, keep
+            // the original time before overwriting it.
             let fields =
                 doc! { FINISHED_ELSEWHERE_AT: finished_elsewhere_at(), "publishedAt": "$$NOW" };
             vec![doc! { "$set": fields }].into()
@@ -374,6 +391,7 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
         }
         Transition::Schedule(route) => pipeline(None, [reschedule(route, server_now())]),
         Transition::ClearBackoff(route) => {
+            // Due now, unless it has been due for longer.
             let due = doc! { "$min": ["$$this.nextAttemptAt", server_now()] };
             pipeline(None, [reschedule(route, due)])
         }
@@ -474,6 +492,7 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
 /// Returns the fields to set for the result of an attempt on `route`, or `None` if it was
 /// delivered. [`complete`] removes all delivered routes in one stage.
 fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
+    // Matches the route's entry unless it was replayed or has advanced, to ignore a late result.
     let is_current = |attempt: &Attempt| matches_attempt(route, *attempt);
     let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;
 
@@ -481,6 +500,8 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
         DeliveryUpdate::Delivered => return None,
 
         // These stay outstanding.
+        // The row waits for an earlier row of its key, and `PARKED` keeps the pump from retrying
+        // it. A delivery that has failed or is a replay keeps its own schedule.
         DeliveryUpdate::Parked => {
             let is_untried = doc! { "$and": [
                 matches_route(route),
@@ -489,6 +510,7 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
             ] };
             update_deliveries(&is_untried, doc! { "nextAttemptAt": PARKED })
         }
+        // Unlike a failure, this does not count as an attempt.
         DeliveryUpdate::Postponed {
             attempt,
             delay,
@@ -514,6 +536,7 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
         DeliveryUpdate::Filtered { attempt } => {
             skip("deliveries", &is_current(attempt), SkipCause::Filtered)
         }
+        // No queue received the message. `partition` names the exchange.
         DeliveryUpdate::Unroutable { attempt, partition } => {
             let reason = SkipCause::Unroutable.as_str();
             let fields = doc! { "reason": reason, "partition": literal(partition) };
@@ -669,6 +692,7 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
     for list in LISTS {
         fields.insert(list, array_or_empty(&format!("${list}")));
     }
+    // If another program finished the row, keep the time, as this update overwrites `publishedAt`.
     fields.insert(FINISHED_ELSEWHERE_AT, finished_elsewhere_at());
 
     let Some(registry) = registry else {
@@ -685,6 +709,8 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
             .collect()
     };
 
+    // A row that is routed or finished keeps its state. A new one gets the routes for its kind: a
+    // named event, or the change of an entity, which has a `state`.
     let deliveries = doc! { "$switch": {
         "branches": [
             { "case": { "$isArray": "$deliveries" }, "then": "$deliveries" },

@@ -38,6 +38,9 @@ const MAX_ABORT_INTERVAL: Duration = Duration::from_secs(60);
 
 impl MongoStore {
     /// Increments the counter of `key` in the transaction, and returns the number and the lane.
+    ///
+    /// The counter keeps the lane that it was created with, so that all rows of a key share a lane
+    /// and one instance sends them in order.
     pub(crate) async fn next_sequence(
         &self,
         session: &mut ClientSession,

@@ -47,6 +47,7 @@ pub(super) fn query_indexes() -> [IndexModel; 6] {
         index(keys, options.build())
     };
 
+    // A row is new until the relay lists its outstanding `deliveries`, and then partly delivered.
     let new_rows = doc! { "published": false, "deliveries": null };
     let partial_rows = doc! { "published": false, "deliveries": { "$exists": true } };
     let deliveries = doc! {
@@ -54,8 +55,10 @@ pub(super) fn query_indexes() -> [IndexModel; 6] {
     };
 
     [
+        // The pump's polls for due rows, and for due retries.
         partial(DUE_INDEX, doc! { "lane": 1, "pending": 1 }, new_rows),
         partial(DELIVERIES_INDEX, deliveries, partial_rows),
+        // The next rows of a key, for sinks with key order.
         partial(
             KEYS_INDEX,
             doc! { "deliveries.sink": 1, "key": 1, "seq": 1 },
@@ -66,11 +69,13 @@ pub(super) fn query_indexes() -> [IndexModel; 6] {
             doc! { "dead.sink": 1, "dead.at": 1 },
             doc! { "dead": { "$exists": true } },
         ),
+        // Messages that were dropped, such as unroutable ones.
         partial(
             DROPPED_INDEX,
             doc! { "skipped.sink": 1, "skipped.partition": 1 },
             doc! { "skipped.partition": { "$exists": true } },
         ),
+        // Rows that another program marked as published, so that nothing confirms their delivery.
         partial(
             UNCONFIRMED_INDEX,
             doc! { FINISHED_ELSEWHERE_AT: 1, "publishedAt": 1 },
@@ -168,6 +173,7 @@ pub(super) fn validator() -> Document {
 
 /// Returns the JSON Schema of the types and ranges of a row's fields.
 fn row_schema() -> Document {
+    // Drivers differ in the numeric type that they write, so accept all, and bound the values.
     let number = doc! { "bsonType": ["int", "long", "double", "decimal"] };
     let mut lane = number.clone();
     lane.extend(doc! { "minimum": 0, "maximum": i32::from(LANES) - 1, "multipleOf": 1 });
@@ -180,6 +186,7 @@ fn row_schema() -> Document {
         "required": ["sink", "label"],
         "properties": { "sink": &string, "label": &string },
     };
+    // The relay removes a list once it is empty.
     let routes = doc! { "bsonType": "array", "minItems": 1, "items": route };
 
     doc! {

@@ -80,6 +80,7 @@ impl SchemaDrift {
         let target = mongosh_collection(collection);
 
         match self {
+            // A TTL index that someone else created, which `init` never modifies.
             Self::ForeignTtl { name, .. } => format!(
                 "to let toa-outbox manage retention, run {target}.dropIndex({name:?}), then: {}",
                 init.flags("--retention DURATION")
@@ -95,11 +96,14 @@ impl SchemaDrift {
                 "to use ours instead, run db.runCommand({{ collMod: {collection:?}, validator: \
                  {{}} }}), then: {init}"
             ),
+            // The user's own validator rejects the relay's updates.
             Self::Obstruction(_) => format!(
                 "make it accept published: true and the fields {}; see \
                  docs/stores/mongodb.md",
                 ddl::relay_fields().join(", ")
             ),
+            // The collection's collation may equate different ids, keys, sinks or labels. The
+            // remedy follows a message that names them.
             Self::Collation => {
                 "make them differ by more than it ignores, or use an outbox without one".into()
             }

@@ -32,6 +32,7 @@ impl MongoStore {
             .visible_indexes()
             .await
             .map_err(|error| self.error("listing indexes", error))?;
+        // An expiry that is no valid retention, such as zero seconds, cannot be adopted as one.
         if let Some(retention) = drift::shortest_expiry(&indexes).map(Retention::For)
             && retention.is_valid()
         {
@@ -39,6 +40,7 @@ impl MongoStore {
         }
 
         let collection = &self.rows();
+        // No index is named, but `with_hint` falls back to `_id` if the server forbids table scans.
         let query = with_hint(None, |hint| {
             collection
                 .find_one(doc! { "published": true })
@@ -52,7 +54,8 @@ impl MongoStore {
         match result {
             Ok(None) => Ok(FinishedRows::None),
             Ok(Some(_)) => Ok(FinishedRows::Retained),
-            // Assume that the search would have found one.
+            // Assume that the search would have found one. That is the safe answer, because rows
+            // that exist may be history that the user wants to keep.
             Err(error) if error.is_timeout() => Ok(FinishedRows::Retained),
             Err(error) => Err(error),
         }

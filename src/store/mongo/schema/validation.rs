@@ -102,6 +102,8 @@ impl MongoStore {
         validator: &Document,
     ) -> Result<Option<Vec<&'static str>>, DriverError> {
         let states = states();
+        // These stages write nothing. They take a sample that the validator accepts as a new row,
+        // and yield an array for `new` and for each state, which is empty if that is rejected.
         let stages = trial_stages(validator, &states);
         let newest = [
             doc! { "$sort": { "_id": -1 } },
@@ -157,7 +159,8 @@ fn trial_stages(validator: &Document, states: &[(&str, Document)]) -> Vec<Docume
     stages
 }
 
-/// Returns the fields that the relay sets in a row of each state.
+/// Returns the name of each delivery state, with sample values for the fields that the relay sets
+/// in it. They serve to test whether someone else's validator accepts the relay's updates.
 fn states() -> [(&'static str, Document); 5] {
     let now = DateTime::now();
     let list = |mut entry: Document| {
@@ -183,6 +186,7 @@ fn states() -> [(&'static str, Document); 5] {
             doc! { "deliveries": retry, "reopened": list(doc! {}), FINISHED_ELSEWHERE_AT: now },
         ),
     ];
+    // In every state, the relay has stored hashes of the registered routes. Any number will do.
     for (_, fields) in &mut states {
         fields.insert("routed", vec![1]);
     }

@@ -132,8 +132,9 @@ impl Connector {
             .map_err(|_| timed_out(format!("timed out after {}", format_duration(limit))))?
     }
 
-    /// Sends the [greeting](settings::greeting), and records the server's defaults. Fails if the
-    /// server is too old, stalled, or read-only although we `must_write`.
+    /// Sends the [greeting](settings::greeting), a connection's first request, and records the
+    /// server's defaults. Fails if the server is too old, stalled, or read-only although we
+    /// `must_write`.
     async fn greet(
         &self,
         physical: &mut PhysicalConnection,
@@ -142,12 +143,14 @@ impl Connector {
         let greeting = settings::greeting(self.dialect);
         let output = physical.connection().run(&greeting).await?;
 
-        // SQLite has no server to check.
+        // SQLite has no server to check. Record which files are open, to notice a replacement.
         if let Some(file) = &self.file {
             physical.files = Some(file.opened());
             return Ok(());
         }
 
+        // The columns are the version, whether the server is read-only and, on PostgreSQL, the
+        // default schema, the encoding and `synchronous_commit`.
         let server = Record::single(output.records());
         check_version(self.dialect, server.text(0)?)?;
         if must_write && server.flag(1)? {
@@ -164,6 +167,8 @@ impl Connector {
             };
         }
 
+        // A server is stalled while our commits wait for a replica. No timeout ends that wait, so a
+        // relay, which `needs_primary`, would use up the server's connections by replacing its own.
         if self.needs_primary() && has_stalled_commits(self.dialect, physical).await {
             return Err(ConnectionError::Stalled.into());
         }

@@ -36,6 +36,7 @@ pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlHandle, Con
         }
         #[cfg(feature = "mysql")]
         Target::MySql(hosts) => {
+            // On MySQL, a schema and a database are the same thing.
             let name = options.schema.as_ref().or(options.database.as_ref());
             let hosts = hosts.into_iter().map(|host| match name {
                 Some(name) => host.database(name),
@@ -48,6 +49,7 @@ pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlHandle, Con
             options: mut file,
             has_mode,
         } => {
+            // A `mode` parameter in the URL already says whether to create the file.
             if !has_mode {
                 *file = file.create_if_missing(options.may_create);
             }
@@ -92,6 +94,7 @@ impl SqlHandle {
             .filter(|(other, _)| *other == key)
             .find_map(|(_, own)| own.upgrade());
         let own = existing.unwrap_or_else(|| {
+            // Read the options for each connection, as the application may rotate its credentials.
             let pool = pool.clone();
             let host = driver::host::<DB>(move || Arc::unwrap_or_clone(pool.connect_options()));
             let connector = Connector::new(DB::DIALECT, vec![host], path);

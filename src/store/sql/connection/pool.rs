@@ -136,6 +136,8 @@ impl Pool {
     }
 
     /// Waits up to [`REQUEST_TIMEOUT`] for a connection. Cancel safe.
+    ///
+    /// A high `priority` may use the reserved permit. `table` is whose share the request counts to.
     pub(super) async fn checkout(
         self: &Arc<Self>,
         priority: Priority,
@@ -147,6 +149,7 @@ impl Pool {
         };
 
         let pooled = loop {
+            // Waits for an idle connection, and returns `None` once it is time to open one.
             if let Some(pooled) = self.reuse(priority).await {
                 break pooled;
             }
@@ -155,6 +158,7 @@ impl Pool {
                 Ok(pooled) => break pooled,
                 Err(error) => error,
             };
+            // Makes `reuse` wait before the next attempt, for this caller and all others.
             lock(&self.state).next_attempt_at = Instant::now() + RETRY_DELAY;
 
             // Decide how long to keep trying. If we have other connections, one may become free.

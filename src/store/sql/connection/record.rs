@@ -67,7 +67,8 @@ impl From<ColumnError> for String {
 }
 
 impl Record {
-    /// Copies a driver's `row`, which follows `previous` in its result. `bytes` reads a column.
+    /// Copies a driver's `row`. It shares the column names of `previous`, the row before it in the
+    /// result. `bytes` reads a column, which becomes text if it is valid UTF-8.
     pub(super) fn read<'a, R: Row>(
         row: &'a R,
         previous: Option<&Self>,
@@ -85,7 +86,7 @@ impl Record {
                 .map(|column| column.name().to_owned())
                 .collect(),
         };
-        // MySQL's sums are decimals.
+        // MySQL returns a sum of integers as `DECIMAL`.
         let is_integer = |name: &str| name.contains("INT") || name == "DECIMAL";
 
         let mut values = Vec::with_capacity(row.len());

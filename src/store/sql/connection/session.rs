@@ -40,10 +40,11 @@ impl SqlHandle {
     /// Checks out a connection for `operation` on `table`. Both appear in errors.
     ///
     /// The caller must not hold another session, unless this one is
-    /// [prioritized](Self::prioritized).
+    /// [prioritized](Self::prioritized). Otherwise, callers could deadlock on a full pool.
     pub(crate) async fn session(&self, operation: &'static str, table: &str) -> Result<Session> {
         let checkout = self.pool.checkout(self.priority, self.qualify(table)).await;
         let mut checkout = checkout.map_err(|error| match self.file() {
+            // Only SQLite has a file. If it never existed, the path is the likely mistake.
             Some(file) if !file.path.exists() && !file.was_opened() => self.unsupported(format!(
                 "file {} does not exist; correct the path, or create it with `toa-outbox init` in a \
                  directory that exists",
@@ -52,6 +53,8 @@ impl SqlHandle {
             _ => Error::store("opening a connection", &self.name, error),
         })?;
 
+        // Handles for different schemas share the pool. PostgreSQL selects ours in the prelude, the
+        // settings that precede each transaction. MySQL needs `USE`, which the connection keeps.
         let physical = checkout.physical();
         let prelude = (self.dialect == Dialect::Postgres)
             .then(|| postgres_prelude(self.current_schema(), physical.defaults));
@@ -149,7 +152,8 @@ impl Session {
             .take()
             .ok_or_else(|| to_error("the previous request was cancelled".into()))?;
 
-        // The prelude and the statement are sent as one script, which cannot have parameters.
+        // On PostgreSQL, the prelude with our settings and the statement are sent as one script,
+        // which cannot have parameters. An open transaction has had its prelude already.
         let mut statement = match self.dialect {
             Dialect::Postgres => NO_PARAMS.prepare(&params.inline(sql, self.dialect), self.dialect),
             Dialect::MySql | Dialect::Sqlite => params.prepare(sql, self.dialect),
@@ -160,6 +164,7 @@ impl Session {
             statement.sql = format!("{prelude}; {}", statement.sql);
         }
 
+        // An open transaction or a changed session setting must not reach the next user.
         let is_clean = !self.is_in_transaction && !self.is_altered;
         let limit = self.timeout;
         let task = tokio::spawn(async move {
@@ -170,6 +175,7 @@ impl Session {
             let failure = result.as_ref().err().and_then(SqlFailure::of_any);
             let is_intact = result.is_ok() || failure.is_some_and(SqlFailure::keeps_connection);
             checkout.is_reusable = is_clean && is_intact;
+            // The server may have failed over, so the other connections are suspect too.
             if let Some(SqlFailure::ReadOnly | SqlFailure::Unreachable) = failure {
                 checkout.pool.retire_all();
             }

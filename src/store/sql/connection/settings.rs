@@ -52,7 +52,8 @@ pub(super) fn greeting(dialect: Dialect) -> String {
     }
 }
 
-/// Returns the statements that start each of our transactions on PostgreSQL.
+/// Returns the statements that start each of our transactions on PostgreSQL. `defaults` describes
+/// the unusual server settings that need overriding.
 pub(super) fn postgres_prelude(schema: Option<&str>, defaults: PostgresDefaults) -> String {
     let statement_timeout = format!("{STATEMENT_SECONDS}s");
     let lock_timeout = format!("{LOCK_SECONDS}s");
@@ -69,7 +70,7 @@ pub(super) fn postgres_prelude(schema: Option<&str>, defaults: PostgresDefaults)
         ("jit", "off"),
         ("max_parallel_workers_per_gather", "0"),
         ("client_min_messages", "error"),
-        // A policy that would hide rows becomes an error.
+        // A row-level security policy that would hide rows causes an error instead.
         ("row_security", "off"),
         // Frees the locks of a frozen relay.
         ("idle_in_transaction_session_timeout", "10s"),
@@ -82,13 +83,16 @@ pub(super) fn postgres_prelude(schema: Option<&str>, defaults: PostgresDefaults)
         settings.push(("search_path", path));
     }
     if defaults.is_sql_ascii {
-        // Invalid text then fails only its row.
+        // Such a database may hold invalid UTF-8, on which the server's conversion would fail the
+        // whole query. Read the bytes unconverted, so that invalid text fails only its row.
         settings.push(("client_encoding", "SQL_ASCII"));
     }
     if defaults.is_asynchronous {
+        // With `synchronous_commit = off`, a crash could undo a commit that we have acted on.
         settings.push(("synchronous_commit", "local"));
     }
 
+    // `true` limits each setting to the transaction.
     let calls = settings
         .iter()
         .map(|(name, value)| format!("set_config('{name}', {}, true)", postgres_literal(value)));

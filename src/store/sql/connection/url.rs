@@ -91,7 +91,8 @@ impl Target {
     /// Parses `url` by the rules of its dialect. The error never quotes the URL.
     fn try_parse(url: &str) -> Result<Self, String> {
         match split_scheme(url) {
-            // The scheme names a driver, as in `sqlite+aiosqlite:`, and the path may be relative.
+            // `true` means that the scheme names a driver, as in `sqlite+aiosqlite:`. Drivers
+            // disagree on whether `///path` is relative, so only `////path` is unambiguous.
             Some((Dialect::Sqlite, true, rest)) if !rest.starts_with("////") => {
                 Err(AMBIGUOUS_PATH.into())
             }
@@ -115,6 +116,7 @@ impl Target {
             #[cfg(feature = "mysql")]
             Some((Dialect::MySql, _, rest)) => {
                 let urls = split_hosts("mysql", rest)?;
+                // MariaDB's JDBC driver gives `useSSL` a stricter meaning.
                 let is_mariadb = url.starts_with("jdbc:mariadb:");
                 let hosts = urls.iter().map(|url| mysql::parse(url, is_mariadb));
                 hosts.collect::<Result<_, _>>().map(Self::MySql)

@@ -100,6 +100,9 @@ pub(super) fn parse(url: &str, is_mariadb: bool) -> Result<MySqlConnectOptions, 
 }
 
 /// Raises `mode` to what the other TLS parameters imply. Fails if the URL contradicts itself.
+///
+/// `is_mariadb` is `true` for a URL of MariaDB's JDBC driver, in which `useSSL` also verifies the
+/// server unless a mode is given.
 fn tls_mode(
     query: &Query<'_>,
     mode: MySqlSslMode,
@@ -111,6 +114,8 @@ fn tls_mode(
         return Err("set `ssl-cert` and `ssl-key` together; the server's CA is `ssl-ca`");
     }
 
+    // A CA implies a check of the host name too. sqlx also trusts the system roots, so it would
+    // otherwise accept any publicly issued certificate.
     let must_verify = has("ssl-ca")
         || is_on("verifyServerCertificate")
         || (is_mariadb && is_on("useSSL") && !has("ssl-mode"));
@@ -121,6 +126,7 @@ fn tls_mode(
         || is_on("requireSSL");
     let is_optional = matches!(mode, MySqlSslMode::Disabled | MySqlSslMode::Preferred);
 
+    // Only the default mode may be raised from optional. An explicit one is a contradiction.
     if needs_tls && is_optional && has("ssl-mode") {
         Err("TLS is configured, but not required; write ssl-mode=VERIFY_IDENTITY")
     } else if must_verify {

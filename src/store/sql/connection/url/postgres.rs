@@ -113,17 +113,19 @@ const VARIABLES: [(&str, &str); 14] = [
 pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), String> {
     let mut query = Query::parse(url, RULES)?;
 
-    // As in JDBC, `sslmode` overrides `sslfactory` and `ssl`.
+    // JDBC's `sslfactory`, of which `RULES` allows only the non-validating one, means TLS without
+    // verification. As in JDBC, `sslmode` overrides it and `ssl`: `rename` keeps an existing value.
     if query.get("sslfactory").is_some() && query.get("sslmode").is_none() {
         query.add("sslmode", "require", RULES)?;
     }
     query.rename("ssl", "sslmode");
 
-    // In Prisma, `sslcert` is the server's CA.
+    // In Prisma's URLs, `sslcert` is the server's CA. Without a key, it cannot be a client's.
     if query.get("sslkey").is_none() && read_variable("PGSSLKEY").is_none() {
         query.rename("sslcert", "sslrootcert");
     }
 
+    // Note this before `PGSSLMODE` can fill it in.
     let has_own_mode = query.get("sslmode").is_some();
     for (variable, name) in VARIABLES {
         if query.get(name).is_none()
@@ -165,12 +167,16 @@ fn require_tls(
         return Err("set `sslcert` and `sslkey` together; the server's CA is `sslrootcert`");
     }
 
+    // A CA implies a check of the host name too, because sqlx also trusts the system roots.
+    // `sslaccept` is Prisma's parameter. `ssl=true` reads as `verify-full`, and is still present
+    // only if `sslmode` overrides it.
     let must_verify = ca.is_some() || query.is("sslaccept", "strict");
     let needs_tls = must_verify || cert.is_some() || query.is("ssl", "verify-full");
     if needs_tls && is_optional && query.get("sslmode").is_some() {
         return Err("TLS is configured, but not required; write sslmode=verify-full");
     }
 
+    // In libpq, `system` means the system roots. sqlx would take it for a path, so add no CA.
     if ca.as_deref() == Some("system") {
         options = options.ssl_root_cert_from_pem(Vec::new());
     }
