@@ -130,6 +130,7 @@ pub(crate) fn assess(observed: Observations) -> Report {
             });
         }
     }
+    // Give each pair of a sink and an outbox its issues, and the worst state that they cause.
     for status in observed.sinks {
         let (state, issues) = report.of_sink(&status.sink, Some(&status.outbox));
         report.sinks.push(SinkHealth {

@@ -106,7 +106,13 @@ fn process_name() -> String {
 
 impl Membership {
     /// Creates a membership that joins a sink's group once an outbox serves a route to that sink.
+    ///
+    /// Nothing happens until the caller spawns the returned `task`.
     pub(crate) fn new(settings: &Settings, store: GroupStoreRef) -> Self {
+        // These channels connect the relay to the task. The relay sends the outboxes that want
+        // lanes (`subscriptions`) and the sinks that it cannot deliver to (`unhealthy`). The task
+        // signals each change of lane ownership (`assigned`) and each group that it joins
+        // (`groups`).
         let (subscriptions, subscription_rx) = watch::channel(Subscriptions::default());
         let (assigned, assigned_rx) = watch::channel(());
         let (groups, group_rx) = mpsc::unbounded_channel();
@@ -115,6 +121,7 @@ impl Membership {
         let operations = Operations::default();
 
         let shared = Shared {
+            // The random suffix keeps a restarted process from reusing an id.
             instance: format!("{}-{:016x}", process_name(), rand::random::<u64>()),
             store,
             heartbeat: settings.heartbeat,

@@ -1,4 +1,8 @@
 //! Finds the outboxes of a configuration, and compares them with it.
+//!
+//! A *component* describes one outbox. The configuration either *declares* its components, or they
+//! are *discovered* from the names of the database's tables. An outbox is *skipped* if the sidecar
+//! would not relay it. The *registry* is the database's record of its outboxes and their sinks.
 
 use std::{collections::BTreeMap, mem, slice, sync::Arc};
 
@@ -65,6 +69,7 @@ impl Outboxes {
         } else {
             Candidates::declared(database, &config.components, &registry).await?
         };
+        // Add renamed outboxes to `skipped`, because discovery may miss them under their new names.
         candidates.skip_renamed(database, &registry).await?;
 
         let names = registry.names(candidates.components.iter().map(Component::table_and_name));
@@ -75,8 +80,11 @@ impl Outboxes {
         let mut handles = Vec::new();
         for component in candidates.components {
             handles.push(OutboxHandle {
+                // How each sink would render a message, for display without starting the sink.
                 previews: config.previews()?,
                 routes: Arc::new(config.routes(&component)?),
+                // With nothing configured, `routes` are only the defaults, and a running relay may
+                // have others.
                 has_assumed_routes: config.components.is_empty() && config.sinks.is_empty(),
                 store: open_store(database, &component),
                 component,
@@ -140,7 +148,8 @@ impl Outboxes {
             });
         }
 
-        // With a filter, a setting that looks unused may apply to an outbox that was left out.
+        // If `--outbox` selected only some outboxes, a setting that looks unused may apply to one
+        // that was left out.
         if self.is_filtered {
             return;
         }
@@ -152,6 +161,7 @@ impl Outboxes {
             observed.probes.push(Probe::NoOutbox { database });
         }
 
+        // Report the `TOA_EVENTS_*` environment variables that name none of these components.
         let components = handles.iter().map(|outbox| &outbox.component);
         let unused = config.labels.unused_variables(components);
         observed
@@ -291,6 +301,7 @@ impl Candidates {
             components,
             skipped,
         } = self;
+        // `names.select` resolves an outbox name or a table name to the tables that it refers to.
         let has_name = |component: &Component, name: &String| {
             names.select(name).contains(&&*component.outbox_name())
         };
@@ -298,6 +309,8 @@ impl Candidates {
         let is_unknown =
             |name: &&String| !components.iter().any(|component| has_name(component, name));
         if let Some(unknown) = only.iter().find(is_unknown) {
+            // The name may be the table or the component id of a skipped outbox. Then say why it is
+            // skipped, rather than call it unknown.
             let skip = skipped.iter().find(|(outbox, _)| {
                 outbox == unknown
                     || registry
@@ -316,6 +329,8 @@ impl Candidates {
         }
 
         components.retain(|component| only.iter().any(|name| has_name(component, name)));
+        // An outbox can be in both lists, such as an empty one. Keep its entry only if it is
+        // selected.
         skipped.retain(|(outbox, _)| {
             components
                 .iter()
@@ -325,8 +340,10 @@ impl Candidates {
     }
 }
 
-/// Returns the sinks of the local configuration, those of discovering sidecars, and those that were
-/// paused before their first start.
+/// Lists every known sink, with what its event patterns match in `outboxes`.
+///
+/// These are the sinks in the local configuration, those that sidecars in discovery mode have
+/// stored in the registry, and those that were paused before their first start.
 fn configured_sinks(
     outboxes: &[OutboxHandle],
     config: &Config,
@@ -334,17 +351,21 @@ fn configured_sinks(
 ) -> Vec<ConfiguredSink> {
     let registered = registry.sink_names();
     let mut sinks: BTreeMap<String, Selector> = BTreeMap::new();
-    // Add the discovering sinks only if all outboxes were discovered. Otherwise their patterns
-    // could seem to match nothing.
+    // A selector holds the event patterns of a sink. Add the sinks of discovering sidecars only if
+    // `outboxes` was discovered too. Against a declared subset, their patterns could seem to match
+    // nothing.
     if config.components.is_empty() {
         for route in registry.latest_selectors() {
             sinks.insert(route.sink.to_string(), Selector::from_route(route));
         }
     }
 
+    // The local configuration overrides the registry.
     for sink in &config.sinks {
         sinks.insert(sink.name.clone(), sink.selector.clone());
     }
+    // Of a sink that was paused before it ever registered, only the name is known, so assume that
+    // it selects all events.
     for sink in registry.paused.keys() {
         if !registered.contains(sink.as_str()) {
             sinks.entry(sink.clone()).or_insert_with(Selector::all);

@@ -2,6 +2,9 @@
 //!
 //! A sidecar serves the declared outboxes of one database, or discovers all of them. They share a
 //! change stream, and one worker and group per sink. Each has its own dispatcher and completer.
+//!
+//! The *registry* is the database's record of which sinks get the rows of each outbox. To *attach*
+//! an outbox is to start relaying it.
 
 use std::{
     collections::HashSet,
@@ -109,18 +112,23 @@ impl Sidecar {
         check_patterns(database, &config).await?;
 
         // Exclude other relays if the database supports only one, and read the registry.
+        // `outlast_outage` retries a step while the database is down. Meanwhile, `report` shows the
+        // error in the health endpoint, with 0 outboxes attached.
         let report = |error| health.set_outboxes(0, &[error]);
         let claim = async || attach::claim(database, settings, role).await;
         let (guard, cache) = outlast_outage(report, claim).await?;
 
+        // `membership` shares the lanes with other instances, and `attacher` prepares outboxes.
         let membership = Membership::new(settings, connections.membership.clone());
         let mut attacher = Attacher::new(settings, role, cache.clone(), &workers);
         let discovery = Discovery::default();
 
-        // Find the outboxes to start with, and register the sinks for them.
+        // Find the outboxes to start with, and register the sinks for them. `activation` holds the
+        // times from which all writers know these sinks, and so store rows for them.
         let register = async || {
             let snapshot = cache.refresh().await?;
             if role == RelayRole::Discovering {
+                // Returns the event patterns of a sink. The default is all events.
                 let selector = |name: &str| {
                     let sink = config.sinks.iter().find(|sink| sink.name == name);
                     sink.map_or_else(Selector::all, |sink| sink.selector.clone())
@@ -138,6 +146,7 @@ impl Sidecar {
         };
         let (activation, initial) = outlast_outage(report, register)
             .await
+            // If the registry rejects the order of a sink, name that key in the configuration file.
             .map_err(|error| config.locate_error(error))?;
 
         let mut sidecar = Self {
@@ -189,8 +198,8 @@ impl Sidecar {
         tokio::join!(activate, self.discover_forever());
     }
 
-    /// Attaches new outboxes as they appear, and keeps their ids and watermarks in the registry up
-    /// to date. Does nothing if the outboxes are declared.
+    /// Attaches new outboxes as they appear, and keeps the registry up to date. If the outboxes are
+    /// declared, there is nothing to discover, and the future stays pending.
     async fn discover_forever(&self) {
         if !self.config.components.is_empty() {
             return std::future::pending().await;
@@ -227,7 +236,11 @@ impl Sidecar {
             };
 
             let registry = &self.relay.registry.registry;
+            // A recreated outbox has a new collection id. Record it, to recognize the outbox if it
+            // is renamed later.
             records.set_error(registry.record_ids(&snapshot).await.err().as_ref());
+            // A watermark is the oplog position from which an ordered sink will read an outbox that
+            // is not discovered yet. It must advance to stay within the oplog.
             advances.set_error(self.attacher.advance_watermarks().await.err().as_ref());
 
             for AttachFailure { cause, .. } in failures {

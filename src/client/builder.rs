@@ -1,4 +1,7 @@
 //! Configures sinks and handlers, and starts the relay of an outbox.
+//!
+//! A *route* connects one label or pattern of events to one sink. Relays *register* their routes in
+//! the database's registry, which decides the sinks that each row must reach.
 
 #[cfg(feature = "mongodb")]
 mod mongo;
@@ -304,13 +307,15 @@ impl<D> Builder<D> {
         Ok(())
     }
 
-    /// Adds `consumer` as a sink, with the handler options of its name.
+    /// Adds `consumer`, the group of all handlers named `name`, as one sink. Options that the
+    /// caller has set for that name override the consumer's defaults.
     fn add_consumer(&mut self, name: Arc<str>, consumer: Consumer) -> Result<()> {
         let mut options = self
             .handler_options
             .remove(&*name)
             .unwrap_or_default()
             .or(consumer.default_options());
+        // How long rows wait for these handlers while no instance runs them, as during a deploy.
         options.grace = Some(self.settings.consumer_grace);
         if matches!(options.order, Order::Commit | Order::Audit) {
             let problem =
@@ -456,7 +461,9 @@ impl<D> Builder<D> {
         Ok(())
     }
 
-    /// Registers the routes and starts the relay. A widened pattern also serves its earlier routes.
+    /// Registers the `routes` of the outbox in `store`, and starts a relay inside this process.
+    ///
+    /// The sinks may not be active yet, so the caller must wait for the returned `activation`.
     pub(super) async fn start_relay(
         &mut self,
         database: &DatabaseRef,
@@ -467,12 +474,16 @@ impl<D> Builder<D> {
         // Check this first, so that a user who may write neither the outbox nor the registry gets
         // an error about the outbox.
         store.check_access(role).await?;
+        // If the database supports only one relay, `guard` excludes others. `cache` is the
+        // registry.
         let (guard, cache) = attach::claim(database, &self.settings, role).await?;
 
         let workers = self.build_workers(&routes)?;
         let membership = Membership::new(&self.settings, database.clone());
         let attacher = Attacher::new(&self.settings, role, cache, &workers);
 
+        // `plan` validates the routes and adds the settings of their sinks. `prepare_declared` then
+        // prepares the outbox's schema and registers them.
         let outbox = attacher.plan(&self.component, store, routes)?;
         let routes = outbox.routes.clone();
         let prepared = attacher.prepare_declared(vec![outbox]).await?;
@@ -484,8 +495,10 @@ impl<D> Builder<D> {
             );
         }
 
+        // `false` leaves the backlog totals of the outbox out of the metrics.
         let relay = Relay::start(&attacher, membership, workers, guard, false);
         Ok(StartedRelay {
+            // Attaching starts the delivery. It returns one entry, for our only outbox.
             outbox: relay.attach(prepared.outboxes).swap_remove(0),
             relay,
             routes,

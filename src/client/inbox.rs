@@ -89,14 +89,15 @@ impl Inbox {
             return Err(Error::unsupported(database.name(), problem));
         }
 
+        // The TTL index expires each record `RETENTION` after its time `at`.
         let options = IndexOptions::builder().expire_after(RETENTION).build();
         let index = IndexModel::builder()
             .keys(doc! { "at": 1 })
             .options(options);
         match inbox.records.create_index(index.build()).await {
-            // Keep a custom retention period.
+            // The index exists with other options, such as a custom retention period. Keep it.
             Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {}
-            // An administrator may have created the index.
+            // This user may not create indexes, which is fine if an administrator has done it.
             Err(error) if is_refused(&error) => inbox.require_ttl_index().await?,
             Err(error) => return Err(store_error(error)),
             Ok(_) => {}
@@ -112,6 +113,8 @@ impl Inbox {
         };
         let indexes = match indexes.await {
             Ok(indexes) => indexes,
+            // Treat a missing privilege or collection as a missing index, since the error below
+            // gives the remedy for both.
             Err(error) if is_refused(&error) || code(&error) == Some(NAMESPACE_NOT_FOUND) => {
                 Vec::new()
             }

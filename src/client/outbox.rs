@@ -336,7 +336,8 @@ impl Outbox {
         bypass_limit: bool,
     ) -> Result<StagedRow> {
         if let Mode::Relayed(relay, _) = &self.inner.mode {
-            // Only logged, because another instance or a restart delivers the row.
+            // If the relay has crashed, this logs it. The write goes ahead, because another
+            // instance or a restart delivers the row.
             let _ = relay.check_alive();
         }
         commit::require_transaction(session, self.inner.database.name()).await?;
@@ -349,8 +350,9 @@ impl Outbox {
         }
 
         let mut row = self.build_row(content, event.id.unwrap_or(id), event.not_before)?;
-        // Check the size before taking a sequence number, or a transaction that continues after the
-        // error would leave a gap. The placeholder has the same encoded size as the real number.
+        // In an ordered outbox, a row has a key and gets the next sequence number of that key.
+        // Check the size before taking the number, or a transaction that continues after the error
+        // would leave a gap. The placeholder 1 has the same encoded size as the real number.
         let key = self.key_of(&row)?;
         row.sequence = key.clone().map(|key| Sequence { key, number: 1 });
         let mut document = self.encode_row(&row)?;
@@ -369,6 +371,8 @@ impl Outbox {
             None => {}
         }
 
+        // Take the real number. The key also determines the lane, so that one instance gets all of
+        // its rows.
         if let Some(key) = key {
             let (sequence, lane) = self.inner.store.next_sequence(session, key).await?;
             row.sequence = Some(sequence);
@@ -376,14 +380,15 @@ impl Outbox {
             document = self.encode_row(&row)?;
         }
 
-        // Hold the row before inserting it, so that a local poll cannot also send it.
+        // Mark the row as in flight until `guard` is dropped. This process sends it on commit, and
+        // its own pump must not send it too.
         let guard = match &self.inner.mode {
             Mode::Relayed(_, attached) => attached.dispatcher.in_flight.hold(&row),
             Mode::Writer(_) | Mode::Inline { .. } => None,
         };
         self.inner.store.insert(session, &document).await?;
         Ok(StagedRow {
-            // Scheduled rows are left to the pump.
+            // Scheduled rows are left to the pump, and so are all rows with the `defer` setting.
             publish_now: row.not_before.is_none() && !self.inner.settings.defer,
             row: Arc::new(row),
             guard,
@@ -444,10 +449,13 @@ impl Outbox {
 
         let settings = &self.inner.settings;
         let now = now_millis();
+        // `pending` is the time at which the row is due, in Unix milliseconds.
         let (lane, pending) = match (&self.inner.mode, not_before) {
             (_, Some(not_before)) => (random_lane(), not_before.max(now)),
             (Mode::Relayed(relay, attached), None) => {
                 let dispatcher = &attached.dispatcher;
+                // The `defer` setting turns off publishing on commit. `can_deliver` is `false` if
+                // no sink of this process can accept the event now.
                 let publish_now =
                     !settings.defer && dispatcher.can_deliver(&event) && !relay.is_stopping();
                 let delay = if publish_now {
@@ -455,6 +463,7 @@ impl Outbox {
                 } else {
                     0
                 };
+                // Prefer a lane that this instance owns, so that its own pump recovers the row.
                 (dispatcher.lanes.pick_lane(), now.saturating_add(delay))
             }
             (Mode::Writer(_) | Mode::Inline { .. }, None) => (random_lane(), now),
@@ -466,6 +475,8 @@ impl Outbox {
             pending,
             sequence: None,
             not_before,
+            // The stamp, which tells rows with the same id apart, is derived from `pending` and
+            // `lane`. The next two fields apply only to rows that the Toa framework writes.
             stamp: None,
             is_toa_managed: false,
             trail: Vec::new(),

@@ -1,4 +1,7 @@
 //! [`SqlOutbox`], which writes events in the caller's sqlx transaction.
+//!
+//! The *registry* is the database's record of its outboxes and their sinks. A *writer* is an outbox
+//! without a relay: it only inserts rows, which another process delivers.
 
 mod inbox;
 
@@ -113,7 +116,8 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
     async fn open_with(mut self, with_relay: bool) -> Result<SqlOutbox<DB>> {
         let mut schema = None;
         if self.component.names_outbox() {
-            // The registry is in the table's schema, and knows it by its unqualified name.
+            // A configured table name may be `schema.table`. Split it, because the registry is in
+            // the same schema and refers to the table by its unqualified name.
             let name = TableName::parse(&self.component.outbox_name())?;
             self.component = self.component.outbox(name.table);
             schema = name.schema;
@@ -122,9 +126,12 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         // Reject an invalid configuration before connecting.
         self.routes()?;
 
+        // Use separate connections, so that the application's pool cannot starve a heartbeat.
         let max_connections = self.settings.max_connections;
         let handle = sql::SqlHandle::beside(&self.database, schema.as_deref(), max_connections)?;
         let database: DatabaseRef = Arc::new(handle.clone());
+        // `locate` looks up the outbox's table in the registry and updates `self.component`, so the
+        // routes are built again.
         let snapshot = self.locate(&database).await?;
         let routes = self.routes()?;
         let has_relay = with_relay && !routes.list.is_empty();
@@ -139,13 +146,15 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         if self.settings.auto_migrate {
             let is_ordered = self.component.ordered;
             let mut result = handle.ensure_outbox(&table, is_ordered).await;
-            // A relay writes the manifest when it starts, so only a writer does that here.
+            // `declare` stores the outbox's name and retention in the registry. A relay does that
+            // itself when it starts.
             if !has_relay && result.is_ok() {
                 result = self.declare(&database, &*store, &snapshot).await;
             }
 
             if let Err(error) = result {
-                // A writer needs only `INSERT` on an outbox that an administrator has created.
+                // A writer needs only `INSERT` on an outbox that an administrator has created. So
+                // ignore its lack of privileges, provided that the table is ready for rows.
                 let is_optional = !has_relay && error.is_unauthorized();
                 if !is_optional || !handle.accepts_rows(&table, is_ordered).await? {
                     return Err(error);
@@ -153,6 +162,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
                 tracing::debug!(%error, "skipping migration for lack of privileges");
             }
         }
+        // `consume_once` handlers need the inbox table, which opening the inbox prepares.
         if self.needs_inbox {
             SqlInbox::open(&self.database).await?;
         }
@@ -160,6 +170,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         let mut started = None;
         if has_relay {
             let relay = self.start_relay(&database, store.clone(), routes).await?;
+            // Wait until every instance knows the sinks, so that none of them misses a later row.
             relay.activation.wait().await;
             started = Some(relay);
         }
@@ -174,6 +185,8 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         table: &TableName,
         started: Option<StartedRelay>,
     ) -> Result<SqlOutbox<DB>> {
+        // There is one worker per sink, and none without a relay. `operations` tracks failing
+        // background requests for the health report.
         let (routes, workers, operations) = match &started {
             Some(StartedRelay { relay, routes, .. }) => (
                 routes.clone(),
@@ -250,7 +263,8 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
         let writer = &self.inner.writer;
         let connection = DB::erase(transaction);
         if let Some(started) = &self.inner.started {
-            // Only logged, because another instance or a restart delivers the row.
+            // If the relay has crashed, this logs it. The write goes ahead, because another
+            // instance or a restart delivers the row.
             let _ = started.relay.check_alive();
         }
 
@@ -259,9 +273,13 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
             Some(limiter) => limiter.admit(row.size()).await,
             None => Ok(()),
         };
+        // `is_stored` is `true` if the row was inserted, or if the same event already has its id.
         let is_stored = match admission {
             Ok(()) => writer.write_row(connection, &row).await?,
-            // The backlog is full, but a duplicate of a stored event needs no capacity.
+            // The backlog is full, but a duplicate of a stored event needs no capacity. Only an id
+            // that the caller chose can be stored already. `compare` returns whether the stored
+            // event is the same, or `None` if there is none. `false` says that no insert has shown
+            // the id to exist.
             Err(full) if row.has_own_id => {
                 writer.compare(connection, &row, false).await?.ok_or(full)?
             }
@@ -383,11 +401,14 @@ impl Inner {
     /// Redacts `event`, converts it to JSON, and checks that the table can hold it.
     fn build_row(&self, event: Event) -> Result<NewRow> {
         let component = &self.component;
+        // Building an `Event` cannot fail, so a serialization error is kept until now.
         let content = event
             .content
             .map_err(|reason| encode_error(component, "the event", reason))?;
+        // Add the current trace context, and remove the fields that the component redacts.
         let data = trace_and_redact(component, content.data)
             .map_err(|reason| encode_error(component, "the event", reason))?;
+        // The other kind of event is an entity change, which only MongoDB supports.
         let EventData::Named(named) = data else {
             let problem = "a SQL outbox holds only named events; use `Event::named`";
             return Err(Error::unsupported(&self.writer.name, problem));
@@ -407,12 +428,14 @@ impl Inner {
 
         let row = NewRow {
             has_own_id: event.id.is_some(),
+            // The default id is a new UUIDv7.
             id: event.id.unwrap_or_default().to_string(),
             name: named.name,
             key: key.map(|key| key.to_string()),
             payload,
             headers,
             not_before: event.not_before,
+            // With `integrity`, the row stores a checksum of the event, to detect corruption.
             has_digest: component.integrity,
         };
 

@@ -2,6 +2,8 @@
 //!
 //! The server scans the whole oplog for each change stream, so all subscribers of an outbox share
 //! one. It is open only while there are subscribers.
+//!
+//! The *broadcaster* is the task that reads this stream and fills the buffer of each subscriber.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -166,6 +168,7 @@ impl SubscriptionHub {
         relay.check_alive()?;
         let outbox = &outbox.dispatcher;
 
+        // The broadcaster appends to `buffer`, and wakes the subscription through this channel.
         let (sender, pushed) = watch::channel(());
         let buffer = Arc::new(Mutex::new(Buffer {
             max_bytes: relay.settings.max_in_flight_bytes,
@@ -173,6 +176,7 @@ impl SubscriptionHub {
         }));
         let subscriber = Subscriber {
             pattern: pattern.to_owned(),
+            // The shared stream may lag, so skip what was committed before this position.
             since: outbox.store.position().await?,
             buffer: buffer.clone(),
             sender,
@@ -196,6 +200,7 @@ impl SubscriptionHub {
             subscribers: Mutex::new(vec![subscriber]),
             operation: relay.operations.add_for_all(name, IssueScope::Auxiliary),
         });
+        // Keep only a weak reference, so that the broadcaster is freed when its task ends.
         *current = Arc::downgrade(&broadcaster);
         relay.spawn_cancellable(broadcaster.run(stream));
         Ok(Subscription { buffer, pushed })
@@ -236,10 +241,13 @@ impl Broadcaster {
     ///
     /// Skips rows and labels that fail to decode or render. The relay reports those.
     fn broadcast(&self, inserted: &Insert) {
+        // `remaining` holds the routes on which the row is outstanding. A route connects one
+        // pattern of event names, or one label of entity changes (such as `created`), to one sink.
         let Ok((row, remaining)) = &inserted.row else {
             return;
         };
-        // The stream shows neither when a scheduled row becomes due nor that it was cancelled.
+        // Skip scheduled rows. The stream shows only their insert, and neither when they become due
+        // nor whether they were cancelled.
         if row.not_before.is_some() {
             return;
         }
@@ -249,6 +257,7 @@ impl Broadcaster {
         let mut seen = HashSet::new();
         let routes = self.routes.list.iter();
         for route in routes.filter(|route| remaining.contains(&route.id)) {
+            // `None` means that the route does not select this event.
             let Some(name) = route.event_name(&row.event) else {
                 continue;
             };
@@ -258,6 +267,7 @@ impl Broadcaster {
                 .iter()
                 .filter(|subscriber| subscriber.matches(&full_name, inserted.position))
                 .peekable();
+            // Render only if someone listens, and with the default format rather than a sink's.
             if matching.peek().is_some()
                 && seen.insert(name)
                 && let Ok(Rendering::Message(message)) = route.preview(row, &Renderer::default())

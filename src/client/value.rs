@@ -68,7 +68,8 @@ impl Value {
         Ok(String::from_utf8(json)?)
     }
 
-    /// Appends the value to `json`, as described for [`to_json`](Self::to_json).
+    /// Appends the value to `json` as `serde_json` would, except that bytes and BSON types become
+    /// plain JSON values, and that a non-finite number is an error.
     fn write_json(&self, json: &mut Vec<u8>) -> Result<(), BoxError> {
         match self {
             Self::Scalar(RawBson::Double(number)) if !number.is_finite() => {
@@ -77,6 +78,7 @@ impl Value {
             Self::Scalar(RawBson::Double(number)) => serde_json::to_writer(json, number)?,
             Self::Scalar(RawBson::String(text)) => serde_json::to_writer(json, text)?,
             Self::Scalar(value) => json.extend(Encoding::Json.encode_raw(value.as_raw_bson_ref())?),
+            // Both already hold valid JSON text.
             Self::BigInteger(text) | Self::Json(text) => json.extend(text.as_bytes()),
             Self::Array(values) => {
                 json.push(b'[');

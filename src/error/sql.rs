@@ -195,6 +195,8 @@ impl SqlFailure {
     fn of_code(code: &str, message: &str) -> Self {
         use sqlstate::*;
 
+        // A SQLSTATE has five characters, and the first two are its class. The length check keeps a
+        // shorter SQLite code with the same digits from matching.
         if code.len() == LEN && code.starts_with(DATA_EXCEPTION_CLASS) {
             return Self::InvalidData;
         }
@@ -206,6 +208,8 @@ impl SqlFailure {
             TOO_MANY_CONNECTIONS => Self::TooManyConnections,
             QUERY_CANCELED => Self::Timeout,
             READ_ONLY_SQL_TRANSACTION => Self::ReadOnly,
+            // PgBouncer uses this code for all of its own errors, so only the message tells them
+            // apart.
             PROTOCOL_VIOLATION => Self::of_pooler(message),
             INVALID_AUTHORIZATION | INVALID_PASSWORD => Self::Authentication,
             INSUFFICIENT_PRIVILEGE | sqlite::READONLY => Self::Unauthorized,
@@ -217,9 +221,11 @@ impl SqlFailure {
             | LOCK_NOT_AVAILABLE
             | sqlite::BUSY
             | sqlite::BUSY_SNAPSHOT => Self::Conflict,
+            // SQLite has only its generic code for these.
             sqlite::ERROR if message.starts_with("no such table") => Self::MissingTable,
             sqlite::ERROR if message.starts_with("no such column") => Self::MissingColumn,
             sqlite::ERROR if message.contains(" has no column named ") => Self::MissingColumn,
+            // Our size limit on SQLite aborts an insert with this message.
             _ if message == FULL_MESSAGE => Self::Full,
             _ => Self::Other,
         }
@@ -271,6 +277,7 @@ impl SqlFailure {
 
 /// Describes `error`, with a remedy if one is known.
 pub(super) fn describe(error: &sqlx::Error) -> String {
+    // "no keys found" is how the driver reports a TLS client key that is encrypted or not PEM.
     if let sqlx::Error::Configuration(cause) = error
         && cause.to_string().contains("no keys found")
     {
@@ -338,6 +345,8 @@ fn connection_remedy(error: &sqlx::Error) -> Option<&'static str> {
     const POOLER: &str = "; check the host and port in the URL and, behind a pooler, the name of \
                           the database and the pooler's log";
 
+    // A connection pooler, such as PgBouncer, rejects unknown startup parameters, and reports
+    // "server login" if it cannot reach the database. It may also just keep the client waiting.
     let error = match error {
         sqlx::Error::Database(error) if error.message().contains("startup parameter") => {
             return Some(
@@ -358,6 +367,7 @@ fn connection_remedy(error: &sqlx::Error) -> Option<&'static str> {
         return Some("; check the paths of the certificates, the key or the socket in the URL");
     }
 
+    // A TLS error arrives wrapped in an I/O error.
     match error.get_ref()?.downcast_ref::<rustls::Error>()? {
         InvalidCertificate(CertificateError::NotValidForNameContext { .. }) => {
             Some("; verification includes the host name, so use one that the certificate lists")

@@ -68,6 +68,8 @@ impl Instance {
         }
         self.assess_startup(report);
 
+        // `failures` are background operations that delivery depends on. `warnings` are those that
+        // it does not, so they leave the instance ready.
         for cause in &self.failures {
             report.add(error(IssueKind::OperationFailing, "relay", cause, RESUMES));
         }

@@ -1,4 +1,8 @@
 //! Issues of the instances and their groups.
+//!
+//! The instances that deliver to a sink form its *group*, and divide the lanes among themselves.
+//! Each change to the group starts a new *epoch*, which all members must acknowledge before any of
+//! them owns a lane.
 
 use super::{Observations, Report, error, outbox::ObservedOutbox, warning};
 use crate::{

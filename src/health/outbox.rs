@@ -59,25 +59,34 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
         {
             report.add_in(table, issue);
         }
+        // A detached source is a table that has lost the trigger that copies its rows to the
+        // outbox.
         for source in &outbox.detached_sources {
             report.add_in(table, outbox.detached_source(source));
         }
+        // A hazard is a property of the table that lets the database delete unfinished rows.
         for hazard in &outbox.hazards {
             report.add_in(table, outbox.hazard(hazard));
         }
 
+        // The rules that are passed to `add_all` return `None` if there is no issue.
         report.add_all(outbox.unsupported_format());
+        // Two tables must not share one outbox name.
         if let Some(other) = tables_by_name.insert(&outbox.name.name, table) {
             report.add(outbox.name_conflict(other));
         }
+        // An unadopted outbox, such as a copied one, has no chosen retention, so no row expires.
         report.add_all(outbox.unadopted());
 
+        // These dead letters belong to removed or unknown sinks, which no sink rule covers.
         for (sink, &count) in &outbox.unregistered_dead {
             report.add(unregistered_dead_letters(sink, &outbox.name, count));
         }
+        // Report overdue rows that no registered sink waits for, unless an error may explain them.
         if !report.has_error_in(table) {
             report.add_all(outbox.unawaited_rows(observed));
         }
+        // Report configured routes that no relay serves, or else that the outbox has no sink.
         report.add_all(
             outbox
                 .unregistered(observed)

@@ -1,4 +1,6 @@
 //! Observations that only operator commands make, because they are slow or need a configuration.
+//!
+//! A *probe* is the result of one such check, such as connecting to a broker.
 
 use super::{Report, error, sink::toa_conflict, warning};
 use crate::{
@@ -125,16 +127,19 @@ impl Probe {
             } => match result {
                 Ok(server) => assess_server(kind, server, report),
                 Err(cause) => {
+                    // `wording` holds the texts that are specific to this database product.
                     let remedy = wording.check_connection;
                     report.add(error(IssueKind::Database, *kind, cause.to_string(), remedy));
                 }
             },
             Self::Failed { subject, error } => report.add(unobservable(subject, error)),
+            // The change stream cannot be opened.
             Self::NoStream(cause) => report.add(no_stream(cause)),
 
             Self::NoOutbox { database } => report.add(no_outbox(database)),
             Self::Skipped { name, reason } => report.add(skipped(name, reason)),
             Self::Outbox(outbox) => outbox.assess(report),
+            // A sample of the outbox was checked for rows that cannot be decoded.
             Self::Unreadable(probe) => {
                 for issue in probe.issues() {
                     report.add_in(&probe.name.table, issue);
@@ -147,6 +152,7 @@ impl Probe {
             Self::NoBroker => {
                 report.pass("broker", "not configured; messages go only to other sinks");
             }
+            // The outboxes have registered sinks, but this configuration has none.
             Self::NoLocalSink => report.add(no_local_sink()),
             Self::Broker { sink, nodes } => assess_broker(sink, nodes, report),
             Self::Sink(findings) => {
@@ -232,6 +238,7 @@ fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
         ));
     }
 
+    // The offset is the server's clock minus ours. The margin of error is half the round trip.
     let offset = server.skew.offset_ms;
     let margin = server.skew.margin_ms;
     if !server.skew.is_large() {
@@ -302,6 +309,7 @@ fn assess_broker(sink: &str, nodes: &[NodeStatus], report: &mut Report) {
                 format!("{cause} (sink {sink})"),
                 *remedy,
             )),
+            // This process could not get credentials to log in with, though a relay may have some.
             NodeState::Unchecked(cause) => report.add(Issue::new(
                 IssueKind::Broker,
                 severity,

@@ -181,6 +181,8 @@ impl SinkStatus {
     /// Returns a "lagging" issue if the backlog is old or too large to count. Returns `None` if it
     /// has another explanation: the sink is down, or all its rows are retrying or unreadable.
     fn lag_issue(&self, observed: &Observations, report: &Report) -> Option<Issue> {
+        // `age` is that of the oldest outstanding row. `outstanding_more` means that counting
+        // stopped at its limit.
         if self.age() <= LAG_AGE && !self.outstanding_more {
             return None;
         }
@@ -192,7 +194,9 @@ impl SinkStatus {
             .map(|probe| probe.unreadable_rows(&self.outbox))
             .sum();
         let stuck = self.retrying + unreadable;
+        // There are outstanding rows, and the retrying and unreadable ones account for all of them.
         let is_all_stuck = (1..=stuck).contains(&self.outstanding) && !self.outstanding_more;
+        // The only state above `Down` is `Paused`.
         if state >= SinkState::Down || is_all_stuck {
             return None;
         }
@@ -201,6 +205,8 @@ impl SinkStatus {
         let age = format_secs(self.age().as_secs());
         let cause = format!("lagging: {rows} and {age} behind");
 
+        // A sink with commit or audit order has a cursor. One instance reads it in sequence, so
+        // more concurrency or instances would not help.
         let remedy = if issues.iter().any(Issue::may_delay_rows) {
             "fix the other issues of this sink first"
         } else if self.order.has_cursor() {
@@ -631,7 +637,10 @@ fn reported_kind(scope: &IssueScope) -> IssueKind {
     }
 }
 
-/// Returns what an operator should do about a reported problem in `scope`.
+/// Returns what an operator should do about a problem that a running relay has reported for `sink`.
+///
+/// `scope` is the part of the sink that is affected. `fault` is set if the relay failed before it
+/// sent anything, such as on a template, and selects the advice in `fix`.
 fn reported_remedy(sink: &str, scope: &IssueScope, fault: Option<Fault>) -> String {
     use IssueScope::*;
     let fix = fix(fault);
@@ -639,10 +648,12 @@ fn reported_remedy(sink: &str, scope: &IssueScope, fault: Option<Fault>) -> Stri
 
     let remedy: &str = match scope {
         Sink => &format!("{fix}; delivery then resumes automatically, and {retry}"),
+        // The first row of a key fails, and blocks the later rows of that key.
         Key => &format!(
             "other keys are not affected; {fix}, then {retry}; {}",
             skip_row(sink)
         ),
+        // The broker drops the messages of this exchange, because no queue is bound.
         Dropping(partition) => &format!(
             "bind a queue, then resend the dropped messages: `{}`",
             replay_unroutable(sink, partition)
@@ -650,20 +661,25 @@ fn reported_remedy(sink: &str, scope: &IssueScope, fault: Option<Fault>) -> Stri
         Outbox(_) | Results(_) | Coordination | Maintenance(_) => {
             "fix the cause in the database; the relay then recovers by itself"
         }
+        // Requests that no delivery depends on, such as for statistics.
         Auxiliary => DELIVERY_GOES_ON,
         Unattached(_) | Partition(_) => RESUMES,
         Sharding(_) => "see docs/stores/sharding.md",
         Throughput => "fix the cause; delivery is slower until then",
         Credentials => "fix the cause before the previous credentials expire",
+        // The sink may not read the size limits of its destination.
         Limits => "grant the permission; until then, limit the size of messages at the destination",
+        // The sink has fallen back from commit order to id order.
         Order => {
             "check whether the destination needs repair, and size the oplog for the longest \
              outage; this warning ends 24 hours after commit order is restored"
         }
+        // Rows of the Toa framework expired before an ordered sink had read them.
         Deleted => {
             "repair the destination from the entities, and raise Toa's `outbox.retention`; this \
              error ends after 24 hours"
         }
+        // Rows without a sequence number reached a sink with key order.
         Unnumbered => "this warning ends ten minutes after the last such row",
     };
     remedy.to_owned()

@@ -97,7 +97,7 @@ impl Report {
         let mut states = self.sink_states();
         states.retain(|_, state| *state != SinkState::Healthy);
 
-        // A sink that is down is more urgent than one that is paused.
+        // `Paused` is the greatest `SinkState`, but a sink that is down is more urgent.
         let worst = states
             .values()
             .copied()

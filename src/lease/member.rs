@@ -3,6 +3,10 @@
 //! The members of an instance have their own task, so delivery work cannot block them. On
 //! MongoDB, a service shares its connection pool with them: if that is exhausted, heartbeats time
 //! out and the leases expire.
+//!
+//! A *member* is this instance's entry in the *group* of all instances that deliver to the sink. It
+//! lists the *routes* that it serves, each being one label or pattern of an outbox's events. A
+//! *revocation* asks the relay to finish or abort its sends, so that the lanes can change owner.
 
 mod log;
 mod pace;
@@ -72,14 +76,19 @@ pub(super) struct GroupMember {
 }
 
 impl GroupMember {
+    /// Creates the member for `sink`, without routes or lanes. It joins the group in `run`, and
+    /// sends its revocations to the relay through `revocations`.
     pub(super) fn new(
         sink: Arc<str>,
         shared: Shared,
         revocations: mpsc::UnboundedSender<Revocation>,
     ) -> Self {
         let timing = Timing::new(shared.heartbeat);
+        // A later sample is compared with this one, to detect a system suspend.
         let sample = ClockSample::now();
+        // The relay acknowledges each revocation through this channel.
         let (ack_tx, ack_rx) = mpsc::unbounded_channel();
+        // Failing requests appear in the health report under this name.
         let name = format!("maintaining the lease of sink {sink}");
         let operation = shared
             .operations
@@ -88,6 +97,7 @@ impl GroupMember {
         Self {
             protocol: Protocol::new(&shared.instance, Routes::default(), timing, sample.now),
             timing,
+            // Set while the sink is unhealthy here, and its lanes are left to other members.
             is_yielding: false,
             held: None,
             ack_tx,
@@ -100,6 +110,7 @@ impl GroupMember {
             revocations,
             outboxes: Vec::new(),
             served: Routes::default(),
+            // Set once the outboxes have been told their current lanes.
             is_applied: false,
         }
     }
@@ -110,8 +121,10 @@ impl GroupMember {
         self.load_routes();
         self.handle(Input::Tick);
 
-        // Yields when the group document changes, so that the protocol reacts before a heartbeat.
+        // `hints` is a stream that yields when the group document changes, so that the protocol
+        // reacts before the next heartbeat. `update_hints` opens it, except in a large group.
         let mut hints = None;
+        // The deadline for a graceful leave, set once that is requested.
         let mut leave_by = None;
         while !self.protocol.has_left()
             && leave_by.is_none_or(|leave_by| BootInstant::now() < leave_by)
@@ -123,11 +136,13 @@ impl GroupMember {
                     leave_by = Some(BootInstant::now() + self.timing.stop_after);
                     Input::Leave
                 }
+                // The relay has finished or aborted its sends in the revoked lanes.
                 Some(revocation) = self.ack_rx.recv() => Input::Drained { revocation },
                 Some((request_id, response)) = self.requests.next(&mut self.log) => {
                     Input::Reply { request_id, response }
                 }
                 Some(()) = async { hints.as_mut()?.next().await } => Input::Changed,
+                // The outboxes of this instance, or the routes that they serve, have changed.
                 Ok(()) = self.shared.subscriptions.changed() => {
                     self.load_routes();
                     Input::Tick
@@ -137,11 +152,12 @@ impl GroupMember {
             self.handle(input);
         }
 
+        // Take any remaining lanes from the outboxes, in case the leave has timed out.
         self.release();
     }
 
-    /// Reloads `outboxes` and `served` from the subscriptions. An outbox that no longer serves a
-    /// route to this sink loses its lanes.
+    /// Reloads `outboxes`, which are those with a route to this sink, and `served`, the route names
+    /// that this member advertises to its group. An outbox without such a route loses its lanes.
     fn load_routes(&mut self) {
         let subscribers = self
             .shared
@@ -161,6 +177,8 @@ impl GroupMember {
 
             for route in routes.iter() {
                 served.insert(route_name(&outbox.name, &outbox.routes[route]).into());
+                // Also advertise a digest of the route's configuration, so that the health report
+                // can tell when instances are configured differently.
                 if let Some(digest) = &outbox.declarations[route] {
                     served.insert(declaration_name(&outbox.name, digest).into());
                 }
@@ -172,6 +190,7 @@ impl GroupMember {
         if served != *self.served {
             self.log.route_count = served.len();
             self.served = Arc::new(served);
+            // Makes the next assignment publish the lanes to the outboxes again.
             self.is_applied = false;
         }
     }

@@ -400,19 +400,24 @@ impl Protocol {
         }
     }
 
-    /// Returns `true` if the input refreshed the group document.
+    /// Applies `input` to the state. Returns `true` if it was a reply with the current group
+    /// document.
     fn handle_input(&mut self, input: Input) -> bool {
         match input {
+            // Only time has passed, which `step` handles after every input.
             Input::Tick => {}
             Input::Reply {
                 request_id,
                 response,
             } => return self.on_reply(request_id, response),
+            // A hint that the document has changed. It brings the next heartbeat forward.
             Input::Changed => {
                 if let State::Member(member) = &mut self.state {
                     member.change_pending = true;
                 }
             }
+            // The host has ended its sends in the revoked lanes. Ignore the confirmation of an
+            // older revocation, because a newer one is still in progress.
             Input::Drained { revocation } => {
                 if revocation == self.last_revocation
                     && matches!(self.holding, Holding::Releasing { .. })
@@ -422,7 +427,8 @@ impl Protocol {
             }
             Input::SetRoutes(routes) => self.routes = routes,
             Input::SetTiming(timing) => self.set_timing(timing),
-            // The lease may have expired, and the in-flight request may be older than it appears.
+            // The host may have been suspended for an unknown time. Assume that the lease has
+            // expired, and treat the in-flight request as unanswered.
             Input::ClockJump => {
                 self.on_no_reply();
                 self.expire_lease();
@@ -587,13 +593,16 @@ impl Protocol {
     /// Returns the request for `step`, if it is due. A join or create makes this process an
     /// unconfirmed member under a new id.
     fn join_request(&mut self, step: JoinStep) -> Option<Request> {
-        // A join acknowledges the epoch it starts, so it must wait until nothing is held.
+        // A join acknowledges the epoch it starts, so it must wait until all earlier lanes are
+        // released. A process that is leaving does not join at all.
         if !self.holding.is_empty() || self.leaving {
             return None;
         }
 
         match step {
             JoinStep::Read => return Some(Request::Read),
+            // `Watch` waits for admission, and `Standby` for a group with another protocol version
+            // to go away. Both re-read the document periodically.
             JoinStep::Watch { retry_at } | JoinStep::Standby { retry_at, .. } => {
                 return (self.now >= retry_at).then_some(Request::Read);
             }
@@ -609,8 +618,10 @@ impl Protocol {
         };
         let nonce = self.ids.next_id();
 
+        // Carry over the heartbeats observed before joining, so that the eviction timers go on.
         let peers = std::mem::take(&mut self.admission).peers;
         self.state = State::Member(Membership::new(member.id.clone(), peers, self.now));
+        // The new id has no lease until one of its writes is acknowledged.
         self.renewed_at = None;
 
         Some(if step == JoinStep::Join {
@@ -634,6 +645,7 @@ impl Protocol {
             return None;
         };
 
+        // Leave only once the host has released all lanes, because peers take them over at once.
         if self.leaving && self.holding.is_empty() {
             return Some(Request::Leave {
                 id: member.id.clone(),
@@ -654,7 +666,9 @@ impl Protocol {
             });
         }
 
-        // A renewal or ack names the current epoch, which is uncertain after a failed write.
+        // A renewal or ack names the current epoch, which is uncertain after a failed write until
+        // the document is refreshed. A renewal starts a new epoch, if the current one may be stale
+        // or stores outdated routes or an outdated lease for this member.
         let may_change = !member.needs_refresh && !self.leaving;
         if may_change && let Some(epoch) = member.epoch_to_renew(&self.routes, timing) {
             return Some(Request::Renew {
@@ -676,7 +690,8 @@ impl Protocol {
             });
         }
 
-        // Send a heartbeat early, because its reply contains the current document.
+        // If a change hint or a failed write calls for a fresh document, send a heartbeat early,
+        // because its reply contains one.
         member
             .refresh_due(now, timing)
             .then(|| member.start_heartbeat(now))
@@ -697,6 +712,7 @@ impl Protocol {
         }
         let member = match &self.state {
             State::Left => return Err(IdleReason::Left),
+            // The group uses another protocol version.
             State::Outside(JoinStep::Standby { protocol, .. }) => {
                 return Err(IdleReason::Incompatible(*protocol));
             }
@@ -704,16 +720,21 @@ impl Protocol {
             State::Member(member) => member,
         };
 
+        // There is no document until the join is confirmed. The creator of a group then waits one
+        // lease, because owners under a dropped document may still be active.
         let group = member.group.as_ref().ok_or(IdleReason::Joining)?;
         if member.is_waiting() {
             return Err(IdleReason::Waiting);
         }
 
+        // No send may start after `until`. An epoch is granted once all members have acknowledged
+        // it.
         let until = self.stop_at().ok_or(IdleReason::LeaseExpired)?;
         let epoch = member
             .granted_epoch(&self.timing)
             .ok_or(IdleReason::Rebalancing)?;
 
+        // The host may still have sends in flight in the lanes of an earlier epoch.
         if !matches!(&self.holding, Holding::Lanes(held) if held == epoch) {
             return Err(IdleReason::Draining);
         }
@@ -721,9 +742,12 @@ impl Protocol {
             return Err(IdleReason::LeaseExpired);
         }
 
-        // Our slot of a route that we no longer serve stays unowned until the next epoch.
+        // A slot is this member's share of the lanes of one route. If it no longer serves a route,
+        // that share stays unowned until the next epoch.
         let slots = group.slots(&member.id, &self.routes);
         if slots.is_empty() {
+            // A member that serves routes but has no slot is spare: there are more members than
+            // lanes.
             let is_serving = !self.routes.is_empty() && group.serves(&member.id);
             return Err(if is_serving {
                 IdleReason::Spare

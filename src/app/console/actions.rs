@@ -1,4 +1,7 @@
 //! Operator actions. Each runs as a cancellable background task and is recorded in the audit log.
+//!
+//! A *delivery* is one event on its way to one sink. Replay, discard and retry apply to the
+//! deliveries that a search selects. Pause and resume apply to a whole sink.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -114,6 +117,7 @@ pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields)
         ActionKind::Replay => &["dead", "skipped", "delivered"],
         ActionKind::Retry => &["retrying"],
         ActionKind::Discard => &["dead", "outstanding", "retrying", "skipped", "unreadable"],
+        // These select no rows, so the state is only a placeholder for `Search::parse`.
         ActionKind::Pause | ActionKind::Resume => &["dead"],
     };
     let search = Search::parse(fields, states[0], console.privacy.show_payloads)?;
@@ -125,10 +129,13 @@ pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields)
         let expected = format!("expected {} for this action", states.join(" or "));
         return Err(invalid_arg("state", state, expected));
     }
+    // A form with checkboxes sends `selection`, and one `dead_letter` for each ticked box. With
+    // none ticked, the search would match every row in the list.
     if fields.get("selection").is_some() && fields.get("dead_letter").is_none() {
         let problem = "No rows are selected. Go back and select at least one.";
         return Err(Error::action_failed(problem));
     }
+    // A search is specific if it filters by more than state and time.
     if !search.is_specific() && fields.get("all").is_none() {
         let problem = "A filter is required. Specify row ids, a sink, an event, a reason, a key or an outbox, or pass all=1 to match all rows in the state.";
         return Err(Error::action_failed(problem));
@@ -239,6 +246,8 @@ async fn start(console: Arc<Console>, user: &str, fields: Fields) -> Result<Stri
 }
 
 /// Runs an action to its end, and records the result in the log and the audit log.
+///
+/// `action` is the audit entry that `start` has written, and `fields` is the submitted form.
 async fn execute(
     console: Arc<Console>,
     action: AuditEntry,
@@ -275,6 +284,7 @@ async fn execute(
         tracing::warn!(id, %error, "failed to record action result in audit log");
     }
 
+    // Drop the cached status too, so that the next page shows the effect of the action.
     lock(&console.running).remove(id);
     console.status.invalidate().await;
 }
@@ -315,9 +325,12 @@ async fn apply(
     let outboxes = console.outboxes().await?;
     let limits = parse_limits(fields)?;
     let mut plan = select(console, &outboxes, kind, search, MAX_ROWS).await?;
+    // Warns if replayed events will arrive after later events of their keys. It must be computed
+    // before the plan changes the rows.
     let order_warning = plan.order_warning().await;
     progress.total.store(plan.selected, Ordering::Relaxed);
 
+    // The plan calls `report` for each delivery, with a reason if it left the delivery unchanged.
     let mut skipped = BTreeMap::<String, u64>::new();
     let report = |_: &str, _: &RouteId, reason: Option<&SkipReason>| {
         progress.done.fetch_add(1, Ordering::Relaxed);
@@ -326,17 +339,20 @@ async fn apply(
         }
     };
 
-    // This is no dry run. `start` has written the audit entry, so the plan needs no actor.
+    // `false` means that this is no dry run. The actor is `None`, because `start` has already
+    // written the audit entry.
     let result = plan.run(&limits, false, None, &progress.stop, report).await;
     progress
         .done
         .store(plan.summary.deliveries, Ordering::Relaxed);
     result?;
 
-    // Summarize the result as a list of the non-zero counts, followed by the warnings.
+    // Summarize the result as a list of the non-zero counts, followed by the warnings. A replay
+    // first waits for the outcomes, unless a warning says that a sink is paused or has no relay.
     let warnings = plan.warnings().await?;
     let mut counts = count_results(kind, &plan, warnings.is_empty(), &progress.stop).await?;
     counts.extend(skipped.iter().map(|(text, count)| (*count, text.as_str())));
+    // A limit or a cancellation may have stopped the plan early.
     let unreached = plan.selected - plan.summary.deliveries - plan.summary.skipped;
     counts.push((unreached, "remaining"));
 
@@ -357,6 +373,7 @@ async fn apply(
     Ok(if !parts.is_empty() {
         parts.join("; ")
     } else if kind == ActionKind::Retry && !plan.retried_sinks.is_empty() {
+        // No row has changed, but the plan has asked the sinks themselves to end their backoff.
         "a sink that is backing off retries within a few seconds".into()
     } else {
         "no matching deliveries".into()

@@ -358,7 +358,8 @@ pub(super) async fn login(
 ) -> Response {
     let refuse = |status, message| render_login(&console, &fields, Some((status, message)));
 
-    // Checked first, so that another site cannot use up a visitor's attempts.
+    // Failed sign-ins are throttled by IP address. Check the origin first, so that another site
+    // cannot use up a visitor's attempts.
     if !is_same_origin(&headers) {
         tracing::debug!(client = %peer.ip(), "console sign-in failed: cross-site request");
         return refuse(StatusCode::FORBIDDEN, CSRF_MESSAGE);
@@ -373,12 +374,14 @@ pub(super) async fn login(
         }
     };
 
-    // The new cookie replaces the old one, whose login could then no longer be ended.
+    // End any previous login of this browser. Its cookie is about to be overwritten, so the user
+    // could not sign out of it later.
     console.auth.end_login(&headers);
     let login = console.auth.logins.start(token);
     tracing::info!(user = token.name, client = %peer.ip(), "console user signed in");
 
     let cookie = session_cookie(&headers, login.cookie.expose(), LIFETIME.as_secs());
+    // Accept only a page of this console, to prevent an open redirect.
     let target = fields.get("next").filter(|target| is_local_page(target));
     ([(SET_COOKIE, cookie)], Redirect::to(target.unwrap_or("/"))).into_response()
 }

@@ -51,7 +51,9 @@ fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
         })
         .collect();
 
-    // Symptoms come last, because one can only join a cause that is already known.
+    // `assign` adds each issue to the causes that explain it, or else appends a new cause.
+    // Symptoms, such as lag, come last, because they can only join a cause that is already known.
+    // Notes need no fix, and are left out.
     let mut issues: Vec<_> = health
         .issues
         .iter()
@@ -219,6 +221,7 @@ impl RootCause<'_> {
 
     /// Renders one line, which unfolds to the details, and the button for the remedy.
     fn render(&self, health: &Report, session: &Session) -> Markup {
+        // A cause is a group of failed deliveries, or else its first issue is the cause itself.
         let (subject, error, action) = match self.failure {
             Some(failure) => (
                 failures::describe_route(failure),
@@ -238,6 +241,8 @@ impl RootCause<'_> {
 
         html! {
             li {
+                // The script uses `data-key` to keep this entry unfolded when the page refreshes.
+                // `cause::of` masks the values in the error, which may change between refreshes.
                 details data-key={ (subject) " " (cause::of(&text)) } {
                     summary {
                         (self.badge())
@@ -292,9 +297,12 @@ fn render_failure(failure: &FailureSummary) -> Markup {
 }
 
 /// Renders the button for the safest remedy of `issue` and those `alike`, if the console has one.
+///
+/// `alike` holds all issues of the same cause, which may be in different outboxes.
 fn remedy(issue: &Issue, alike: &[&Issue], session: &Session) -> Markup {
     use IssueKind::*;
 
+    // `scope` holds the query parameters that narrow the linked page to the affected rows.
     let has_one_outbox = alike.iter().all(|other| other.outbox == issue.outbox);
     let scope = [
         ("outbox", issue.outbox.as_deref().filter(|_| has_one_outbox)),
@@ -310,6 +318,8 @@ fn remedy(issue: &Issue, alike: &[&Issue], session: &Session) -> Markup {
             "View rows",
         )
     };
+    // Skipped deliveries never reached the sink, so offer to replay them. `/review` is the
+    // confirmation page.
     let skipped = |reason| {
         let filter = scope
             .clone()
@@ -325,8 +335,11 @@ fn remedy(issue: &Issue, alike: &[&Issue], session: &Session) -> Markup {
     };
 
     match issue.kind {
+        // The broker had no queue for the message.
         Unroutable => skipped("unroutable"),
+        // No instance ran the handler during its grace period.
         Abandoned => skipped("abandoned"),
+        // Something other than a relay marked the row as finished.
         Unconfirmed => skipped("unconfirmed"),
         UnreadableRows => rows("unreadable"),
         DeadLetters => rows("dead"),

@@ -106,7 +106,8 @@ fn stat_tiles(status: &Status) -> Markup {
     let sinks = || health.sinks.iter().map(|sink| &sink.status);
     let has_issue = |kind| health.issues.iter().any(|issue| issue.kind == kind);
 
-    // An outbox that cannot be observed makes the total a lower bound.
+    // Each count is paired with a flag that marks it as a lower bound, because counting stopped at
+    // a limit. An outbox that cannot be observed also makes the total a lower bound.
     let unpublished = outboxes
         .iter()
         .map(|outbox| (outbox.unpublished, outbox.unpublished_more))
@@ -118,6 +119,7 @@ fn stat_tiles(status: &Status) -> Markup {
         .filter(|&seconds| seconds > 0);
 
     let retrying = sinks().map(|sink| (sink.retrying, sink.retrying_more));
+    // Dead letters of removed or unregistered sinks are not in `health.sinks`, so add them.
     let unregistered = status
         .unregistered_dead
         .iter()
@@ -134,6 +136,7 @@ fn stat_tiles(status: &Status) -> Markup {
 
     html! {
         div.stat-tiles {
+            // Unpublished rows are normal, so this tile is never highlighted.
             (tile("/rows", "Unpublished rows", format_sum(unpublished), false))
             (tile("/rows", "Oldest unpublished", oldest.map_or_else(|| "-".into(), format_secs), has_issue(IssueKind::Lagging)))
             (tile("/failures", "Retrying", format_sum(retrying), has_issue(IssueKind::Retrying)))
@@ -150,7 +153,8 @@ fn format_sum(counts: impl Iterator<Item = (u64, bool)>) -> String {
     format_count(sum, is_truncated)
 }
 
-/// Draws one arrow per sink, from the outboxes that feed it. Rates are recorded per sink.
+/// Draws one arrow per sink, from the outboxes that feed it, with the sink's backlog. With the
+/// statistics of the last `hour`, the arrow also shows the sink's delivery rate.
 fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
     // Sinks that need attention come first.
     let mut states: Vec<_> = health.sink_states().into_iter().collect();
@@ -160,6 +164,7 @@ fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
         @if states.is_empty() { (empty_state(sinks::NO_SINKS)) } @else {
             ul.flow {
                 @for (name, state) in states {
+                    // `health.sinks` has one entry for each pair of a sink and an outbox.
                     @let sources: Vec<_> = health.sinks.iter().map(|sink| &sink.status).filter(|status| status.sink == name).collect();
                     @let backlog = sources.iter().map(|source| (source.outstanding, source.outstanding_more));
                     li data-sink=(name) {
@@ -172,6 +177,7 @@ fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
                         }
                         a.node href=(sinks::sink_url(name)) {
                             strong { (name) }
+                            // Show the kind of sink, such as `amqp`, unless it repeats the name.
                             @if let Some(source) = sources.first().filter(|source| source.kind != name) { small { (source.kind) } }
                             (sinks::state_badge(state))
                         }

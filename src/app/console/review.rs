@@ -83,6 +83,8 @@ impl View for Review {
         let wording = self.wording();
         let [_, deliveries] = deliveries_name(&self.search);
         // The form repeats the request, with the parsed search in place of the raw search fields.
+        // That turns an age such as `5m` into a fixed time, so the action uses the previewed
+        // cutoff. `selection` only marked the request as coming from a form with checkboxes.
         let params = self
             .params
             .iter()
@@ -92,11 +94,13 @@ impl View for Review {
         html! {
             p.lead { (wording.summary) }
             @for warning in &self.warnings { p.error { (warning) } }
+            // Pause and resume apply to a sink, so they are offered even if it has no rows.
             @if self.count == 0 && self.kind.targets_rows() {
                 (empty_state(&format!("No matching {deliveries}.")))
             } @else if session.can_write {
                 form.card method="post" action="/actions" {
                     (session.action_inputs(params))
+                    // These two can release many messages, so offer safeguards such as a canary.
                     @if matches!(self.kind, ActionKind::Replay | ActionKind::Resume) { (self.limit_inputs()) }
                     button.primary.danger[self.kind == ActionKind::Discard] { (wording.button) }
                     " " a.button href=(session.referer.as_deref().unwrap_or("/failures")) { "Cancel" }
@@ -159,6 +163,7 @@ impl Review {
         let subject = describe_subject(&self.search);
         let selected = counted(&number, delivery, deliveries);
         let rows = plural(&number, "outstanding row");
+        // Replaying what was already delivered sends duplicates, so it has its own wording.
         let is_resend = self.search.filter().state() == StateFilter::Delivered;
 
         match self.kind {

@@ -1,4 +1,7 @@
 //! The row detail page: the event, its deliveries and its rendered messages.
+//!
+//! A *delivery* is the row's event on its way to one sink. A named event has one delivery per sink.
+//! An entity change has one per sink and *label*, such as `created`.
 
 use maud::{Markup, html};
 use serde_json::Value;
@@ -79,13 +82,15 @@ impl View for Row {
 }
 
 impl Row {
-    /// Renders the buttons for a delivery. Each asks for confirmation, except for the replay of a
-    /// row that is not keyed, which needs no warning about order.
+    /// Renders the buttons for a delivery. Each leads to the confirmation page, except for the
+    /// replay of a row without a key, which cannot break any order and so is posted directly.
     fn actions(&self, row: &RowDetails, delivery: &Delivery, session: &Session) -> Markup {
         if !session.can_write {
             return html! {};
         }
 
+        // `fields` is the search that selects exactly this delivery. Only a named event has a
+        // `name`.
         let label_param = if row.name.is_some() { "event" } else { "label" };
         let fields = |action, state| {
             [
@@ -115,8 +120,12 @@ impl Row {
 
         let buttons = match delivery.state {
             DeliveryState::Dead => html! { (replay("dead")) (discard("dead")) },
+            // Without `skipped_at`, the event does not meet the label's condition, so there is no
+            // message to replay.
             DeliveryState::Skipped if delivery.skipped_at.is_some() => html! {
                 (replay("skipped"))
+                // The health report counts dropped (unroutable or abandoned) deliveries. Discarding
+                // one accepts the loss, and clears it from the report.
                 @if SkipCause::DROPPED.iter().any(|cause| delivery.skip_reason == Some(cause.as_str())) { (discard("skipped")) }
             },
             DeliveryState::Outstanding => discard("outstanding"),
@@ -176,6 +185,7 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
                 (Some(at), _) => (relative_time(at)),
                 (None, Some(due)) => { "due " (relative_time(due)) },
                 (None, None) => {
+                    // A parked delivery waits for an earlier row of its key.
                     @if delivery.is_parked { (WAITING_FOR_KEY) } @else { "-" }
                 },
             }

@@ -148,6 +148,7 @@ impl Rows {
     /// if a link has set them.
     fn search_form(&self) -> Markup {
         let param = |name| self.params.get(name);
+        // The options of each dropdown are pairs of a form value and a displayed text.
         let states = StateFilter::VALUES.map(|state| {
             let name = state.as_str();
             (name.to_owned(), name[..1].to_uppercase() + &name[1..])
@@ -167,10 +168,13 @@ impl Rows {
                 @if let Some(label) = param("label") {
                     label { "Label" input name="label" value=(label) size="9"; }
                 }
+                // Links carry the age as `until`, the fixed time that it was resolved to.
                 label { "Older than" input name="older_than" value=[param("older_than").or(param("until"))] placeholder="5m" size="5"; }
+                // Searching by key or field would reveal payloads, which the console may hide.
                 @if self.show_payloads {
                     label { "Key" input name="key" value=[param("key")] placeholder="order-7" size="10"; }
                 }
+                // The search by field is a MongoDB query.
                 @if self.show_payloads && self.outboxes.database.capabilities().kind == MONGODB {
                     label { "Event field" input name="field" value=[param("field")] placeholder="payload.country" size="14"; }
                     label { "Equals" input name="value" value=[param("value")] placeholder="de" size="8"; }
@@ -263,7 +267,8 @@ impl Rows {
 
     /// Renders one line per dead letter, inside a form that replays or discards a selection.
     fn render_dead(&self, session: &Session) -> Markup {
-        // The checkboxes replace any selection in the URL.
+        // The form repeats the current search in hidden inputs. Each checkbox submits a
+        // `dead_letter` parameter, so drop those that came with the URL.
         let params = self
             .search
             .params()
@@ -282,6 +287,7 @@ impl Rows {
             } @else if session.can_write {
                 form method="post" action="/review" {
                     (hidden_inputs(params))
+                    // Makes the server reject an empty selection, rather than act on all matches.
                     input type="hidden" name="selection" value="1";
                     div.actions {
                         button name="action" value="replay" { "Replay selected …" }
@@ -332,18 +338,23 @@ fn key_cell(row: &RowSummary) -> Markup {
 /// Renders the state of a row as a whole, with the time at which it ended or is due.
 fn state_cell(item: &RowMatch) -> Markup {
     let row = &item.row;
+    // `published_at` is set once no delivery is outstanding or dead.
     if let Some(at) = row.published_at {
         let state = match item.final_state() {
             FinalState::Delivered => badge("good", "delivered"),
             FinalState::Skipped => badge("plain", "skipped"),
+            // No registered sink selects the event, so nothing shows that it was ever sent.
             FinalState::Finished => badge("plain", "finished"),
         };
         return html! { (state) " " (relative_time(at)) };
     }
 
+    // `problem` says why the row cannot be decoded. If it has dead letters, show those instead.
     if item.problem.is_some() && row.dead.is_empty() {
         return badge("bad", "unreadable");
     }
+    // No delivery is outstanding, yet `published_at` is missing. Either a dead letter remains, or
+    // something other than a relay has marked the row as published.
     if row.is_published {
         return if row.dead.is_empty() {
             badge("plain", "skipped")
@@ -356,8 +367,10 @@ fn state_cell(item: &RowMatch) -> Markup {
         Some(due) if row.scheduled_for().is_some() => {
             html! { (badge("plain", "scheduled")) " " (relative_time(due)) }
         }
+        // `PARKED` is a sentinel time: the row waits for an earlier row of its key.
         Some(Date(PARKED)) => html! { "waiting" },
         Some(due) => html! { "due " (relative_time(due)) },
+        // Every valid row has a due time.
         None => badge("bad", "unreadable"),
     }
 }

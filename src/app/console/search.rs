@@ -103,6 +103,8 @@ impl Search {
     fn from_params(params: Fields) -> Result<Self> {
         let state = params.parse_field("state", parse_state)?;
 
+        // `field` and `value` become a MongoDB condition on the event. A form value has no type, so
+        // the condition accepts each value that the text could stand for.
         let condition = match (params.get("field"), params.get("value")) {
             (Some(name), Some(value)) => {
                 Some(doc! { format!("event.{name}"): { "$in": value_candidates(value) } })
@@ -114,12 +116,15 @@ impl Search {
             }
         };
 
+        // Each `dead_letter` is a ticked checkbox, parsed into its outbox, row id and route. Adding
+        // the row ids to `ids` makes the store fetch only those rows.
         let dead_letters: Vec<_> = params
             .get_all("dead_letter")
             .map(parse_dead_letter)
             .collect();
         let selected = dead_letters.iter().map(|(_, row, _)| row.clone());
         let ids = params.get_all("id").map(str::to_owned).chain(selected);
+        // The filter treats event names and the labels of entity changes, such as `created`, alike.
         let labels = params.get_all("event").chain(params.get_all("label"));
 
         let filter = Filter {

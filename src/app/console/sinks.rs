@@ -43,6 +43,8 @@ impl View for Sinks {
     /// Renders a card for each sink, with its controls, its outboxes and its issues.
     fn render(&self, session: &Session) -> Markup {
         let health = &self.0.health;
+        // `health.sinks` has one entry for each pair of a sink and an outbox. A sink's kind and
+        // pause apply to all of its outboxes, so the card takes them from the first entry.
         let mut by_name: BTreeMap<&str, Vec<&SinkHealth>> = BTreeMap::new();
         for sink in &health.sinks {
             by_name.entry(&sink.status.sink).or_default().push(sink);
@@ -63,6 +65,7 @@ impl View for Sinks {
                     (self.render_issues(name, sinks))
                 }
             }
+            // An unbound sink is configured, but not registered for any outbox.
             @for sink in &health.unbound {
                 section.card id={ "sink-" (sink.sink) } {
                     h2 { (sink.sink) }

@@ -164,6 +164,7 @@ impl Builder<Database> {
                     return Err(BatchError::unavailable("the outbox is closed").into());
                 };
 
+                // Whether the handler was called, as opposed to the transaction failing before it.
                 let has_run = Arc::new(AtomicBool::new(false));
                 let body = {
                     let inbox = inbox.clone();
@@ -176,6 +177,8 @@ impl Builder<Database> {
                         }
 
                         has_run.store(true, Relaxed);
+                        // Let the handler emit even at the backlog limit. Otherwise a full backlog
+                        // would fail the very deliveries that drain it.
                         tx.bypass_limit = true;
                         handler(tx, message.clone()).await
                     }
@@ -184,10 +187,14 @@ impl Builder<Database> {
                     return Ok(());
                 };
 
-                // The check may be slow, and must not keep a dropped outbox running.
+                // `is_handler_error` may wait for MongoDB. Release our handle first, so that it
+                // does not keep the relay alive after the application has dropped the outbox.
                 drop(outbox);
 
-                // Only a failure of the handler itself costs the message an attempt.
+                // An ordinary error uses up one of the message's delivery attempts, and
+                // `unavailable` does not. The latter is for failures that are not specific to this
+                // message: an unknown commit outcome, or a transient error that the handler did not
+                // cause.
                 if is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
                     Err(error)
                 } else {
@@ -218,12 +225,15 @@ impl Builder<Database> {
         self.routes()?;
 
         let (database, has_transactions) = self.connect().await?;
+        // `locate` looks up the outbox's collection in the registry and updates `self.component`,
+        // so the routes are built again. A standalone server stores no rows, and needs no lookup.
         if has_transactions {
             self.locate(&database).await?;
         }
         let routes = self.routes()?;
 
-        // Only `consume_once` handlers subscribe to the context.
+        // Each `consume_once` handler waits on the `context` channel for the outbox and an inbox.
+        // Without such a handler, no inbox is needed.
         let context = self.context.0.clone();
         let inbox = match context.receiver_count() {
             0 => None,
@@ -238,12 +248,14 @@ impl Builder<Database> {
             let mode = Mode::Relayed(Box::new(started.relay), started.outbox);
             (started.routes, mode, started.activation)
         } else {
+            // Without transactions, each operation publishes its events directly.
             let mode = self.start_inline(&database, &routes)?;
             (Arc::new(routes), mode, Activation::default())
         };
 
         let outbox = self.finish(&database, store, routes, mode);
         if let Some(inbox) = inbox {
+            // The outbox owns its handlers, so they get a weak reference to avoid a cycle.
             context.send_replace(Some((Arc::downgrade(&outbox.inner), inbox)));
         }
 
@@ -262,14 +274,19 @@ impl Builder<Database> {
             return Err(Error::standalone(&self.database, reason));
         }
 
+        // `locate` looks up the outbox's collection in the registry and updates `self.component`,
+        // so the routes are built again.
         let snapshot = self.locate(&database).await?;
         let routes = Arc::new(self.routes()?);
         let store = self.store();
+        // An ordered outbox numbers the rows of each key, and needs a collection for the counters.
         if self.component.ordered {
             store.ensure_keys(&self.settings).await?;
         }
 
         if self.settings.auto_migrate {
+            // Create the collection and its indexes (`true` allows changes). `declare` then stores
+            // the outbox's name and retention in the registry, for the relays to read.
             store.ensure_schema(true).await?;
             match self.declare(&database, &store, &snapshot).await {
                 // A writer needs only `insert` on an outbox that an administrator has created.
@@ -309,6 +326,8 @@ impl Builder<Database> {
         routes: Arc<Routes>,
         mode: Mode,
     ) -> Outbox {
+        // `operations` tracks failing background requests for the health report. There is one
+        // worker per sink, and none in a writer, which only inserts rows.
         let (operations, workers) = match &mode {
             Mode::Relayed(relay, _) => (&relay.operations, &relay.dispatchers.workers[..]),
             Mode::Writer(operations) => (operations, &[][..]),
@@ -350,6 +369,7 @@ impl Builder<Database> {
         let workers = self.build_workers(routes)?;
         let operations = Operations::default();
         let stats = StatsWriter::new(database, workers.stats.clone(), &operations);
+        // There is no relay to supervise the workers, so they run until this guard is dropped.
         let (workers, _shutdown_guard) = workers.detach();
 
         if let Some(worker) = workers

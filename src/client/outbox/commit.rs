@@ -77,6 +77,7 @@ where
 {
     let mut backoff = RetryBackoff::new(timeout);
     let mut unknown_errors = 0;
+    // The guard shares the session, and aborts the transaction if dropped before `is_finished`.
     let mut guard = TransactionGuard {
         session: OwnedMutexGuard::mutex(context.session()).clone(),
         collection: collection.to_owned(),
@@ -85,6 +86,7 @@ where
     };
 
     let result = loop {
+        // Forget what the previous attempt has recorded, such as its emitted events.
         context.reset();
         if let Err(error) = begin(collection, timeout, context.session()).await {
             break Err(error.into());
@@ -102,12 +104,16 @@ where
                 }
             }
             Err(error) => {
+                // `label` tells whether the error is transient, and is `None` if the body hid the
+                // driver's error. `abort_failed` then asks the server whether it had aborted the
+                // transaction, and counts such errors in `unknown_errors` to limit their retries.
                 let label = transient_label(error.as_std_error());
                 let may_retry = abort_failed(context.session(), label, &mut unknown_errors).await;
                 (error, may_retry)
             }
         };
 
+        // `wait` sleeps before the next attempt, and returns `false` once the time is up.
         if !may_retry || !backoff.wait().await {
             break Err(error);
         }

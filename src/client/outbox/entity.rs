@@ -1,4 +1,8 @@
 //! Helpers that change one entity and emit its event in a single transaction.
+//!
+//! An *entity* is a document in the component's own collection. The event of a change holds the
+//! entity before (`origin`) and after (`state`), and the caller's `input`, such as the request that
+//! caused the change.
 
 use std::time::Duration;
 
@@ -106,6 +110,8 @@ impl Outbox {
                 trailers: trailers.into(),
                 ..Change::changed(origin, state.clone())
             };
+            // `save` replaces the entity and emits the change in one transaction. It returns
+            // `false` if the stored version is no longer that of `origin`.
             if self.save(change).await? {
                 return Ok(state);
             }
@@ -179,7 +185,8 @@ impl Outbox {
                 return Ok(state);
             }
 
-            // Retry a version conflict, but not a missing entity.
+            // `try_assign` returns `None` both for a version conflict and for a missing entity.
+            // Only the conflict is worth a retry.
             if self.find(filter.clone()).await?.is_none() {
                 return Err(self.not_found(&filter.into()));
             }
@@ -220,6 +227,7 @@ impl Outbox {
                 input: input.clone(),
                 ..Change::changed(origin, state.clone())
             };
+            // The event may use another name for the `_id` field than the stored entity does.
             tx.emit(rename_ids(change, &fields)).await?;
             Ok(Some(state))
         })

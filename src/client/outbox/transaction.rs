@@ -1,4 +1,7 @@
 //! Transactions that commit application writes together with outbox rows.
+//!
+//! An outbox on a standalone server is *inline*: it has no transactions and stores no rows, so it
+//! publishes the events directly once the body has returned.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -102,12 +105,15 @@ impl Transaction {
         }
 
         let event = event.into();
+        // `next_id` returns the same ids in the same order when the body is retried.
         let generated = self.next_id();
         let id = event.id.clone().unwrap_or(generated);
 
         match outbox.inner.mode {
             Mode::Relayed(..) | Mode::Writer(_) => {
-                // Without sinks the row stays queued, in case one is registered before the commit.
+                // An outbox without sinks needs no row. So queue the event, and write the queue
+                // only if there is a sink. It is checked again before the commit, in case a sink
+                // has registered meanwhile. `None` means that no event is being cancelled.
                 self.unwritten.push((outbox.clone(), event, id.clone()));
                 if outbox.has_sinks() {
                     self.write_rows(None).await?;
@@ -273,7 +279,9 @@ impl Outbox {
         if !self.is_inline() {
             let value = run_transaction(&collection, timeout, &mut tx, &mut body).await?;
             for (outbox, staged) in tx.staged {
-                // The commit was acknowledged by a majority.
+                // `staged` holds the rows that the body inserted. A majority has acknowledged the
+                // commit, so send them now. A writer has no relay, and leaves them to another
+                // process.
                 if let Mode::Relayed(_, attached) = &outbox.inner.mode {
                     staged.send(&attached.dispatcher);
                 }

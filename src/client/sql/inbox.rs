@@ -187,6 +187,8 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
             async move {
                 let (consumer, budget, pool, inbox, handler) = &*shared;
                 let key = message_key(consumer, &message)?;
+                // The permits limit the handlers to half of the pool, and leave the rest to the
+                // application.
                 let _permit = budget.acquire().await?;
 
                 // `unavailable` keeps a database outage from using up the message's attempts.
@@ -195,6 +197,8 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
                     .await
                     .map_err(BatchError::unavailable)?;
 
+                // Record the message in the inbox. If the record exists, the message is a
+                // duplicate, and is acknowledged without running the handler.
                 let claim = inbox.insert_key(DB::erase(&mut tx), &key).await;
                 if claim.map_err(BatchError::unavailable)? == Inserted::New {
                     handler(&mut tx, message).await?;

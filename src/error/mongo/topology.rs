@@ -1,6 +1,8 @@
 //! Explains a failed server selection, for which the driver has only a dump of its topology.
 
 /// Returns the cause and its remedy, if the dump shows a known mistake.
+///
+/// `dump` is the driver's error text, which lists each server with its type and its last error.
 pub(crate) fn diagnose(dump: &str) -> Option<String> {
     let servers = list_servers(dump);
     let has_state = |state| dump.contains(&format!("Type: {state}"));
@@ -8,14 +10,17 @@ pub(crate) fn diagnose(dump: &str) -> Option<String> {
         .into_iter()
         .any(has_state);
 
+    // If a member of the replica set answers, none of the connection mistakes below applies.
     if is_member_up {
         None
     } else if has_state("RsGhost") {
+        // A ghost is a server that runs with `--replSet`, but has no replica set configuration.
         let diagnosis = "the MongoDB replica set is not initiated; if it is new, run rs.initiate() \
                          in mongosh";
         Some(diagnosis.into())
     } else if servers.is_empty() {
-        // The driver forgets the servers that report another name, or none.
+        // The driver drops each server that reports another replica set name, or none. An empty
+        // list therefore means that no server has the requested name.
         let name = field(dump, "Set Name: ")?;
         Some(format!(
             "no MongoDB server in the connection string belongs to the replica set {name}; \
@@ -27,7 +32,8 @@ pub(crate) fn diagnose(dump: &str) -> Option<String> {
             summarize(dump)
         ))
     } else if dump.contains("Max Set Version") {
-        // A primary has answered, and its list of members has replaced the URL's hosts.
+        // The driver knows a set version only once a primary has answered. That primary's list of
+        // members has replaced the URL's hosts, and none of them is reachable.
         Some(format!(
             "cannot reach MongoDB at the addresses that its replica set advertises ({servers}); \
              if it is running, make them reachable from here, or add directConnection=true for a \

@@ -49,12 +49,15 @@ impl OutboxObserver<'_> {
         observation
     }
 
-    /// Combines `counts` with what is known without a query. After an error, all counts are zero.
+    /// Builds the observation of the outbox and each of its sinks from the row `counts` and the
+    /// cached registry and membership. If counting failed, it records the error, and all counts are
+    /// zero.
     pub(crate) fn with_counts(&self, counts: Result<OutboxCounts, Error>) -> Observation {
         let table = &self.name.table;
         let mut observation = Observation {
             outbox: ObservedOutbox {
                 name: self.name.clone(),
+                // Set if a newer release has upgraded the outbox, so that this one cannot serve it.
                 newer_format: self.registry.newer_format(table),
                 ..ObservedOutbox::default()
             },
@@ -76,6 +79,8 @@ impl OutboxObserver<'_> {
         };
 
         for (sink, mut counts) in self.sinks.iter().zip(sink_counts) {
+            // The status hides the routes for a kind of event that the outbox does not appear to
+            // have.
             counts.unused = self.unused.to_vec();
             let name = self.name.clone();
             let status = SinkStatus::new(sink, name, self.membership, self.registry, counts);

@@ -1,4 +1,8 @@
 //! What is observed about a sink in one outbox: its registration, its instances and its rows.
+//!
+//! A *route* connects one label or pattern of events to the sink. It is *registered* in the
+//! database, and *served* while a live instance delivers it. A *declared* sink was registered for
+//! this very outbox. Otherwise, a sidecar that *discovers* outboxes has selected it by a pattern.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -191,7 +195,9 @@ impl OutboxCounts {
             unregistered_dead = count_unregistered_dead(store, sinks).await?;
         }
 
-        // Look for rows that something other than a relay has marked as finished since then.
+        // A row is unconfirmed if something other than a relay marked it as finished, so a sink may
+        // have missed it. Only those since the first registration matter. Skip the search in a Toa
+        // collection, where Toa finishes its own rows.
         let first_registered = sinks
             .iter()
             .flat_map(|sink| &sink.routes)
@@ -204,6 +210,8 @@ impl OutboxCounts {
 
         let mut counts = Vec::new();
         for sink in sinks {
+            // Count the rows that name this sink: partly delivered, dead or dropped ones. The flag
+            // saves a query if no row is partly delivered.
             let mut count = if is_indexed {
                 SinkCounts::load_routed(store, registry, sink, partial.rows > 0).await?
             } else {
@@ -215,7 +223,10 @@ impl OutboxCounts {
             }
             count.unconfirmed = count_skipped(&unconfirmed, sink, SkipCause::Unconfirmed);
 
-            // Only a sink with a cursor can follow the rows that Toa manages.
+            // We must not modify the rows that Toa manages, so only a sink that tracks its progress
+            // in a cursor (commit or audit order) can deliver them. For another sink, record that
+            // it misses them. With a cursor, those after its position are backlog, and Toa's
+            // retention may delete them first.
             if !sink.has_cursor() {
                 let has_toa_rows = toa.is_some() || total.toa_rows > 0;
                 count.toa = ToaRows::without_cursor(sink, has_toa_rows, &unconfirmed);
@@ -351,8 +362,9 @@ struct Coverage<'a> {
 }
 
 impl<'a> Coverage<'a> {
-    /// Sorts the `routes` of `sink` into served and orphaned ones, and collects the members that
-    /// serve them. `is_unused` tells whether the outbox has never had a row.
+    /// Sorts the `routes` of `sink` into served ones and orphaned ones, which no live instance
+    /// delivers, and collects the instances that serve them. `is_unused` is `true` if the outbox
+    /// has no outstanding row, and no relay or writer has used it yet.
     fn new(
         sink: &SinkRecord,
         routes: &[RouteId],
@@ -376,7 +388,8 @@ impl<'a> Coverage<'a> {
         for route in routes {
             let members = membership.served_by(&sink.outbox, route);
             let is_covered = membership.is_covered(&sink.outbox, route);
-            // A covered route without members was replaced by a wider one, and is in neither list.
+            // A route is covered if a live member serves either it or a wider pattern. If only the
+            // wider pattern is served, that has replaced the route, which goes in neither list.
             let is_replaced = is_covered && members.is_empty();
             if !is_covered && !awaits_first_row {
                 coverage.orphaned.push(route.label.to_string());
@@ -404,6 +417,8 @@ fn is_deselected(
 
 impl SinkStatus {
     /// Combines the registration of `sink` with the instances that serve it and its row `counts`.
+    ///
+    /// `title` is the outbox's display name, and `snapshot` is the registry.
     pub(crate) fn new(
         sink: &SinkRecord,
         title: OutboxName,
@@ -412,12 +427,16 @@ impl SinkStatus {
         counts: SinkCounts,
     ) -> Self {
         let outstanding = counts.outstanding;
+        // Leave out the labels of entity changes if the database cannot store those.
         let mut routes = visible_routes(sink, snapshot.has_entities);
 
+        // Find which routes live instances serve. The others are orphaned.
         let record = snapshot.outbox(&sink.outbox);
         let is_unused = outstanding.rows == 0 && record.is_none_or(|record| !record.is_used());
         let coverage = Coverage::new(sink, &routes, membership, is_unused);
         let is_served = coverage.orphaned.len() < routes.len();
+        // Instances store health reports in the registry. Without a recent one, an instance's
+        // problems are unknown.
         let without_report = coverage
             .members
             .iter()
@@ -425,11 +444,13 @@ impl SinkStatus {
             .filter(|instance| !snapshot.has_report(&sink.sink, instance))
             .map(str::to_owned)
             .collect();
+        // A discovering sidecar that selects this outbox would take over from a declared sink.
         let has_discoverer = snapshot
             .discoverers(&sink.sink, &sink.outbox)
             .next()
             .is_some();
 
+        // Display only the routes for kinds of events that the outbox appears to have.
         retain_used(&mut routes, &counts.unused);
         let events = routes
             .iter()
@@ -455,14 +476,18 @@ impl SinkStatus {
             is_served,
             silent: without_report,
             served_by: coverage.members.into_iter().map(str::to_owned).collect(),
+            // The number of distinct configurations among the instances.
             declarations: membership.declarations(&sink.outbox, &sink.sink),
             orphaned: coverage.orphaned,
+            // Set if the running sidecars' patterns for this sink no longer select the outbox.
             is_deselected: is_deselected(sink, membership, snapshot),
             has_successor: sink.is_declared() && has_discoverer,
+            // A handler is abandoned once no instance has run it for its grace period.
             grace: sink.grace,
             is_abandoned: sink.is_abandoned,
             paused: snapshot.paused.get(&sink.sink).cloned(),
             outstanding: outstanding.rows,
+            // Each `*_more` flag means that counting stopped at a limit.
             outstanding_more: is_truncated(outstanding.rows),
             oldest: outstanding.oldest,
             retrying: outstanding.failed,

@@ -9,6 +9,9 @@
 //!               lease: 6000,                   // milliseconds
 //!               heartbeatAt: ISODate('…') }] } // for status reports; the protocol ignores it
 //! ```
+//!
+//! A *group* lists the instances (*members*) that share the lanes of one sink. Its *epoch*
+//! identifies that list, and changes whenever the list does.
 
 use std::time::Duration;
 
@@ -42,8 +45,10 @@ pub(crate) fn parse_read(group: &Document) -> Result<Response, String> {
 }
 
 /// Executes `request` on the `stored` document of `group` at server time `now` (Unix milliseconds).
+/// `stored` is `None` if the group does not exist.
 ///
-/// If this returns a document, the response holds only once that has atomically replaced `stored`.
+/// Returns the response and, for a successful write, the new document. This function does no I/O:
+/// the caller must atomically replace `stored` with that document before it uses the response.
 pub(crate) fn apply(
     stored: Option<&Document>,
     group: &str,

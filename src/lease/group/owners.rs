@@ -3,6 +3,11 @@
 //! Normally each route is split among the members that serve it. The routes of one lane could then
 //! have different owners. That would break an order across routes, and would send an event once for
 //! each pattern that selects it.
+//!
+//! A *member* is an instance in the sink's group. A *route* connects one label or pattern of an
+//! outbox's events to the sink, and a pattern such as `order.*` *covers* narrower ones such as
+//! `order.paid`. For an ordered sink, a few *preferred* members take all the routes that they
+//! cover.
 
 use std::{collections::BTreeSet, ops::Bound};
 
@@ -36,6 +41,7 @@ impl<'a> Owners<'a> {
         let preferred = match order {
             Order::None => Vec::new(),
             Order::Key => {
+                // Each candidate comes with its routes. More members than lanes would be of no use.
                 let widest = widest(group, outbox);
                 widest
                     .iter()
@@ -44,6 +50,8 @@ impl<'a> Owners<'a> {
                     .take(LANES.into())
                     .collect()
             }
+            // These orders read the outbox through one cursor. The index is `None` if there is no
+            // candidate.
             Order::Commit | Order::Audit => {
                 let widest = widest(group, outbox);
                 let index = (stable_hash(outbox, sink) as usize).checked_rem(widest.len());
@@ -51,6 +59,8 @@ impl<'a> Owners<'a> {
             }
         };
 
+        // Collect the patterns of named events that any member serves. `slot` uses them to give a
+        // route to the owners of a wider pattern.
         let prefix = route_name(outbox, RouteId::new(sink, NAMED_PREFIX));
         let patterns = group
             .members
@@ -127,6 +137,7 @@ fn routes_with_prefix<'a>(member: &'a Member, prefix: &str) -> impl Iterator<Ite
 
 /// Returns the members whose patterns cover the most routes of the outbox, with their routes.
 fn widest<'a>(group: &'a GroupState, outbox: &str) -> Vec<(&'a Member, Vec<RouteId>)> {
+    // A member lists its routes as `<outbox>/<sink>/<label>`, for all of its outboxes.
     let prefix = route_name(outbox, "");
     let routes_of = |member: &Member| -> Vec<RouteId> {
         routes_with_prefix(member, &prefix)

@@ -1,4 +1,7 @@
 //! Logs membership events: changes at info level, lost ownership and failures as warnings.
+//!
+//! An *assignment* is either the lanes that a member owns, or the reason why it is idle. An *epoch*
+//! is one version of the group's member list.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -88,12 +91,14 @@ impl MembershipLog {
         members: usize,
         now: BootInstant,
     ) {
+        // `on_abort_deadline` logs under the id that last owned lanes, even after a rejoin.
         if assignment.is_ok() {
             self.owner = member_id.cloned();
         }
 
         let state = assignment.clone().map(|ownership| ownership.epoch);
-        // A spare member has no lanes to lose, so its routine idle reasons are not logged.
+        // A member is spare if its group has more members than lanes, and it got none. It has no
+        // lanes to lose, so its routine idle reasons are not logged.
         let was_spare = self.last_state == Some(Err(IdleReason::Spare));
         let is_notable = matches!(
             state,
@@ -116,6 +121,7 @@ impl MembershipLog {
 
         match assignment {
             Ok(ownership) => {
+                // Mark the first lanes that this member ever acquires.
                 let prefix = if self.startup == Startup::Begun {
                     ""
                 } else {
@@ -132,7 +138,8 @@ impl MembershipLog {
                     "{prefix}acquired lanes"
                 );
             }
-            // Before the first assignment, these are normal steps of starting up.
+            // Until the first lanes are acquired, these are normal steps of starting up, so only
+            // announce once when delivery will begin.
             Err(
                 reason @ (IdleReason::Waiting
                 | IdleReason::Rebalancing

@@ -2,6 +2,8 @@
 //!
 //! One request at a time is a *probe*, which may outlive the protocol's timeout. The protocol
 //! ignores its late reply, but it tells a slow database from one that is down.
+//!
+//! A member is *muted* if it deliberately sends nothing, so that its peers evict it.
 
 use std::time::Duration;
 
@@ -96,6 +98,9 @@ impl RequestRunner {
         // Unless there is a probe, this request becomes one and gets the longer timeout.
         let mut timeout = self.timing().timeout;
         if self.probe.is_none() {
+            // An exclusive probe blocks other requests until it ends. On a slow database, they
+            // would only compete for the same row. After a join, they could overtake it and find no
+            // member, which would make the protocol abandon its new id.
             let is_join = matches!(request, Request::Join { .. } | Request::Create(_));
             let is_exclusive = is_join || self.pace.is_slow();
             self.probe = Some(Probe { id, is_exclusive });
@@ -131,6 +136,7 @@ impl RequestRunner {
         let finished = self.in_flight.next().await?;
         log.on_response(&finished.request, &finished.outcome);
         self.probe.take_if(|probe| probe.id == finished.id);
+        // This may change `timing`, which adapts the heartbeat interval to the database's latency.
         self.record_latency(&finished);
 
         let now = BootInstant::now();
@@ -141,6 +147,7 @@ impl RequestRunner {
                 self.last_write = now;
                 self.operation.set_error(None);
             }
+            // A read or an unmatched write does not show that writes work, so any error stays.
             Ok(_) => self.last_reply = now,
             Err(RequestError::NotSent) => {}
             // Report failures only once no write has succeeded for a whole lease.
@@ -149,6 +156,8 @@ impl RequestRunner {
                 let failure = Error::store("maintaining the lease", name, error.to_string());
                 self.operation.set_error(Some(&failure));
 
+                // `Unacknowledged` means that no majority confirmed the write. Stay silent for
+                // longer than a lease, which is how long peers wait before they evict a member.
                 if matches!(error, RequestError::Unacknowledged(_))
                     && now.duration_since(self.last_reply) > timing.lease
                 {
