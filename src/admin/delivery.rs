@@ -1,4 +1,7 @@
 //! The state of one event on one sink, as operators see it.
+//!
+//! A *route* leads from an outbox to one sink. It has either a *label*, the name under which an
+//! entity change is published if it meets the label's condition, or a pattern of event names.
 
 use std::time::SystemTime;
 
@@ -208,6 +211,7 @@ impl Delivery {
         };
 
         let reason = skipped.cause.as_str();
+        // A skipped entry stores how often it was replayed, but not its failed attempts.
         let attempt = Attempt {
             replays: skipped.replays,
             attempts: 0,
@@ -236,16 +240,21 @@ impl Delivery {
 
 /// Returns the delivery of `row` on `route`. It counts as skipped if the event does not meet the
 /// label's condition, unless it is a dead letter.
+///
+/// `rendered` is the result of rendering the row for `route`, which evaluates that condition.
 pub(super) fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rendered) -> Delivery {
     let unattempted = |state, reason| Delivery::new(route, state, Attempt::default(), reason);
 
     match row.state(route) {
         RouteState::Dead(dead) => Delivery::from_dead(dead),
+        // The row does not record an unmet condition: the relay just completes the route without a
+        // message. The stored state would wrongly read as delivered or outstanding.
         _ if matches!(rendered, Rendered::Unmatched) => Delivery {
             skip_reason: Some("filtered"),
             ..unattempted(DeliveryState::Skipped, Some(CONDITION_UNMET))
         },
         RouteState::Outstanding(pending) => Delivery::from_pending(pending),
+        // No relay has recorded a result for the row yet. `row.pending` is when it is due.
         RouteState::Unattempted => {
             let state = if row.scheduled_for().is_some() {
                 DeliveryState::Scheduled
@@ -258,6 +267,8 @@ pub(super) fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rend
             }
         }
         RouteState::Skipped(skipped) => Delivery::from_skipped(skipped),
+        // A delivered route has no entry of its own, so its attempts and its time are unknown. Use
+        // the time at which the whole row finished.
         RouteState::Delivered => {
             let attempt = Attempt {
                 replays: row.replays(route).unwrap_or(0),

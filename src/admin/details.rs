@@ -1,4 +1,8 @@
 //! One row with its payload, its deliveries and their messages.
+//!
+//! An event is either *named* by its writer, or a *change* of an entity. A *route* leads to one
+//! sink, and has a pattern of event names or a label for changes, such as `created`. The *registry*
+//! stores the routes, and the *membership* lists the running relays.
 
 use std::collections::BTreeSet;
 
@@ -153,6 +157,7 @@ fn describe_row(
             Some(name) => {
                 matches_name(route, name) || matches!(summary.state(route), RouteState::Dead(_))
             }
+            // An entity change shows every route that has a label for changes.
             None => route.kind() == row.event.kind(),
         });
 
@@ -160,13 +165,15 @@ fn describe_row(
             let rendered = render(outbox, row, &route);
 
             let registration = registry.registration(table, &route);
-            // The row may predate the route, in which case it was skipped rather than delivered.
+            // A row does not list its delivered routes, so a route that never had the row looks
+            // delivered too. `skip_unless_sent` adds such a route to the skipped ones in `summary`.
             // A route that is configured but not registered has no start time.
             let since = registration.map_or(Date(i64::MIN), |entry| entry.since);
             summary.skip_unless_sent(&route, since);
 
             let mut delivery = delivery_status(&summary, &route, &rendered);
             delivery.issue = find_issue(&delivery, &rendered, registry, membership, table);
+            // An orphaned delivery waits on a registered route that no running relay serves.
             delivery.is_orphaned = delivery.state == DeliveryState::Outstanding
                 && registration.is_some()
                 && !membership.is_covered(table, &route);
@@ -174,6 +181,7 @@ fn describe_row(
             // Display the event's name, and keep the pattern that it replaces in `route_label`.
             delivery.route = summary.display_route(&route);
             delivery.route_label = (delivery.route != route).then(|| route.label.to_string());
+            // Several patterns of a sink may match the event. This merges them into one delivery.
             add_delivery(&mut deliveries, (delivery, rendered));
         }
     }
@@ -185,6 +193,7 @@ fn describe_row(
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         not_before: summary.not_before,
         finished_at: summary.published_at,
+        // `seq` is the row's position within its key, which only an ordered outbox assigns.
         is_keyed: summary.seq.is_some() || (summary.name.is_some() && summary.key.is_some()),
         name: summary.name,
         row: stored.fields,
@@ -220,6 +229,8 @@ fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rend
 }
 
 /// Returns the pause or health issue that affects a delivery's sink or partition.
+///
+/// A partition is a part of a sink that fails independently, such as an exchange.
 fn find_issue(
     delivery: &Delivery,
     rendered: &Rendered,
@@ -239,10 +250,12 @@ fn find_issue(
     let issue = registry
         .issues(outbox, &delivery.route.sink, membership)
         .find(|issue| match &issue.scope {
+            // These stop the whole sink, which matters only while the delivery waits for it.
             IssueScope::Sink
             | IssueScope::Outbox(_)
             | IssueScope::Results(_)
             | IssueScope::Coordination => is_outstanding,
+            // These do not stop the sink, or cannot be attributed to a particular delivery.
             IssueScope::Maintenance(_)
             | IssueScope::Auxiliary
             | IssueScope::Unattached(_)
@@ -254,6 +267,7 @@ fn find_issue(
             | IssueScope::Deleted
             | IssueScope::Key
             | IssueScope::Unnumbered => false,
+            // These apply in any state, since they also explain why a message was dropped.
             IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == partition,
         })?;
     Some(issue.reason.clone())

@@ -23,6 +23,8 @@ pub(crate) fn diff(before: &Value, after: &Value) -> Vec<FieldChange> {
 }
 
 /// Appends the differences under the path `field` to `changes`, descending into documents.
+///
+/// `field` is a dotted path, and empty for the whole entity. `None` means that the field is absent.
 fn compare(
     field: String,
     before: Option<&Value>,
@@ -39,6 +41,7 @@ fn compare(
         // For a created or deleted entity, list each top-level field.
         (None, Some(after)) if field.is_empty() => (&empty, after),
         (Some(before), None) if field.is_empty() => (before, &empty),
+        // At least one side is not a document, so report the value as a whole.
         _ => {
             return changes.push(FieldChange {
                 field,

@@ -95,6 +95,7 @@ fn outbox_groups(
         .iter()
         .filter(|sink| sink.outbox == outbox.name())
         .collect();
+    // Each group names its outbox, so that the groups of several outboxes can be merged later.
     let name = sinks.first().map(|sink| sink.title.to_string());
     let components = BTreeSet::from([name.unwrap_or_else(|| outbox.component.id())]);
 
@@ -121,6 +122,8 @@ fn outbox_groups(
     let is_retrying_capped = is_capped(false);
 
     for reason in reasons {
+        // `sink` is `None` if the rows name a sink that is no longer registered. Its `streak`
+        // counts the messages that have failed since its last successful delivery.
         let sink = sinks.iter().find(|sink| sink.sink == reason.sink);
         let likely_cause = likely_cause(&reason, sink.map(|sink| sink.streak).unwrap_or_default());
         let cause = mask.map_or_else(|| reason.cause.clone(), |mask| mask(&reason.error));
@@ -131,6 +134,7 @@ fn outbox_groups(
                 group.likely_cause == likely_cause || cause::covers(&cause, &group.reason.cause);
             group.is_blocked && group.reason.sink == reason.sink && has_same_cause
         };
+        // A sink-wide group counts only outstanding rows, so dead letters always get their own.
         if reason.is_dead || !groups.iter().any(covers_reason) {
             groups.push(FailureSummary {
                 truncated: if reason.is_dead {
@@ -149,12 +153,16 @@ fn outbox_groups(
     groups
 }
 
-/// Returns the pause or the sink-wide issue that blocks `sink`. Rows do not record these.
+/// Returns the likely cause and the statistics of the pause or the sink-wide issue that blocks
+/// `sink`, or `None` if nothing does. Rows do not record these.
 ///
-/// There is only one, although every instance and cursor may describe an outage in its own words.
+/// Several relays may report the same outage in different words, so this picks a single issue.
+/// `is_masked` says that the errors in `sink` were replaced by hashes, for privacy.
 fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureStats)> {
     let cause_of = |issue: &HealthIssue| match issue.scope {
+        // A `fault` means that the relay failed before it sent anything, such as on a template.
         IssueScope::Sink => issue.fault.map_or(LikelyCause::Destination, Into::into),
+        // The other blocking issues are failures to read rows or to record their results.
         _ => LikelyCause::Database,
     };
 
@@ -162,7 +170,9 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
         let error = format!("sink is paused: {}", pause.reason);
         (LikelyCause::Paused, error, Some(pause.since))
     } else {
-        // Prefer an issue that affects all outboxes, so that their groups merge.
+        // Ignore partial issues, which do not block the whole sink. Take the first cause in the
+        // order of `LikelyCause`. Among equals, prefer an issue that affects all outboxes, so that
+        // their groups merge, and then the oldest.
         let issue = sink
             .reported
             .iter()
@@ -173,7 +183,8 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
 
     let reason = FailureStats {
         sink: sink.sink.clone(),
-        // A masked error looks like an id, which `cause::of` would strip.
+        // `cause::of` strips ids and other varying values from an error, so that similar errors
+        // group together. It would strip a masked error's hash too.
         cause: if is_masked {
             error.clone()
         } else {

@@ -1,4 +1,7 @@
 //! Renders the messages of a row without sending them.
+//!
+//! A *route* leads to one sink. Its *label* is a pattern of event names, or the name under which an
+//! entity change is published, such as `created`.
 
 use std::sync::Arc;
 
@@ -67,6 +70,9 @@ impl RenderedMessage {
 ///
 /// If that route is not configured, uses another pattern of the sink that matches the event, or
 /// else the same label on another sink. A sink that is not configured gets the default format.
+///
+/// The fallbacks exist because `id` comes from the database, and the process that runs this command
+/// may be configured differently from the relay. Returns `Unknown` if no route fits.
 pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
     let routes = &outbox.routes.list;
     let exact = routes.iter().find(|route| route.id == *id);
@@ -92,6 +98,7 @@ pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Ren
             },
             message,
         })),
+        // There is no message if the label's condition, or else the sink's filter, is false.
         Ok(Rendering::Unmatched) => Rendered::Unmatched,
         Ok(Rendering::Filtered) => Rendered::Filtered,
         Err(error) => Rendered::Failed(error.to_string()),

@@ -1,4 +1,9 @@
 //! Plans a replay or a discard. Either only changes stored state; relays do the sending.
+//!
+//! A *replay* has deliveries sent again, and a *discard* gives up on them. A plan has an *item* for
+//! each selected row, with a *step* (the change to make) for each selected route. A *route* is one
+//! event label or name pattern of one sink. The *registry* stores the routes, and the *membership*
+//! lists the running relays. To *retry a sink* is to end the backoff of the sink as a whole.
 
 mod apply;
 mod hold;
@@ -175,6 +180,7 @@ impl<'a> Plan<'a> {
     ) -> Result<Self> {
         operation.check(&requested, operator.terms)?;
         let registry = load_registry(operator.database, operator.outboxes).await?;
+        // Refuse an outbox whose stored format only a newer release understands.
         for outbox in operator.outboxes {
             registry.check_format(outbox.name())?;
         }
@@ -195,6 +201,7 @@ impl<'a> Plan<'a> {
             retried_sinks: BTreeSet::new(),
             summary: Summary::default(),
         };
+        // These fill in `retried_sinks`, and then `items`, `selected` and `summary`.
         plan.select_sinks(&membership);
         plan.select_rows(&membership).await?;
 
@@ -233,21 +240,27 @@ impl<'a> Plan<'a> {
     }
 
     /// Adds an item for each matching row that has a selected delivery, up to the filter's limit.
+    ///
+    /// Also counts the deliveries in `selected`, and sets `truncated` or `remaining` in the
+    /// summary.
     async fn select_rows(&mut self, membership: &MembershipSnapshot) -> Result<()> {
         let mut filter = self.requested.clone();
+        // Without ids or a state, select dead letters.
         if filter.state.is_none() && filter.ids.is_empty() {
             filter.state = Some(StateFilter::Dead);
         }
         // One extra row shows whether the selection is truncated.
         let max_rows = filter.max_rows().unwrap_or(MAX_ROWS).min(MAX_ROWS);
         filter.limit = max_rows + 1;
-        // The steps select each delivery by its own state.
+        // A search for delivered rows normally omits those that also have a skipped delivery. Keep
+        // them, because `select_steps` judges each delivery by its own state.
         filter.allows_skipped = true;
 
         let mut scanned = 0;
         let mut rows = search(self.operator.outboxes, &self.registry, &filter).await?;
         while let Some((outbox, row)) = rows.next().await? {
             if scanned == max_rows {
+                // `remaining` stays `None`, since the number of further matches is unknown.
                 self.summary.truncated = true;
                 return Ok(());
             }
@@ -262,7 +275,10 @@ impl<'a> Plan<'a> {
                 self.operator.terms,
             )
             .await?;
+            // This adds to `retried_sinks`, and turns the step of a delivery that is already due
+            // from `Skip` into `RetrySink`.
             self.retry_running_sinks(membership, &row, &mut steps);
+            // Steps for several patterns of one sink that match the same event are one delivery.
             self.selected += by_delivery(&steps, row.row.name.as_deref()).count() as u64;
             if !steps.is_empty() {
                 self.items.push(PlanItem::new(&outbox.store, row, steps));
@@ -362,7 +378,11 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns an error message for each id in the filter whose row was not changed.
+    ///
+    /// Call it after `run`, which records the changes.
     pub(crate) fn unchanged(&self) -> Vec<String> {
+        // `Terms` has the names of options and commands, which differ between the CLI and the
+        // library.
         let Terms {
             sink, state, show, ..
         } = self.operator.terms;
@@ -375,7 +395,9 @@ impl<'a> Plan<'a> {
         };
 
         let message = |text: &String| {
+            // The text may denote ids of several types, such as a UUID or a string.
             let candidates = StoredId::candidates(text);
+            // The user may have passed a connection string by mistake, so hide its credentials.
             let display_id = mask_uris(text);
             let is_named =
                 |item: &&PlanItem<'_>| item.id == *text || candidates.contains(&item.stored.id);
@@ -408,12 +430,16 @@ impl<'a> Plan<'a> {
         if self.operation == Operation::Discard {
             let warn =
                 |sink| format!("a message that sink {sink} is already sending may still arrive");
+            // These are the sinks that lose outstanding deliveries. A discard pauses them briefly,
+            // but cannot recall a request that is in flight.
             return Ok(self.sinks_to_hold().into_iter().map(warn).collect());
         }
 
         let mut routes = BTreeSet::new();
         for item in &self.items {
             for (route, step) in &item.steps {
+                // An orphaned delivery has no registered route any more. It is not replayed, so it
+                // will not wait for its sink.
                 if !matches!(step, Step::Skip(SkipReason::Orphaned)) {
                     routes.insert((item.store.outbox(), route, item.name.as_deref()));
                 }
@@ -427,6 +453,7 @@ impl<'a> Plan<'a> {
         for (outbox, route, name) in routes {
             let sink = &route.sink;
             // The registered routes through which the sink would get this event.
+            // The sink is running if a live relay serves any of them.
             let carriers = self.registry.carriers(outbox, route, name);
             if let Some(pause) = self.registry.paused.get(&**sink) {
                 let reason = &pause.reason;

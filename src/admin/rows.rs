@@ -1,4 +1,7 @@
 //! Row search and pagination.
+//!
+//! A *key* groups the events of one entity, which an ordered outbox numbers in sequence. A
+//! *bounded* search examines only `SCAN_WINDOW` rows of each index, and so can miss matches.
 
 use std::{cmp::Ordering, time::Duration};
 
@@ -55,7 +58,9 @@ pub(super) async fn search<'a: 'f, 'f>(
     // No index has a key's finished rows in sequence order, so read them all, sort them in memory
     // and keep the first `limit`.
     let unlimited = Filter {
+        // A limit of 0 means no limit.
         limit: 0,
+        // The rows are sorted below, so this only decides which of them a bounded search sees.
         newest: scans_newest_first(filter),
         ..filter.clone()
     };
@@ -82,6 +87,8 @@ pub(super) async fn search<'a: 'f, 'f>(
     }
     keep_first(&mut rows);
 
+    // Wrap the sorted rows in the type that `scan` returns. A single stream needs no sort key and
+    // no further limit.
     MergedStream::new(vec![stream::iter(rows).map(Ok).boxed()], |_| None, u64::MAX).await
 }
 
@@ -188,6 +195,7 @@ pub(crate) async fn load_page(
     filter: &Filter,
     index: usize,
 ) -> Result<Page> {
+    // A search has no offset, so read all pages up to this one, and drop the earlier ones below.
     let filter = Filter {
         // One extra row shows whether another page follows.
         limit: u32::try_from((index + 1) * PAGE_SIZE + 1).unwrap_or(u32::MAX),
@@ -205,10 +213,11 @@ pub(crate) async fn load_page(
     let has_more = rows.len() > PAGE_SIZE;
     rows.truncate(PAGE_SIZE);
 
-    // Find out whether the scan stopped at its limit. That affects only the last page, unless the
-    // rows are those of a key, which are sorted after the scan.
+    // Find out whether a bounded search stopped before it had examined every row. That affects only
+    // the last page, unless the rows are those of a key, which are sorted after the scan.
     let may_lack_rows = !has_more || filter.key.is_some();
     let coverage = if may_lack_rows {
+        // Ask about the same direction in which `search` has scanned.
         let scanned = Filter {
             newest: scans_newest_first(&filter),
             ..filter.clone()
@@ -223,6 +232,7 @@ pub(crate) async fn load_page(
         has_more,
         scan_limited: coverage != Coverage::Complete,
         searched_since: match coverage {
+            // Only rows from before this time may be missing. With `Partial`, any may be.
             Coverage::Since(time) => Some(time),
             Coverage::Complete | Coverage::Partial => None,
         },

@@ -1,6 +1,10 @@
 //! The pause, resume and forget actions.
 //!
 //! Actions are stored in the registry. Each instance applies them when it next reloads it.
+//!
+//! Each pause has a *circuit id*, which a resume must quote so that it cannot lift a newer pause. A
+//! *canary* is one of the first waiting rows, whose delivery shows that a resumed sink works.
+//! `Terms` has the names of the options and commands that error messages mention.
 
 use std::{sync::Arc, time::Instant};
 
@@ -128,6 +132,7 @@ pub(crate) async fn resume(
     let mut snapshot = load_registry(database, operator.outboxes).await?;
 
     let Some(pause) = snapshot.paused.remove(name) else {
+        // An unknown name is an error, rather than a sink that is not paused.
         require_sink(name, &snapshot, database)?;
         return Ok(false);
     };
@@ -139,6 +144,7 @@ pub(crate) async fn resume(
         return Err(invalid_arg("circuit", circuit, expected));
     }
 
+    // The sink has one registration for each outbox. Keep those whose outbox has rows.
     let mut sinks = Vec::new();
     for sink in snapshot.sinks_named(name) {
         if let Some(store) = store_with_rows(database, sink).await? {
@@ -157,15 +163,18 @@ pub(crate) async fn resume(
     // Nothing has changed yet, so a refusal leaves the sink paused.
     let backlog = resumption.backlog().await?;
     resumption.check_limits(limits, &backlog).await?;
+    // Record the approval, such as a ticket id, which a large backlog requires.
     if let Some(approval) = &limits.approval {
         resumption.registry.approve(name, circuit, approval).await?;
     }
 
+    // Pick the canaries while the sink is still paused, before a relay can deliver them.
     let canaries = if limits.canary && backlog.rows > 0 {
         resumption.canaries(operator.outboxes).await?
     } else {
         Vec::new()
     };
+    // Another process may have lifted or replaced the pause in the meantime.
     if !resumption.registry.resume(name, circuit).await? {
         return Ok(false);
     }
@@ -292,8 +301,11 @@ impl Resumption<'_> {
     }
 
     /// Fails if the `backlog` exceeds `limits`, or needs an approval that they lack.
+    ///
+    /// A resume releases the whole backlog at once, so the limits can only be checked beforehand.
     async fn check_limits(&self, limits: &ActionLimits, backlog: &BacklogStats) -> Result<()> {
         let terms = self.terms;
+        // Counting stops at `MAX_COUNT`. A truncated count is a lower bound, so it fails any limit.
         let truncated = is_truncated(backlog.rows);
         limits.check_approval(backlog.rows, truncated, terms.approval, terms.status)?;
 
@@ -310,6 +322,7 @@ impl Resumption<'_> {
         if let Some(max) = limits.max_bytes {
             let mut bytes = 0;
             for (store, sink) in &self.sinks {
+                // New rows list no sinks yet, and are outstanding for all of them.
                 for filter in [RowFilter::New, RowFilter::OutstandingFor(&sink.sink)] {
                     bytes += store.count_bytes(filter, MAX_COUNT).await?;
                 }
@@ -323,8 +336,9 @@ impl Resumption<'_> {
         Ok(())
     }
 
-    /// Calls `poll` until it is done. If it fails, `deadline` passes or the command is cancelled,
-    /// restores the pause and returns an error, which `failure` describes in the first two cases.
+    /// Calls `poll` until it returns `Done`. If it returns `Failed`, `deadline` passes or the
+    /// command is cancelled, restores the pause and returns an error, which `failure` describes in
+    /// the first two cases. A database error is returned as it is, and leaves the sink resumed.
     async fn wait_or_pause<F: Future<Output = Result<Progress>>>(
         &self,
         deadline: Instant,

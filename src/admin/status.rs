@@ -1,5 +1,10 @@
 //! The backlog of each outbox, the instances that own its lanes, and the observations that are
 //! cheap enough for every health report.
+//!
+//! *Observations* are the facts from which `assess` derives the health report. The *registry*
+//! stores the *routes* of each outbox: one per sink and event label or name pattern. The
+//! *membership* has a *group* for each sink, whose *members* are the relay instances that share its
+//! lanes. A field that ends in `_more` says that a count is only a lower bound.
 
 use std::collections::BTreeMap;
 
@@ -53,6 +58,8 @@ pub(crate) struct Status {
 impl Status {
     /// Builds the status from the results of [`load_status`]: assesses health, and queries the
     /// failures of each readable outbox. `observed.outboxes` is in the order of `handles`.
+    ///
+    /// `mask` is the function that has redacted the errors in `observed`, if any.
     pub(crate) async fn new(
         handles: &[OutboxHandle],
         outboxes: Vec<OutboxBacklog>,
@@ -67,6 +74,7 @@ impl Status {
             .collect();
         let failures = failure_groups(&readable, &observed.sinks, mask).await?;
 
+        // Dead letters of sinks that are no longer registered, which the health of sinks omits.
         let unregistered_dead = observed
             .outboxes
             .iter()
@@ -82,8 +90,8 @@ impl Status {
             .collect();
         let mut health = assess(observed);
 
-        // The counts of an unreadable outbox are only lower bounds. Mark them after the assessment,
-        // which would take the flags for a large backlog.
+        // The counts of an unreadable outbox are only lower bounds. Set the `_more` flags after
+        // `assess`, which would take them to mean that the backlog is too large to count.
         for SinkHealth { status, .. } in &mut health.sinks {
             if unreadable.contains(&status.outbox) {
                 status.outstanding_more = true;
@@ -185,6 +193,8 @@ pub(crate) async fn load_status(
     let membership = &observed.membership;
     for (backlog, seen) in backlogs.into_iter().zip(&mut observed.outboxes) {
         match backlog {
+            // `report` lists the rows that cannot be decoded, among a sample of the backlog. It
+            // reaches the health report as a probe result.
             Ok((backlog, report)) => {
                 statuses.push(OutboxBacklog::new(
                     seen.name.clone(),
@@ -263,9 +273,11 @@ async fn observe_configured(
         .sinks_for(outbox.name())
         .filter(|sink| !sink.is_removed())
         .collect();
+    // The routes that the local configuration has, but no relay has registered or serves.
     let mut unregistered = unregistered_routes(outbox, membership, registry);
 
-    // Find the routes for a kind of event that the outbox does not have, to hide them. That is
+    // By default, a sink has routes for both kinds of event: entity changes and named events.
+    // Sample the rows to find the routes for a kind that this outbox lacks, and hide them. That is
     // cosmetic, so errors are ignored.
     let kinds = outbox.store.sample_kinds().await;
     let mut unused = Vec::new();
@@ -277,6 +289,7 @@ async fn observe_configured(
         let found = unused_routes(outbox, routes.collect(), kinds, membership, registry).await;
         unused = found.unwrap_or_default();
     }
+    // Remove the unused routes from `unregistered`, unless that would leave none.
     retain_used(&mut unregistered, &unused);
 
     let observer = OutboxObserver {
@@ -287,8 +300,12 @@ async fn observe_configured(
         registry,
     };
     let mut observation = observer.observe(&outbox.store, MAX_COUNT).await;
+    // An outbox is unadopted if it had finished rows before toa-outbox first used it, and nobody
+    // has chosen a retention since. Its rows do not expire.
     observation.outbox.is_unadopted = outbox.retention(registry).await.is_none();
     observation.outbox.unregistered_routes = unregistered;
+    // `check` skips the destinations of these labels. That needs evidence: the sample must have
+    // rows, and only named events.
     if kinds.is_ok_and(|kinds| kinds == [EventKind::Named]) {
         observation.outbox.unused_labels = unused;
     }
@@ -321,8 +338,7 @@ fn unregistered_routes(
 }
 
 /// Returns the default `routes` that the outbox does not appear to need, because their kind of
-/// event is not among the sampled `kinds`. A route that has outstanding rows and no relay is never
-/// returned, so that it stays visible.
+/// event (entity change or named event) is not among the `kinds` in a sample of its rows.
 async fn unused_routes(
     outbox: &OutboxHandle,
     mut routes: Vec<&RouteId>,
@@ -331,7 +347,7 @@ async fn unused_routes(
     registry: &RegistrySnapshot,
 ) -> Result<Vec<RouteId>> {
     let is_change = |route: &&RouteId| route.kind() == EventKind::Change;
-    // A database without entities has no change events at all.
+    // Only MongoDB has entities. Other databases have no change events at all.
     if !registry.has_entities {
         return Ok(routes.into_iter().filter(is_change).cloned().collect());
     }
@@ -345,9 +361,11 @@ async fn unused_routes(
     let has_changes = kinds.contains(&EventKind::Change) || routes.iter().any(is_custom);
     routes.retain(|route| match route.kind() {
         EventKind::Change => !has_changes,
+        // `NAMED_PREFIX` alone is the label of the catch-all route.
         EventKind::Named => *route.label == *NAMED_PREFIX && kinds == [EventKind::Change],
     });
 
+    // A route that has outstanding rows and no relay is a problem, so it must stay visible.
     let mut unused = Vec::new();
     for route in routes {
         let outstanding = outbox.store.first_ids(RowClass::OutstandingOn(route));
@@ -380,6 +398,7 @@ impl OutboxBacklog {
             .groups_for(name)
             .into_iter()
             .flat_map(|(sink, group)| {
+                // The sink's order decides which members may own lanes: commit order has only one.
                 let order = registry
                     .sinks_for(name)
                     .find(|record| record.sink == sink && !record.is_removed())
@@ -392,6 +411,7 @@ impl OutboxBacklog {
         Self {
             component: title.name.clone(),
             name: name.to_owned(),
+            // An embedded outbox is relayed by the service that writes it, not by a sidecar.
             embedded: registry.outbox(name).is_some_and(|record| record.embedded),
             unpublished: backlog.unpublished,
             unpublished_more: backlog.is_truncated,
@@ -405,6 +425,7 @@ impl OutboxBacklog {
             instances,
             alive,
             owners: owners.collect(),
+            // Instances may be running, in a group whose format this version cannot parse.
             is_incompatible: instances == 0 && !membership.parse_errors.is_empty(),
             title,
         }
@@ -456,6 +477,8 @@ pub(crate) fn instance_statuses(outboxes: &[OutboxBacklog]) -> Vec<InstanceStatu
 }
 
 /// Returns the lanes and the backlog of each member that serves `outbox`, then the unowned ones.
+///
+/// The lanes without an owner form one last entry, whose `instance` is `None`.
 fn lane_owners(
     sink: &str,
     group: &Group,

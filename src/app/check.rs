@@ -1,4 +1,9 @@
 //! The slow observations of `check`. They change neither the database nor the broker.
+//!
+//! A *probe* is the result of one test, which the health report later turns into issues. The
+//! *registry* stores the routes from outboxes to sinks, and the *membership* has the groups of
+//! running relays. A *route* has a pattern of event names, or a *label* for entity changes, such as
+//! `created`.
 
 use std::collections::BTreeSet;
 
@@ -68,9 +73,13 @@ pub(crate) async fn inspect(
     }];
 
     if inspection.is_reachable {
+        // This fills in the outboxes, the registry and the observations of `inspection`. They stay
+        // empty if the server is unreachable.
         inspection.load(database, config, only, &mut probes).await?;
 
-        // A sidecar needs the change stream, unless `defer` makes it poll. Try to open one.
+        // A sidecar needs the change stream, so try to open one. It is not needed if `defer` leaves
+        // all rows to the pump, if the settings are those of a service that relays its own rows, or
+        // if the database has no streams.
         if !config.settings.defer
             && !inspection.is_service(config)
             && let NewRows::Stream(source) = database.capabilities().new_rows
@@ -86,12 +95,14 @@ pub(crate) async fn inspect(
     }
 
     for sink in &config.sinks {
+        // The state of each server of the sink's broker, if it has one.
         let nodes = sink.target.nodes().await?;
         let findings = inspection.check_sink(database, sink, &nodes).await?;
         let sink = sink.name.clone();
         probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
     }
 
+    // Without a RabbitMQ sink in the configuration, report whether the outboxes need one.
     probes.extend(
         config
             .probe_missing_broker(&inspection.outboxes, &inspection.registry)
@@ -105,6 +116,8 @@ pub(crate) async fn inspect(
 impl Inspection {
     /// Loads the outboxes, their groups and the registry, and observes the outboxes. A part that
     /// cannot be loaded is added to `probes`.
+    ///
+    /// Only an invalid setting, such as an unknown name in `only`, is returned as an error.
     async fn load(
         &mut self,
         database: &DatabaseRef,
@@ -131,6 +144,8 @@ impl Inspection {
                 if let Ok(membership) = membership {
                     self.observed =
                         observe(database, &outboxes.handles, membership, &registry).await;
+                    // Add probes for skipped outboxes, and for settings that do not fit the
+                    // outboxes.
                     outboxes.compare(config, &registry, &mut self.observed);
                 }
                 self.registry = registry;
@@ -180,6 +195,8 @@ impl Inspection {
 
     /// Fills in `probe` with the sinks that conflict with the outbox, its schema drift, and the
     /// problems in its rows. The rows are not read if the outbox does not exist.
+    ///
+    /// Drift is any difference between the actual schema or retention and the expected one.
     async fn scan(
         &self,
         database: &DatabaseRef,
@@ -188,10 +205,14 @@ impl Inspection {
         probe: &mut OutboxProbe,
     ) -> Result<()> {
         let store = &outbox.store;
+        // A sink with commit or audit order cannot work on a sharded outbox, so note if there is
+        // one.
         if database.capabilities().is_sharded {
             probe.ordered_across_shards = config.ordered_sink(&outbox.component, &self.registry)?;
         }
-        // Toa still manages this outbox. List its sinks that have no cursor of their own.
+        // The Toa framework still delivers and finishes the rows of this outbox. Only sinks with
+        // commit or audit order can share it, because they track their progress in a cursor rather
+        // than in the rows. All other sinks conflict.
         if store.toa_outbox().await?.is_some() {
             let sinks = config
                 .sinks
@@ -206,12 +227,15 @@ impl Inspection {
         if has_drift(DriftKind::Missing) {
             return Ok(());
         }
+        // If the schema validator is intact, the scan need not look for rows that it rejects.
         let has_validator = !has_drift(DriftKind::Validator);
 
+        // The accounts that may write to the outbox, if the database can tell.
         probe.writers = store.writers().await?;
         let report = store
             .scan_unreadable(ScanDepth::Full { has_validator })
             .await?;
+        // A postdated row is due in the future although it is not scheduled.
         probe.postdated = report.postdated.clone();
         probe.unreadable = Some(unreadable_probe(database, probe.name.clone(), report));
         probe.unknown_routes = store.unknown_routes(&self.known_routes(outbox)).await?;
@@ -262,16 +286,20 @@ impl Inspection {
         nodes: &[NodeStatus],
     ) -> Result<Vec<Finding>> {
         let template = sink.target.format().destination;
+        // The destinations that are known to have had a consumer.
         let consumed = &self.registry.consumers(&sink.name).consumed;
 
         // A template yields either the whole name of a destination, or only how it starts.
         let mut names = BTreeSet::new();
         let mut prefixes = BTreeSet::new();
         for outbox in &self.outboxes {
+            // A sink without a template, such as a webhook, has no destinations to list.
             let Some(template) = &template else { break };
             let observed = self.observation(outbox);
             let routes = outbox.routes.list.iter();
             for route in routes.filter(|route| *route.id.sink == sink.name) {
+                // Only MongoDB has entities, so elsewhere the routes for their changes send
+                // nothing.
                 let has_label = route.id.kind() == EventKind::Change;
                 if has_label && !database.capabilities().has_entities {
                     continue;
@@ -315,7 +343,9 @@ impl Inspection {
         config.file.is_none() && !self.outboxes.is_empty() && self.outboxes.iter().all(is_embedded)
     }
 
-    /// Runs those [startup checks](crate::relay::attach::check) that depend on the database.
+    /// Returns the reasons why a relay with `config` would fail to start on `database`. Runs those
+    /// [startup checks](crate::relay::attach::check) that depend on the database, and changes
+    /// nothing.
     pub(super) async fn startup_failures(
         &self,
         config: &Config,
@@ -323,6 +353,7 @@ impl Inspection {
     ) -> Vec<StartupFailure> {
         let snapshot = &self.registry;
         let checked = self.outboxes.iter().map(|outbox| {
+            // A sink with commit or audit order needs extra checks, such as of the change stream.
             let ordered_sink = config.ordered_sink(&outbox.component, snapshot);
             CheckedOutbox {
                 component: &outbox.component,
@@ -336,7 +367,9 @@ impl Inspection {
             database,
             settings: &config.settings,
             snapshot,
+            // Whether the relay declares its outboxes or discovers them.
             role: config.role(),
+            // Whether the settings are those of a service with a built-in relay, not a sidecar's.
             is_service: self.is_service(config),
             sinks: config
                 .sinks
@@ -353,6 +386,7 @@ impl Inspection {
             .map(|(outbox, kind, error)| StartupFailure {
                 kind,
                 outbox,
+                // Where possible, point the error at its line in the configuration file.
                 cause: config.locate_error(error).to_string(),
             })
             .collect()

@@ -2,6 +2,9 @@
 //!
 //! Flags override environment variables, which override the file. An invalid value is an error even
 //! if it is overridden.
+//!
+//! A *layer* holds the raw values of one of these sources, and where each was set. A *component* is
+//! the owner of one outbox. A *label* is a name under which its entity changes are published.
 
 mod component;
 mod connection;
@@ -66,8 +69,10 @@ impl Config {
         Self::load_with_env(flags, env::load(std::env::vars_os())?)
     }
 
-    /// Like [`load`](Self::load), with `env` in place of the `TOA_*` variables.
+    /// Loads the configuration file, applies `env` (the `TOA_*` variables) and then `flags` on top,
+    /// and validates the result.
     pub(crate) fn load_with_env(flags: Layer, env: Layer) -> Result<Self> {
+        // The flags or the environment may give the file's path.
         let (file, mut layer) = file::read([&flags, &env])?;
         for overrides in [env, flags] {
             // Validate the lower layers first, so that an override cannot hide an invalid value.
@@ -81,6 +86,7 @@ impl Config {
         let tables: Tables = layer.deserialize()?;
         let root = Section::root(&layer);
         let process = ProcessConfig::load(&layer)?;
+        // The events that `TOA_EVENTS_*` variables select for each component, by default all.
         let labels = default_selector(&settings);
         let (components, sources) =
             component::build_all(&tables.component, &root, &labels, &process.entity_fields)?;
@@ -139,7 +145,11 @@ impl Config {
 
     /// Fails if an event of a component that was taken over from Toa would not reach Toa's
     /// receivers, unless its `TOA_EVENTS_*` variable says that nothing consumes it.
+    ///
+    /// Toa is the framework that published these events before. Its receivers are the services that
+    /// still consume them from RabbitMQ.
     pub(crate) fn check_takeovers(&self) -> Result<()> {
+        // Only sinks that use Toa's message envelope and exchange names reach those receivers.
         let sinks: Vec<_> = self
             .sinks
             .iter()
@@ -152,6 +162,8 @@ impl Config {
             .iter()
             .filter(|component| component.was_taken_over)
         {
+            // Compare the labels that those sinks send with those that `TOA_EVENTS_*` selects. Toa
+            // publishes only entity changes, so named events do not matter.
             let sent = build_routes(component, sinks.iter().copied())?.list;
             let consumed = self.labels.routes(DEFAULT_SINK, component);
             let unsent: Vec<_> = consumed

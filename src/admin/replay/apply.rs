@@ -1,4 +1,8 @@
 //! Applies a [`Plan`] within its limits, and records approvals and audit log entries.
+//!
+//! A plan replays or discards deliveries. It has an *item* for each row, with a *step* (the change
+//! to make) for each selected route to a sink. A *canary* is the first replayed row, which must be
+//! delivered before any other is replayed.
 
 use std::{
     collections::BTreeSet,
@@ -52,12 +56,15 @@ impl Plan<'_> {
     ) -> Result<()> {
         let database = self.operator.database;
         if self.operation == Operation::Replay && !dry_run {
+            // A large replay needs an approval, such as a ticket id. This checks and records it.
             self.authorize(limits).await?;
+            // End the backoff of these sinks, so that they send the replayed rows promptly.
             for sink in &self.retried_sinks {
                 Registry::new(database).request_retry(sink).await?;
             }
         }
 
+        // Only dropping a message that could still be delivered needs an audit log entry.
         let is_audited = !dry_run && self.steps().any(|(_, step)| step.discards_outstanding());
         let Some(actor) = actor.filter(|_| is_audited) else {
             return self.apply(limits, dry_run, stop, report).await;
@@ -72,6 +79,7 @@ impl Plan<'_> {
             at: DateTime::now(),
             result: None,
         };
+        // Write the entry first, so that even an interrupted discard leaves a record.
         audit_log.begin(&entry).await?;
 
         let result = self.apply(limits, dry_run, stop, report).await;
@@ -104,8 +112,9 @@ impl Plan<'_> {
         for item in &mut self.items {
             let now = self.registry.now();
             if !dry_run && item.steps.iter().any(|(_, step)| step.needs_hold(now)) {
-                // A relay may be about to send this row, so put the sinks on hold first. Waiting
-                // for that does not count towards the time limit.
+                // This discards a delivery that is due, so a relay may have queued it already. A
+                // hold pauses the sinks for a few seconds, which makes relays drop their queues and
+                // read the rows again. Waiting for that does not count towards the time limit.
                 started += hold.ensure(self.operator.database, stop).await?;
             }
             if stop.is_cancelled() || !self.summary.has_room(limits, item.bytes, started.elapsed())
@@ -113,7 +122,9 @@ impl Plan<'_> {
                 break;
             }
 
-            // A discard may have to route the row, which the store refuses with a stale snapshot.
+            // A new row lists no deliveries yet. To discard one, the update must list the other
+            // registered routes as outstanding. The store rejects an old snapshot for that, because
+            // it might lack a new sink.
             if !is_replay && !self.registry.is_fresh() {
                 self.registry = Registry::new(self.operator.database).load().await?;
             }
@@ -122,6 +133,7 @@ impl Plan<'_> {
                 is_replay,
                 dry_run,
                 snapshot: &self.registry,
+                // This process relays nothing here, so it adds no local routes of its own.
                 registered: self
                     .registry
                     .registered_routes(item.store.outbox(), &Routes::default()),
@@ -129,7 +141,9 @@ impl Plan<'_> {
             };
 
             let name = item.name.as_deref();
+            // A delivery has several steps if several patterns of its sink match the event.
             for steps in by_delivery(&item.steps, name) {
+                // `changed` is the delivery's route afterwards, or `None` if no step had an effect.
                 let changed = writer.apply_delivery(item, steps).await?;
                 let (route, step) = &steps[0];
                 let skipped = changed

@@ -1,4 +1,8 @@
 //! Waits for what becomes of replayed deliveries.
+//!
+//! A plan has an *item* for each row, whose `changed` lists the routes (to sinks) that were
+//! replayed. Such a delivery counts as `outstanding` until its first attempt, and as `retrying` if
+//! that failed.
 
 use std::time::{Duration, Instant};
 
@@ -42,6 +46,7 @@ impl Plan<'_> {
             .iter()
             .filter(|item| !item.changed.is_empty())
             .collect();
+        // One query reads one outbox, so keep the items of each together.
         pending.sort_by_key(|item| item.store.outbox());
 
         let mut total = Outcomes::default();
@@ -63,6 +68,8 @@ impl Plan<'_> {
 
             for item in batch {
                 let row = rows.iter().find(|row| row.id == item.id);
+                // Count the row on its own first. It joins the total only once all of its
+                // deliveries were attempted. A row that is gone was delivered and has expired.
                 if Outcomes::default().add(item, row).outstanding > 0 {
                     pending.push(item);
                 } else {
@@ -72,6 +79,7 @@ impl Plan<'_> {
             }
         }
 
+        // The wait ended early for these rows, so count all of their deliveries as outstanding.
         total.outstanding = pending.iter().map(|item| item.changed.len() as u64).sum();
         Ok(total)
     }
@@ -101,6 +109,8 @@ impl Outcomes {
 
 /// Waits until the replayed deliveries of `item` are delivered, or `stop` is cancelled. Fails if
 /// one is dead-lettered or skipped, or after `timeout`.
+///
+/// The canary is the first row of a replay, which tests the sink before the other rows follow.
 pub(super) async fn await_canary(
     item: &PlanItem<'_>,
     timeout: Duration,

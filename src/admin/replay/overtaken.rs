@@ -69,6 +69,9 @@ impl Overtaken {
     /// a later event with the same key.
     ///
     /// Finished rows may not be indexed by key, so only a bounded number of them is examined.
+    ///
+    /// Adds to `certain` if a sink has already received a later event, and to `possible` if one is
+    /// under way or cannot be ruled out.
     pub(super) async fn add(
         &mut self,
         outbox: &OutboxHandle,
@@ -79,7 +82,8 @@ impl Overtaken {
             return;
         }
 
-        // A warning must not prevent the replay.
+        // A warning must not prevent the replay. The default history is marked as incomplete, so
+        // after an error every event counts as possibly out of order.
         let history = History::load(outbox, registry, events)
             .await
             .unwrap_or_else(|error| {
@@ -92,6 +96,7 @@ impl Overtaken {
             .iter()
             .flat_map(|event| event.sinks.iter().map(|sink| (event.id, *sink)))
             .collect();
+        // Finished rows from before this time may have been deleted. `None` means that none are.
         let expired_before = match registry.retention(outbox.name()) {
             Some(Retention::For(period)) => Some(Date(registry.now() - period.as_millis() as i64)),
             Some(Retention::Forever) | None => None,
@@ -112,9 +117,11 @@ impl Overtaken {
                 matches!(row.state(route), RouteState::Delivered)
             };
             let is_under_way = |(row, route): (&RowSummary, &RouteId)| match row.state(route) {
+                // A new row is about to be sent, unless it is scheduled for later.
                 RouteState::Unattempted => row.scheduled_for().is_none(),
                 RouteState::Outstanding(_) => true,
-                // Replays are not ordered among themselves.
+                // A later event that has ended is under way again if it is part of this replay,
+                // because replays are not ordered among themselves.
                 _ => replayed.contains(&(&*row.id, &*route.sink)),
             };
 
@@ -181,6 +188,7 @@ impl History {
             .iter()
             .map(|event| (event.key.to_owned(), Vec::new()))
             .collect();
+        // `None` if an event has no due time, in which case the scan has no lower bound.
         let earliest = events
             .iter()
             .map(|event| event.position.due)
@@ -188,10 +196,12 @@ impl History {
             .flatten();
         let filter = Filter {
             state: Some(StateFilter::All),
+            // Start earlier, because a later event's writer may have a clock that is behind.
             since: earliest.map(|due| Date(due.0.saturating_sub(CLOCK_SKEW_MS))),
-            // A filter takes only one key.
+            // A filter takes only one key. With several, read all rows and pick them out below.
             key: rows.keys().next().filter(|_| rows.len() == 1).cloned(),
             limit: SCAN_WINDOW as u32,
+            // Examine at most `SCAN_WINDOW` index entries, even if few of them match.
             is_bounded: true,
             timeout: Some(QUERY_TIMEOUT),
             ..Filter::default()
@@ -207,6 +217,7 @@ impl History {
             }
         }
 
+        // The scan can stop at either limit: that of matching rows, or that of index entries.
         let is_complete = examined < SCAN_WINDOW
             && coverage(outboxes, registry, &filter).await? == Coverage::Complete;
         Ok(Self { rows, is_complete })

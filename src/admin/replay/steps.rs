@@ -1,4 +1,9 @@
 //! Decides what a replay or a discard does to each delivery of a row.
+//!
+//! A *route* is one event label or name pattern of one sink, and a *delivery* is a row on one
+//! route. A delivery is *unattempted* while no relay has recorded anything in its row. It is
+//! *unconfirmed* if something other than a relay marked the row as finished, so that it may never
+//! have been sent. `Terms` has the names of the options that error messages mention.
 
 use std::collections::BTreeSet;
 
@@ -120,13 +125,14 @@ pub(super) async fn select_steps(
         })
         .collect();
 
+    // An unreadable or scheduled row can be discarded only as a whole, in one update.
     if operation == Operation::Discard
         && let Some(whole_row) = discard_whole_row(filter, outbox, row, registry, &routes, &steps)
     {
         steps = whole_row;
     }
 
-    // Only Toa may change its own rows.
+    // The Toa framework wrote this row and delivers it itself, so only Toa may change it.
     if row.is_toa_managed {
         let refuse = |(route, _)| (route, Step::Skip(SkipReason::ToaManaged));
         return Ok(steps.into_iter().map(refuse).collect());
@@ -135,9 +141,11 @@ pub(super) async fn select_steps(
         return Ok(steps);
     }
 
+    // Remove the steps that would resend nothing, because the event fails the label's condition or
+    // the sink's filter.
     drop_empty_resends(&mut steps, outbox, row).await?;
-    // If the filter names only the row and it has skipped deliveries, replay just those, so that
-    // the other sinks get no duplicates.
+    // If the filter names no state, sink or label, and the row has skipped deliveries, replay just
+    // those. `Resend` would give duplicates to the sinks that have received the event.
     let is_skipped = |step: &Step| matches!(step, Step::Unskip | Step::Unconfirmed);
     if !is_explicit(filter) && steps.iter().any(|(_, step)| is_skipped(step)) {
         steps.retain(|(_, step)| !matches!(step, Step::Resend));
@@ -194,6 +202,7 @@ fn discard_step(
     terms: &Terms,
 ) -> Option<Step> {
     let row = &stored.row;
+    // Whether the filter asks to discard deliveries in a state, explicitly or by default.
     let selects = |state| discards(filter, stored, state);
 
     match row.state(route) {
@@ -207,9 +216,13 @@ fn discard_step(
             let is_retrying = filter.state == Some(StateFilter::Retrying) && has_failed;
             let is_selected = (selects(StateFilter::Outstanding) || is_retrying)
                 && filter.matches(row, route, entry.error.as_deref());
+            // While a failed delivery backs off, no relay sends it, so the discard need not pause
+            // its sink. `None` means that a relay may send it at any time.
             let retry_at = entry.next_attempt_at.filter(|_| has_failed);
             is_selected.then_some(Step::DiscardOutstanding { retry_at })
         }
+        // A scheduled row cannot be discarded for one sink. `discard_whole_row` replaces this step
+        // if all sinks are selected. Otherwise the operator is told to omit the sink.
         RouteState::Unattempted if row.scheduled_for().is_some() => {
             let is_selected = selects(StateFilter::Scheduled) && filter.matches(row, route, None);
             is_selected.then_some(Step::Skip(SkipReason::Scheduled(terms.sink)))
@@ -218,10 +231,15 @@ fn discard_step(
             let is_selected = selects(StateFilter::Outstanding) && filter.matches(row, route, None);
             is_selected.then_some(Step::DiscardOutstanding { retry_at: None })
         }
+        // A skipped delivery has already ended, but is reported as a problem if nobody chose to
+        // skip it. Discarding acknowledges the loss.
         RouteState::Skipped(skipped) => {
             let step = match skipped.cause {
+                // The broker had no queue for the message, or no instance ran its handler.
                 SkipCause::Unroutable | SkipCause::Abandoned => Step::DiscardDropped,
+                // The caller refuses the step if the Toa framework still manages the row.
                 SkipCause::Unconfirmed | SkipCause::ToaManaged => Step::Unconfirmed,
+                // The other causes are intentional, so there is nothing to acknowledge.
                 _ => return None,
             };
             (selects(StateFilter::Skipped) && filter.matches_skipped(row, skipped)).then_some(step)
@@ -243,6 +261,7 @@ fn discard_whole_row(
     steps: &[(RouteId, Step)],
 ) -> Option<Vec<(RouteId, Step)>> {
     let row = &stored.row;
+    // Discarding a scheduled row for all sinks cancels its event.
     let is_cancellation = row.scheduled_for().is_some() && filter.sink.is_none();
     if !is_unreadable(stored) && !is_cancellation {
         return None;
@@ -265,6 +284,7 @@ fn discard_whole_row(
         if unfinished.is_empty() {
             unfinished.extend(outbox.routes.list.iter().map(|route| &route.id));
         }
+        // `steps` does not cover the assumed routes, so apply the filter to them here.
         discards(filter, stored, StateFilter::Outstanding)
             && unfinished
                 .iter()
@@ -292,12 +312,14 @@ fn replay_step(
     if !replays(filter, stored, route) {
         return None;
     }
+    // A row with a `problem` cannot be decoded, so no relay could send it.
     if let Some(problem) = &stored.problem {
         return Some(Step::Skip(SkipReason::Unreadable(problem.clone())));
     }
 
-    // No registered route of the sink selects this event any more. The dead letter of a sink that
-    // is not registered at all can still be replayed.
+    // A delivery is orphaned if no registered route of its sink selects the event any more, so that
+    // no relay would send it. The dead letter of a sink that is not registered at all can still be
+    // replayed, and then waits for that sink.
     let is_orphaned = registry
         .carriers(&stored.outbox, route, row.name.as_deref())
         .is_empty();
@@ -305,14 +327,17 @@ fn replay_step(
     Some(match row.state(route) {
         RouteState::Dead(_) if is_orphaned && is_registered => Step::Skip(SkipReason::Orphaned),
         RouteState::Dead(dead) => Step::Dead(dead.clone()),
+        // The delivery has failed and is backing off, so make it due now.
         RouteState::Outstanding(entry)
             if entry.error.is_some()
                 && entry.next_attempt_at.is_some_and(|at| at > registry.now()) =>
         {
             Step::ClearBackoff
         }
+        // The delivery will be sent anyway, so the row needs no change.
         RouteState::Outstanding(_) | RouteState::Unattempted => Step::Skip(SkipReason::Outstanding),
         RouteState::Skipped(_) if is_orphaned => Step::Skip(SkipReason::Orphaned),
+        // This needs its own update, since the row may still list the delivery as outstanding.
         RouteState::Skipped(skipped) if skipped.cause == SkipCause::Unconfirmed => {
             Step::Unconfirmed
         }

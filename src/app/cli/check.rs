@@ -26,9 +26,12 @@ use crate::{
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let config = options.load_relay_config()?;
     let database = config.connect_fail_fast().await?;
+    // Fail at once if a pattern in a sink's `events` can never match.
     check_patterns(&database, &config).await?;
 
+    // Collect probes, which are raw test results. `assess` turns them into passes and issues.
     let mut inspection = inspect(&database, &config, &target.names).await?;
+    // Find what would keep `run` from starting: its listen address, and then the database.
     let mut failures: Vec<_> = check_listener(&config).await.into_iter().collect();
     if inspection.is_reachable {
         failures.extend(inspection.startup_failures(&config, &database).await);
@@ -39,6 +42,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     });
     let report = assess(inspection.observed);
 
+    // Ignore a closed pipe, so that the exit code still reflects the check.
     let mut output = Output::best_effort(options.json);
     for Passed { subject, message } in &report.passed {
         let document = json!({ "severity": "ok", "subject": subject, "message": message });
@@ -54,6 +58,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     }
 
     if report.has_errors() {
+        // The issues are already printed, so only set the exit code.
         return Err(CliError::Reported(ExitCode::FAILURE));
     }
     Ok(())

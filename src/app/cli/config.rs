@@ -132,6 +132,7 @@ fn summarize_settings(config: &Config) -> Map<String, Value> {
 
     values
         .into_iter()
+        // Add `amqp` and its TLS settings.
         .chain(config.broker_summary())
         .map(|(key, value)| {
             let origin = match config.layer.origins.get(key) {

@@ -84,7 +84,9 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
 
     let mut rolled_back = 0;
     let scenario = async {
+        // The shop also rolls some transactions back, whose events must never arrive.
         rolled_back = shop.write(&events).await?;
+        // Wait until the relay has recorded every failure, and then fix the warehouse.
         let incident = Incident::stage(&config, &events, &warehouse).await?;
         print(&incident.describe())?;
         if is_unattended {
@@ -97,10 +99,12 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
     };
 
     try_join!(relay.err_into(), async {
+        // Dropping the guard cancels `done`, however this block ends.
         let _stop_relay = done.drop_guard();
         tokio::select! {
             result = scenario => result,
             () = signals.next() => {
+                // Ctrl-C is the normal end of the guided demo, but cuts an unattended one short.
                 if is_unattended { Err("interrupted".into()) } else { Ok(()) }
             }
         }
@@ -157,6 +161,7 @@ fn configure(database: &Path, url: &str, token: &str, options: &Options) -> Resu
     for (key, value) in [
         ("config", file.display().to_string()),
         ("store", format!("sqlite:{}", database.display())),
+        // Port 0 picks any free port.
         ("listen", options.listen.as_deref().unwrap_or("0").into()),
         ("interval", "1s".into()),
         // The relay would log each dead letter as an error.
@@ -169,10 +174,12 @@ fn configure(database: &Path, url: &str, token: &str, options: &Options) -> Resu
     }
 
     let mut config = Config::load_with_env(flags, Layer::default()).map_err(CliError::from)?;
+    // Retry only after hours, so that a failed event stays blocked until the visitor retries it.
     for sink in &mut config.sinks {
         sink.options.retry = RetryPolicy::schedule([RETRY_DELAY]);
     }
 
+    // Let the visitor sign in by opening a link that contains the token.
     config.process.console_links = true;
     config.process.console_tokens = vec![Token {
         name: "visitor".into(),

@@ -1,4 +1,9 @@
 //! The `init` command.
+//!
+//! An outbox is *declared* by a `[[component]]` in the configuration, or else *discovered* in the
+//! database. Besides its table, it has a name such as `shop.orders`. Its *manifest* in the
+//! *registry* stores that name, its retention and its format version. With `--from`, a *copy
+//! trigger* copies each insert into an existing SQL table to the outbox.
 
 mod from;
 
@@ -111,10 +116,14 @@ struct Selected {
 }
 
 impl Init {
-    /// Prints the statements, removes a trigger, or initializes each selected outbox.
+    /// Initializes each selected outbox. With `--print`, only prints the SQL statements for that,
+    /// and with `--from --remove`, only removes the copy trigger.
     pub(super) async fn run(mut self, options: &Options) -> CliResult {
         let mut config = options.load_config()?;
         let kind = self.store_kind(&mut config)?;
+        // An argument is a table, such as `app.outbox`, or the name of an outbox, which is looked
+        // up later. `--print` has no database for that, so it takes only tables. `resolve_name`
+        // moves a table's schema into `config`.
         for name in &mut self.outboxes {
             if self.print || is_table(name, &config.components) {
                 *name = connect::resolve_name(kind, name, &mut config.process.schema)?;
@@ -131,6 +140,7 @@ impl Init {
             return self.print_ddl(kind, &config, trigger.as_ref(), options);
         }
 
+        // Create a missing SQLite file, unless `--from` expects a table in an existing one.
         config.process.may_create = trigger.is_none();
         let database = &config.connect().await?;
 
@@ -237,6 +247,7 @@ impl Init {
         if let Some(trigger) = trigger
             && self.from.remove
         {
+            // Without an outbox to copy to, this yields the statements that drop the trigger.
             return connect::copy_trigger_ddl(kind, schema, trigger, None);
         }
 
@@ -250,15 +261,18 @@ impl Init {
         if tables.is_empty() {
             tables.push(DEFAULT_OUTBOX.into());
         }
+        // `--name` and `--from` apply to a single outbox, so they fail if there are several.
         self.check_single(tables.len())?;
 
         let options = DdlOptions {
+            // All migrations, unless `--migration` picks one.
             migrations: self
                 .migration
                 .as_ref()
                 .map_or(&MIGRATIONS, std::slice::from_ref),
             ordered: self.ordered,
             key_index: self.key_index,
+            // The table in which consumers deduplicate messages. `--inbox none` omits it.
             inbox: Some(self.inbox.as_str()).filter(|name| *name != "none"),
             name: self.name.as_deref(),
             retention: config.settings.retention,
@@ -266,6 +280,7 @@ impl Init {
 
         let mut statements = connect::ddl(kind, schema, &tables, &options)?;
         if let Some((trigger, outbox)) = trigger.zip(tables.first()) {
+            // The trigger must not copy the outbox into itself.
             check_distinct(trigger, outbox, config)?;
             statements.extend(connect::copy_trigger_ddl(
                 kind,
@@ -373,6 +388,9 @@ impl Initializer<'_> {
     /// Returns the outboxes to initialize: those named as arguments, and those that match
     /// `--outbox`. With neither, returns the declared ones, or else the database's default outbox,
     /// or else all discovered ones.
+    ///
+    /// `is_chosen` is `false` for an outbox that was merely discovered. It may be a backup copy,
+    /// whose rows must not start to expire.
     async fn select(&self) -> Result<Vec<Selected>> {
         let declared = locate_all(self.database, &self.config.components, self.snapshot).await?;
         let is_filtered = self.args.target.is_filtered();
@@ -392,6 +410,7 @@ impl Initializer<'_> {
         }
 
         let mut selected = Vec::new();
+        // `known` resolves an argument, which is a table or the name of an outbox, to its table.
         let known = self
             .snapshot
             .names(declared.iter().map(Component::table_and_name));
@@ -408,6 +427,7 @@ impl Initializer<'_> {
         if names.is_empty() || is_filtered {
             let outboxes =
                 Outboxes::find(self.database, self.config, &self.args.target.names).await?;
+            // Discovery skips an outbox that needs a newer release. Fail rather than ignore it.
             for (outbox, _) in &outboxes.skipped {
                 self.snapshot.check_format(outbox)?;
             }
@@ -440,16 +460,19 @@ impl Initializer<'_> {
         let Self { args, snapshot, .. } = self;
         let table = outbox.component.outbox_name();
         let registry = Registry::new(self.database);
+        // Fail if the database itself could delete unfinished rows, such as through a TTL index.
         registry.refuse_hazards(&**store).await?;
 
         let before = snapshot.manifest(&table);
         let pending = migration::after(before.map_or(0, |manifest| manifest.version));
         let options = InitOptions {
-            // Migrations apply only to an outbox that already has a manifest.
+            // An outbox without a manifest is created in the latest format, so it needs no
+            // migrations.
             migrations: if before.is_some() { pending } else { &[] },
             ordered: args.ordered,
             max_size: args.max_size,
         };
+        // The definer is the MySQL account that the outbox's triggers run as, if there are any.
         let definer = store.init(options).await?;
 
         // `--name` replaces the stored name. An outbox that has none yet gets its component's id.
@@ -457,12 +480,15 @@ impl Initializer<'_> {
         let first_name = former_name.is_none().then(|| outbox.component.id());
         let author = Author::Init {
             name: args.name.as_deref().or(first_name.as_deref()),
+            // An outbox that was merely discovered may be a copy, whose rows must not start to
+            // expire.
             is_chosen: outbox.is_chosen,
         };
         let manifest = registry
             .write_manifest(&**store, snapshot, author, self.config.settings.retention)
             .await?;
         let retention = manifest.retention();
+        // `None` means that no retention was chosen for existing finished rows, so they are kept.
         if let Some(retention) = retention {
             store::try_set_retention(&**store, retention).await?;
         }
@@ -487,6 +513,7 @@ impl Initializer<'_> {
             ));
         }
 
+        // Printing the report fills in the warnings.
         let json = json!({
             "outbox": table,
             "name": name,
@@ -505,6 +532,8 @@ impl Initializer<'_> {
     }
 
     /// Applies `--key-index`, `--shard` and `--clear-embedded`.
+    ///
+    /// Adds a note to `report` for each option that it applies.
     async fn apply_options(
         &self,
         component: &Component,
@@ -520,10 +549,12 @@ impl Initializer<'_> {
         }
 
         if args.shard {
+            // `shard` refuses if the outbox has a sink with commit or audit order.
             let ordered_sink = self
                 .config
                 .ordered_sink(component, &registry.load().await?)?;
             store.shard(ordered_sink.as_deref(), args.ordered).await?;
+            // With `--ordered`, the counters that number each key's rows were sharded too.
             let counters = if args.ordered {
                 ", with its key counters"
             } else {
@@ -532,6 +563,8 @@ impl Initializer<'_> {
             report.notes.push(format!("sharded by _id{counters}"));
         }
 
+        // An embedded outbox is relayed by the service that writes it, so sidecars leave it alone.
+        // Clearing the flag lets them take over.
         if args.clear_embedded && registry.clear_embedded(&report.table).await? {
             report.notes.push("no longer embedded".into());
         }

@@ -38,6 +38,7 @@ static DROPPED: AtomicUsize = AtomicUsize::new(0);
 pub(super) fn init(config: &ProcessConfig) {
     let (sender, receiver) = mpsc::channel();
     let writer = thread::Builder::new().name("log".into());
+    // If the thread cannot start, `QUEUE` stays unset and lines are written directly to stderr.
     if writer.spawn(|| write_queued(receiver)).is_ok() {
         QUEUE.get_or_init(|| sender);
     }
@@ -45,6 +46,7 @@ pub(super) fn init(config: &ProcessConfig) {
     let builder = fmt()
         .with_env_filter(EnvFilter::new(&config.log_level))
         .with_ansi(io::stderr().is_terminal());
+    // Some broker clients log credentials, so drop their events at any log level.
     let secret_filter = filter_fn(|metadata| !may_leak_secrets(metadata.target()));
 
     // Keep the global subscriber if one is already installed.
@@ -57,6 +59,7 @@ pub(super) fn init(config: &ProcessConfig) {
             .with(secret_filter)
             .try_init()
     } else {
+        // Escape control characters in values, so that untrusted text cannot forge a log line.
         let fields = fmt::format::debug_fn(|writer, field, value| {
             let value = Escaped(format!("{value:?}"));
             match field.name() {

@@ -1,4 +1,7 @@
 //! The `replay` and `discard` commands.
+//!
+//! A replay has deliveries sent again, and a discard gives up on them. A `Plan` selects all of them
+//! before it changes any. A *canary* is a first row that must be delivered before the rest follow.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -124,6 +127,7 @@ impl ReplayArgs {
         execute(&mut plan, limits, self.dry_run, options).await?;
         print_hints(&plan, self.dry_run);
 
+        // Fail if a row that the user named by its id was not changed.
         let unchanged = plan.unchanged();
         if unchanged.is_empty() {
             return Ok(());
@@ -148,6 +152,7 @@ async fn execute(
         let text = match &skipped {
             Some(reason) => format!("{id} {route}: unchanged: {reason}"),
             None if dry_run => format!("{id} {route}"),
+            // A real run lists only the deliveries that it left unchanged. A dry run lists all.
             None => return,
         };
         let line = json!({ "id": id, "route": route, "skipped": skipped });
@@ -164,6 +169,7 @@ async fn execute(
         signals.second().await;
     };
 
+    // The name under which a discard appears in the audit log.
     let actor = std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)"));
     let result = tokio::select! {
         result = plan.run(limits, dry_run, Some(&actor), &stop, report) => result,

@@ -1,4 +1,8 @@
 //! The `list` and `show` commands.
+//!
+//! A *route* is one event label or name pattern of one sink. A row is *published* once no route is
+//! outstanding, and gets its `published_at` once it may expire. A *parked* delivery waits for an
+//! earlier row of its key.
 
 use clap::Args;
 
@@ -119,6 +123,7 @@ fn format_state(item: &RowMatch) -> String {
         let state = match item.final_state() {
             FinalState::Delivered => "delivered",
             FinalState::Skipped => "skipped",
+            // No registered sink selects the event, so nothing shows that it was ever sent.
             FinalState::Finished => "finished",
         };
         return format!("{state} {at}");
@@ -138,15 +143,18 @@ fn format_state(item: &RowMatch) -> String {
     }
 
     match row.due().map(|Date(due)| due) {
+        // `PARKED` is not a real time. It marks a row whose deliveries are all parked.
         Some(PARKED) => "waiting".into(),
         Some(due) if due > now_millis() => format!("due in {}", format_millis(due - now_millis())),
         Some(due) => format!("due for {}", format_millis(now_millis() - due)),
+        // Every valid row has a due time.
         None => "unreadable".into(),
     }
 }
 
 /// Formats the outstanding, dead and skipped routes of a row, each with its last error or reason.
 fn format_undelivered(row: &RowSummary) -> String {
+    // A new row lists no routes, and is outstanding on all of them.
     if row.outstanding.is_none() {
         return "all".into();
     }
@@ -165,7 +173,8 @@ fn format_undelivered(row: &RowSummary) -> String {
         format!("skipped: {route} ({})", entry.cause.as_str())
     });
 
-    // A named event is listed under each pattern of a sink that selects it.
+    // A named event is listed under each pattern of a sink that selects it. Those entries display
+    // alike, so keep only the first.
     let mut seen = std::collections::HashSet::new();
     let routes: Vec<_> = unfinished
         .chain(skipped)
@@ -177,6 +186,7 @@ fn format_undelivered(row: &RowSummary) -> String {
     } else if row.was_relayed() {
         "none".into()
     } else {
+        // Something other than a relay finished the row, so it may never have been sent.
         "unknown".into()
     }
 }
@@ -216,8 +226,10 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
 
     for (delivery, rendered) in &row.routes {
         let text = match rendered {
+            // The label's condition or the sink's filter is false, so there is no message.
             Rendered::Unmatched | Rendered::Filtered => continue,
             Rendered::Failed(problem) => format!(": cannot be rendered: {problem}"),
+            // `Hidden` occurs only in the console, which can withhold payloads.
             Rendered::Unknown | Rendered::Hidden => {
                 ": this configuration does not route the event".into()
             }

@@ -40,16 +40,20 @@ struct Http {
 /// arrives. A second signal skips the final flush of the telemetry.
 pub(super) async fn run(options: &Options) -> CliResult {
     let mut signals = Signals::new();
+    // Listen at once, since SIGHUP would otherwise end the process. It reloads credential files.
     let sighup = SighupListener::new();
 
     let mut config = options.load_config()?;
+    // Create a missing SQLite file only if the relay will also create declared outboxes in it.
     config.process.may_create = config.settings.auto_migrate && !config.components.is_empty();
     let config = Arc::new(config);
     log::init(&config.process);
 
     let result = async {
         config.require_sink()?;
+        // A component that was taken over from the Toa framework must still reach Toa's receivers.
         config.check_takeovers()?;
+        // Set up the export of traces.
         export::init(
             config
                 .sinks
@@ -66,7 +70,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
     };
 
     match result.await {
-        // Keep stderr valid JSON Lines.
+        // Log the error instead of printing it as text, so that stderr stays valid JSON Lines.
         Err(error) if config.process.json_logs => Err(error.log()),
         result => result,
     }
@@ -79,12 +83,14 @@ pub(super) async fn start(
     signals: &mut Signals,
     sighup: SighupListener,
 ) -> CliResult {
-    // Install the recorder first: metric handles created before it are no-ops.
+    // `prepare_http` installs the metrics recorder, so it must come first: metric handles created
+    // before that are no-ops. It returns `None` if there is no listener.
     let http = tokio::select! {
         result = prepare_http(config, listener) => result?,
         () = signals.next() => return Ok(()),
     };
 
+    // Start each sink with its worker. Errors point at the sink's table in the configuration.
     let mut workers = Workers::default();
     for sink in &config.sinks {
         let started = sink
@@ -94,9 +100,11 @@ pub(super) async fn start(
         workers.add(&sink.name, started, sink.options.clone(), &config.settings);
     }
 
+    // Unless `console_payloads` is set, health reports mask text that may reveal event data.
     let privacy = Privacy::new(config.process.console_payloads);
     let kind = url_kind(config.process.store.as_deref().unwrap_or_default());
     let health = Health::new(workers.workers.clone(), privacy, kind);
+    // On each SIGHUP, the sinks read their credential files again.
     spawn(sighup.reload(workers.workers.clone()));
 
     // The server keeps answering probes until the relay has drained.
@@ -137,6 +145,9 @@ async fn connect(config: &Config, health: &Health) -> Result<Connections> {
 }
 
 /// Connects, and then runs the sidecar while pinging the database. A signal ends either step.
+///
+/// The pings keep the database's state in `health` current. `has_metrics` says whether an HTTP
+/// server exposes metrics.
 async fn run_relay(
     config: &Arc<Config>,
     workers: Workers,

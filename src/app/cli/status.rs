@@ -55,15 +55,20 @@ impl BrokerNode {
     }
 }
 
-/// Prints the status of the outboxes, sinks and brokers. Exits with a failure only if an outbox
-/// cannot be read, and prints the rest even then.
+/// Prints the status of the outboxes, sinks and brokers. `all` also lists everything that is
+/// healthy.
+///
+/// Health issues do not affect the exit code. An unreadable outbox does, but the rest is still
+/// printed.
 pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliResult {
     let (config, outboxes) = target.open(options).await?;
 
+    // Count the backlog without a limit, and ask each sink for the state of its broker's servers.
     let status = outboxes.status(&config, None);
     let nodes = try_join_all(config.sinks.iter().map(|sink| sink.target.nodes()));
     let ((backlogs, mut observed), nodes) = try_join!(status, nodes)?;
 
+    // Each server is both printed and passed to the health report.
     let mut broker = Vec::new();
     for (sink, nodes) in config.sinks.iter().map(|sink| sink.name.clone()).zip(nodes) {
         broker.extend(nodes.iter().map(|node| BrokerNode::new(&sink, node)));
@@ -74,12 +79,14 @@ pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliRes
         .outboxes
         .iter()
         .all(|outbox| outbox.error.is_none());
+    // `None` leaves the error texts unmasked.
     let status = Status::new(&outboxes.handles, backlogs, observed, None).await?;
 
     let mut output = Output::new(options.json);
     if output.is_json {
         print_json(&mut output, &status, &broker, &outboxes)?;
     } else {
+        // Add a note if the outboxes use the default RabbitMQ sink, but its URL is not set here.
         let checked = broker.iter().map(|node| &*node.broker);
         let note = config.unchecked_broker_note(&status.health.sinks, checked);
         print_report(&mut output, &status, &broker, note, all)?;
@@ -222,6 +229,9 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
 ];
 
 /// Prints the verdict, then the tables, then the issues.
+///
+/// The verdict sums up the health in a sentence. Unless `all` is set, a section lists what needs
+/// attention and only the first few other entries.
 fn print_report(
     output: &mut Output,
     status: &Status,
@@ -231,6 +241,7 @@ fn print_report(
 ) -> io::Result<()> {
     let health = &status.health;
     let verdict = health.verdict().text;
+    // The number of issues by severity, as text.
     let tally = health.tally();
     if tally.is_empty() {
         output.line(verdict)?;
@@ -247,7 +258,9 @@ fn print_report(
 
     print_table(output, &OUTBOX_COLUMNS, outboxes)?;
     print_table(output, &SINK_COLUMNS, sinks)?;
+    // Unbound sinks are those that have no outbox.
     print_table(output, &UNBOUND_COLUMNS, &health.unbound)?;
+    // The instances matter only if one is dead, or some lanes have no owner.
     if all || instances.iter().any(|instance| !instance.alive) {
         print_table(output, &INSTANCE_COLUMNS, &instances)?;
     }

@@ -58,8 +58,10 @@ impl Tail {
         mut output: Output,
     ) -> CliResult {
         let outboxes = Outboxes::find(database, config, &self.target.names).await?;
+        // If neither the configuration nor `--outbox` names any, also follow future outboxes.
         let watch_all = config.components.is_empty() && !self.target.is_filtered();
 
+        // `self.state` is the flag `--state`, which includes each event's payload.
         let mut stream = match RowTail::open(&outboxes, watch_all, self.state).await {
             Err(Error::Unsupported { database, problem }) => {
                 return Err(CliError::Failed(format!(
@@ -81,6 +83,7 @@ impl Tail {
         }
 
         loop {
+            // `None` only means that this poll found no row.
             if let Some(row) = stream.next().await? {
                 print_row(&mut output, &row)?;
             }
@@ -152,13 +155,15 @@ impl RowTail {
             .find(|component| component.outbox_name() == outbox);
         let component = match declared {
             Some(declared) => declared.id(),
-            // The outbox was created after the stream opened.
+            // The outbox was created after the stream opened. Look up its component, and cache it
+            // for later rows.
             None if inserted.is_row => {
                 let registry = Registry::new(&self.database).load().await?;
                 let found = registry.component(outbox);
                 self.components.extend(found.clone());
                 found.map_or_else(|| outbox.to_owned(), |component| component.id())
             }
+            // The collection is only named like an outbox, and this document is not an event.
             None => return Ok(None),
         };
 

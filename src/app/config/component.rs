@@ -1,4 +1,9 @@
 //! The `[[component]]` and `[[component.label]]` tables.
+//!
+//! A *component* is the owner of one outbox. A *label* is a name under which its entity changes are
+//! published: a built-in one such as `created`, or a custom one with a condition and a payload.
+//! *Entity fields* name an entity's id, version and deletion marker. A component with `toa_events`
+//! is *taken over* from the Toa framework, and must keep publishing the same events.
 
 use std::collections::HashSet;
 
@@ -54,6 +59,8 @@ pub(super) struct LabelTable {
 
 /// Builds a component from each `[[component]]` table, and records where it was declared. Fails if
 /// one is invalid, does not fit `labels`, or shares its id or its outbox with another.
+///
+/// `labels` has the events that `TOA_EVENTS_*` variables list for each component.
 pub(super) fn build_all(
     tables: &[ComponentTable],
     root: &Section<'_>,
@@ -85,10 +92,13 @@ pub(super) fn build_all(
             .validate()
             .and_then(|()| labels.check_labels(&component))
         {
+            // Add the location in the file to the error.
             Err(Error::Component { problem, .. }) => return Err(invalid(&problem)),
             result => result?,
         }
 
+        // Label expressions are compiled, so keep their source text. The `config` command prints
+        // it, and it is part of the digest by which instances compare their declarations.
         let raw_keys = json!({ "label": table.label });
         if !table.label.is_empty() {
             let expressions = raw_keys.to_string();
@@ -114,6 +124,7 @@ impl ComponentTable {
             .map(|(index, table)| table.build(&section.element("label", index)))
             .collect::<Result<Vec<_>>>()?;
 
+        // With `integrity`, rows must carry a digest of their event.
         let mut component = Component::new(&self.namespace, &self.name).integrity(self.integrity);
         component = match &self.toa_events {
             Some(events) => self.take_over(component, events, custom, section)?,
@@ -135,6 +146,9 @@ impl ComponentTable {
     }
 
     /// Takes `component` over from Toa, provided that its labels are exactly the listed `events`.
+    ///
+    /// `events` is the user's list of all events that the component has in Toa. Rows do not name
+    /// their events, so this list is the only way to notice that one would no longer be published.
     fn take_over(
         &self,
         component: Component,
@@ -142,10 +156,12 @@ impl ComponentTable {
         custom: Vec<Label>,
         section: &Section<'_>,
     ) -> Result<Component> {
+        // A takeover always has Toa's built-in labels, so `labels` cannot choose others.
         section.check_exclusive("toa_events", "labels")?;
         let component = component.take_over_from_toa(custom);
         let labels = component.label_names();
 
+        // Toa defines custom events in JavaScript, so each needs an equivalent label here.
         if let Some(name) = events.iter().find(|name| !labels.contains(&name.as_str())) {
             let problem = format!(
                 "the event {name:?} would be lost, because its JavaScript cannot run here; declare \
@@ -154,6 +170,7 @@ impl ComponentTable {
             return Err(section.error("toa_events", problem));
         }
 
+        // A list that lacks a known label may also lack custom events, so it cannot be trusted.
         let mut missing = labels;
         missing.retain(|label| events.iter().all(|name| name != label));
         if !missing.is_empty() {

@@ -1,6 +1,9 @@
 //! What operator commands assume and report about the default sink.
 //!
 //! A service may use it although this configuration has no broker, or no sink at all.
+//!
+//! The default sink is the RabbitMQ sink named `amqp`. The *assumed* sink stands in for it, with
+//! default settings and no broker. A *probe* is a test result that `check` reports.
 
 use std::{collections::HashMap, path::PathBuf};
 
@@ -97,6 +100,7 @@ impl Config {
         outboxes: &[OutboxHandle],
         registry: &RegistrySnapshot,
     ) -> Result<Vec<Probe>> {
+        // This build has no RabbitMQ support, so it needs no broker.
         let Some(assumed) = assumed_sink()? else {
             return Ok(vec![Probe::NoBroker]);
         };
@@ -110,6 +114,7 @@ impl Config {
         }
 
         let has_sinks = !self.sinks.is_empty();
+        // An outbox with no sink at all, configured or registered, falls back to the default.
         let uses_others = |outbox: &OutboxHandle| {
             let mut registered = registry
                 .sinks_for(outbox.name())
@@ -118,6 +123,7 @@ impl Config {
             (has_sinks || registered.peek().is_some())
                 && registered.all(|sink| sink.sink != DEFAULT_SINK)
         };
+        // With neither sinks nor outboxes, nothing shows that another sink will be used.
         let is_unused = (has_sinks || !outboxes.is_empty()) && outboxes.iter().all(uses_others);
         if !is_unused {
             // The assumed sink has no broker, which its own check reports.
@@ -135,6 +141,7 @@ impl Config {
         Ok(if !has_sinks {
             vec![Probe::NoBroker, Probe::NoLocalSink]
         } else if self.sinks.iter().any(|sink| sink.kind.is_broker()) {
+            // Another broker, such as Kafka, is configured and has its own check.
             Vec::new()
         } else {
             vec![Probe::NoBroker]

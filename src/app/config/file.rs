@@ -1,4 +1,7 @@
 //! Reads the TOML file and expands `${VAR}` references in its strings.
+//!
+//! The result is a `Layer`: the raw values, and the origin of each for error messages. Errors show
+//! `…` in place of a value, which may be a secret.
 
 use std::{fs, io::ErrorKind};
 
@@ -53,6 +56,8 @@ fn parse(file: &str, text: &str) -> Result<Layer> {
         Error::setting("config", location(offset), "…", problem)
     })?;
 
+    // Two settings make no sense in the file: `config` is the file's own path, and `backlog_limit`
+    // applies only to services that write with the library.
     let known: Vec<_> = accepted_keys()
         .chain(["component", "sink"])
         .filter(|key| !["config", "backlog_limit"].contains(key))
@@ -70,11 +75,15 @@ fn parse(file: &str, text: &str) -> Result<Layer> {
         let value = convert(&mut layer, key, key, value, &location)?;
         layer.values.insert(key.to_owned(), value);
     }
+    // Reject empty values, and resolve aliases and keys such as `store_file`.
     layer.finish()
 }
 
-/// Converts the TOML value at `path`, expanding variables and recording origins in `layer`.
-/// Errors refer to the value as `name`.
+/// Converts the TOML value at `path`, such as `sink[0].url`, expanding variables and recording
+/// origins in `layer`.
+///
+/// Errors refer to the value as `name`, which is `path` with any key masked that may contain a
+/// secret. `location` turns a byte offset into a file name and a line.
 fn convert(
     layer: &mut Layer,
     path: &str,

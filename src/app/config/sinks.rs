@@ -1,5 +1,9 @@
 //! The `[[sink]]` tables, the keys that every kind of sink has, and the table that the top-level
 //! `amqp` setting stands for.
+//!
+//! A sink's *kind* is its type, such as `amqp` or `http`, and has keys of its own. Its *target* is
+//! the result of loading those keys, and can start the sink. The *default sink* is the RabbitMQ
+//! sink named `amqp`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -227,10 +231,12 @@ pub(crate) fn validate_files(sinks: &[SinkConfig], layer: &Layer) -> Result<()> 
 fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
     let layer = section.layer;
     let path = &section.path;
+    // Read the table twice: for the values of the common keys, and for the names of all keys.
     let common: SinkTable = layer.deserialize_value(path, table.clone())?;
     let keys: Map<String, RawValue> = layer.deserialize_value(path, table.clone())?;
 
     let kind = KINDS.iter().find(|kind| kind.name == common.kind);
+    // The kind exists, but its Cargo feature is disabled.
     if kind.is_none() && OPTIONAL_KINDS.contains(&&*common.kind) {
         let problem = format!(
             "this build does not include the {0} sink; use a released binary, or build with \
@@ -243,6 +249,7 @@ fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<
     // Check the keys even if `kind` is missing, so that a typo such as `knid` is reported as one.
     // With an unknown kind, the valid keys are unknown too.
     if kind.is_some() || common.kind.is_empty() {
+        // Sort the keys, so that the same error is reported on every run.
         let mut keys: Vec<_> = keys.keys().collect();
         keys.sort();
         for key in keys {
@@ -295,6 +302,7 @@ impl SinkTable {
         section: &Section<'_>,
         settings: &Settings,
     ) -> Result<SinkConfig> {
+        // `name_error` rejects the name `amqp`, which is reserved for the default sink.
         let is_default = kind.name == DEFAULT_KIND && self.name == DEFAULT_SINK;
         if !is_default && let Some(problem) = name_error(&self.name) {
             return Err(section.error("name", problem));
@@ -306,6 +314,7 @@ impl SinkTable {
                 return Err(section.error("events", problem));
             }
             Some(patterns) => Selector::Patterns(patterns.clone()),
+            // `TOA_EVENTS_*` variables can restrict the events of the default sink.
             None if is_default => default_selector(settings),
             None => Selector::all(),
         };
@@ -316,6 +325,8 @@ impl SinkTable {
             settings,
         };
         let target = (kind.load)(table, &context)?;
+        // Users of a partitioned broker such as Kafka tend to assume an order, so they must choose
+        // one.
         if kind.requires_order && self.order.is_none() {
             return Err(section.error("order", ORDER_REQUIRED));
         }
@@ -323,6 +334,7 @@ impl SinkTable {
         let start = self.start(section)?;
         let retry = self.retry(kind, section)?;
         let mut options = self.options(start, retry, section)?;
+        // Whether a message that no queue receives fails, rather than being dropped.
         options.mandatory = target.mandatory();
 
         let mut sink = SinkConfig {
@@ -398,9 +410,11 @@ impl SinkTable {
         Ok(retry)
     }
 
-    /// Applies the common keys to the default options for the order.
+    /// Returns the sink's options: the defaults for its `order`, overridden by the common keys.
+    /// `start` and `retry` are the validated values of those keys, with their defaults applied.
     fn options(&self, start: Start, retry: Retry, section: &Section<'_>) -> Result<SinkOptions> {
         let mut options = self.default_options();
+        // With `start = "now"`, a new sink skips the rows that already exist.
         options.starts_now = start == Start::Now;
         options.after_outage = self.after_outage.unwrap_or_default();
 

@@ -35,6 +35,9 @@ pub(super) struct Incident<'a> {
 
 impl<'a> Incident<'a> {
     /// Waits until the relay has stored every failure of `events`, and then fixes the warehouse.
+    ///
+    /// Returns the incident, with the number of events in each state. An event's `fault` is the
+    /// error with which the warehouse answers it until the fix.
     pub(super) async fn stage(
         config: &Config,
         events: &[OrderEvent],
@@ -45,6 +48,7 @@ impl<'a> Incident<'a> {
         let is_retried = |event: &OrderEvent| event.fault == Some(Fault::LedgerLocked);
         let failed = events.iter().filter(|event| event.fault.is_some()).count();
         let retrying = events.iter().filter(|event| is_retried(event)).count();
+        // The events that follow the retried one within each order.
         let waiting = events
             .chunk_by(|a, b| a.order == b.order)
             .flat_map(|order| order.iter().skip_while(|event| !is_retried(event)).skip(1));
@@ -114,6 +118,8 @@ Waiting for you. Press Ctrl-C to stop.\n"
         let mut reported = 0;
         let mut is_resolved = false;
         loop {
+            // Copy the new arrivals out, so that the lock on the warehouse is released before
+            // printing.
             let (arrivals, missing) = {
                 let warehouse = updates
                     .wait_for(|warehouse| warehouse.arrivals.len() > reported)
@@ -126,6 +132,7 @@ Waiting for you. Press Ctrl-C to stop.\n"
                 print(&format!("  {arrival}"))?;
             }
 
+            // Announce the resolution once, but keep going: the visitor may resend events.
             if missing == 0 && !is_resolved {
                 is_resolved = true;
                 print(&format!(

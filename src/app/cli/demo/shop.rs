@@ -51,7 +51,11 @@ pub(super) fn events(count: usize) -> Vec<OrderEvent> {
 ///
 /// Only an order's last event is ever rejected. A dead letter does not block its key, so replaying
 /// an earlier one could not restore the order.
+///
+/// A fault is the error with which the demo's webhook answers the event until it is fixed. A locked
+/// ledger is retried, whereas the other faults are rejections, which leave a dead letter.
 fn order_events(order: u32) -> Vec<OrderEvent> {
+    // An arbitrary price that varies between orders.
     let total = format!("{}.90", 12 + order * 7 % 60);
     let placed = (
         "order.placed",

@@ -53,7 +53,9 @@ impl Warehouse {
     /// Records one request, and returns the response.
     fn receive(&mut self, payload: &Value) -> (StatusCode, String) {
         let number = |field: &str| u32::try_from(payload[field].as_u64()?).ok();
+        // `version` is the event's `step`: its position within the order, from 1.
         let id = number("order").zip(number("version"));
+        // An event that the shop never committed must not arrive. Counting it fails the demo.
         let Some(event) = id.and_then(|id| self.committed.get(&id)) else {
             self.unexpected += 1;
             return (StatusCode::BAD_REQUEST, String::new());
@@ -69,11 +71,13 @@ impl Warehouse {
         let OrderEvent {
             order, step, name, ..
         } = *event;
+        // Duplicates are allowed, so only an event's first arrival can be out of order.
         let is_new = self.received.insert((order, step));
         if is_new && (1..step).any(|earlier| !self.received.contains(&(order, earlier))) {
             self.out_of_order += 1;
         }
 
+        // The demo prints only the arrivals after the fix, which resolve the incident.
         if self.is_fixed {
             let key = event.key();
             let again = if is_new { "" } else { " again" };

@@ -1,4 +1,8 @@
 //! The options of `init --from`.
+//!
+//! They describe a trigger that copies each insert into an existing SQL table to the outbox. A
+//! `Field` is a column that Debezium's outbox event router expects in such a table: `type` is the
+//! event's name, and `aggregateid` is its key.
 
 use clap::{Args, ValueEnum};
 
@@ -124,6 +128,8 @@ impl FromTable {
 
         let headers = self.headers()?;
         let no_payload = || invalid_arg("--column", "payload=none", "an event needs a payload");
+        // `--content-type` copies the payload's bytes, and `--quote` sends it as a JSON string,
+        // like Kafka Connect. By default, JSON stays JSON.
         let format = match self.content_type.clone() {
             Some(content_type) => PayloadFormat::Binary { content_type },
             None if self.quote => PayloadFormat::Quoted {
@@ -147,6 +153,7 @@ impl FromTable {
             order_by: self.order_by.clone(),
         };
 
+        // A `--column-type` for a column that the trigger does not read is probably a typo.
         let mapped = trigger.columns();
         if let Some((column, _)) = self
             .types
@@ -180,7 +187,9 @@ impl FromTable {
         .filter_map(|field| {
             Some(Header {
                 name: field.name()?,
+                // `--column FIELD=none` omits the field, and so its header.
                 column: self.column(field)?,
+                // Debezium sends only the id as a header. The others only serve templates.
                 is_in_record: field == Field::Id,
                 is_key: field == Field::AggregateId,
             })
@@ -188,6 +197,7 @@ impl FromTable {
         .collect();
 
         for (name, column) in &self.headers {
+            // Names are case-sensitive, except that all spellings of `content-type` are one header.
             let is_replaced = |header: &mut Header| {
                 header.name == *name || (is_content_type(&header.name) && is_content_type(name))
             };
@@ -201,6 +211,7 @@ impl FromTable {
             });
         }
 
+        // The trigger passes all headers to one function, and PostgreSQL limits its arguments.
         if headers.len() > MAX_HEADERS {
             let expected = format!(
                 "expected at most {MAX_HEADERS} headers; put more in a column for --headers-from"
@@ -214,10 +225,12 @@ impl FromTable {
     /// only printed, also warns that the column types were not checked.
     pub(super) fn warnings(&self, config: &Config, is_printed: bool) -> Vec<String> {
         let mut warnings = Vec::new();
+        // No trigger is being installed.
         if self.source.is_none() || self.remove {
             return warnings;
         }
 
+        // `content-type` sets the event's content type, and is not forwarded as a header.
         for (name, _) in self
             .headers
             .iter()
@@ -229,6 +242,8 @@ impl FromTable {
                 .iter()
                 .find(|sink| !sink.target.forwards_header(name))
                 .map(|sink| format!("sink {}", sink.name));
+            // Also name the kinds of sink that reserve this header, even if none is configured
+            // here.
             let sinks = dropping_sinks(name)
                 .into_iter()
                 .chain(configured.as_deref());

@@ -1,4 +1,11 @@
 //! The `sinks narrow` command.
+//!
+//! The registry only ever adds to what a sink receives. After the sink's `events` setting is
+//! reduced, this command unregisters the rest.
+//!
+//! A *route* is one event label or name pattern from an outbox to a sink. A relay either *declares*
+//! an outbox and registers its routes, or *discovers* outboxes and registers a *selector*: its
+//! `events` setting, from which the routes of every discovered outbox are derived.
 
 use std::collections::BTreeSet;
 
@@ -60,8 +67,8 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
     let has_changes = !removals.is_empty() || !selectors.is_empty();
     let should_apply = args.yes && !args.dry_run;
     if should_apply {
-        // Route the backlog first, so that its rows list the old routes and record their
-        // cancellation.
+        // A new row lists no routes, so it would lose the removed ones without a trace. Write the
+        // current routes into such rows first, so that they record the cancellation.
         for store in removals.iter().filter_map(|removal| removal.store.as_ref()) {
             route_backlog(store, &[], &Registry::new(database)).await?;
         }
@@ -70,6 +77,7 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
 
     let mut output = Output::best_effort(options.json);
     for removal in &removals {
+        // List the events that remain. Omit the labels of entity changes on SQL, which has none.
         let events: BTreeSet<_> = removal
             .kept
             .iter()
@@ -93,16 +101,18 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
         )?;
     }
 
+    // Without `--yes`, the output was only a preview. Fail, so that a script notices.
     if has_changes && !args.yes && !args.dry_run {
         return Err(unconfirmed("nothing was changed"));
     }
     Ok(())
 }
 
-/// Returns the routes and the selectors of sink `name` that no live instance has.
+/// Returns what to unregister for sink `name`: for each outbox, the routes that no live instance
+/// has, and then the stale selectors.
 ///
 /// A declared outbox without a live instance is left alone. Its service may only be stopped, and
-/// have a sink of the same name as another.
+/// the instances that are running may belong to another service with the same sink name.
 async fn plan(
     name: &str,
     outboxes: &Outboxes,
@@ -115,10 +125,13 @@ async fn plan(
     let mut selectors = snapshot.selectors(name);
     selectors.retain(|selector| live.is_some_and(|live| live != selector));
 
+    // Selectors are stored under the id without an outbox. `narrowed` is the registry as it will be
+    // without the stale ones.
     let discovering = RegistrationId::new(None, name);
     let narrowed = snapshot.without(&discovering, &selectors);
-    // A tombstone masks the selectors of the record that it is written for. So take the records
-    // from a snapshot without the live selector, which must stay in effect.
+    // Removing a discovered route leaves a tombstone, which disables the selectors of its record
+    // for that route. The live selector must stay in effect, so take the records from a snapshot
+    // without it.
     let former = snapshot.without(&discovering, live.cloned().as_slice());
 
     let mut removals = Vec::new();
@@ -168,8 +181,9 @@ fn live_selector<'a>(
         return Err(refusal(name, problem));
     }
 
-    // An instance's events are known once it has written a report, and has either a selector (if it
-    // discovers outboxes) or routes.
+    // Refuse while an instance is starting, or its events could be unregistered. They are known
+    // once it has written a health report, and has either a selector (if it discovers outboxes) or
+    // routes.
     let mut members = membership
         .groups
         .get(name)
@@ -187,6 +201,7 @@ fn live_selector<'a>(
         return Err(refusal(name, &problem));
     }
 
+    // The instances have different `events`, as during a rollout.
     if selectors.len() > 1 {
         return Err(disagreement(name));
     }

@@ -1,4 +1,9 @@
 //! What `sinks remove` and `sinks narrow` share: counting, unregistering and cancelling deliveries.
+//!
+//! A *route* is one event label or name pattern from an outbox to a sink. It is either *declared*
+//! by a relay, or *discovered*: derived from a *selector*, the `events` that a sink wants from
+//! every outbox. A declaration overrides the selectors. A *tombstone* records that a route was
+//! removed.
 
 use std::collections::HashSet;
 
@@ -59,6 +64,7 @@ impl Removal {
         routes: Vec<RouteId>,
         kept: &[RouteId],
     ) -> Result<Self> {
+        // `None` if the outbox has no rows, or its table is gone.
         let store = store_with_rows(&outboxes.database, record).await?;
 
         let mut outstanding = 0;
@@ -67,6 +73,8 @@ impl Removal {
         if let Some(store) = &store {
             dead = store.count_dead(&record.sink, MAX_COUNT).await?;
             scheduled = count_scheduled(store, &routes, kept).await?;
+            // If no route remains, the whole backlog is lost. Otherwise, count only the rows that
+            // no remaining route takes over.
             outstanding = if kept.is_empty() {
                 sink_backlog(store, record).await?.rows
             } else {
@@ -85,6 +93,7 @@ impl Removal {
             component: title.name.clone(),
             title,
             outstanding,
+            // Counting stops at `MAX_COUNT`, in which case there may be more.
             outstanding_more: is_truncated(outstanding),
             scheduled,
             dead,
@@ -127,9 +136,10 @@ pub(super) async fn apply(
     removals: &mut [Removal],
     selectors: &[RouteId],
 ) -> Result<()> {
-    // Mark all routes as removed before updating rows, so that no instance adds them back. A
-    // discovered route would vanish with its selector, so its tombstone comes first. A declaration
-    // comes last, because the selectors would take its place.
+    // Mark all routes as removed before updating rows, so that no instance adds them back.
+    // Discovered routes come first: without their selector, they would vanish and leave no
+    // tombstone. Declared routes come last: the old selectors would otherwise take over their
+    // outbox.
     let registry = Registry::new(database);
     let (declared, discovered): (Vec<_>, Vec<_>) = removals
         .iter()
@@ -145,6 +155,7 @@ pub(super) async fn apply(
     for removal in removals {
         if let Some(store) = &removal.store {
             for route in &removal.routes {
+                // Each call updates one batch of rows, and returns `false` once none remain.
                 while release_route(store, route, &registry).await? {}
             }
         }

@@ -1,4 +1,8 @@
 //! The `sinks remove` command.
+//!
+//! A *route* is one event label or name pattern from an outbox to a sink. A relay either *declares*
+//! an outbox and registers its routes, or *discovers* outboxes and registers a *selector*: its
+//! `events` setting, from which the routes of every undeclared outbox are derived.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +51,8 @@ pub(in crate::app::cli) struct RemoveArgs {
 
 /// Removes the sink unless this is a dry run, and prints what it loses in each outbox.
 pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
-    // A discovering sink is registered even if the database has no outbox.
+    // Finding no outbox is not an error here: a relay that discovers outboxes registers its sink
+    // even if the database has none.
     let config = options.load_config()?;
     let outboxes = Outboxes::find(&config.connect().await?, &config, &[]).await?;
     let snapshot = load_registry(&outboxes.database, &outboxes.handles).await?;
@@ -55,6 +60,8 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
     let (mut removals, selectors) = args.plan(&outboxes, &snapshot).await?;
     if !args.dry_run {
         let membership = MembershipSnapshot::load(&outboxes.database).await?;
+        // Refuse if a running relay would register the sink again (unless `--force`), or if
+        // deliveries would be lost (unless `--yes`).
         args.check_unserved(&removals, &snapshot, &membership)?;
         args.check_confirmed(&removals)?;
         args.apply(&outboxes, &mut removals, &selectors).await?;
@@ -97,6 +104,7 @@ impl RemoveArgs {
             Some(outbox) => (Some(outboxes.table("--outbox", outbox)?), Vec::new()),
             None => (None, snapshot.selectors(name)),
         };
+        // The registry as it will be without the selectors, which are stored under no outbox.
         let remaining = snapshot.without(&RegistrationId::new(None, name), &selectors);
 
         let mut removals = Vec::new();
