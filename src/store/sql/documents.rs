@@ -1,6 +1,11 @@
-//! Stores the shared documents in `outbox_meta`, as canonical Extended JSON.
+//! Stores the documents that relays share in `outbox_meta`, as canonical Extended JSON: the sink
+//! registry, the groups that assign lanes, the audit log and statistics.
 //!
-//! Every write is a single compare-and-swap, so a frozen relay holds no lock here.
+//! Every write to the table is a single compare-and-swap, so a frozen relay holds no lock here.
+//!
+//! A *renewal* is a change that only updates heartbeats. On SQLite, the relay writes renewals to a
+//! log file next to the database, because any write to the database can make the application's open
+//! transactions fail. Readers apply the log to what they find in the table.
 
 mod renewals;
 mod replicas;
@@ -81,7 +86,11 @@ fn decides_routes(outbox: &str, params: &mut Params) -> String {
 
 impl SqlHandle {
     /// Returns the documents of `kind` that match `condition`, each with its stored JSON text, and
-    /// the server's time. On SQLite, a document includes its renewals, but its text does not.
+    /// the server's time. `condition` is SQL that follows a `WHERE` clause, such as
+    /// `AND name = ...`.
+    ///
+    /// On SQLite, a document includes its renewals. Its text does not, because a compare-and-swap
+    /// compares the text with the table.
     async fn select(
         &self,
         session: &mut Session,
@@ -90,6 +99,7 @@ impl SqlHandle {
         condition: &str,
         params: &Params,
     ) -> Result<(Vec<(Document, String)>, i64)> {
+        // Only SQLite has a database file, and with it a log of renewals.
         let renewals = match self.file() {
             Some(file) => self.renewals.load(file)?,
             None => Renewals::default(),
@@ -104,7 +114,8 @@ impl SqlHandle {
         let mut documents = Vec::new();
         let mut now = 0;
         for record in session.query(&sql, params).await? {
-            // A read-only server may be a former primary, whose registry is out of date.
+            // A read-only server may be a former primary, whose registry is out of date. A relay
+            // must not act on that, so its connector sets `needs_primary`.
             if record.flag(3)? && self.pool.connector.needs_primary() {
                 return Err(self.read_only_error(operation));
             }
@@ -115,7 +126,8 @@ impl SqlHandle {
                 continue;
             };
 
-            // Ignoring a damaged registration would complete rows without its sink.
+            // Fail on a damaged document. If it registers a sink, ignoring it would mark rows as
+            // delivered although that sink never got them.
             let body = record.text(2).unwrap_or_default();
             let document = parse_document(renewals.apply(kind, name, body))
                 .filter(|document| document.contains_key("_id"))
@@ -177,9 +189,10 @@ impl SqlHandle {
     }
 
     /// Reads a document, calls `edit` with it and the server's time, and writes the result with a
-    /// compare-and-swap. Returns the output of `edit`.
+    /// compare-and-swap. `edit` sees `None` for a missing document, and sets `None` to delete one.
     ///
-    /// Changes nothing and returns `None` if another write interferes, or after `deadline`.
+    /// Returns the output of `edit`. Changes nothing and returns `None` if another write
+    /// interferes, or if the statement runs after `deadline`, in Unix milliseconds.
     async fn try_modify<T>(
         &self,
         operation: &'static str,
@@ -189,7 +202,8 @@ impl SqlHandle {
     ) -> Result<Option<T>> {
         let mut conflicts = 0;
         loop {
-            // Leases and deadlines expire, so the read and the write share one prioritized session.
+            // Leases and deadlines expire, so the read and the write share one session, which does
+            // not queue behind polls and updates.
             let mut session = self.prioritized().session(operation, META).await?;
             let mut params = Params::default();
             let placeholder = params.bind(name);
@@ -200,7 +214,8 @@ impl SqlHandle {
             {
                 Ok(found) => found,
                 Err(error) => {
-                    // `explain` may need a session of its own.
+                    // `explain` checks whether the whole schema is missing, for which it needs a
+                    // session of its own.
                     drop(session);
                     return self.explain(Err(error)).await;
                 }
@@ -215,6 +230,8 @@ impl SqlHandle {
 
             let is_renewal = self.is_renewal(&old, &new);
             let body = new.map(|new| text::to_json(&Bson::from(new).into_canonical_extjson()));
+            // On SQLite, a renewal goes to the log file. It needs no compare-and-swap, because
+            // readers apply it only while the row's body is still `stored`.
             if is_renewal
                 && let Some(file) = self.file()
                 && let Some((stored, renewed)) = stored.clone().zip(body.clone())
@@ -231,13 +248,16 @@ impl SqlHandle {
             drop(session);
 
             match result {
+                // The row has changed since it was read, or the deadline has passed.
                 Ok(0) => return Ok(None),
                 Ok(_) => {
+                    // Statistics and audit entries expire. Each insert cleans up the old ones.
                     if old.is_none() && retention(kind).is_some() {
                         self.delete_expired(operation, kind).await?;
                     }
                     return Ok(Some(output));
                 }
+                // Another writer has inserted the document first.
                 Err(error) if error.is_sql(SqlFailure::Duplicate) => return Ok(None),
                 // On MySQL, concurrent inserts of a deleted name can deadlock.
                 Err(error) if error.is_sql(SqlFailure::Conflict) && conflicts < MAX_RETRIES => {
@@ -258,7 +278,10 @@ impl SqlHandle {
     }
 
     /// Returns the statement that updates, deletes or inserts a row, if its body is still `old` and
-    /// `deadline` has not passed. `name`, `old` and `new` are placeholders.
+    /// `deadline` has not passed.
+    ///
+    /// `name`, `old` and `new` are SQL placeholders. `old` is `None` to insert the row, and `new`
+    /// is `None` to delete it. `now` is the time from which a new row's expiry is computed.
     fn swap_statement(
         &self,
         kind: &str,
@@ -277,6 +300,7 @@ impl SqlHandle {
             (Some(old), None) => {
                 format!("DELETE FROM {META} WHERE {key} AND body = {old} AND {in_time}")
             }
+            // If the row exists by now, the primary key rejects the insert.
             (None, new) => format!(
                 "INSERT INTO {META} (kind, name, body, expires_at) \
                  SELECT '{kind}', {name}, {}, {} FROM (SELECT 1) one WHERE {in_time}",
@@ -285,7 +309,9 @@ impl SqlHandle {
             ),
         };
 
-        // The caller waits for the standbys afterwards, without holding the row's lock.
+        // A commit keeps its row locked while it waits for synchronous standbys, which would stall
+        // the heartbeats of a group's other members. So a group is committed locally, and the
+        // caller waits for the standbys afterwards.
         if kind == MEMBERS && self.dialect == Dialect::Postgres {
             format!("{}; {sql}", replicas::COMMIT_LOCALLY)
         } else {

@@ -1,4 +1,8 @@
 //! The queries of the CLI and console.
+//!
+//! A row is `New` until its deliveries are recorded, `Partial` while some are outstanding, `Dead`
+//! once only dead letters are left, and otherwise finished. A second table has an entry for each
+//! outstanding delivery and each dead letter.
 
 mod search;
 pub(super) mod summary;
@@ -60,13 +64,16 @@ impl Table {
         Ok(records)
     }
 
-    /// Returns the failure of each of the first `max_rows` deliveries of `scan` that has an error.
+    /// Returns the failure of each of the first `max_rows` deliveries of `scan` that has an error,
+    /// for the caller to group by cause. `is_dead` says whether `scan` covers dead letters.
     async fn read_failures(
         &self,
         scan: &Scan,
         is_dead: bool,
         max_rows: u64,
     ) -> Result<Vec<FailureStats>> {
+        // `lookup` is a subquery for a column of the delivery's row. It refers to the table of
+        // deliveries by name, so the scan gets that name as its alias.
         let sql = format!(
             "SELECT sink, error, attempts, dead_at, {}, {}, due, fault FROM ({}) {} \
              WHERE error IS NOT NULL",
@@ -85,6 +92,8 @@ impl Table {
         let read = |record: &Record| {
             let error = super::text::decode(record.text(1)?);
             let dead_at = codec::read_date(record, 3);
+            // These two values are not times. They mean that the delivery waits for its turn in
+            // commit order or in key order.
             let due = record
                 .int_opt(6)?
                 .filter(|due| ![UNSCHEDULED, PARKED].contains(due));
@@ -99,6 +108,7 @@ impl Table {
                 error,
                 is_dead,
                 deliveries: 1,
+                // A delivery also has an error if it was postponed without being attempted.
                 was_attempted: record.int(2)? > 0,
                 labels: [name.to_owned()].into(),
                 since: dead_at,
@@ -144,7 +154,10 @@ impl Inspector for Table {
         Ok(group_by_cause(failures))
     }
 
-    /// Decodes the unfinished rows, until the depth's limit of rows or time is reached.
+    /// Reports the unfinished rows that cannot be delivered because they are malformed.
+    ///
+    /// A sample decodes a limited number of rows in each state, and a full scan all of them. The
+    /// report is marked incomplete if a limit on rows, time or findings ends the scan early.
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
         let started = Instant::now();
         let mut report = UnreadableReport::default();
@@ -155,6 +168,8 @@ impl Inspector for Table {
 
         let mut is_complete = true;
         for &state in states {
+            // On PostgreSQL, `marked_state` skips the parts of the index that held only old row
+            // versions. That is faster but can miss a row, so a full scan does not use it.
             let scan = match depth {
                 ScanDepth::Sample => self.marked_state(state).await?,
                 ScanDepth::Full { .. } => self.scan_state(state),
@@ -169,6 +184,8 @@ impl Inspector for Table {
             {
                 scanned += batch.len();
                 for record in batch {
+                    // A malformed row matters only if it is stuck. It is not if it is finished, or
+                    // has valid dead letters and nothing outstanding.
                     if summarize(&record).is_stuck()
                         && let (_, Some(diagnosis)) = self.diagnose(record)
                     {
@@ -189,7 +206,8 @@ impl Inspector for Table {
         Ok(report)
     }
 
-    /// Returns one stream for the ids that `filter` lists, or else one for each index to search.
+    /// Returns the rows that `filter` selects, as streams for the caller to merge: one for the ids
+    /// that the filter lists, or else one for each index to search.
     async fn query<'a>(
         &'a self,
         component: &str,
@@ -202,15 +220,18 @@ impl Inspector for Table {
             return Err(Error::setting("--where", "argument", "…", problem));
         }
 
+        // The streams outlive the borrowed arguments, so they share a copy.
         let query = Arc::new((component.to_owned(), filter.clone(), routes.to_vec()));
         let to_match = move |record: Record| {
             let (component, filter, routes) = &*query;
             let matched = self.to_match(component, record, filter.needs_validation())?;
+            // `Filter::select` leaves the comparison of keys to the store.
             let has_key = filter.key.is_none() || filter.key == matched.row.key;
             filter.select(matched, routes).filter(|_| has_key)
         };
 
         if !filter.ids.is_empty() {
+            // An id is typed as text, which may denote several stored values.
             let ids: Vec<_> = filter
                 .ids
                 .iter()
@@ -222,12 +243,13 @@ impl Inspector for Table {
             return Ok(vec![stream::iter(rows).map(Ok).boxed()]);
         }
 
+        // Reporting malformed rows requires their payloads, which a summary leaves out.
         let projection = if filter.needs_validation() {
             Projection::Full
         } else {
             Projection::Summary
         };
-        // A row has one entry for each of its dead letters.
+        // The index of dead letters lists a row once for each of them, so drop the repeats.
         let may_repeat = filter.state() == StateFilter::Dead;
         let streams = self.searches(filter).await?.into_iter().map(|search| {
             let mut seen = HashSet::new();

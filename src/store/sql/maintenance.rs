@@ -1,4 +1,8 @@
 //! What `init`, `check` and a starting relay do with the tables of one outbox.
+//!
+//! The schema has *sections*: `Meta` is the table that all outboxes share, `Outbox` the rows and
+//! their deliveries, and `Keys` the optional counters and triggers that number the rows of each
+//! key. *Drift* is a difference from the expected schema or data, which `check` reports.
 
 use std::time::Duration;
 
@@ -75,11 +79,13 @@ impl Schema for Table {
     }
 
     /// Applies the given migrations, creates what is missing, and rebuilds what is derived from the
-    /// rows. Returns the definer of MySQL's triggers.
+    /// rows. On MySQL, returns the account that the triggers run as, which must not be dropped.
     async fn init(&self, options: InitOptions) -> Result<Option<String>> {
         let database = &self.database;
         let name = self.name.as_str();
 
+        // Apply each migration to all sections before the next. `Keys` is migrated only if the
+        // outbox has it.
         for migration in options.migrations.chunks(1) {
             database.migrate(Section::Meta, META, migration).await?;
             database.migrate(Section::Outbox, name, migration).await?;
@@ -93,7 +99,8 @@ impl Schema for Table {
             sections.push((Section::Keys, name));
         }
 
-        // Check every name before creating anything.
+        // `presence` fails if a table of the application has one of our names, so check all
+        // sections before creating any. It does not cover the trigger that validates inserts.
         let mut incomplete = Vec::new();
         for (section, name) in sections {
             if database.presence(section, name).await? != Presence::Complete
@@ -105,11 +112,13 @@ impl Schema for Table {
 
         for (section, name) in incomplete {
             database.create(section, name).await?;
+            // With `may_create` off, this only verifies the result.
             database.ensure(section, name, false).await?;
         }
 
         self.rebuild().await?;
         if let Some(bytes) = options.max_size {
+            // Only SQLite has this limit. `u64::MAX` does not fit, so it becomes null: no limit.
             let sql = format!(
                 "UPDATE {name}_usage SET max_bytes = {}",
                 or_null(i64::try_from(bytes).ok())
@@ -134,6 +143,8 @@ impl Schema for Table {
         let is_complete = presence == Presence::Complete;
 
         let problem = match presence {
+            // `Missing` means that any of the section's tables is. If there are rows, it is not the
+            // outbox itself.
             Presence::Missing if self.has_rows().await? => {
                 let message = format!(
                     "a table that belongs to it, such as {name}_deliveries, does not exist"
@@ -155,6 +166,8 @@ impl Schema for Table {
         drift.extend(numbering_drift(database.numbering(name).await?, name));
 
         if is_complete {
+            // Compare the deliveries and counters with the rows, and look for a PostgreSQL
+            // publication that blocks updates and for triggers that are not ours.
             drift.extend(self.derived_drift().await?);
             drift.extend(database.publication_drift(name).await?);
             drift.extend(database.foreign_trigger_drift(name).await?);

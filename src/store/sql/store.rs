@@ -1,4 +1,14 @@
 //! The polls and updates that a relay sends to one outbox.
+//!
+//! Terms:
+//!
+//! - A *route* is a sink with one pattern of event names, its *label*.
+//! - A `New` row is outstanding on every route. Once it is *routed*, it has an entry in the table
+//!   of deliveries for each outstanding route, and is `Partial` until none is left.
+//! - A *mark* lets a PostgreSQL scan skip the index entries of old row versions. It covers the
+//!   times from a floor onwards, and single earlier times, its *stragglers*.
+//!
+//! In SQL, `column + 0` keeps the planner from choosing an index on that column.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -116,19 +126,22 @@ impl Store for Table {
         }
     }
 
+    /// Returns the new rows in `lanes` that are due by the server's clock, and by `until` if given.
     async fn find_due(
         &self,
         lanes: &[u8],
         until: Option<i64>,
         limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>> {
-        // Start following inserts before the scan, so that `find_recent` continues without a gap.
+        // Between full polls like this one, `find_recent` reads only the ids after `tail`. Set that
+        // position before the scan, so that no insert falls between the two.
         let mut tail = self.tail.lock().await;
         if tail.is_none() {
             *tail = Some(inserts::start(self).await?);
         }
 
-        // On a quiet outbox, a cheap combined poll saves the queries below.
+        // If the outbox has been idle, first look for any due row, in a query that is combined with
+        // those of other outboxes. If there is none, return an empty cursor.
         let due = self.marked_due().await?;
         if self.finds_nothing(&due.select("id", 1), NO_PARAMS).await {
             return Ok(Box::new(self.read([], Projection::Full)));
@@ -140,6 +153,8 @@ impl Store for Table {
             .await?
             .and_time("<=", until)
             .and(in_lanes(lanes));
+        // Rows are listed first and read later, so check again that each is still new and due.
+        // `inline` saves that second query for small rows.
         let is_due = format!("state + 0 = {New} AND pending + 0 <= {until}");
         Ok(Box::new(
             self.read([scan], Projection::Full)
@@ -169,7 +184,8 @@ impl Store for Table {
         self.find_due(lanes, None, limit).await
     }
 
-    /// Scans the due deliveries of each label, side by side.
+    /// Returns the routed rows in `lanes` with a delivery to `sink`, under one of `labels`, that is
+    /// due at `now`. One statement lists a share of each label, so that none starves the others.
     async fn find_due_for_sink(
         &self,
         sink: &str,
@@ -179,12 +195,15 @@ impl Store for Table {
         lanes: &[u8],
         limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>> {
-        // Deliveries without a time sort before 0. They are due unless a cursor schedules them.
+        // A delivery without a time is stored as `UNSCHEDULED`, which is negative. A sink with
+        // commit order sends those from its own feed, so this scan starts at 0. For any other sink,
+        // they are due.
         let earliest = if order.is_due(None, now) {
             UNSCHEDULED
         } else {
             0
         };
+        // SQL outboxes have only named events, so drop the labels of entity changes.
         let labels = named(labels);
 
         // Find each route's low-water mark, for all lanes and only the deliveries that have a time.
@@ -207,6 +226,8 @@ impl Store for Table {
             let route = self.scan_outstanding(&in_lanes(lanes)).and(is_route);
             let due = route.clone().with_mark(range.mark);
             scans.push(due.starting_at(earliest).and_time("<=", now));
+            // A `PARKED` delivery waits for an earlier row of its key, and its time is `i64::MAX`.
+            // If the sink no longer has key order, nothing else would send it, so it is due.
             if order.is_due(Some(PARKED), now) {
                 scans.push(route.starting_at(PARKED));
             }
@@ -232,8 +253,11 @@ impl Store for Table {
             .await
     }
 
-    /// Lists the routed and the new rows of `keys` in one statement, so that a row cannot be missed
-    /// as it moves from new to routed.
+    /// Returns up to `limit` rows of `keys` whose numbers are above `after`, sorted by key and
+    /// number. They are new, or outstanding for `sink` under one of `labels`.
+    ///
+    /// Lists the routed and the new rows in one statement, so that a row cannot be missed as it
+    /// moves from new to routed.
     async fn find_sequenced(
         &self,
         sink: &str,
@@ -243,12 +267,14 @@ impl Store for Table {
         limit: u32,
     ) -> Result<Box<dyn RowCursor>> {
         let mut params = Params::default();
+        // SQL outboxes have only named events, so drop the labels of entity changes.
         let labels = named(labels);
         let keys = format!("msg_key IN ({}) AND seq > {after}", params.bind_all(keys));
         let source = self.dialect().indexed(&self.deliveries(), "by_key");
         let columns = format!("row_id, {} AS bytes", self.lookup("size"));
 
-        // A routed row has up to one entry per label.
+        // A routed row has up to one entry per label, so that half has a higher limit. Scheduled
+        // rows are outside key order. `seq > 0` repeats the condition of the partial index.
         let sql = format!(
             "SELECT * FROM ({} LIMIT {}) routed UNION ALL SELECT * FROM (\
              SELECT msg_key, seq, id, size AS bytes FROM {} WHERE state = {New} AND seq > 0 \
@@ -262,7 +288,8 @@ impl Store for Table {
             .fetch("querying the next rows of keys", &sql, &params)
             .await?;
 
-        // Sorted by key and number. A row with invalid values stays, so that decoding reports it.
+        // Merge both halves by key and number, which also drops a row's repeated entries. A row
+        // with invalid values stays, so that decoding reports it.
         let mut sorted = BTreeSet::new();
         for record in &records {
             let position = (record.text(0).ok(), record.int(1).ok());
@@ -275,7 +302,9 @@ impl Store for Table {
             .map(|(_, entry)| entry);
         let rows = self.read_entries(entries, Projection::Full);
 
-        // Omitting a row that has finished since the snapshot cannot break the order.
+        // The rows are read after they were listed, so drop those that were delivered meanwhile,
+        // which cannot break the order. An operator's replay is outside key order, and does not
+        // count.
         let routes: Vec<_> = labels
             .iter()
             .map(|label| RouteId::new(sink, label))

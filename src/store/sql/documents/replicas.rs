@@ -1,9 +1,10 @@
 //! Waits for PostgreSQL's synchronous standbys without holding a lock.
 //!
-//! A commit keeps its locks while it waits for them, so behind a lagging standby the members of a
-//! group would queue for its row until their leases expire. A group is therefore committed locally,
-//! and the response is held back until a *barrier*, a later commit of an unrelated row, has been
-//! replicated. The log is replicated in order, so that covers whatever the request wrote or read.
+//! A commit keeps its locks while it waits for them. All relays in a *group* write their heartbeats
+//! to one row, so behind a lagging standby they would queue for it until their leases expire. A
+//! group is therefore committed locally, and the response is held back until a *barrier*, a later
+//! commit of an unrelated row, has been replicated. The log is replicated in order, so that covers
+//! whatever the request wrote or read.
 
 use crate::{
     error::{Error, Result},
@@ -32,6 +33,8 @@ impl SqlHandle {
             return request.await;
         }
 
+        // Identify the server by its start time before the request, because a restart or failover
+        // may lose a local commit. The query returns no row if there are no synchronous standbys.
         let database = self.prioritized();
         let sql =
             format!("SELECT {SERVER_ID} WHERE current_setting('synchronous_standby_names') <> ''");
@@ -41,7 +44,8 @@ impl SqlHandle {
             return Ok(output);
         };
 
-        // Commit a write that waits for the standbys. It inserts nothing if the server has changed.
+        // Commit the barrier: insert a row and delete it again. If the server has changed, nothing
+        // is inserted, so nothing is deleted.
         let server = server.int(0)?;
         let name = rand::random::<u64>();
         let barrier = format!(

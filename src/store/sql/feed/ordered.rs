@@ -3,6 +3,18 @@
 //! If one row was committed before another was inserted, it has the lower id, and every snapshot
 //! that contains the second row contains the first. So it is delivered first. A row that commits
 //! late stays outstanding and is never skipped, which is why the cursor holds no position.
+//!
+//! Terms:
+//!
+//! - A *route* is a sink with one pattern of event names, its *label*. A route is *remote* if only
+//!   other relay instances serve it.
+//! - A *new* row is outstanding on every route. Once it is *routed*, it has an entry in the table
+//!   of deliveries for each route that is still outstanding.
+//! - A row is *queued* if this feed must deliver it: it is new and not scheduled for later, or its
+//!   delivery has no time for a next attempt, which the table stores as `UNSCHEDULED`.
+//! - A *stamp* tells a row from an earlier one that had the same id.
+//! - The sink's *cursor* is its stored progress. A new sink starts in the `Snapshot` phase, in
+//!   which the existing rows are made outstanding for it, and nothing is delivered yet.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -72,8 +84,12 @@ impl SinkRows {
         }
     }
 
-    /// Returns the event ids of the first page of `range`, and the rest of the range, or `None` if
-    /// it has no rows. Without a `range`, covers all rows that exist now.
+    /// Lists one page of the existing rows that a new sink may have to be added to. Returns their
+    /// event ids and the rest of `range`, or `None` if `range` has no rows.
+    ///
+    /// The first call passes no `range`, and covers all rows that exist now. `skips_new` leaves out
+    /// the new rows. It is set if the outbox has no other sink, for which a relay that does not
+    /// know this sink yet could finish them.
     async fn next_page(
         &self,
         range: Option<IdRange>,
@@ -100,6 +116,7 @@ impl SinkRows {
             .iter()
             .filter(|record| !(skips_new && is_new(record)))
             .filter_map(|record| record.event_id(1))
+            // An id that is not UTF-8 belongs to a malformed row, which cannot be delivered.
             .filter(|id| matches!(id, StoredId::Valid(_)))
             .collect();
         Ok(Some((ids, Some((last.int(0)?, max_id)))))
@@ -153,6 +170,11 @@ impl OrderedRows for SinkRows {
         }
     }
 
+    /// Applies `transition`, a change of delivery state, to `rows`, but only while the sink's
+    /// cursor is in the `Snapshot` phase.
+    ///
+    /// Returns the number of rows that met the transition's precondition, or `None` if the cursor
+    /// is missing or in another phase.
     async fn apply_in_snapshot(
         &self,
         rows: &[RowRef<StoredId>],
@@ -160,7 +182,7 @@ impl OrderedRows for SinkRows {
     ) -> Result<Option<u64>> {
         let table = &self.table;
         let mut params = Params::default();
-        // The lock keeps the phase from changing until the commit.
+        // Read the cursor with a lock, which keeps its phase from changing until the commit.
         let sql = &format!(
             "SELECT body FROM {META} WHERE kind = '{REGISTRY}' AND name = {} {}",
             params.bind(record_name(&cursor_id(&table.name, &self.sink))),
@@ -183,6 +205,7 @@ impl OrderedRows for SinkRows {
             Ok(Some(matched))
         };
 
+        // On SQLite, this makes large writes take turns, so that the application does not starve.
         table.write_batch(transaction).await
     }
 
@@ -276,23 +299,27 @@ impl Feed<'_> {
         Ok(entries)
     }
 
-    /// Lists the lowest outstanding ids that were not returned yet, and sets the next delay.
+    /// Lists the id and size of the lowest queued rows that the feed has not returned yet. Also
+    /// drops the delivered rows from `returned`, and sets the `delay` before the next poll.
     async fn poll(&mut self) -> Result<Vec<Entry>> {
         let started = Instant::now();
-        // Each poll lists the returned rows again, so it covers several of the sink's batches.
+        // A returned row is listed again until it is delivered, so the limit leaves room for those.
+        // To spread that cost, one poll covers several of the sink's batches.
         let limit = self.returned.len() + self.options.batch_size as usize * BATCHES_PER_POLL;
         let (sql, params) = self.select_outstanding(limit);
         let records = self
             .table
             .poll("querying the rows of an ordered sink", &sql, &params)
             .await?;
+        // The polls of an outbox that stays idle are combined with those of other outboxes.
         self.table.record_activity(!records.is_empty());
 
         let mut lowest = BTreeMap::new();
         for record in &records {
             lowest.insert(record.int(0)?, record);
         }
-        // Each part of the union is cut off at `limit`, so ids above `end` may be missing from it.
+        // The query is a union of the new rows and of each route's rows, each cut off at `limit`.
+        // So the listing is complete only up to the id `end`.
         let end = lowest.keys().nth(limit - 1).copied().unwrap_or(i64::MAX);
 
         // Forget the returned rows that are no longer outstanding, and do not repeat the others.
@@ -302,7 +329,8 @@ impl Feed<'_> {
                 return *id > end;
             };
 
-            // After a truncation, the id belongs to a row that was not returned.
+            // A different stamp means that the id was reused, as after a truncation, so this row
+            // was not returned. A malformed row has no stamp to compare.
             let stamp = record.int(2).ok().map(Stamp);
             let is_same_row = row.as_ref().is_none_or(|row| row.stamp == stamp);
             if is_same_row {
@@ -313,8 +341,8 @@ impl Feed<'_> {
         lowest.retain(|id, _| *id <= end);
 
         self.delay = if lowest.is_empty() {
-            // Back off while idle. An old snapshot makes empty polls slow, so also wait at least
-            // twice as long as this one took.
+            // Back off while idle. A long-running transaction keeps old row versions in the index,
+            // which makes even empty polls slow, so wait at least twice as long as this one took.
             (self.delay * 2)
                 .clamp(MIN_POLL_DELAY, MAX_POLL_DELAY)
                 .max(started.elapsed() * 2)
@@ -344,11 +372,13 @@ impl Feed<'_> {
         let new = table.scan_unscheduled().select(&columns, limit);
         let mut sql = format!("SELECT * FROM ({new}) part");
 
+        // The size and stamp of a routed row come from subqueries on the outbox.
         let columns = format!(
             "row_id, {} AS bytes, {} AS stamp",
             table.lookup("size"),
             table.lookup(STAMP)
         );
+        // The other kind of route is for entity changes, which only MongoDB outboxes have.
         for route in self
             .options
             .routes
@@ -357,6 +387,7 @@ impl Feed<'_> {
         {
             let sink = params.bind(&*route.sink);
             let label = params.bind(&*route.label);
+            // `TRUE` adds no condition on the row. `UNSCHEDULED` sorts before every real time.
             let queued = table
                 .scan_outstanding("TRUE")
                 .and(format!("sink = {sink} AND label = {label}"))
@@ -368,7 +399,8 @@ impl Feed<'_> {
         (sql, params)
     }
 
-    /// Returns the next batch of [rows that bypass this feed](FeedEntry::passed_rows).
+    /// Returns the next batch of due rows that may be outstanding, but that this feed will not
+    /// return from now on. The relay hands them to the pumps, unless they are finished or queued.
     ///
     /// Once per interval, starts a scan for scheduled rows that are due and for rows on remote
     /// routes, and reports the returned rows that are still outstanding. Otherwise continues the
@@ -380,10 +412,13 @@ impl Feed<'_> {
             self.next_scan = Instant::now() + self.options.interval;
             passed.extend(self.returned.values().flatten().cloned());
 
+            // `marked` lets PostgreSQL skip the index entries of old row versions.
             let scheduled = table
                 .marked(table.scan_new())
                 .await?
                 .and_time("<=", (self.options.now)());
+            // If the index is mostly old row versions and few rows are outstanding, this is a
+            // condition that names those rows, so the scan can look them up by id.
             let few_rows = table.few_outstanding().await?;
             let remote = (self.options.remote_routes)()
                 .into_iter()
@@ -394,6 +429,7 @@ impl Feed<'_> {
                 });
             let rows = table.read(remote.chain([scheduled]), Projection::Summary);
             let routes = self.options.routes.clone();
+            // A row that is also queued on one of our routes is returned by the feed itself.
             self.bypassing = Some(rows.filter(move |record| !is_queued(record, &routes)));
         }
 
@@ -410,9 +446,13 @@ impl Feed<'_> {
 
 #[async_trait]
 impl OrderedFeed for Feed<'_> {
-    /// Returns the next buffered row, and reads more of the last poll when the buffer is empty.
-    /// After the last row of a poll, returns an entry without a row. The next call polls again.
+    /// Returns the next queued row. A poll lists ids into `unread`, and their rows are read into
+    /// `buffer` one batch at a time.
+    ///
+    /// After the last row of a poll, returns an entry without a row, which reports the due rows
+    /// that bypass this feed. The next call polls again.
     async fn next(&mut self) -> Result<FeedEntry, FeedError> {
+        // This feed has no resume token, and no rows that the Toa framework manages.
         let mut entry = FeedEntry {
             phase: Phase::Stream,
             row: None,
@@ -425,6 +465,7 @@ impl OrderedFeed for Feed<'_> {
         loop {
             if let Some(record) = self.buffer.pop_front() {
                 let id = record.int(column::ID).map_err(Error::from)?;
+                // Later polls leave out the rows in `returned`.
                 self.returned.insert(id, codec::read_ref(&record));
                 // An operator may have discarded the row since it was listed.
                 entry.row =
@@ -436,12 +477,14 @@ impl OrderedFeed for Feed<'_> {
             let mut unread = match take(&mut self.unread) {
                 Some(unread) => unread,
                 None => {
+                    // Ticks are aligned, so that the polls of several feeds can be combined.
                     sleep_until(next_tick(Instant::now(), self.delay)).await;
                     let entries = self.poll_sparingly().await?;
                     self.table.read_entries(entries, Projection::Full)
                 }
             };
 
+            // Tells the relay how recently the rows were seen not to be discarded.
             self.read_at = now_millis();
             let Some(rows) = unread.next().await? else {
                 entry.passed_rows = self.passed_rows().await?;

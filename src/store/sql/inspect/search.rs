@@ -3,6 +3,9 @@
 //! [`Filter::select`] decides. An index selects by state and time, and the server drops the rows of
 //! other keys and events. `LIMIT` does not bound such a statement, so it covers only one
 //! [slice](SCAN_WINDOW) of the index.
+//!
+//! A row is `New` until its deliveries are recorded, `Partial` while some are outstanding, `Dead`
+//! once only dead letters are left, and otherwise `Finished`.
 
 use futures::{
     StreamExt, TryStreamExt,
@@ -44,18 +47,22 @@ impl Table {
     pub(super) async fn searches(&self, filter: &Filter) -> Result<Vec<Search<'_>>> {
         let states: &[_] = match (filter.state(), &filter.sink) {
             (StateFilter::Outstanding, _) => &[New, Partial],
+            // Malformed rows are also looked for among those with only dead letters.
             (StateFilter::Unreadable, _) => &[New, Partial, Dead],
             (StateFilter::Scheduled, _) => &[New],
             (StateFilter::Retrying, _) => &[Partial],
             // Dead letters are found through their own index, below.
             (StateFilter::Dead, _) => &[],
             (StateFilter::Delivered, None) => &[Finished],
+            // One sink may have delivered or skipped a row that is unfinished for another.
             (StateFilter::Delivered | StateFilter::Skipped, _) => &[Partial, Dead, Finished],
             (StateFilter::All, _) => &[New, Partial, Dead, Finished],
         };
 
         let mut scans = Vec::new();
         for &state in states {
+            // Finished rows are the bulk of the table, so look a key up in the optional index by
+            // key, if it exists. A key with a null character cannot be sent to the server.
             if state == Finished
                 && let Some(key) = bindable_key(filter)
                 && let Some(index) = self.database.find_key_index(&self.name).await?
@@ -66,17 +73,20 @@ impl Table {
             }
         }
 
-        // Add what the scans by state do not cover. A scheduled row is a new one in the future.
+        // Add what the scans by state do not cover.
         let mut since = filter.since;
         match filter.state() {
             StateFilter::Dead => scans.push(self.scan_dead(filter.sink.as_deref())),
+            // Rows that were finished by hand may lack the time by which finished rows are scanned.
             StateFilter::Skipped | StateFilter::All => scans.push(self.scan_undated()),
+            // A scheduled row is a new one whose time is in the future.
             StateFilter::Scheduled => since = since.max(Some(Date(now_millis() + 1))),
             _ => {}
         }
 
         // A position in an index is a time and an id. This one precedes every row of its time.
         let start_of = |time: Date| (time.0, -i64::MAX);
+        // The bounds are in the direction of the scan, which is backwards for newest first.
         let (after, before) = if filter.newest {
             (filter.until, since)
         } else {

@@ -98,7 +98,8 @@ impl Table {
         }
     }
 
-    /// Returns the row in the shape of a MongoDB row. See [`RowDescription::fields`].
+    /// Returns the stored columns as relaxed Extended JSON, under the field names of a MongoDB row,
+    /// so that the CLI and console show all databases alike. Unreadable values are null or omitted.
     fn to_fields(&self, mut record: Record) -> Value {
         let bytes = record.take_bytes(column::BYTES, self.dialect());
         let text = |column| record.text(column).ok();
@@ -110,6 +111,7 @@ impl Table {
             "published": codec::is_published(&record),
             "pending": record.int(column::PENDING).ok(),
         };
+        // Only a row that is numbered for key order has a top-level `key` and `seq`.
         if let Ok(seq) = record.int(column::SEQ) {
             fields.extend(doc! { "key": text(column::KEY), "seq": seq });
         }
@@ -119,8 +121,10 @@ impl Table {
         if let Some(time) = codec::read_date(&record, column::DONE_AT) {
             fields.insert("publishedAt", time);
         }
+        // The `delivery` column holds further fields, such as the lists `deliveries` and `dead`.
         fields.extend(Document::try_from(codec::read_delivery(&record)).unwrap_or_default());
 
+        // Headers and payloads are JSON already, so they are added after the conversion.
         let mut fields = extended_json::relaxed(fields.into());
         if let Some(headers) = json(column::HEADERS) {
             fields["headers"] = headers;

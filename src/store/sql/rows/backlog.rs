@@ -1,4 +1,9 @@
 //! Bounded counts of unfinished rows.
+//!
+//! A second table has an entry for each outstanding *delivery*: one row to one sink under one
+//! *label*, the pattern of event names that selected it. Its `due` is null unless the delivery is
+//! outstanding. `lookup` reads a column of an entry's row, and `is_live` excludes the entries whose
+//! row is gone. A row's `pending` is the time at which it became due.
 
 use std::collections::{HashMap, HashSet};
 
@@ -138,8 +143,11 @@ impl Table {
         max: u64,
     ) -> Result<Vec<Outstanding>> {
         let mut params = Params::default();
+        // The table of deliveries, to be read through its index `due`.
         let source = self.marked_deliveries("due").await?;
-        // A replay has been due only since it was requested, however old its row is.
+        // The second column is the time since which the delivery has waited. An operator's replay
+        // has waited only since it was requested, however old its row is. The third column omits
+        // the error of a delivery that was only postponed, without an attempt.
         let sql = format!(
             "SELECT row_id, CASE WHEN replays > 0 AND attempts = 0 THEN due ELSE {} END, \
              CASE WHEN attempts > 0 THEN error END, label, fault FROM {source} \
@@ -154,6 +162,7 @@ impl Table {
         let records = self.fetch(OPERATION, &sql, &params).await?;
 
         let read = |record: &Record| {
+            // A fault is set if the relay failed before it sent anything, such as on a template.
             let fault = record.text_opt(4)?.and_then(Fault::parse);
             Ok(Outstanding {
                 row_id: record.int(0)?,
@@ -192,7 +201,8 @@ impl Table {
         }
     }
 
-    /// Counts the rows that are outstanding on `sink`, and finds the oldest.
+    /// Counts the rows that are outstanding on `sink`, up to `max`, and those of them that have
+    /// failed. Also returns the oldest row, and one of the errors as an example.
     async fn sink_stats(&self, sink: &str, max: u64) -> Result<BacklogStats> {
         let deliveries = self.list_each_label(sink, max).await?;
 
@@ -210,6 +220,7 @@ impl Table {
             .iter()
             .filter_map(|delivery| Some((delivery.since?, delivery.row_id)))
             .min();
+        // Any error will do. Taking the greatest keeps the choice stable between calls.
         let error = deliveries
             .into_iter()
             .filter_map(|delivery| delivery.error)
@@ -218,9 +229,11 @@ impl Table {
         Ok(BacklogStats {
             rows: max.min(rows.len() as u64),
             failed: failed.len() as u64,
+            // At the limit, further failed rows may be uncounted.
             failed_truncated: !failed.is_empty() && rows.len() as u64 >= max,
             error,
             oldest: self.read_oldest(oldest).await?,
+            // Only MongoDB outboxes have rows that the Toa framework manages.
             toa_rows: 0,
         })
     }
@@ -248,7 +261,8 @@ impl Table {
         }))
     }
 
-    /// Adds the first `max` rows of `scan` to the unpublished ones in `backlog`.
+    /// Adds the first `max` rows of `scan` to `backlog`: to its total of unpublished rows, its
+    /// counts by lane, and the age of its oldest row. Marks it as truncated if `max` is reached.
     async fn count_lanes(&self, scan: &Scan, max: u64, backlog: &mut LaneBacklog) -> Result<()> {
         let sql = format!(
             "SELECT lane, count(*), min(pending), {} FROM ({}) entries GROUP BY lane",
@@ -363,12 +377,18 @@ impl Backlog for Table {
         Ok(backlog)
     }
 
+    /// Counts the rows whose message `sink` has dropped instead of delivering it, as unroutable or
+    /// abandoned, for each of `partitions`. A partition is a part of a sink, such as an exchange.
+    ///
+    /// Examines up to `max` entries in total, and leaves out the partitions that have none.
     async fn count_dropped(
         &self,
         sink: &str,
         partitions: &[&str],
         max: u64,
     ) -> Result<Vec<(String, u64)>> {
+        // The column `unroutable` holds the partition's name, escaped and truncated. Map that form
+        // back to the caller's names.
         let names: HashMap<_, _> = partitions
             .iter()
             .map(|&name| (text::encode_key(name), name))

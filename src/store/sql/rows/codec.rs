@@ -3,6 +3,11 @@
 //! Restored tables may lack their constraints and types, so any column can hold anything. Only
 //! [`decode`] rejects such a row. The other readers take an invalid value for an absent one, so
 //! that operators can still list and discard the row.
+//!
+//! The `delivery` column is a JSON object with four lists, whose entries each name a *route*: a
+//! sink and a label. `deliveries` are outstanding, `dead` are dead letters, `skipped` ended without
+//! being delivered, and `reopened` were made outstanding again, as by a replay. Its field `routed`
+//! has hashes of the routes that were registered when a relay first recorded the row's deliveries.
 
 use std::sync::Arc;
 
@@ -203,6 +208,9 @@ pub(crate) fn decode(mut record: Record, dialect: Dialect, require_digest: bool)
 }
 
 /// Returns the row and its outstanding routes, or else the first problem that the record has.
+///
+/// A writer may store a digest of the event, by which later changes are detected. With
+/// `require_digest`, a row without one is rejected.
 fn try_decode(
     record: &mut Record,
     dialect: Dialect,
@@ -230,6 +238,8 @@ fn try_decode(
         // `decode_payload` rejects these.
         _ => &[],
     };
+    // Compare the digest now, because `decode_payload` consumes the content. A mismatch is reported
+    // afterwards, so that an invalid payload gets the more specific error.
     let is_intact = stored_digest
         .is_none_or(|stored| stored.eq_ignore_ascii_case(&digest(name, key, headers, content)));
 
@@ -242,13 +252,16 @@ fn try_decode(
     }
 
     let not_before = record.int_opt(column::NOT_BEFORE)?;
+    // `pending` is when the row is due. Polls go by it, so an earlier time would send a scheduled
+    // event too soon.
     let pending = record.int(column::PENDING)?;
     if not_before.is_some_and(|time| pending < time) {
         return Err("pending is earlier than notBefore".into());
     }
 
     let sequence = decode_sequence(record)?;
-    // The row does not need these two columns, but updating it does.
+    // Updating the row later needs a valid state and stamp. The stamp is computed from `id` and
+    // `created_at`, and tells the row from an earlier one with the same event id.
     read_state(record).ok_or("state is not an integer from 0 to 3")?;
     record
         .int(column::STAMP)
@@ -259,13 +272,17 @@ fn try_decode(
         id,
         lane: read_lane(record).ok_or("lane is not an integer from 0 to 127")?,
         pending,
+        // A scheduled row is outside the order of its key.
         sequence: sequence.filter(|_| not_before.is_none()),
         not_before,
         stamp,
+        // These two fields are for rows of the Toa framework, which exist only in MongoDB.
         is_toa_managed: false,
         trail: Vec::new(),
         event: RawEvent::named(name, key, payload, headers)?,
     };
+    // If the trigger of `init --from` has copied the row from another table, convert the text that
+    // it stored to typed values. Other rows are unchanged.
     row.event
         .restore_source(|headers, payload| copied::finish(headers, payload, dialect));
 
@@ -364,8 +381,10 @@ pub(crate) fn is_outstanding(record: &Record, selects: impl Fn(&PendingDelivery)
     }
 }
 
-/// Returns the values of the `state` and `delivery` columns. Keeps whatever this version does not
-/// understand of the `stored` delivery state, which was parsed as `before`.
+/// Returns the values of the `state` and `delivery` columns for the new state `row`.
+///
+/// `stored` is the old `delivery` column, and `before` is what this version has parsed from it.
+/// Whatever a newer version has added to `stored` is kept.
 pub(super) fn encode_state(
     row: &RowState,
     before: &RowState,
@@ -374,6 +393,7 @@ pub(super) fn encode_state(
     let mut delivery = encode_delivery(row);
     let known = encode_delivery(before);
 
+    // The lists and `routed` were just encoded from `row`. Any other field is copied as it is.
     for (field, value) in stored.and_then(parse_document).unwrap_or_default() {
         let is_list = LISTS.contains(&field.as_str());
         if is_list && let Bson::Array(entries) = &value {
@@ -383,8 +403,8 @@ pub(super) fn encode_state(
         }
     }
 
-    // Our relay sets `routed`, so someone else has finished this row. Record when, because our
-    // update changes `published_at`.
+    // A relay always sets `routed`, so a published row without it was finished by someone else,
+    // such as by hand. Record when, because our update changes `published_at`.
     if before.is_published
         && before.routed.is_none()
         && !delivery.contains_key(FINISHED_ELSEWHERE_AT)
@@ -393,6 +413,8 @@ pub(super) fn encode_state(
         delivery.insert(FINISHED_ELSEWHERE_AT, time);
     }
 
+    // A row is published once nothing is outstanding, but gets `published_at` only when it has no
+    // dead letters either. It has no `deliveries` until a relay first records them.
     let state = match (row.is_published, &row.deliveries, row.published_at) {
         (false, None, _) => New,
         (false, Some(_), _) => Partial,
@@ -404,10 +426,11 @@ pub(super) fn encode_state(
     (state, json)
 }
 
-/// Carries over into `list` of `delivery` what a newer version has `stored` there: the unknown
-/// fields of the entries that remain, and the skipped entries with an unknown reason.
+/// Copies what only a newer version understands from `stored`, the old entries of the list named
+/// `list`, into the same list of the new `delivery`.
 ///
-/// `known` is the stored state as this version has parsed it, so it lacks the latter.
+/// That is the unknown fields of the entries that remain, and the skipped entries with an unknown
+/// reason. `known` is the old state as this version has parsed it, so it lacks those entries.
 fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &[Bson]) {
     const KNOWN_FIELDS: [&str; 10] = [
         "sink",
@@ -430,6 +453,8 @@ fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &
             })
         };
 
+        // An entry that is missing from the new list was either removed on purpose, or dropped by
+        // the parser. It is restored only in the second case, in which `known` lacks it too.
         if let Some(Bson::Document(entry)) = entries.iter_mut().find(|entry| has_route(entry)) {
             let fields = old.clone().into_iter();
             entry.extend(fields.filter(|(field, _)| !KNOWN_FIELDS.contains(&field.as_str())));
@@ -449,6 +474,7 @@ fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &
 
 /// Returns the content of the `delivery` column, without empty lists and default values.
 fn encode_delivery(row: &RowState) -> Document {
+    // Builds one entry of a list. `replays` counts how often the delivery was reopened.
     let entry = |route: &RouteId, replays: u32, fields: Document| {
         let mut entry = doc! { "sink": &*route.sink, "label": &*route.label };
         if replays > 0 {

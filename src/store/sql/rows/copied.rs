@@ -1,7 +1,8 @@
 //! Finishes the rows that the trigger of `init --from` has written.
 //!
-//! The trigger runs in the application's insert, and must not fail. So it only stores text, with
-//! [notes](COPY_NOTES) on what that text is, and everything that needs parsing happens here.
+//! That trigger copies each insert into an application's own outbox table, the *source*, to ours.
+//! It runs in the application's insert, and must not fail. So it only stores text, with *notes* in
+//! one header on the column type of each text, and everything that needs parsing happens here.
 
 use bson::{Bson, Document, RawBson, RawDocument};
 
@@ -17,7 +18,8 @@ use crate::{
 /// Removes the trigger's [notes](COPY_NOTES) from `headers`, and uses the column types that they
 /// list to format the headers, the key and the payload as Debezium would.
 ///
-/// Returns the key, content type and null headers of the source's record, or `None` without notes.
+/// Returns what a broker's record needs beyond the event: the typed key, the content type, and the
+/// headers to send without a value. Returns `None` for a row that the trigger did not write.
 pub(super) fn finish(
     headers: &mut Document,
     payload: &mut Payload,
@@ -35,19 +37,22 @@ pub(super) fn finish(
             .and_then(|text| parse(kind)?.convert(text))
             .unwrap_or_else(|| value.clone())
     };
-    // The notes `key` and `headers` are arrays of a value and its column type.
+    // The note `key` is the name of the header that holds the key, and its column type. The note
+    // `headers` is the value of the source's column of headers, and its type.
     let pair = |name| match &notes.get_array(name).ok()?[..] {
         [first, kind] => Some((first, kind)),
         _ => None,
     };
 
-    // The key's header may also be among the `types`, and must be converted only once.
+    // Convert the key from its original text now, because the loop below may convert the same
+    // header, and a value must not be converted twice.
     let key = pair("key").and_then(|(name, kind)| {
         let name = name.as_str()?;
         Some((name, convert(headers.get(name)?, kind)))
     });
 
     let mut record = SourceRecord::default();
+    // The note `types` has the column type of each header that Debezium would send.
     for (name, kind) in notes.get_document("types").into_iter().flatten() {
         match headers.get_mut(name) {
             Some(Bson::Null) => record.null_headers.push(name.clone()),
@@ -71,6 +76,7 @@ pub(super) fn finish(
         .filter(|(name, _)| is_content_type(name))
         .find_map(|(_, value)| value.as_str())
         .map(str::to_owned);
+    // A null content type means that there is none, so it is not sent as an empty header.
     record.null_headers.retain(|name| !is_content_type(name));
 
     // MySQL prints JSON with spaces, which Debezium leaves out.

@@ -4,8 +4,12 @@
 //! The rows are the truth. The index differs from them after one of the tables was restored, moved
 //! or truncated on its own:
 //!
-//! - A *stale* entry belongs to a row that is gone, or has no entries. Every query ignores it.
+//! - A *stale* entry belongs to a row that is gone, or that should have no entries. Every query
+//!   ignores it.
 //! - A missing or wrong entry hides a delivery, so relays keep looking for those, and repair them.
+//!
+//! An entry is for one row and one *route*: a sink and a label. A delivery is *unroutable* if a
+//! *partition* of the sink, such as an exchange, has dropped its message.
 
 use std::{
     borrow::Cow,
@@ -88,9 +92,12 @@ impl<'a> Entry<'a> {
         let outstanding = row.deliveries.as_deref().unwrap_or_default();
         for delivery in outstanding {
             let mut entry = unfinished(&delivery.route, delivery.attempt, delivery.error.as_ref());
+            // A delivery without a time waits for its turn in commit order. It is stored as
+            // `UNSCHEDULED`, which is negative, so real times must not be.
             entry.due = Some(delivery.next_attempt_at.map_or(UNSCHEDULED, |at| at.max(0)));
 
-            // Replays and scheduled rows are outside the order of their key.
+            // Key order finds its deliveries by `key` and `seq`. Replays and scheduled rows are
+            // outside that order, so they get neither.
             if delivery.attempt.replays == 0
                 && row.not_before.is_none()
                 && let Ok(key) = record.text(column::KEY)
@@ -103,8 +110,8 @@ impl<'a> Entry<'a> {
         }
 
         for dead in &row.dead {
-            // A route has one entry, even if it is both outstanding and dead. That happens if it
-            // was orphaned while the row was scheduled.
+            // A route has one entry, even if it is both outstanding and dead. In that case, the
+            // loop above has already added it, with its `dead_at`.
             if outstanding
                 .iter()
                 .all(|delivery| delivery.route != dead.route)
@@ -114,6 +121,8 @@ impl<'a> Entry<'a> {
         }
 
         for skip in &row.skipped {
+            // Only a dropped message has a partition. If its route is outstanding or dead again,
+            // the route has its one entry already.
             if let Some(partition) = &skip.partition
                 && !row.is_unfinished(&skip.route)
             {
@@ -166,7 +175,8 @@ impl<'a> Entry<'a> {
 }
 
 impl Table {
-    /// Replaces the entries of `rows`, which `session` has locked.
+    /// Replaces the index entries of `rows` with those that each row's given state calls for. The
+    /// transaction of `session` must have locked the rows.
     pub(super) async fn write_index(
         &self,
         session: &mut Session,
@@ -191,6 +201,7 @@ impl Table {
         );
         session.script(&sql).await?;
 
+        // The chunks share `params`, but each statement sends only the values that it refers to.
         for values in values.chunks(INSERT_SIZE) {
             let sql = format!(
                 "INSERT INTO {table} ({DELIVERY_COLUMNS}) VALUES {}",
@@ -250,13 +261,16 @@ impl Table {
             let id = record.int(column::ID)?;
             let row = codec::parse_state(record);
             let expected: BTreeSet<_> = Entry::derive(record, &row).into_iter().collect();
-            // If the state is unreadable, only its entries keep the row outstanding.
+            // A row that calls for no entries may have an unreadable `delivery` column. Its entries
+            // are then all that keeps it outstanding, so a repair must not delete them.
             if !expected.is_empty() && stored.get(&id) != Some(&expected) {
                 suspects.insert(id, record.text(column::DELIVERY).ok());
             }
         }
 
-        // Read the suspects again. One that has changed meanwhile was only compared mid-update.
+        // The rows and the entries were read at different times, so an update in between also looks
+        // like a difference. Read the suspects again, and report only the unchanged ones. Their
+        // sizes are given as 0, because summaries are not limited in bytes.
         let mut current =
             self.read_entries(suspects.keys().map(|id| (*id, 0)), Projection::Summary);
         let mut unindexed = Vec::new();

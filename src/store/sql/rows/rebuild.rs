@@ -1,5 +1,12 @@
 //! Compares everything that is derived from the rows with them for `check`, and rebuilds it for
 //! `init`. Neither stops relays or writers.
+//!
+//! Three things are derived:
+//!
+//! - The *index of deliveries* is the table `<outbox>_deliveries`. An entry is *stale* if its row
+//!   is gone or should have no entries, and otherwise *live*.
+//! - The *usage* is the total size of the unfinished rows, by which SQLite enforces a size limit.
+//! - The *key counters* hold the last number of each key, in an outbox with key order.
 
 use std::{
     collections::BTreeSet,
@@ -26,8 +33,9 @@ use crate::{
 };
 
 impl Table {
-    /// Returns the differences between the rows and the index of deliveries, the usage, the key
-    /// counters and the generated columns. Each comparison stops after [`SCAN_TIMEOUT`].
+    /// Returns the problems that `check` finds in the index of deliveries, the usage, the key
+    /// counters, the generated columns and the uniqueness of event ids. The scans of the index and
+    /// the counters stop after [`SCAN_TIMEOUT`].
     pub(crate) async fn derived_drift(&self) -> Result<Vec<Drift>> {
         let database = &self.database;
         let name = &self.name;
@@ -40,12 +48,15 @@ impl Table {
             drift.push(Drift::repairable(DriftKind::Broken, message, name));
         }
 
+        // A counter below the numbers of its rows would put new events before older ones.
+        // `if_counters` yields `false` if there are no counters, or this user may not read them.
         let behind = database.has_counter_behind(name, Instant::now() + SCAN_TIMEOUT);
         if if_counters(behind.await)? {
             let counters = format!("{name}_keys");
             drift.push(Drift::counters_behind(DriftKind::Broken, &counters, name));
         }
 
+        // A copy by `CREATE TABLE ... AS` turns generated columns into plain ones.
         if let Some(column) = self.find_plain_column().await? {
             let message =
                 format!("column {column} is not generated, so new rows are never delivered");
@@ -53,6 +64,7 @@ impl Table {
             drift.push(Drift::new(DriftKind::Broken, message, remedy));
         }
 
+        // PostgreSQL makes the unique index of a partitioned table include the partition key.
         if database.allows_duplicate_ids(name).await? {
             let message = "the partitioned table accepts several rows with one event_id; all are \
                            delivered, but consumers take them for duplicates";
@@ -63,11 +75,13 @@ impl Table {
         Ok(drift)
     }
 
-    /// Reports the missing, wrong and stale entries in the index of deliveries.
+    /// Reports the missing, wrong and stale entries in the index of deliveries. Each of the two
+    /// scans stops after `SCAN_TIMEOUT`, and its count is then reported as a lower bound.
     async fn index_drift(&self) -> Result<Vec<Drift>> {
         let deliveries = self.deliveries();
         let mut drift = Vec::new();
 
+        // Find the rows whose entries differ. `true` includes the scheduled and finished rows.
         let mut rows = self.indexed_rows(true).await?;
         let mut count = 0;
         let started = Instant::now();
@@ -85,6 +99,7 @@ impl Table {
             drift.push(Drift::repairable(DriftKind::Broken, message, &self.name));
         }
 
+        // Find the stale entries. `next_stale` advances the row id `after` by one page each time.
         let mut after = Some(i64::MIN);
         let mut count = 0;
         let started = Instant::now();
@@ -108,7 +123,9 @@ impl Table {
         let database = &self.database;
         let name = &self.name;
 
-        // On MySQL, this can delete an entry that has just become live. `reindex` then restores it.
+        // Delete the stale entries, page by page: `next_stale` advances `after`. The statement
+        // checks each entry again, but on MySQL it can still delete one that has just become live.
+        // `reindex` then restores it.
         let mut after = Some(i64::MIN);
         while let Some(stale) = self.next_stale(&mut after).await? {
             let sql = format!(
@@ -123,6 +140,7 @@ impl Table {
             }
         }
 
+        // `true` includes the scheduled and finished rows. There is no pause between pages.
         self.reindex(self.indexed_rows(true).await?, Duration::ZERO)
             .await?;
         if self.has_wrong_usage().await? {
@@ -134,6 +152,7 @@ impl Table {
             let mut session = database.session("raising the key counters", name).await?;
             database.raise_counters(&mut session, name).await
         };
+        // It is no error if there are no counters, or this user may not write them.
         if_counters(retry_conflicts(raise).await)
     }
 

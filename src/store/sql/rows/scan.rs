@@ -2,6 +2,9 @@
 //!
 //! That bounds each batch in bytes, and no snapshot is held while the reader waits for a sink. A
 //! poll for new rows reads the small ones in the first step.
+//!
+//! A *scan* is a range of an index that is ordered by a time and the row id. `Rows` works through a
+//! queue of scans, and keeps the ids and sizes that it has yet to read in `listed`.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -416,8 +419,8 @@ impl Rows {
     ///
     /// First lists the ids and sizes of a page, and then reads as many rows as the limit allows.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Record>>> {
-        // An inline scan reads small rows together with their page. Those that do not fit this
-        // batch are dropped and read again later, because each batch must be fresh.
+        // With `is_inline`, the small rows are read together with their page. Those that do not fit
+        // this batch are dropped and read again later, because a row may change between calls.
         let mut by_id = HashMap::new();
         while self.listed.is_empty() {
             if self.scans.is_empty() {
@@ -430,6 +433,8 @@ impl Rows {
             }
         }
 
+        // Take as many ids from `listed` as fit the limit, and read the rows that are still
+        // missing.
         let ids = self.take_batch();
         let unread: Vec<_> = ids.iter().filter(|id| !by_id.contains_key(id)).collect();
         if !unread.is_empty() {
@@ -446,6 +451,7 @@ impl Rows {
             }
         }
 
+        // Restore the listed order. A row is absent if it was deleted, or fails `condition` by now.
         let records = ids.iter().filter_map(|id| by_id.remove(id));
         Ok(Some(records.filter(&self.predicate).collect()))
     }
@@ -469,8 +475,8 @@ impl Rows {
             .collect()
     }
 
-    /// Like [`list_page`](Self::list_page) for the first scan, but also reads the small rows in the
-    /// same query. Returns those by id.
+    /// Appends the ids and sizes of the first scan's next page to `listed`. Reads the small rows of
+    /// that page in the same query, and returns them by id.
     async fn read_page(&mut self) -> Result<HashMap<i64, Record>> {
         let mut small = HashMap::new();
         let Some(mut scan) = self.scans.pop_front() else {
@@ -479,12 +485,14 @@ impl Rows {
 
         let dialect = self.table.dialect();
         let limit = self.limit.rows as usize;
-        // Rows differ in size, so each may have twice its share.
+        // A row is small if it takes at most twice its share of the batch's bytes, which allows for
+        // uneven sizes. The query omits the payload and headers of larger rows.
         let max_bytes = 2 * self.limit.bytes / limit;
         let columns = self.projection.columns_within(dialect, max_bytes);
         let sql = scan.resumed(dialect).select(&columns, limit);
         let records = self.table.fetch("reading rows", &sql, &scan.params).await?;
 
+        // A full page may be followed by more, so queue the scan again after its last row.
         if let Some(last) = records.get(limit - 1) {
             scan.after = Some(scan.place_of(last, column::PENDING, column::ID)?);
             self.scans.push_front(scan);
@@ -492,6 +500,7 @@ impl Rows {
 
         for record in records {
             let id = record.int(column::ID)?;
+            // Only a damaged table has a row without a size. Such a row is skipped.
             if let Ok(size) = record.int(column::SIZE) {
                 self.listed.push_back((id, size));
                 if size.unsigned_abs() <= max_bytes as u64 {
@@ -503,8 +512,10 @@ impl Rows {
         Ok(small)
     }
 
-    /// Appends the ids and sizes of the next page to `listed`: that of the first scan, or of all if
-    /// they run side by side. There must be a scan left.
+    /// Appends the ids and sizes of the next page to `listed`. There must be a scan left.
+    ///
+    /// The page comes from the first scan. If `shared_params` is set, the scans run side by side
+    /// instead: one statement lists an equal share of the page from each.
     async fn list_page(&mut self) -> Result<()> {
         let count = if self.shared_params.is_some() {
             self.scans.len()
@@ -517,6 +528,7 @@ impl Rows {
         let sql = select_pages(&scans, self.table.dialect(), limit);
         let params = self.shared_params.as_ref().unwrap_or(&scans[0].params);
         let mut records = self.table.poll("listing rows", &sql, params).await?;
+        // Merge the scans, so that the oldest entries come first.
         if count > 1 {
             records
                 .sort_by_key(|record| (record.int(entry::TIME).ok(), record.int(entry::ID).ok()));
@@ -531,6 +543,8 @@ impl Rows {
                 0
             };
             pages[index as usize].push(record);
+            // A null size marks an entry whose row the scan excludes, such as one of another lane.
+            // It is not read, but still counts towards a full page.
             if let Ok(size) = record.int(entry::SIZE) {
                 self.listed.push_back((record.int(entry::ID)?, size));
             }

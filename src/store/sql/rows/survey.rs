@@ -1,5 +1,9 @@
 //! Keeps the [low-water marks](super::mark) of an outbox current.
 //!
+//! While an old transaction is open, PostgreSQL keeps *dead* index entries for former versions of
+//! rows, and a scan from the start passes all of them. A *mark* says where the *live* entries of an
+//! index range are: at or after the time `floor`, or at one of the earlier times in `stragglers`.
+//!
 //! A survey lists the first live entries of a range, in all lanes. It starts from the previous
 //! mark, or from the start once that has expired. The more dead entries it passes then, the later
 //! the new mark expires, so such scans take a bounded share of the time.
@@ -117,16 +121,20 @@ impl Table {
     /// Returns the low-water mark of `range`, from the cache if it is recent. Only PostgreSQL has
     /// marks.
     ///
-    /// `inflow` is the mark of the rows that may yet enter the range, so the result covers it too.
+    /// `inflow` is the mark of the new rows, if they enter `range` at their original time once they
+    /// are partly delivered. The result covers those times too, so that it does not hide such rows.
     async fn survey(&self, range: &Scan, inflow: Option<Mark>) -> Result<Option<Mark>> {
         if self.dialect() != Dialect::Postgres {
             return Ok(None);
         }
 
+        // Marks are cached by the SQL of their range. The slot stays locked during the survey, so
+        // concurrent callers share one.
         let key = range.params.inline(&range.source, self.dialect());
         let slot = lock(&self.marks).entry(key).or_default().clone();
         let mut slot = slot.lock().await;
 
+        // A range with few dead entries does not need its mark, so it is surveyed less often.
         let is_current = |mark: &Mark| {
             let interval = if mark.is_needed {
                 INTERVAL
@@ -137,6 +145,8 @@ impl Table {
         };
 
         if !slot.as_ref().is_some_and(is_current) {
+            // A mark hides entries that appear behind it, as after a late commit. So once it has
+            // expired, the survey starts from the beginning again.
             let previous = slot.clone().filter(|mark| Instant::now() < mark.expires_at);
             let mut mark = self.read_mark(range.clone().with_mark(previous)).await?;
             if let Some(inflow) = inflow {
@@ -161,21 +171,25 @@ impl Table {
         } else {
             self.deliveries()
         };
-        // The entries that this session has read. Unlike a duration, that does not depend on load.
+        // A query for the number of index entries that this session has read from the table and its
+        // partitions. Unlike a duration, that does not depend on load.
         let counter = format!(
             "SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid))::bigint FROM pg_index \
              WHERE indrelid = ANY ('{table}'::regclass::oid \
              || ARRAY(SELECT relid::oid FROM pg_partition_tree('{table}')))"
         );
 
-        // Finished rows expire in order, so none is stuck ahead of the others. The first is enough.
+        // Listing a batch lets the floor move past rows that are stuck. Finished rows, which are
+        // scanned by `done_at`, expire in order and are never stuck, so the first is enough.
         let limit = if time == "done_at" {
             1
         } else {
             BATCH_SIZE as usize
         };
 
-        // One column: the latest allowed floor, the counter, the times, and the counter again.
+        // The floor stays behind `horizon`, because open transactions may still commit rows with
+        // recent times. The query returns one column: the horizon, the counter, the times, and the
+        // counter again.
         let horizon = format!("{} - {MARGIN_MS}", self.dialect().now());
         let range = range.and(format!("{time} < {horizon}"));
         let sql = format!(
@@ -196,8 +210,11 @@ impl Table {
         let entries_read = u32::try_from(after - before).unwrap_or(0);
         let now = Instant::now();
         Ok(Mark {
+            // If the page is not full, it has every live entry before the horizon.
             floor: *times.get(limit - 1).unwrap_or(horizon),
             stragglers: times.iter().copied().collect(),
+            // A survey that started from a mark did not pass the dead entries, so its count says
+            // nothing. It keeps the previous mark's verdict and expiry.
             is_needed: range.mark.is_some() || entries_read >= MIN_ENTRIES,
             surveyed_at: now,
             expires_at: range

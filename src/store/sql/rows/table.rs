@@ -229,13 +229,15 @@ impl Table {
     }
 }
 
-/// Returns the condition that matches `rows` by id and, where a row has one, by stamp. The stamp
-/// keeps it from matching a later row that reuses the id.
+/// Returns the SQL condition that matches `rows` by event id and, where a row has one, by stamp. A
+/// stamp is computed from the row's primary key and creation time, and keeps the condition from
+/// matching a later row that reuses the event id.
 pub(super) fn is_one_of(
     rows: &[RowRef<StoredId>],
     dialect: Dialect,
     params: &mut Params,
 ) -> String {
+    // Valid ids are bound as parameters. An opaque id is not UTF-8, so it is written as a literal.
     let ids: BTreeSet<_> = rows.iter().filter_map(|row| as_text(&row.id)).collect();
     let opaque = rows.iter().filter_map(|row| match &row.id {
         StoredId::Opaque(bytes) => Some(bytes),
@@ -250,11 +252,13 @@ pub(super) fn is_one_of(
         .filter(|row| row.stamp.is_none())
         .filter_map(|row| as_text(&row.id))
         .collect();
+    // No valid id comes with a stamp, so there is none to compare.
     if unstamped == ids {
         return has_id;
     }
 
-    // Separate lists are as exact as a list of pairs, which not every planner can hash.
+    // A stamp belongs to one row, so separate lists of ids and stamps are as exact as a list of
+    // pairs, which not every planner can hash.
     format!(
         "{has_id} AND ({STAMP} IN ({}) OR event_id IN ({}))",
         list(rows.iter().filter_map(|row| Some(row.stamp?.0))),

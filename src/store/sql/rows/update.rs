@@ -1,4 +1,4 @@
-//! Applies transitions to rows.
+//! Applies *transitions*, which are changes of delivery state, to rows.
 //!
 //! A transition locks its rows, evaluates its pure definition and writes the result, all in one
 //! transaction. The common case, [`Transition::Publish`], is a single statement.
@@ -175,8 +175,11 @@ impl Table {
         self.rewrite(session, rows, |_| Some(*transition)).await
     }
 
-    /// Applies to each of `rows` the transition that `select` returns for it. Returns the number of
-    /// rows that their transition has matched, whether or not it changed them.
+    /// Locks `rows` in the transaction of `session`, and applies to each the transition that
+    /// `select` returns for it, if any. Writes the changed rows, and their entries in the table of
+    /// deliveries.
+    ///
+    /// Returns the number of rows that met the precondition of their transition, changed or not.
     async fn rewrite<'a>(
         &self,
         session: &mut Session,
@@ -184,7 +187,8 @@ impl Table {
         select: impl Fn(&Record) -> Option<Transition<'a>>,
     ) -> Result<u64> {
         let records = self.lock_rows(session, rows).await?;
-        // Read after the locks are held, so that a long wait makes the registry snapshot stale.
+        // A transition refuses to complete rows if its copy of the sink registry is too old at
+        // `now`. Read the time after the locks are held, so that the wait for them counts.
         let sql = format!("SELECT {}", self.dialect().now());
         let now = Date(Record::single(session.query(&sql, NO_PARAMS).await?).int(0)?);
 
@@ -202,6 +206,7 @@ impl Table {
                 continue;
             }
 
+            // The old column is passed on, so that the fields of a newer version are kept.
             let stored = record.text(column::DELIVERY).ok();
             let (state, delivery) = codec::encode_state(&after, &before, stored);
             changes.push(Change {
@@ -214,7 +219,9 @@ impl Table {
         }
 
         if let Some(largest) = changes.iter().map(|change| change.delivery.len()).max() {
-            // Size the statements by the largest change, so that each stays near `WRITE_BYTES`.
+            // `write_rows` needs the changes sorted. Size its chunks by the largest change, so that
+            // each statement stays near `WRITE_BYTES`, because MySQL limits the size of a
+            // statement.
             changes.sort_unstable_by_key(|change| change.key);
             for chunk in changes.chunks(WRITE_BYTES.div_ceil(largest.max(1))) {
                 self.write_rows(session, chunk).await?;

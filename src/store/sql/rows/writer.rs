@@ -179,10 +179,12 @@ impl Writer {
         Ok(false)
     }
 
-    /// Returns `false` if MySQL has no row with this `id` that meets `condition`.
+    /// Checks, without taking a lock, whether a MySQL outbox has a row with the event id `id` that
+    /// meets the SQL `condition`. Returns `false` only if it certainly has none.
     ///
-    /// `HANDLER` is the only read that InnoDB never locks, and the isolation level of a transaction
-    /// cannot be queried. It fails for a view or a renamed index, so an error proves nothing.
+    /// Under `SERIALIZABLE`, a `SELECT` of a missing row would block other inserts, and the
+    /// isolation level of a transaction cannot be queried. `HANDLER` is the only read that InnoDB
+    /// never locks.
     async fn may_exist(
         &self,
         connection: &mut dyn Connection,
@@ -203,16 +205,18 @@ impl Writer {
 
         let result = connection.run(&sql).await;
         if result.is_err() {
-            // Fails if the handler was not opened.
+            // The script may have stopped before its `CLOSE`. This fails harmlessly if the handler
+            // was never opened.
             let _ = connection.run(close).await;
         }
 
         match result {
             Ok(output) => Ok(output.results.iter().any(|rows| !rows.is_empty())),
-            // A deadlock has rolled the transaction back.
+            // A deadlock has rolled the transaction back, so the caller must not continue.
             Err(error) if SqlFailure::of(&error) == SqlFailure::Conflict => {
                 Err(Error::store("reading a row", &self.name, error))
             }
+            // `HANDLER` fails for a view or a renamed index, so the row may still exist.
             Err(_) => Ok(true),
         }
     }
@@ -225,12 +229,16 @@ impl Writer {
             NewPayload::Json(json) => (Some(json), &[json.as_bytes()]),
             NewPayload::Binary { content_type, data } => (None, &[content_type.as_bytes(), data]),
         };
+        // The optional digest lets the relay detect a later change to the event.
         let digest = row
             .has_digest
             .then(|| codec::digest(&row.name, key, headers, content));
 
         let mut params = Params::binary();
+        // `not_before` is written into the SQL, so the statement of a scheduled row is unique, and
+        // not worth keeping prepared.
         params.is_cached = row.not_before.is_none() && self.may_cache(connection);
+        // Binds a text as bytes, and returns the SQL that converts it back, or `NULL`.
         let mut text = |value: Option<&str>| {
             or_null(value.map(|value| self.dialect.decode(&params.bind(value))))
         };
@@ -254,9 +262,11 @@ impl Writer {
 
         let mut source = format!("VALUES ({})", values.join(", "));
         if self.dialect == Dialect::Postgres && row.has_own_id {
-            // Skip a known duplicate before the trigger takes a number and locks its key. Not under
-            // `SERIALIZABLE`, where the lookup would conflict with other writers, nor for a
-            // scheduled row, which may have been cancelled since the snapshot was taken.
+            // Only an id that the caller chose can be a duplicate. `ON CONFLICT` would skip it only
+            // after the trigger for key order has used up a number and locked the key, so look it
+            // up first. Do not under `SERIALIZABLE`, where the lookup would conflict with other
+            // writers. Ignore a stored scheduled row, which may have been cancelled since the
+            // snapshot.
             source = format!(
                 "SELECT {} WHERE current_setting('transaction_isolation') = 'serializable' \
                  OR NOT EXISTS (SELECT 1 FROM {} WHERE event_id = {} AND not_before IS NULL)",
@@ -297,7 +307,10 @@ impl Writer {
         Ok(!records.is_empty())
     }
 
-    /// Inserts a row, unless its first column is a duplicate. Waits for a concurrent duplicate.
+    /// Inserts one row from `source`, a `VALUES` or `SELECT` clause. The first of `columns` is the
+    /// unique id. If it exists already, returns `Duplicate` and leaves the transaction usable.
+    ///
+    /// Waits for a concurrent transaction that has inserted the same id.
     async fn insert(
         &self,
         connection: &mut dyn Connection,
@@ -308,9 +321,9 @@ impl Writer {
         self.require_transaction(connection).await?;
 
         let mut sql = format!("INSERT INTO {} ({columns}) {source}", self.table);
-        // On the other databases, a failed statement does not abort the transaction.
+        // On PostgreSQL, any error aborts the transaction, so a duplicate must not raise one.
         if self.dialect == Dialect::Postgres {
-            // Naming the column would require the privilege to read it.
+            // Naming the conflicting column would require the privilege to read it.
             sql += " ON CONFLICT DO NOTHING";
         }
 
@@ -321,7 +334,9 @@ impl Writer {
         };
 
         match SqlFailure::of(&error) {
+            // On PostgreSQL, a duplicate error has aborted the transaction, so it is a failure.
             SqlFailure::Duplicate if self.dialect != Dialect::Postgres => Ok(Inserted::Duplicate),
+            // SQLite's insert trigger enforces the outbox's size limit.
             SqlFailure::Full => Err(Error::BacklogFull {
                 limit: "the SQLite file".into(),
             }),
@@ -338,7 +353,8 @@ impl Writer {
         is_duplicate: bool,
     ) -> Result<Option<bool>> {
         if self.dialect == Dialect::Sqlite && !is_duplicate {
-            // A transaction that has read cannot wait for the write lock, so take it first.
+            // SQLite cannot wait for the write lock in a transaction that has already read, and the
+            // caller may insert next. So take the lock first, with a write that changes nothing.
             let sql = format!("DELETE FROM {} WHERE false", self.table);
             let locked = connection.update(&sql, NO_PARAMS).await;
             locked.map_err(|error| Error::store("taking the write lock", &self.name, error))?;
@@ -363,8 +379,10 @@ impl Writer {
         );
 
         let mut records = connection.query(&sql, &params).await.map_err(to_error)?;
-        // MySQL's snapshot may predate the row or its cancellation. Lock only in these cases,
-        // because locking a missing row blocks other inserts.
+        // On MySQL, a plain read sees the transaction's snapshot. That may lack a duplicate that
+        // was committed since, or still have a scheduled row that was cancelled since. A locking
+        // read sees the latest state. Use it only in these two cases, because locking a missing row
+        // blocks other inserts.
         let is_scheduled = records.first().is_some_and(|stored| stored.int(3).is_ok());
         if self.dialect == Dialect::MySql && (is_duplicate || is_scheduled) {
             let sql = format!("{sql} LOCK IN SHARE MODE");
@@ -387,7 +405,8 @@ impl Writer {
         Ok(Some(is_same_name && is_same_key && is_same_content))
     }
 
-    /// Deletes the row `id` if it is scheduled for later. Returns `true` if it did.
+    /// Cancels the event `id` by deleting its row, if that is still new and scheduled for a future
+    /// time. Returns `true` if it did.
     pub(crate) async fn delete_scheduled(
         &self,
         connection: &mut dyn Connection,
@@ -399,12 +418,14 @@ impl Writer {
         let table = &self.table;
         let now = self.dialect.now();
         let mut params = Params::binary();
+        // `+ 0` keeps the planner from using an index on `state` instead of the one on the id.
         let is_scheduled = format!("state + 0 = {New} AND not_before > {now}");
         let mut has_id = self.dialect.equals("event_id", &params.bind(id));
 
         if self.dialect == Dialect::MySql {
-            // Deleting a missing row would lock the gap, and block other inserts. So find the row
-            // first, and delete it by its primary key.
+            // Deleting a missing row would lock a gap in the index, and block other inserts. So
+            // find the row first, and delete it by its primary key. Under `SERIALIZABLE`, the
+            // `SELECT` would lock the gap too, so `may_exist`, which never locks, goes first.
             if !self.may_exist(connection, id, &is_scheduled).await? {
                 return Ok(false);
             }

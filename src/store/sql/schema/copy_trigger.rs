@@ -1,4 +1,7 @@
 //! Installs, removes and verifies the [triggers](crate::store::copy_trigger) of `init --from`.
+//!
+//! Such a trigger copies each insert into an application's own outbox table, the *source*, to ours.
+//! `--unsent` is an SQL condition for the existing rows that are copied once, at installation.
 
 mod script;
 mod types;
@@ -60,6 +63,7 @@ impl CopyTriggers for SqlHandle {
                 list(missing.iter().map(|column| column.as_str())),
             )));
         }
+        // `columns` has only those that the trigger copies, so the sort columns are checked here.
         if let Some(column) = trigger
             .order_by
             .iter()
@@ -70,6 +74,7 @@ impl CopyTriggers for SqlHandle {
             )));
         }
 
+        // PostgreSQL's type `oid` holds only a reference to the data.
         if find(&trigger.payload) == Some("oid") {
             return Err(self.unsupported(format!(
                 "column {} of {source} refers to large objects, which the trigger cannot copy; \
@@ -77,8 +82,11 @@ impl CopyTriggers for SqlHandle {
                 trigger.payload
             )));
         }
+        // The column that schedules events must have a type that can hold a time.
         types::check_not_before(&self.with_types(trigger, &existing), self.dialect)?;
 
+        // Have the server check the condition without reading a row. Without a condition, this
+        // still checks that the user may read the table.
         let condition = trigger.unsent.as_deref().unwrap_or("false");
         let table = script.quoted_source();
         let sql = format!("SELECT 1 FROM {table} WHERE ({condition}) LIMIT 0");
@@ -239,18 +247,22 @@ impl SqlHandle {
         }))
     }
 
-    /// Returns the name and type of each column, or nothing unless the source is a table.
+    /// Returns the name and type of each column of the source. The result is empty if the source is
+    /// missing or is not a table, such as a view.
     async fn source_columns(&self, script: &Script<'_>) -> Result<Vec<(String, String)>> {
         let table = script.source.table.as_str();
         let schema = script.schema_expression(script.source_schema());
         let name = literal(table);
         let sql = match self.dialect {
+            // Ordinary and partitioned tables (`r`, `p`), without system and dropped columns.
             Dialect::Postgres => format!(
                 "SELECT attname::text, {POSTGRES_TYPE} FROM pg_attribute \
                  JOIN pg_class ON oid = attrelid WHERE oid = to_regclass({}) \
                  AND relkind IN ('r', 'p') AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
                 literal(&script.quoted_source())
             ),
+            // Only `column_type` has the length that tells `bit(1)`, a boolean, from other bit
+            // fields.
             Dialect::MySql => format!(
                 "SELECT column_name, CAST(IF(data_type = 'bit', column_type, data_type) AS binary) \
                  FROM information_schema.columns \
@@ -258,6 +270,7 @@ impl SqlHandle {
                  (SELECT 1 FROM information_schema.views \
                  WHERE table_schema = {schema} AND table_name = {name}) ORDER BY ordinal_position"
             ),
+            // SQLite's values have their own types, so that of the column is left empty.
             Dialect::Sqlite => format!(
                 "SELECT name, '' FROM pragma_table_xinfo({name}) WHERE EXISTS (SELECT 1 \
                  FROM sqlite_master WHERE type = 'table' AND name = {name} COLLATE NOCASE)"
@@ -267,6 +280,7 @@ impl SqlHandle {
         let records = self
             .query("reading the catalog", table, &sql, NO_PARAMS)
             .await?;
+        // A column whose name or type is not UTF-8 is left out.
         let read = |record: &Record| {
             Some((
                 record.text(0).ok()?.to_owned(),
@@ -314,10 +328,12 @@ impl SqlHandle {
         let attempt = || async {
             let mut session = self.ddl_session(operation, source.table.as_str()).await?;
             if self.dialect == Dialect::MySql {
-                // MariaDB's triggers cannot use their definer's roles, so the script must not
-                // either.
+                // The trigger will run as this user, but on MariaDB without the user's roles. Drop
+                // them here too, so that a missing privilege fails now and not in the application's
+                // inserts. Only MariaDB executes a `/*M! */` comment.
                 session.script("/*M! SET ROLE NONE */").await?;
-                // The condition of `--unsent` must mean what it does in the user's own client.
+                // Undo our session's time zone, so that times in the condition of `--unsent` mean
+                // what they do in the user's own client.
                 session.script("SET time_zone = DEFAULT").await?;
             }
 
@@ -332,6 +348,8 @@ impl SqlHandle {
                 "an open transaction holds a lock on it; try again when that has ended"
             }
             Err(error) if error.is_sql(SqlFailure::Timeout) => {
+                // Copying the unsent rows is the slow part. The old relay is whatever has been
+                // publishing the source so far.
                 "it took too long; let the old relay send most of the unsent rows first"
             }
             result => return result,

@@ -1,4 +1,5 @@
-//! Compares the key counters with the rows.
+//! Compares the key counters with the rows. For key order, a trigger numbers the rows of each key
+//! in the column `seq`, and `<table>_keys` holds each key's last number and its lane.
 //!
 //! A counter that is behind its rows, as after a restore of the outbox alone, would give new events
 //! numbers that put them before older ones. A counter that is ahead only leaves a gap.
@@ -81,8 +82,11 @@ impl SqlHandle {
         Ok(false)
     }
 
-    /// Reads the page of rows `before` an id. Returns the number and the lane of the latest row of
-    /// each key whose counter is behind, or `None` after the last page.
+    /// Reads the next page of rows with ids below `before`, newest first, and moves `before` past
+    /// it.
+    ///
+    /// Returns the highest number in the page, and that row's lane, for each key whose counter is
+    /// lower. Returns `None` once the last page has been read.
     async fn next_behind(
         &self,
         session: &mut Session,
@@ -101,6 +105,7 @@ impl SqlHandle {
         );
         let records = session.query(&sql, NO_PARAMS).await?;
 
+        // Only a full page can be followed by another.
         *before = None;
         if let Some(last) = records.get(PAGE_SIZE - 1) {
             *before = Some(last.int(0)?);
@@ -110,6 +115,7 @@ impl SqlHandle {
         for record in &records {
             // A key has no counter until its first row is numbered.
             let counter = record.int_opt(4)?.unwrap_or(0);
+            // A row without a key or a number is not ordered, and has no counter.
             if let Ok(key) = record.text(1)
                 && let Ok(seq) = record.int(2)
                 && seq > counter

@@ -19,8 +19,8 @@ use crate::{
     },
 };
 
-/// Returns the statements that create `tables`. Each starts with its comments and ends with a
-/// semicolon.
+/// Returns the statements that create the outboxes `tables` in `schema`, and the inbox of
+/// `options`, if any. Each starts with its comments and ends with a semicolon.
 pub(crate) fn statements(
     dialect: Dialect,
     schema: Option<&str>,
@@ -39,6 +39,8 @@ pub(crate) fn statements(
 
     let mut parts = Vec::new();
     for migration in options.migrations {
+        // A migration has one section per group of tables. `ddl` is `None` if it lacks that
+        // section.
         let ddl = |section: Section, table| section.ddl(migration, dialect, schema, table);
         parts.push(format!(
             "-- toa-outbox migration {}: {}",
@@ -49,8 +51,10 @@ pub(crate) fn statements(
         for table in &tables {
             parts.extend(ddl(Section::Outbox, table));
             if options.ordered {
+                // The counters and triggers that number the rows of each key.
                 parts.extend(ddl(Section::Keys, table));
             }
+            // The manifest is a row of `outbox_meta` with the outbox's name, retention and version.
             let manifest = render("manifest", migration, dialect, schema, table);
             parts.extend(manifest.map(|sql| fill_manifest(&sql, migration, table, options)));
         }
@@ -61,6 +65,7 @@ pub(crate) fn statements(
         }
     }
 
+    // The optional index by which operators search the finished rows of a key.
     if options.key_index {
         parts.extend(
             tables

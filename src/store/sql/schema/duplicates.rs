@@ -21,13 +21,17 @@ use crate::{
 };
 use merge::merge_copies;
 
-/// Makes the `key` columns of a PostgreSQL `table` unique, without losing an event, a registration
-/// or a number. Blocks writes to the table until the transaction of `session` ends.
+/// Makes the `key` columns of a PostgreSQL `table` unique, without losing an event, a sink's
+/// registration or a key's highest number. Blocks writes to the table until the transaction of
+/// `session` ends.
+///
+/// `key` is the column list of the unique index, which also tells which of our tables this is.
 pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Result<()> {
     let lock = format!("LOCK TABLE \"{table}\" IN SHARE ROW EXCLUSIVE MODE");
     session.script(&lock).await?;
 
     // The condition for all rows but the first, in the given order, of those with equal `columns`.
+    // `(tableoid, ctid)` is a row's physical address, which is unique even without a key.
     let is_repeat = |columns: &str, order: &str| {
         format!(
             "(tableoid, ctid) IN (SELECT tableoid, ctid FROM (SELECT tableoid, ctid, row_number() \
@@ -41,7 +45,8 @@ pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Re
             is_repeat(columns, order)
         )
     };
-    // Rows are delivered in the order of their ids, so the later one gets a new value.
+    // Gives each repeat a fresh default value for `key`. The oldest row keeps its value, because
+    // rows are delivered in the order of their ids.
     let regenerate = format!(
         "UPDATE \"{table}\" SET {key} = DEFAULT WHERE {}",
         is_repeat(key, "created_at")
@@ -55,14 +60,16 @@ pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Re
              FROM pg_get_serial_sequence('\"{table}\"', 'id') counter \
              WHERE EXISTS (SELECT FROM \"{table}\"); {regenerate}"
         ),
-        // Of identical events, keep the least finished. Different ones with one id get a new id.
+        // Of identical events, keep the one with the lowest `state`, which is the least delivered.
+        // Different events that share an id get a new one.
         "event_id" => {
             let event = "event_id, name, msg_key, payload::text, payload_bytes";
             format!("{}; {regenerate}", delete(event, "state, created_at"))
         }
-        // Of the counters of a key, keep the highest.
+        // This is the table of the counters that number each key's rows. Keep the highest.
         "msg_key" => delete(key, "seq DESC"),
-        // Merge the registrations, and delete every copy of a duplicated group. That is safe,
+        // Give all copies of a sink registration the same merged body, and keep one. Delete every
+        // copy of a duplicated group, the record of which relay owns which lanes. That is safe,
         // because a new group first waits for the leases of a deleted one to expire.
         _ if table == META => {
             merge_registry(session).await?;

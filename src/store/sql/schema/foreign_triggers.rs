@@ -16,8 +16,10 @@ use crate::{
 
 impl SqlHandle {
     /// Returns a warning for each trigger or rule on `table` that is not ours. MySQL hides triggers
-    /// from a user without `TRIGGER`.
+    /// from a user without the `TRIGGER` privilege, who therefore gets no warnings.
     pub(crate) async fn foreign_trigger_drift(&self, table: &str) -> Result<Vec<Drift>> {
+        // The excluded names are those of the triggers that our migrations create. PostgreSQL's
+        // internal triggers implement foreign keys.
         let sql = match self.dialect {
             Dialect::Postgres => format!(
                 "SELECT 'trigger ' || tgname::text FROM pg_trigger \

@@ -12,10 +12,13 @@ use crate::{
 };
 
 impl SqlHandle {
-    /// Finds unlogged tables, storage engines without transactions, and cascading foreign keys.
+    /// Returns the ways in which the outbox `name` can lose rows: an unlogged table or partition, a
+    /// storage engine without transactions, or a foreign key that cascades deletes into it.
     pub(crate) async fn find_hazards(&self, name: &str) -> Result<Vec<Hazard>> {
         // Each query returns the kind of a hazard and the name of its object.
         let sql = match self.dialect {
+            // `confdeltype = 'c'` is `ON DELETE CASCADE`. `conparentid = 0` leaves out the copies
+            // of a constraint that PostgreSQL makes for partitions.
             Dialect::Postgres => format!(
                 "SELECT 'unlogged'::text, relname::text FROM pg_class \
                  WHERE relpersistence = 'u' \
@@ -33,6 +36,7 @@ impl SqlHandle {
                  WHERE constraint_schema = database() AND table_name = '{name}' \
                  AND delete_rule = 'CASCADE'"
             ),
+            // SQLite lists a foreign key once per column, and `seq = 0` keeps the first.
             Dialect::Sqlite => format!(
                 "SELECT 'cascade', \"table\" FROM pragma_foreign_key_list('{name}') \
                  WHERE on_delete = 'CASCADE' AND seq = 0"

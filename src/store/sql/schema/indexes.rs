@@ -45,9 +45,12 @@ const PRIMARY_KEY: &str = "pkey";
 const EVENT_KEY: &str = "by_event";
 
 impl Index {
-    /// Returns the indexes of `section`. Those of each table start with its primary key.
+    /// Returns the indexes that the tables of `section`, one part of the schema, must have. Those
+    /// of each table start with its primary key.
     fn required(section: Section, dialect: Dialect) -> Vec<Self> {
         let is_mysql = dialect == Dialect::MySql;
+        // `table` is a suffix to the name of the section's main table, and empty for that table
+        // itself. An empty `condition` indexes all rows.
         let index = |table, name, columns, condition: &str| Self {
             table,
             name,
@@ -55,6 +58,7 @@ impl Index {
             // MySQL has no partial indexes.
             condition: if is_mysql { "" } else { condition }.to_owned(),
         };
+        // Without a condition on `state`, these two indexes need it as their first column.
         let (new, by_key) = if is_mysql {
             ("state, not_before, id", "state, msg_key, seq")
         } else {
@@ -69,19 +73,25 @@ impl Index {
             Section::Outbox => vec![
                 index("", PRIMARY_KEY, "id", ""),
                 index("", EVENT_KEY, "event_id", ""),
+                // The unfinished rows, by the time at which they are due.
                 index(
                     "",
                     "due",
                     "state, pending, id",
                     &format!("state < {Finished}"),
                 ),
+                // The rows without recorded deliveries: by their schedule, and in key order.
                 index("", "new", new, &format!("state = {New}")),
                 index("", "by_key", by_key, &format!("state = {New} AND seq > 0")),
+                // The finished rows, for expiry.
                 index("", "done", "done_at, id", &format!("state = {Finished}")),
+                // The rows that something other than a relay has marked as finished. MySQL has the
+                // condition in the generated column `unconfirmed_at`.
                 match unconfirmed_condition(dialect) {
                     Some(condition) => index("", "unconfirmed", "done_at, id", &condition),
                     None => index("", "unconfirmed", "unconfirmed_at, id", ""),
                 },
+                // The deliveries that are outstanding, in key order, dead, or dropped by the sink.
                 deliveries(PRIMARY_KEY, "row_id, sink, label", ""),
                 deliveries("due", "sink, label, due, row_id", "due IS NOT NULL"),
                 deliveries("by_key", "sink, msg_key, seq", "seq IS NOT NULL"),
@@ -208,12 +218,16 @@ pub(super) fn key_index_ddl(dialect: Dialect, schema: Option<&str>, table: &str)
 }
 
 impl SqlHandle {
-    /// Returns the usable indexes of `table`, from the catalog.
+    /// Returns the indexes of `table` that queries can use, from the catalog. Leaves out those that
+    /// are invalid, hidden from the planner, or on PostgreSQL not B-trees.
     async fn indexes(&self, session: &mut Session, table: &str) -> Result<Vec<Existing>> {
         let mut params = Params::default();
         let table = params.bind(table);
 
-        // The name, the columns, a text that ends with the condition, and two nullable flags.
+        // Each query returns an index's name, its columns, a text that ends with its `WHERE`
+        // condition, and `'y'` or null for whether it is unique. PostgreSQL adds whether it is
+        // partitioned. On the others, a column that is an expression, a prefix, descending or
+        // specially collated becomes `-`, so that the index matches none of ours.
         let sql = match self.dialect {
             Dialect::Postgres => format!(
                 "SELECT relname::text, \
@@ -222,6 +236,7 @@ impl SqlHandle {
                  CASE WHEN relkind = 'I' THEN 'y' END FROM pg_index JOIN pg_class ON oid = indexrelid \
                  WHERE indrelid = to_regclass({table}) AND indisvalid"
             ),
+            // Only MySQL executes `/*!80000 */`, and only MariaDB `/*M!100600 */`.
             Dialect::MySql => format!(
                 "SELECT CAST(index_name AS binary), CAST(group_concat(\
                  IF(sub_part IS NULL AND `collation` = 'A', coalesce(column_name, '-'), '-') \
@@ -230,7 +245,7 @@ impl SqlHandle {
                  AND table_name = {table} /*!80000 AND is_visible = 'YES' */ \
                  /*M!100600 AND ignored = 'NO' */ GROUP BY index_name"
             ),
-            // An integer primary key is not listed as an index.
+            // An integer primary key is not listed as an index, so the `UNION` adds it.
             Dialect::Sqlite => format!(
                 "SELECT list.name, (SELECT group_concat(\
                  iif(\"desc\" = 0 AND upper(coll) = 'BINARY', coalesce(name, '-'), '-')) \
@@ -378,15 +393,19 @@ impl SqlHandle {
         session.commit().await
     }
 
-    /// Indexes the table, or each of its partitions, without blocking writers. Replaces the invalid
-    /// index that an interrupted build leaves behind, which it tells from a user's by its name.
+    /// Builds the optional index of finished rows by key on a PostgreSQL table, or on each of its
+    /// partitions, without blocking writers.
+    ///
+    /// An interrupted build leaves an invalid index behind. That is dropped and built again, if its
+    /// name and columns show that it is ours.
     async fn create_key_index_concurrently(&self, table: &str) -> Result<()> {
         let index = Index::history(self.dialect);
         let mut params = Params::default();
         let root = params.bind(table);
         let suffix = index.name;
         let columns = index.columns;
-        // Each table, its invalid index, the OID of a partition, and who is building an index.
+        // One record for the table, or for each partition: its qualified name, our invalid index on
+        // it, its OID if it is a partition, and the process that is building an index on it.
         let sql = format!(
             "SELECT format('%s.%I', relnamespace::regnamespace, relname), \
              (SELECT min(format('%s.%I', i.relnamespace::regnamespace, i.relname)) \
@@ -400,9 +419,11 @@ impl SqlHandle {
              (SELECT to_regclass({root}) UNION SELECT relid FROM pg_partition_tree(to_regclass({root})))"
         );
 
+        // `CONCURRENTLY` cannot run in a transaction, so each statement gets a session of its own.
         let start = || self.session(CREATE_KEY_INDEX, table);
         for record in self.query(OPERATION, table, &sql, &params).await? {
             let leaf = record.text(0)?;
+            // An index is also invalid while it is being built, and must not be dropped then.
             if let Some(pid) = record.text_opt(3)? {
                 return Err(self.unsupported(format!(
                     "server process {pid} is still building an index on {leaf}; wait for it, or \
@@ -417,6 +438,7 @@ impl SqlHandle {
 
             let mut session = start().await?;
             if self.match_key_index(&mut session, leaf).await?.is_none() {
+                // Index names are unique per schema, so that of a partition includes its OID.
                 let name = match record.text_opt(2)? {
                     Some(oid) => format!("{table}_{suffix}_{oid}"),
                     None => self.free_name(&mut session, table, suffix).await?,

@@ -1,5 +1,10 @@
 //! Verifies the tables of a section, and creates what they lack.
 //!
+//! A *section* is one part of the schema: `Meta` is the table that all outboxes share, `Outbox` the
+//! rows and their deliveries, `Keys` the counters and triggers that number the rows of each key,
+//! and `Inbox` a consumer's table. A *stale link* is a trigger or foreign key of ours that still
+//! ties the tables of an outbox to one that was renamed.
+//!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
 use super::{
@@ -48,7 +53,7 @@ impl SqlHandle {
         for (suffix, columns) in section.tables(self.dialect) {
             let name = format!("{table}{suffix}");
             match self.missing_columns(&name, columns).await {
-                // Only the triggers need access to the counters.
+                // Only the triggers need access to the counters, so this user may lack it.
                 Err(error) if section == Section::Keys && error.is_unauthorized() => {
                     is_hidden = true
                 }
@@ -73,15 +78,17 @@ impl SqlHandle {
                     return Ok(Presence::Broken("no trigger numbers its keys".into()));
                 }
                 Numbering::Broken(problem) => return Ok(Presence::Broken(problem)),
+                // `Unverified` triggers exist, but this user lacks the privilege to test them.
                 Numbering::Unverified | Numbering::Working => {}
             }
         }
-        // The catalog does not show this user the index of the counters.
+        // A user without access to the counters cannot see their index either, so assume it exists.
         if is_hidden {
             return Ok(Presence::Complete);
         }
 
-        // SQLite's triggers may still work, and `check` compares their results with the rows.
+        // On SQLite, a stale link is a trigger that may still work, so it is not reported here.
+        // `check` compares the results of those triggers with the rows instead.
         if self.dialect != Dialect::Sqlite
             && let Some(stale_link) = self.find_stale_links(section, table).await?.pop()
         {
@@ -94,7 +101,8 @@ impl SqlHandle {
         })
     }
 
-    /// Creates the section if `may_create` is set. Fails unless it is complete.
+    /// Checks that the section is complete, and first creates or repairs it if `may_create` is set.
+    /// Otherwise fails with an error that names the `init` command to run.
     pub(crate) async fn ensure(
         &self,
         section: Section,
@@ -126,6 +134,8 @@ impl SqlHandle {
             Section::Outbox => CliCommand::init(table),
             Section::Meta | Section::Inbox => CliCommand::new("init"),
         };
+        // `outbox_meta` stores each outbox's name and retention. It may be missing because an
+        // outbox was moved without it, or because the connection uses the wrong schema.
         let (restored, elsewhere) = if section == Section::Meta {
             let restored = " (for a moved outbox, with the `--name` and `--retention` that it had)";
             (restored, self.suggest_schema().await)
@@ -234,15 +244,17 @@ impl SqlHandle {
         ddl: &str,
         is_first_migration: bool,
     ) -> Result<()> {
-        // Asked first, because a pooler may have no second connection while the transaction is
-        // open.
+        // Whether the counters are about to be created for an outbox that already has numbered,
+        // unfinished rows, as after a partial restore. Only the first migration creates them. Ask
+        // before the transaction starts, because a pooler may have no second connection then.
         let has_numbers = is_first_migration
             && section == Section::Keys
             && self.has_numbered_backlog(table).await?;
 
         let mut session = self.ddl_session("creating the schema", table).await?;
         if self.dialect == Dialect::MySql && matches!(section, Section::Outbox | Section::Keys) {
-            // These scripts check and change the schema in separate statements.
+            // MySQL's DDL is not transactional, and these scripts check and change the schema in
+            // separate statements. A named lock serializes them, and the hash keeps its name short.
             let name = format!("sha2(concat(database(), '.{table}'), 256)");
             let lock = format!("DO get_lock({name}, {DDL_LOCK_SECONDS})");
             session.script(&lock).await?;
@@ -251,26 +263,33 @@ impl SqlHandle {
         // MySQL's triggers run with the privileges of their definer, the user who creates them.
         let has_definer = self.dialect == Dialect::MySql && section == Section::Keys;
         if has_definer {
-            // The script replaces the triggers, so of concurrent callers only the first runs it.
-            // Prioritized, because waiting callers may hold all the other connections.
+            // The script replaces the triggers, and so their definer. Skip it if a concurrent
+            // caller has installed them meanwhile. The check uses a prioritized connection, because
+            // callers that wait for the lock may hold all the others.
             let catalog = self.prioritized();
             if is_first_migration && catalog.presence(section, table).await? == Presence::Complete {
                 return Ok(());
             }
             catalog.require_trigger_names(table).await?;
-            // MariaDB's triggers cannot use their definer's roles, so the script must not either.
+            // On MariaDB, triggers run without their definer's roles. Drop them here too, so that a
+            // missing privilege fails the script and not the application's inserts.
             session.script("/*M! SET ROLE NONE */").await?;
         }
 
-        // The counters must continue from the rows before a trigger uses them.
+        // The script's first statement creates the table of counters. Run it early, and raise the
+        // counters to the rows' numbers before a trigger uses them.
         if has_numbers && let Some((create_table, _)) = ddl.split_once(";\n") {
             session.script(create_table).await?;
             self.raise_counters(&mut session, table).await?;
         }
 
+        // Stale links are removed twice: before the script, because they may hold names that it
+        // needs, and after it, because some are found only once its tables exist.
         self.remove_stale_links(&mut session, section, table)
             .await?;
         match section {
+            // The script recognizes indexes by name, which a rename or copy defeats.
+            // `create_indexes` below recognizes them by definition.
             Section::Outbox => session.script(&without_indexes(ddl)).await?,
             Section::Meta | Section::Keys | Section::Inbox => session.script(ddl).await?,
         }

@@ -2,6 +2,9 @@
 //!
 //! On PostgreSQL and MySQL they run with the privileges of their *definer* instead of the writer's,
 //! so the application's inserts depend on an account that it does not control.
+//!
+//! For key order, the trigger `<table>_number` gives each inserted row the next number of its key,
+//! from the *counters* in `<table>_keys`.
 
 use super::section::Section;
 use crate::{
@@ -32,7 +35,8 @@ impl SqlHandle {
     pub(crate) async fn numbering(&self, table: &str) -> Result<Numbering> {
         let has_number = self.has_trigger(table, "number").await?;
 
-        // MySQL has two triggers, and a guard that exists only while they are being installed.
+        // MySQL has a second trigger, `count`, which increments the counter. A third, `guard`,
+        // rejects inserts during the installation, and remains only if that was interrupted.
         if self.dialect == Dialect::MySql {
             let has_count = self.has_trigger(table, "count").await?;
             let has_guard = self.has_trigger(table, "guard").await?;
@@ -43,10 +47,12 @@ impl SqlHandle {
             if !has_number {
                 return Ok(Numbering::Absent);
             }
+            // Test the triggers with an insert that is never committed.
             return self.probe_triggers(table).await;
         }
 
-        // After a rename, the trigger's function refuses to work for the table's new name.
+        // After a table is renamed, its trigger keeps the old name and its function refuses to
+        // work. Check for that first, because `has_number` is false then too.
         if self.dialect == Dialect::Postgres
             && let Some(stale_link) = self.find_stale_links(Section::Keys, table).await?.pop()
         {
@@ -57,12 +63,14 @@ impl SqlHandle {
         }
 
         let counters = format!("{table}_keys");
+        // `None` means that the table does not exist.
         if self.missing_columns(&counters, "seq").await?.is_none() {
             return Ok(Numbering::Broken(format!(
                 "the trigger that numbers keys needs the missing table {counters}"
             )));
         }
 
+        // PostgreSQL's trigger can also be disabled or altered, or its definer can lack privileges.
         if self.dialect == Dialect::Postgres {
             return self.inspect_function(table).await;
         }
@@ -92,11 +100,13 @@ impl SqlHandle {
             return Ok(is_listed);
         }
 
-        // MySQL's catalog hides triggers from a user without `TRIGGER`, but its errors do not.
+        // MySQL's catalog hides triggers from a user without the `TRIGGER` privilege. But `SHOW`
+        // fails differently for a missing trigger than for one that the user may not see.
         let mut session = self.session("finding the triggers", table).await?;
         match session.script(&format!("SHOW CREATE TRIGGER {name}")).await {
-            // It belongs to another table.
+            // The user may see the trigger, yet it was not listed, so it is on another table.
             Ok(()) => Ok(false),
+            // A missing trigger is classified like a missing table.
             Err(error) if error.is_sql(SqlFailure::MissingTable) => Ok(false),
             Err(error) if error.is_unauthorized() => Ok(true),
             Err(error) => Err(error),

@@ -19,6 +19,7 @@ impl SqlHandle {
             return Ok(drift);
         }
 
+        // Each table with any one of its columns, because an `UPDATE` must assign something.
         let tables = [
             (outbox.to_owned(), "state"),
             (format!("{outbox}_deliveries"), "due"),
@@ -27,7 +28,8 @@ impl SqlHandle {
         ];
         for (table, column) in tables {
             let quoted = self.dialect.quote(&table);
-            // A constant condition would leave out the partitions.
+            // `EXPLAIN` changes nothing. There is no `WHERE false`, because the planner would then
+            // skip the partitions, and not check them.
             let sql = format!(
                 "EXPLAIN UPDATE {quoted} SET {column} = {column}; EXPLAIN DELETE FROM {quoted}"
             );

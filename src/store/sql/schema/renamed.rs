@@ -2,6 +2,10 @@
 //!
 //! Triggers and foreign keys follow a table when it is renamed, but the tables that belong to it
 //! keep their names. A new outbox with the old name would then share them with the renamed one.
+//!
+//! A *stale link* is such a trigger or foreign key. It belongs to the `Outbox` section of the
+//! schema (the rows and `<table>_deliveries`) or to `Keys` (the counters that number each key's
+//! rows).
 
 use super::section::Section;
 use crate::{
@@ -76,12 +80,15 @@ impl SqlHandle {
     ) -> Result<Vec<StaleLink>> {
         // Each query returns the name of the object, and that of the table it is tied to.
         let sql = match (self.dialect, section) {
+            // A foreign key from our deliveries to a table other than `table`. `conparentid = 0`
+            // leaves out the copies that PostgreSQL makes for partitions.
             (Dialect::Postgres, Section::Outbox) => format!(
                 "SELECT conname::text, confrelid::regclass::text FROM pg_constraint \
                  WHERE conrelid = to_regclass('{table}_deliveries') AND conparentid = 0 \
                  AND pg_get_constraintdef(oid) LIKE 'FOREIGN KEY (row_id)%' \
                  AND confrelid <> to_regclass('{table}')"
             ),
+            // The same, but only once `table` exists, because the repair points the key at it.
             (Dialect::MySql, Section::Outbox) => format!(
                 "SELECT CAST(constraint_name AS binary), CAST(referenced_table_name AS binary) \
                  FROM information_schema.key_column_usage WHERE table_schema = database() \
@@ -89,12 +96,16 @@ impl SqlHandle {
                  AND referenced_table_name <> '{table}' AND '{table}' IN \
                  (SELECT table_name FROM information_schema.tables WHERE table_schema = database())"
             ),
+            // A numbering trigger whose function is named after another table. That name starts at
+            // character 19, after the prefix.
             (Dialect::Postgres, Section::Keys) => format!(
                 "SELECT tgname::text, substr(proname, 19) FROM pg_trigger \
                  JOIN pg_proc ON pg_proc.oid = tgfoid WHERE tgrelid = to_regclass('{table}') \
                  AND starts_with(proname, 'toa_outbox_number_') \
                  AND proname <> 'toa_outbox_number_{table}'"
             ),
+            // Our triggers are recognized by their bodies. One is stale if it is on `table` under
+            // another outbox's name, or has this outbox's name but is on another table.
             (Dialect::Sqlite, Section::Outbox | Section::Keys) => {
                 let (body, names) = if section == Section::Keys {
                     ("*_keys*ON CONFLICT (msg_key)*", format!("'{table}_number'"))
@@ -107,7 +118,8 @@ impl SqlHandle {
                      AND sql GLOB '{body}' AND (tbl_name = '{table}') <> (name IN ({names}))"
                 )
             }
-            // MySQL's triggers keep working, and `require_trigger_names` protects their names.
+            // MySQL's numbering triggers keep working after a rename, and `require_trigger_names`
+            // protects their names. The other sections have no links.
             _ => return Ok(Vec::new()),
         };
 
@@ -118,8 +130,11 @@ impl SqlHandle {
             .collect())
     }
 
-    /// Turns a record of [`stale_links`](Self::stale_links) into a problem and its repair. Returns
-    /// `None` for a name that we would not have chosen.
+    /// Describes a stale link, and builds the SQL that repairs it: a trigger is dropped, and a
+    /// foreign key is pointed at `table`. `record` has the link's name and that of the other table.
+    ///
+    /// Returns `None` if a name is not UTF-8, or the link's name has a quote. Such a link is not
+    /// ours.
     fn describe_link(&self, section: Section, table: &str, record: &Record) -> Option<StaleLink> {
         let name = record
             .text(0)
@@ -133,8 +148,8 @@ impl SqlHandle {
         let add_key =
             format!("ADD FOREIGN KEY (row_id) REFERENCES {quoted} (id) ON DELETE CASCADE");
 
-        // The new key is not validated, because entries of the other table may remain. Rebuilding
-        // the index deletes them.
+        // The new foreign key is not validated, because deliveries of the other table's rows may
+        // remain. `init` deletes those afterwards.
         let (kind, repair) = match (self.dialect, section) {
             (Dialect::Sqlite, _) => ("trigger", format!("DROP TRIGGER {object}")),
             (_, Section::Keys) => ("trigger", format!("DROP TRIGGER {object} ON {quoted}")),

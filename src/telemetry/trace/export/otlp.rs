@@ -55,17 +55,19 @@ pub(super) struct Exporter {
 
 impl Exporter {
     /// Builds the exporter that the `OTEL_*` variables describe, without connecting. Must be called
-    /// in a multi-threaded runtime.
+    /// in a multi-threaded runtime, which drives the exports while the SDK's own thread waits.
     pub(super) fn from_env() -> Result<Self, String> {
         let is_grpc = is_grpc();
         let url = endpoint(is_grpc)?;
         let tls = Tls::from_env()?;
+        // Warns of invalid headers or compression, which the OTLP library reads by itself.
         check_remaining_options();
 
         let request_timeout = Variable::otlp("TIMEOUT")
             .and_then(Variable::millis)
             .unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
 
+        // The library reports only "network error", so our HTTP client stores the real cause here.
         let network_error = NetworkError::default();
         let inner = if is_grpc {
             grpc_exporter(&url, tls, request_timeout)
@@ -78,6 +80,7 @@ impl Exporter {
         let protocol = if is_grpc { "grpc" } else { "http/protobuf" };
         tracing::info!(collector, protocol, "exporting traces");
 
+        // Bounds a whole export with its retries, whereas `request_timeout` bounds one request.
         let export_timeout = Variable::get("OTEL_BSP_EXPORT_TIMEOUT").and_then(Variable::millis);
         Ok(Self {
             inner,
@@ -138,6 +141,7 @@ fn is_grpc() -> bool {
 /// Returns the URL to send spans to, by default on `localhost` at the protocol's standard port.
 fn endpoint(is_grpc: bool) -> Result<Url, String> {
     let port = if is_grpc { 4317 } else { 4318 };
+    // `otlp` reads `OTEL_EXPORTER_OTLP_TRACES_<name>`, or else `OTEL_EXPORTER_OTLP_<name>`.
     let endpoint = Variable::otlp("ENDPOINT").unwrap_or_else(|| Variable {
         name: "default endpoint".into(),
         value: format!("http://localhost:{port}"),
@@ -161,7 +165,8 @@ fn endpoint(is_grpc: bool) -> Result<Url, String> {
         return Err(endpoint.error("move the credentials to OTEL_EXPORTER_OTLP_HEADERS"));
     }
 
-    // Over HTTP, the endpoint for all signals is only a base URL.
+    // Over HTTP, the variable for traces has the full URL. The general one, which also serves
+    // metrics and logs, and the default are only base URLs.
     if !is_grpc && endpoint.name != OTEL_EXPORTER_OTLP_TRACES_ENDPOINT {
         url.set_path(&format!("{}/v1/traces", url.path().trim_end_matches('/')));
     }
@@ -249,10 +254,11 @@ fn http_exporter(
     timeout: Duration,
     network_error: NetworkError,
 ) -> Result<SpanExporter, BoxError> {
-    // reqwest is built without a provider of its own. An error means that one is installed.
+    // reqwest is built without a TLS crypto provider, so install one for the process. An error only
+    // means that one is installed already.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 
-    // A redirect would pass the headers on to another host.
+    // A redirect would pass the headers, which may hold credentials, on to another host.
     let client = Client::builder().redirect(redirect::Policy::none());
     let mut client = match tls.ca {
         Some(ca) => client.tls_certs_only(Certificate::from_pem_bundle(&ca)?),

@@ -1,4 +1,7 @@
 //! The statements that install and remove a trigger, which `init` runs or prints.
+//!
+//! The trigger copies each insert into an application's own outbox table, the *source*, to ours.
+//! The statements come from one SQL template per dialect, whose placeholders are filled in here.
 
 use super::{
     types::{check_not_before, postgres_types},
@@ -32,16 +35,21 @@ pub(crate) struct Script<'a> {
 }
 
 impl Script<'_> {
-    /// Returns the statements that create the trigger, record the source in `outbox_meta`, and copy
-    /// its unsent rows unless that was done for the same condition.
+    /// Returns the statements that create the trigger and record the source in `outbox_meta`. They
+    /// also copy the existing rows that match the SQL condition `trigger.unsent`, unless that was
+    /// done before for the same condition.
     pub(crate) fn install(&self, trigger: &CopyTrigger, outbox: &str) -> Result<Vec<String>> {
         let dialect = self.dialect;
         check_not_before(trigger, dialect)?;
+        // On MySQL, the trigger lives in the source's database, and would look for an unqualified
+        // outbox there.
         if dialect == Dialect::MySql && self.schema.is_none() && self.source.schema.is_some() {
             let expected = "the trigger must know the database of the outbox too; pass --schema";
             return Err(self.invalid(expected));
         }
 
+        // One row of `outbox_meta` links the source to the outbox. A second stores a digest of the
+        // condition, so that repeating the command does not copy the rows again.
         let record = self.record_name();
         let is_copy_record = format!("kind = '{COPIED}' AND name = {record}");
         let mut records = format!("('{SOURCE}', {record}, '{outbox}')");
@@ -55,6 +63,7 @@ impl Script<'_> {
             );
         }
 
+        // The same expressions read the inserted row in the trigger, and existing rows in the copy.
         let new_row = Values {
             dialect,
             trigger,
@@ -64,6 +73,7 @@ impl Script<'_> {
             row: &self.quoted_source(),
             ..new_row
         };
+        // Indents the values to match the template, because `init --print` shows the script.
         let separator = match dialect {
             Dialect::Postgres => ",\n                ",
             Dialect::MySql | Dialect::Sqlite => ",\n    ",
@@ -75,7 +85,8 @@ impl Script<'_> {
                 format!("ORDER BY {}", list(quoted))
             }
         };
-        // An unqualified name means the schema of the trigger, and survives a restore elsewhere.
+        // In the trigger's body, an unqualified name means the source's schema. If the outbox is
+        // there too, omit the schema, so that the trigger survives a restore under another name.
         let trigger_schema = self.schema.filter(|_| self.schema != self.source_schema());
 
         self.render(
@@ -201,7 +212,8 @@ impl Script<'_> {
 
     /// Returns the statements of a `section` of the dialect's template, with `values` filled in.
     ///
-    /// Splits the section before it fills it in, because a condition may contain anything.
+    /// Splits the section into statements before it fills them in, because a value, such as the
+    /// user's SQL condition, may contain text that looks like the end of a statement.
     fn render(&self, section: &str, values: &[(&str, &str)]) -> Result<Vec<String>> {
         self.check_schema()?;
 
@@ -215,6 +227,8 @@ impl Script<'_> {
             .find_map(|part| part.strip_prefix(section));
 
         let prefix = self.dialect.schema_prefix(self.source_schema());
+        // The placeholders of all sections. Those in quotes become escaped string literals, so they
+        // must be replaced before their unquoted forms.
         let common = [
             ("'{source}'", &*literal(&self.quoted_source())),
             ("'{function}'", &literal(&self.quoted_trigger())),

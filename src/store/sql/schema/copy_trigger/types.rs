@@ -1,4 +1,7 @@
 //! Looks up the types of the source's columns, and says where they make a difference.
+//!
+//! The *source* is the application's own outbox table, which a trigger copies to ours. Its
+//! consumers may be used to the messages that Debezium made of it, so we warn where ours differ.
 
 use super::values::literal;
 use crate::{
@@ -70,7 +73,8 @@ pub(super) fn check_not_before(trigger: &CopyTrigger, dialect: Dialect) -> Resul
     Err(Error::setting("--not-before", "argument", column, expected))
 }
 
-/// Returns the ways in which messages differ from Debezium's, which does not support SQLite.
+/// Returns a warning for each header, key or payload column whose type makes our messages differ
+/// from Debezium's. Debezium does not support SQLite, so there is nothing to compare there.
 pub(super) fn warnings(trigger: &CopyTrigger, dialect: Dialect) -> Vec<String> {
     if dialect == Dialect::Sqlite {
         return Vec::new();
@@ -84,8 +88,10 @@ pub(super) fn warnings(trigger: &CopyTrigger, dialect: Dialect) -> Vec<String> {
         }
     };
 
+    // The other headers only serve templates, and Debezium would not send them.
     for header in trigger.headers.iter().filter(|header| header.is_in_record) {
         check(&header.column, &|kind| match kind {
+            // We cannot reproduce this type's format. `theirs` describes what Debezium sends.
             ColumnType::Unmatched(theirs) => {
                 Some(unmatched(&format!("the header {}", header.name), theirs))
             }
@@ -93,6 +99,7 @@ pub(super) fn warnings(trigger: &CopyTrigger, dialect: Dialect) -> Vec<String> {
         });
     }
 
+    // A quoted payload is sent as a JSON string, to imitate Kafka Connect's `JsonConverter`.
     let is_quoted = matches!(trigger.format, PayloadFormat::Quoted { .. });
     if let Some(key) = &trigger.key {
         check(key, &|kind| key_problem(kind, is_quoted));

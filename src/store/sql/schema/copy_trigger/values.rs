@@ -1,4 +1,5 @@
-//! The expressions that turn a row of the source into a row of the outbox.
+//! The SQL expressions with which a trigger turns a row of the *source*, the application's own
+//! outbox table, into a row of our outbox.
 //!
 //! They run in the application's insert, so they must accept any value. And `init --print` does not
 //! connect, so they must accept a column of any type. They therefore copy values as text, which
@@ -113,22 +114,27 @@ impl Values<'_> {
         };
 
         let value = self.value(column);
+        // A column that defaults to the current time may be slightly ahead, and still counts as
+        // due.
         let now = format!("({} + {DUE_TOLERANCE})", self.dialect.now());
 
         let due = match (self.dialect, self.known_type(column)) {
             // The trigger's function has computed it into a variable.
             (Dialect::Postgres, _) => "due".into(),
+            // A `timestamp` has a time zone. The date types below have none, and are read as UTC.
             (Dialect::MySql, Some(ColumnType::Instant(_))) => {
                 format!("unix_timestamp({value}) * 1000")
             }
-            // Arithmetic on an invalid date would fail in strict mode.
+            // MySQL allows a zero year, month or day, but arithmetic on those fails in strict mode.
             (Dialect::MySql, Some(ColumnType::DateTime(_) | ColumnType::Date)) => format!(
                 "IF({} REGEXP '^0000|-00', NULL, \
                  timestampdiff(MICROSECOND, '1970-01-01', {value}) / 1000)",
                 self.text(column)
             ),
+            // A Unix time, whose unit `unix_millis` infers from its magnitude.
             (Dialect::MySql, _) => unix_millis(&format!("greatest({value}, 0)")),
-            // SQLite reads text and small numbers as dates. Any other value is a Unix time.
+            // `julianday` reads text and small numbers as dates, and 2440587.5 is the Unix epoch in
+            // Julian days. It returns null for any other value, which is then read as a Unix time.
             (Dialect::Sqlite, _) => {
                 let due = format!(
                     "coalesce((julianday({value}) - 2440587.5) * 86400000, {})",
@@ -140,6 +146,7 @@ impl Values<'_> {
             }
         };
 
+        // Past times are raised to `now`, which `nullif` then turns into null.
         format!("nullif(least(greatest(ceil({due}), {now}), {MAX_TIME}), {now})")
     }
 
@@ -289,8 +296,11 @@ impl Values<'_> {
         let text = self.text(column);
         let is_binary = self.is_binary(column);
 
-        // The condition for a payload that goes into `payload`, its JSON, and the content type.
+        // Three SQL expressions: whether the value goes into `payload` rather than `payload_bytes`,
+        // the JSON to store there, and the content type.
         let (is_json, mut json, content_type) = match &self.trigger.format {
+            // The database and the relay may disagree on what is valid JSON, so `MAYBE_JSON` tells
+            // the relay to decide for itself.
             PayloadFormat::Detect => (
                 format!(
                     "CASE WHEN {is_binary} THEN false ELSE {} END",
@@ -299,9 +309,11 @@ impl Values<'_> {
                 format!("coalesce({text}, 'null')"),
                 format!("CASE WHEN {is_binary} THEN '{OCTET_STREAM}' ELSE '{MAYBE_JSON}' END"),
             ),
+            // Always bytes. The JSON is used only for a null or blank value.
             PayloadFormat::Binary { content_type } => {
                 ("false".into(), "'null'".into(), format!("'{content_type}'"))
             }
+            // Text becomes a JSON string, inside Kafka Connect's envelope if there is a schema.
             PayloadFormat::Quoted { schema } => (
                 format!("NOT ({is_binary})"),
                 self.quote(&text, schema.as_deref()),
@@ -310,6 +322,7 @@ impl Values<'_> {
         };
 
         let mut is_json = format!("{value} IS NULL OR {is_json}");
+        // With `--empty-as-null`, blank text becomes the JSON `null` too. Empty bytes do not.
         if self.trigger.is_empty_null {
             let is_blank = self.is_blank(&text);
             let is_empty =
@@ -318,6 +331,7 @@ impl Values<'_> {
             json = format!("CASE WHEN {is_empty} THEN 'null' ELSE {json} END");
         }
 
+        // The bytes of a binary column. PostgreSQL's trigger holds every column as text.
         let raw = match self.dialect {
             Dialect::Postgres => format!("{text}::bytea"),
             Dialect::MySql => format!("CAST({value} AS binary)"),
