@@ -4,7 +4,9 @@
 //!
 //! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records), the latter
 //!   with their [manifests](manifest)
-//! - `{ sink }`: a pause, a hold and the time of the last retry request, for all outboxes
+//! - `{ sink }`: a pause, a *hold* (which stops sending while an operator discards deliveries) and
+//!   the time of the last retry request, for all outboxes
+//! - `{ streak }`: how many messages in a row a sink has failed to deliver
 //! - `{ consumers }`: the partitions of a sink that have had [consumers]
 //! - `{ health, instance }`: the [health report](health) of a sink on one instance
 //! - `{ cursor }` and `{ watermark }`: the positions of an ordered sink
@@ -149,7 +151,9 @@ impl RegistrySnapshot {
             self.streaks
                 .insert(sink, streaks::parse(&document).unwrap_or_default());
         } else if id.is_some_and(|id| id.contains_key("collection")) {
-            // A registration. An order from a newer release is noted rather than rejected.
+            // A registration. If its delivery order is one that only a newer release knows, note
+            // that instead of failing, so that only this sink's outboxes become unusable. A sink
+            // without routes was removed, and its order no longer matters.
             let unknown = records::take_unknown::<Order>(&mut document, "order");
             let sink: records::StoredSink = bson::deserialize_from_document(document)?;
             if let Some(setting) = unknown.filter(|_| !sink.routes.is_empty()) {
@@ -161,10 +165,12 @@ impl RegistrySnapshot {
                 self.add_controls(sink, &document);
             }
 
-            // Each of these ignores a document of another kind.
+            // Health reports, and the issues in cursors. Each call ignores other kinds of
+            // documents.
             self.add_report(&document);
             self.issues
                 .extend(cursors::parse_issues(&document).unwrap_or_default());
+            // A cursor's `toaRow` is the last row of the Toa framework that its sink has received.
             self.toa_rows
                 .extend(id.cloned().zip(document.get("toaRow").cloned()));
         }

@@ -17,6 +17,14 @@
 //!
 //! Shutdown stops the sources, drains the workers and flushes the completers. Only then does it
 //! release the lanes, so no other instance sends a row that is still in flight here.
+//!
+//! # Terms
+//!
+//! - The *registry* is the stored list of sinks and their *routes*, the events that each one gets.
+//! - An `Embedded` relay runs in the service that writes the outbox, where the *commit hook* hands
+//!   it each new row. A `Discovering` one is a sidecar that finds its outboxes by itself.
+//! - A sink *with a cursor* gets its rows in commit order, from an ordered stream of its own.
+//! - An *operation* tracks the errors of a recurring database request for the health report.
 
 pub(crate) mod attach;
 pub(crate) mod pipeline;
@@ -129,7 +137,10 @@ pub(crate) struct Relay {
 
 impl Relay {
     /// Starts the relay, once `attacher` has registered its sinks. It delivers nothing until an
-    /// outbox is [attached](Self::attach), and holds `guard` until it has finished.
+    /// outbox is [attached](Self::attach).
+    ///
+    /// `guard` excludes other relays if the database supports only one, and is held until the relay
+    /// has finished. `with_backlog` enables the gauges that count the rows of each outbox.
     pub(crate) fn start(
         attacher: &Attacher,
         membership: Membership,
@@ -139,9 +150,12 @@ impl Relay {
     ) -> Self {
         metrics::describe();
 
-        // Delivery can start before the registry maintainer's first refresh completes.
+        // Apply the stored pauses now, because delivery can start before the first periodic refresh
+        // of the registry, and a paused sink must not send.
         maintainer::update_drivers(&workers.workers, &attacher.cache.snapshot());
 
+        // The supervisor ends the tasks in phases: `stop` ends delivery, `drained` then ends the
+        // tasks that record outcomes, and `leave` gives up the lanes.
         let (tasks, task_rx) = mpsc::unbounded_channel();
         let mut supervisor = Supervisor {
             delivery_tasks: workers.tasks,
@@ -174,6 +188,7 @@ impl Relay {
             stats: workers.stats,
             tasks,
             flush_rx,
+            // Dropping the relay starts a graceful shutdown.
             _stop_guard: workers.stop.clone().drop_guard(),
             stop: workers.stop,
             drained: supervisor.drained.clone(),
@@ -188,6 +203,7 @@ impl Relay {
 
     /// Starts refreshing the registry, storing health reports and looking for renamed outboxes.
     fn start_registry(&self, attacher: &Attacher) {
+        // These two are `Completion` tasks, so that they keep running while a shutdown drains.
         let maintainer = RegistryMaintainer::new(
             &self.registry,
             &self.dispatchers,
@@ -199,6 +215,8 @@ impl Relay {
             maintainer.run(self.drained.clone()).boxed(),
         ));
 
+        // A registration without an outbox applies to all discovered ones, and its routes are event
+        // selectors. They are reported so that `sinks narrow` keeps those still in use.
         let selectors = lock(&attacher.requests)
             .iter()
             .filter(|request| request.id.outbox.is_none())
@@ -213,7 +231,8 @@ impl Relay {
         };
         self.spawn(Task::Completion(reporter.run(self.drained.clone()).boxed()));
 
-        // No sink reports this, because `status` finds renamed outboxes by itself.
+        // The operation names no sinks, which keeps its errors out of their stored health reports:
+        // the `status` command finds renamed outboxes by itself.
         let name = "verifying that no rows wait in a renamed outbox".to_owned();
         let operation = self
             .operations
@@ -239,13 +258,14 @@ impl Relay {
             subscribers.push(ownership);
         }
 
-        // Join last, so that the dispatchers exist by the time lanes are assigned.
+        // Join the sinks' lease groups last, so that the dispatchers exist when lanes are assigned.
         if !subscribers.is_empty() {
             self.leases.join(subscribers);
         }
 
         self.first_attach.call_once(|| {
-            // With nothing discovered yet, start the initial lease wait of each sink's group now.
+            // A new lease group assigns no lanes for one lease period. If nothing is discovered
+            // yet, start that wait now, so that it does not delay the first outbox.
             if total == 0 && self.role == RelayRole::Discovering {
                 let workers = self.dispatchers.workers.iter();
                 self.leases
@@ -262,14 +282,16 @@ impl Relay {
         attached
     }
 
-    /// Starts the tasks of an outbox, which is one of `total`: its upkeep, its completer, and the
-    /// sources that feed its sinks.
+    /// Starts the tasks of an outbox: its upkeep, its completer, and the sources that feed its
+    /// sinks. `ownership` tracks this instance's lanes. `total` is the number of outboxes, which
+    /// share the memory for deduplication and reads.
     fn start_outbox(
         &self,
         outbox: &PlannedOutbox,
         ownership: &Ownership,
         total: usize,
     ) -> AttachedOutbox {
+        // The completer uses this timer to wake the pumps when a retry is due.
         let timer = Arc::default();
         let in_flight = InFlight::new(dedup_capacity(&self.settings, total));
         let (completions, receiver) = mpsc::unbounded_channel();
@@ -304,6 +326,8 @@ impl Relay {
         let attached =
             self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered), read_size);
 
+        // List the dispatcher for the change listener and for rebalances, and tell it which of its
+        // routes the registry lets this instance serve.
         self.dispatchers.add(&attached.dispatcher);
         attached.dispatcher.follow(&self.registry.snapshot());
         attached
@@ -344,13 +368,16 @@ impl Relay {
         in_flight: &Arc<InFlight>,
         timer: &Arc<PumpTimer>,
     ) -> Completer {
+        // How long an outcome waits to share a database update with others.
         let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
         if let NewRows::Poll { max, .. } = self.database.capabilities().new_rows {
-            // A poll may read a delivered row again until it is marked.
+            // The database is polled for new rows at least every `max`, and a poll may read a
+            // delivered row again until it is marked. So mark it sooner than that.
             linger = linger.min(max / 2);
         }
 
-        // Two operations, so that a successful write does not clear the error of a rejected row.
+        // Called twice: failed writes and rows that the database rejects get separate operations,
+        // so that a successful write does not clear the error of a rejected row.
         let recording = || {
             self.operations.add_for(
                 format!("recording results in {}", store.name()),
@@ -419,6 +446,8 @@ impl Relay {
         ordered: Arc<Dispatcher>,
         read_size: ReadSize,
     ) -> AttachedOutbox {
+        // A pump without a sink polls for new rows, and one with a sink for that sink's retries.
+        // The mutex lets `run_once` drive a pump that also runs in the background.
         let new_pump = |dispatcher: &Arc<Dispatcher>, sink: Option<&Arc<SinkHandle>>| {
             let pump = Pump::new(dispatcher, sink, &self.operations, read_size);
             Arc::new(tokio::sync::Mutex::new(pump))
@@ -600,14 +629,19 @@ impl Relay {
     }
 }
 
-/// Spawns the tasks that maintain this instance's `membership`, and the statistics writer, which
-/// ends with them. Returns the leases, and a flag that is set while a rebalance is draining.
+/// Spawns the tasks that maintain this instance's `membership` in the groups that share out the
+/// lanes, and the statistics writer, which ends with them.
+///
+/// Returns the leases, and a flag that is set while a rebalance waits for the rows in flight. The
+/// completers then write outcomes without delay.
 fn start_membership(
     supervisor: &mut Supervisor,
     attacher: &Attacher,
     membership: Membership,
     stats: &StatsCollector,
 ) -> (Leases, watch::Receiver<bool>) {
+    // The watchdog gives up the sinks that this instance cannot serve. It is a delivery task, so
+    // that it ends as soon as a shutdown begins.
     supervisor.delivery_tasks.spawn(
         watchdog::run(
             supervisor.dispatchers.clone(),

@@ -92,7 +92,9 @@ impl RawEvent {
         validate(RawBsonRef::Document(fields))
             .map_err(|error| format!("event is invalid BSON: {error}"))?;
 
-        // An entity change has a `state` and no name. Without a `state`, it is a named event.
+        // An entity change has no name, but the entity's new `state` and, unless the entity is new,
+        // its previous one in `origin`. Anything else is a named event. `get` returns null for a
+        // missing field.
         let name = match get(fields, "state") {
             RawBsonRef::Document(_) => match get(fields, "origin") {
                 RawBsonRef::Document(_) | RawBsonRef::Null => None,
@@ -102,7 +104,8 @@ impl RawEvent {
             _ => return Err("event.state is not a document".into()),
         };
 
-        // Only a named event with bytes and a content type has a binary payload.
+        // Only a named event with bytes and a content type has a binary payload, and stores its key
+        // separately. Any other event is kept as the whole document, which contains the key.
         let binary = name.and_then(|_| get(fields, "payload").as_binary());
         let (payload, key) = match (binary, get(fields, "contentType")) {
             (None, _) | (_, RawBsonRef::Null) => (Payload::Bson(fields.to_owned()), RawBson::Null),

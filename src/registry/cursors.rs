@@ -18,6 +18,13 @@
 //!
 //! In a database without a [`CommitLog`], a cursor has only `epoch`, `version`, `phase` and
 //! `failure`, and no `backlog` phase.
+//!
+//! The *commit log* is MongoDB's oplog, which a sink reads as a change stream, its *feed*. In the
+//! `snapshot` phase, the existing rows are made outstanding for the sink. In `backlog`, they are
+//! delivered in id order, and in `stream`, new rows follow in commit order.
+//!
+//! *Rows of Toa* are written and expired by the Toa framework. The relay cannot record results in
+//! them, so only the cursor knows which were delivered.
 
 mod order_loss;
 mod watermarks;
@@ -91,6 +98,8 @@ impl SinkCursor {
     /// Call this before registering the sink, so that each of its rows is either already in the
     /// outbox or committed after the cursor's start.
     pub(crate) async fn create(&self, start: Start) -> Result<()> {
+        // Only a sink that wants the existing rows needs a snapshot. `Now` and `Since` skip them,
+        // and `At` is a time before the first row, so that the stream returns them all.
         let phase = match start {
             Start::Existing => Phase::Snapshot,
             Start::Now | Start::Since(_) | Start::At(_) => Phase::Stream,
@@ -114,7 +123,8 @@ impl SinkCursor {
         }
 
         // Insert it unless it exists. The write is durable, so later reads see every row committed
-        // before `start`. Unlike an upsert, it does not conflict with a running snapshot.
+        // before `start`. Unlike an upsert, it does not conflict with a running snapshot. Repeat a
+        // refused insert until the cursor is known to exist.
         let operation = "creating the cursor of an ordered sink";
         while !self.swap(operation, None, &cursor).await? {
             let key = Key::Registry(&self.id);
@@ -184,8 +194,9 @@ impl SinkCursor {
         self.write(cursor).await
     }
 
-    /// Records why `row` blocks the sink, for `status` and later owners. Returns `false` if
-    /// ownership was lost. An unchanged failure is not written again, and returns `true`.
+    /// Records why `row` blocks the sink, and its `count` of failed attempts, for `status` and
+    /// later owners. Returns `false` if another instance has taken over the cursor. An unchanged
+    /// failure is not written again, and returns `true`.
     pub(crate) async fn record_failure(
         &self,
         cursor: &mut Cursor,
@@ -194,6 +205,7 @@ impl SinkCursor {
         reason: &Reason,
     ) -> Result<bool> {
         let error = sanitize_error(reason);
+        // While the same row keeps failing, keep the time of its first failure.
         let previous = cursor
             .failure
             .as_ref()
@@ -204,6 +216,7 @@ impl SinkCursor {
 
         let failure = doc! {
             "row": id::to_bson(&row.id),
+            // Tells the row from another one that reuses its id, as after a restore.
             "stamp": row.stamp.map(|stamp| stamp.0),
             "count": i64::from(count),
             "error": &*error,
@@ -302,7 +315,8 @@ impl SinkCursor {
             cursor.record_deleted(0);
         }
 
-        // Toa's rows do not record who has had them, so all that remain are delivered again.
+        // There is a backlog if a row is outstanding for the sink, or if the outbox has rows of
+        // Toa. Those record no deliveries, so all that remain are delivered again.
         let has_backlog = toa_row.is_some()
             || self.store.toa_outbox().await?.is_some()
             || log
@@ -332,8 +346,9 @@ impl SinkCursor {
             return Ok(self.write(cursor).await?.then_some(Recovery::OutOfOrder));
         }
 
-        // One transaction, so that a loss pauses the sink exactly once. It replaces an existing
-        // pause, because resuming that one must not approve the loss.
+        // Save the cursor and the pause in one transaction, so that a loss pauses the sink exactly
+        // once. Resuming means that the operator accepts the lost order, so this pause replaces an
+        // existing one, which the operator might resume without knowing of the loss.
         cursor.next_version();
         cursor.stored = self.encode(cursor, &cursor.stored);
         let pause = encode_pause(&Pause::new(None, PAUSE_REASON.into(), None));
@@ -549,6 +564,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         reporters: Vec::new(),
     };
 
+    // A row that keeps failing blocks the sink.
     let blocked = document.get_document("failure").ok().and_then(|failure| {
         let row = StoredId::from_bson(failure.get("row")?.clone()).into_valid()?;
         let error = failure.get_str("error").unwrap_or_default();
@@ -559,6 +575,8 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         })
     });
 
+    // The sink fell back to id order. This issue and the next expire, so they need the server's
+    // time, which the registry adds to each document as `now` when it reads it.
     let lost = OrderLoss::parse(document).and_then(|loss| {
         let reason = loss.describe(get_date(document, "now")?)?;
         Some(issue(IssueScope::Order, reason, Some(loss.at)))
@@ -567,6 +585,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let deleted = document.get_document("deleted").ok().and_then(|deleted| {
         let (rows, at) = parse_deleted(deleted, get_date(document, "now")?)?;
         let rows = match rows {
+            // Zero stands for an unknown number.
             0 => "rows of Toa may have been".to_owned(),
             rows => counted(rows, "row of Toa was", "rows of Toa were"),
         };

@@ -123,8 +123,11 @@ fn except(sinks: &[String]) -> String {
 }
 
 impl Candidate {
-    /// Classifies a collection by its sampled `contents`. Beyond what no one can use, a sidecar
-    /// also skips an outbox that its own service relays, and one that has never been used.
+    /// Classifies a collection by its sampled `contents`. `is_initialized` says that it has the
+    /// schema of an outbox.
+    ///
+    /// `skip_reason` is set if it is not a usable outbox. `sidecar_skip_reason` is also set if the
+    /// service that writes the outbox relays it itself (it is *embedded*), or if it was never used.
     fn new(
         component: Component,
         contents: SampledContents,
@@ -143,9 +146,12 @@ impl Candidate {
         {
             Some(SkipReason::Embedded {
                 outbox,
+                // These sinks had the outbox before the service embedded a relay, and keep it.
                 kept_by: record.discovered_by.clone(),
             })
         } else if is_empty && record.is_none_or(|record| !record.is_used()) {
+            // A service flags its outbox as embedded before it writes the first row. Until then, it
+            // is unknown whether a sidecar should relay it.
             Some(SkipReason::Empty)
         } else {
             None
@@ -184,8 +190,9 @@ impl Candidate {
             ));
         }
 
-        // Without a known rename, suspect only a usable, unnamed outbox that would not take over a
-        // vacant name anyway, and only if its finished rows show that it was relayed before.
+        // An outbox that was restored under another table name leaves no trace of a rename. Suspect
+        // that if a table is gone, and this one is usable, has no stored component name, and would
+        // not get the vacant name anyway.
         if vacant.is_empty()
             || vacant.contains(&self.component.id())
             || self.skip_reason.is_some()
@@ -194,6 +201,7 @@ impl Candidate {
             return Ok(self);
         }
 
+        // Only finished rows show that it was relayed before. Otherwise treat it as new.
         let store = database.store(&outbox, StoreOptions::default());
         if store.finished_rows().await? == FinishedRows::None {
             return Ok(self);
@@ -233,7 +241,8 @@ pub(crate) async fn discover(
     if sampled.is_empty() {
         return Ok(Vec::new());
     }
-    // One unreadable collection is only skipped. If all are, return the first error.
+    // An unreadable collection is only skipped. But if every listed one is unreadable, the database
+    // is probably at fault, so return the first error.
     let failures = sampled
         .iter()
         .filter(|(_, contents, _)| contents.is_err())
@@ -243,9 +252,11 @@ pub(crate) async fn discover(
         contents?;
     }
 
-    // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
+    // Load the registry after sampling. A service that relays its own outbox records that before it
+    // writes a row, so the record is then visible for every outbox in which we saw a row.
     let registry = Registry::new(database).load().await?;
-    // Looking for renames takes queries, and only an outbox without a name can be one.
+    // Looking for renamed tables takes queries, so skip it if possible: the registry is keyed by
+    // table name, so a renamed table has no stored component name.
     let are_all_named = sampled
         .iter()
         .all(|(name, ..)| registry.stored_name(name).is_some());
@@ -254,10 +265,12 @@ pub(crate) async fn discover(
     } else {
         RenamedOutbox::find_all(database, &registry).await?
     };
+    // The component names whose table is gone. A new table may be one of those, renamed.
     let vacant = registry.vacant_names(&listed);
 
     let mut candidates = Vec::new();
     for (name, contents, is_initialized) in sampled {
+        // `None` if no component name can be derived from the table's name.
         let Some(component) = registry.component(&name) else {
             continue;
         };

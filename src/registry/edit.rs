@@ -32,7 +32,8 @@ pub(super) type EditResult<T = ()> = Result<T, NotAnArray>;
 type Edit<'a, T> = dyn Fn(&mut Option<Document>, DateTime) -> EditResult<T> + Sync + 'a;
 
 impl Registry {
-    /// Applies `edit` to a document and the server's time, until the swap succeeds.
+    /// Applies `edit` to a document (`None` if it is missing) and the server's time, and stores the
+    /// result. Starts over after a conflict, up to `MAX_RETRIES` times. `operation` labels errors.
     ///
     /// An unchanged document is swapped too, because the version that was read may not be durable.
     async fn modify<T>(
@@ -55,6 +56,8 @@ impl Registry {
             let output = edit(&mut new, DateTime::from_millis(now))
                 .map_err(|error| self.damaged(operation, id, error))?;
 
+            // The server refuses the swap after the deadline, so the time that `edit` saw is
+            // recent.
             let deadline = now + millis(MAX_EDIT_AGE);
             if self
                 .database

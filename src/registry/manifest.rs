@@ -8,6 +8,11 @@
 //! - An outbox that has finished rows but no manifest may be someone's history. It is relayed, but
 //!   relays expire nothing in it until it is *adopted*: by `init --retention`, or by a relay that
 //!   declares it and has a `retention`.
+//!
+//! A *component name*, such as `shop.orders`, prefixes the names of an outbox's events. A relay
+//! either *declares* a component in its configuration, or *discovers* the table and derives a name
+//! from it. A discovering sink picks events by name with *selectors*, each of which yields *routes*
+//! from the matching outboxes to the sink.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -313,9 +318,11 @@ impl RegistrySnapshot {
         let (Some(former), Some(renamed)) =
             (self.component(outbox), Component::discovered(name, outbox))
         else {
+            // The table is not named like an outbox, so no sink can discover it.
             return Ok(());
         };
 
+        // A sink that is declared for the outbox has fixed routes, which the name does not affect.
         for record in self
             .records(outbox)
             .iter()
@@ -327,6 +334,7 @@ impl RegistrySnapshot {
                 .iter()
                 .flat_map(|selector| Selector::from_route(selector).routes(sink, &renamed))
                 .collect();
+            // A route survives if the new name yields the same route, or a wider event pattern.
             let is_kept = |route| {
                 kept.iter()
                     .any(|other| other == route || covers(other, route))
@@ -476,7 +484,9 @@ impl Registry {
             }
         }
 
-        // Use an outbox that discovery would give this name, if only that one exists.
+        // Discovery derives `shop.orders` from `orders_outbox` in the database `shop`, although the
+        // default table of that name has the `shop` prefix. Use the unprefixed table if it exists,
+        // has no other name, and the default one does not exist.
         let unprefixed = snapshot
             .namings()
             .find_map(|naming| naming.unprefixed_outbox(&id));
@@ -487,6 +497,7 @@ impl Registry {
             return Ok(component.outbox(other));
         }
 
+        // Fall back to the default table, provided that the database allows its name.
         self.database.check_name(&default)?;
         Ok(component)
     }
@@ -518,6 +529,7 @@ impl Registry {
             .write_manifest(store, snapshot, author, settings.retention)
             .await?;
 
+        // Explain why the name differs from the one that the table suggests, as after a rename.
         let outbox = store.outbox();
         if let (Some(name), Some(derived)) = (&manifest.name, snapshot.naming.derive(outbox))
             && matches!(author, Author::Discovery)
@@ -539,12 +551,14 @@ impl Registry {
                 CliCommand::init(outbox).flags("--retention DURATION")
             ),
             Some(retention) if settings.auto_migrate => try_set_retention(store, retention).await?,
+            // Without `auto_migrate`, a relay must not change the schema to apply the retention.
             Some(_) => {}
         }
         Ok(manifest)
     }
 
-    /// Creates or updates a manifest, and returns it. `retention` is the author's setting.
+    /// Creates or updates a manifest, and returns it. `author` is who writes it: a declaring relay,
+    /// a discovering relay or the `init` command. `retention` is the author's setting.
     ///
     /// # Errors
     ///
@@ -574,7 +588,8 @@ impl Registry {
             return Err(error);
         }
 
-        // Existing finished rows decide whether the outbox is adopted, so that its rows may expire.
+        // An outbox without finished rows is adopted at once, so look for some, unless the manifest
+        // already records whether it is adopted.
         let finished_rows = match snapshot.manifest(outbox) {
             Some(manifest) if manifest.is_settled() => None,
             _ => Some(store.finished_rows().await?),
@@ -583,11 +598,13 @@ impl Registry {
             author,
             retention,
             derived_name: snapshot.derived_name(outbox),
+            // The database name from which new component names are derived.
             namespace: snapshot.namespaces()[0].to_owned(),
             finished_rows,
             format: LATEST,
         };
 
+        // Record the collection's UUID, by which a later rename of the collection is recognized.
         let uuids = self.database.outbox_uuids(&[outbox]).await?;
         let operation = "writing the manifest of an outbox";
         let id = outbox_id(outbox);

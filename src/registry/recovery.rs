@@ -75,6 +75,7 @@ impl Registry {
             .filter(|(name, old)| current.has_lost(name, old))
             .collect();
 
+        // Merge instead of overwriting, because other instances may have written the record since.
         for (name, outbox) in &outboxes {
             let operation = "restoring the record of an outbox";
             self.upsert(operation, &outbox_id(name), |stored, _| {
@@ -84,7 +85,9 @@ impl Registry {
                     stored.insert("declared", true);
                 }
                 add_names(stored, "discoveredBy", &outbox.discovered_by)?;
+                // A stored `false` is kept, because an operator may have cleared the flag.
                 set_default(stored, "embedded", outbox.embedded);
+                // How long a writer that knows of no sink may go on omitting rows. The longer wins.
                 widen_omit_window(stored, outbox.omit_window);
                 Ok(())
             })
@@ -115,6 +118,7 @@ impl Registry {
             .collect();
 
         self.upsert(operation, &sink.id.encode(), |stored, _| {
+            // An instance may have registered the sink again since, and its settings win.
             set_default(stored, "kind", &sink.kind);
             set_default(stored, "order", sink.order.name());
             if let Some(mandatory) = sink.mandatory {
@@ -131,6 +135,7 @@ impl Registry {
                     array(stored, "routes")?.push(entry.clone());
                 }
             }
+            // A restored backup may hold tombstones from before these routes were registered.
             remove_entries(stored, "removed", &routes)?;
             Ok(())
         })

@@ -5,6 +5,10 @@
 //! 1. A sink that is declared for the outbox has exactly its declared routes.
 //! 2. Otherwise it has the routes that its selectors yield, unless the outbox is embedded or a
 //!    tombstone masks them.
+//!
+//! A *selector* is a pattern of event names that a sink registers for all discovered outboxes. An
+//! outbox is *embedded* if the service that writes it also relays it. A *tombstone* records that an
+//! operator removed a route.
 
 use std::{
     borrow::Cow,
@@ -438,6 +442,8 @@ impl RegistrySnapshot {
     ///
     /// Returns `None` if it has no route there, and no removed one that rows may still list.
     fn resolve_sink(&self, outbox: &str, sink: &str) -> Option<SinkRecord> {
+        // The sink has up to two registrations: one for this outbox, and one (`None`) for all
+        // discovered outboxes. The latter applies only if the former has no routes.
         let declared = self.stored_sink(Some(outbox), sink);
         let discovered = self
             .stored_sink(None, sink)
@@ -450,17 +456,20 @@ impl RegistrySnapshot {
             source.routes.iter().map(Registration::from).collect()
         };
 
-        // Tombstones are stored per outbox, even for discovered routes.
+        // Tombstones are stored per outbox, even for discovered routes. Ignore those of routes that
+        // are in effect again.
         let tombstones: Vec<_> = declared
             .into_iter()
             .flat_map(|declared| &declared.removed)
             .filter(|removed| routes.iter().all(|entry| entry.route != removed.route))
             .collect();
+        // Old rows may record that a named event was delivered through a removed pattern.
         let former_patterns = tombstones
             .iter()
             .map(|removed| removed.route.clone())
             .filter(|route| route.kind() == EventKind::Named)
             .collect();
+        // A tombstone is `cleaned` once no row lists its route as outstanding.
         let removed: Vec<_> = tombstones
             .iter()
             .filter(|removed| !removed.cleaned)
@@ -490,6 +499,7 @@ impl RegistrySnapshot {
             is_abandoned: source.abandoned,
             since: source.since.into(),
             active_at: source.active_at.into(),
+            // When each selector was last registered. `None` marks the routes as declared.
             selectors: discovered
                 .map(|sink| sink.routes.iter().map(|entry| entry.at.into()).collect()),
         })

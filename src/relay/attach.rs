@@ -7,6 +7,11 @@
 //!
 //! [Discovery](discovery) registers its sinks once, for all outboxes, and prepares each outbox when
 //! it finds it.
+//!
+//! The *manifest* is an outbox's stored name, retention and format version. A *cursor* is the
+//! position of a sink with commit order. An `Embedded` relay runs in the service that writes the
+//! outbox. The others are sidecars, which are `Declaring` their outboxes in the configuration or
+//! `Discovering` them.
 
 pub(crate) mod check;
 pub(crate) mod discovery;
@@ -137,6 +142,9 @@ impl Attacher {
 
     /// Prepares declared outboxes and registers their sinks. Safe to repeat.
     ///
+    /// An outbox that is unreachable, or needs a privilege that the user lacks, is returned as
+    /// *deferred*. The caller can try it again later, and meanwhile it does not hold up the others.
+    ///
     /// # Errors
     ///
     /// Fails if an outbox is misconfigured, or if all of them would have to be deferred.
@@ -147,6 +155,7 @@ impl Attacher {
         let snapshot = self.cache.snapshot();
         let mut requests = self.requests_for(&planned);
         check::orders(&requests, &snapshot)?;
+        // The new sinks that are configured to skip the existing rows.
         let starting = starting_now(&requests, &snapshot);
 
         // Register only what is prepared. A registration makes writers store rows, which need the
@@ -209,7 +218,8 @@ impl Attacher {
         let name = store.outbox();
         let has_routes = !routes.list.is_empty();
 
-        // Only a writer has no routes. It needs no shard key then, and has checked its access.
+        // Only a service that just writes rows, and leaves delivery to others, has no routes. It
+        // has checked its own access, and the other checks concern delivery.
         if has_routes {
             let ordered = ordered_sinks(routes, &self.workers).first().copied();
             check::require(check::outbox(self.database(), store, self.role, ordered).await)?;
@@ -217,24 +227,30 @@ impl Attacher {
 
         self.migrate(outbox, snapshot).await?;
 
-        // Record in the manifest how this relay uses the outbox. A discovering relay leaves the
-        // routes of a declaration, and so their cursors, to the relay that declares them.
+        // Record in the registry how this relay uses the outbox.
         let mut workers = self.workers.clone();
         match self.role {
+            // The service delivers its own rows, so discovering sidecars must leave them alone.
             RelayRole::Embedded if has_routes => registry.embed(store, snapshot).await?,
             RelayRole::Embedded => {
+                // The service writes no rows while it knows of no sink. Announce how long it may
+                // take to notice a new one, which waits that long before it counts as active.
                 let window = omit_window(self.settings.interval);
                 registry.allow_omitting(name, window).await?;
             }
+            // The manifest already says that the outbox is declared.
             RelayRole::Declaring => {}
             RelayRole::Discovering => {
                 let sinks: Vec<&str> = self.workers.iter().map(|worker| &*worker.name).collect();
                 registry.mark_discovered(name, &sinks).await?;
+                // If another relay declares a sink for this outbox, that relay creates its cursor.
                 let served = snapshot.served(name, routes);
                 workers.retain(|worker| routes.for_sink(&worker.name).intersects(served));
             }
         }
 
+        // Create the cursors. A discovered outbox already has rows, so its cursor starts at the
+        // sink's watermark, a stored time before the first of them, if there is one.
         for sink in ordered_sinks(routes, &workers) {
             let starts_now = starting.iter().any(|name| name == sink);
             let start = match &self.watermarks {
@@ -254,7 +270,8 @@ impl Attacher {
         let settings = &self.settings;
         let store = &*outbox.store;
 
-        // Do this even without sinks, because writing starts once another instance registers one.
+        // The writer of an ordered outbox numbers the rows of each key with counters. Prepare those
+        // even without sinks, because writing starts once another instance registers one.
         if self.role == RelayRole::Embedded && outbox.component.ordered {
             store.ensure_keys(settings).await?;
         }
@@ -278,11 +295,13 @@ impl Attacher {
             return Ok(());
         }
 
-        // Toa would drop our indexes again, and ordered sinks need none.
+        // A sidecar does not migrate an outbox that the Toa framework manages. Toa would drop our
+        // indexes again, and the ordered sinks that can read such an outbox need none.
         let may_migrate = settings.auto_migrate
             && (self.role == RelayRole::Embedded || store.toa_outbox().await?.is_none());
         store.ensure_schema(may_migrate, self.role).await?;
         let manifest = registry.attach(store, snapshot, author, settings).await?;
+        // The routes were planned for the name that discovery saw, so they would now be wrong.
         if is_discovered && manifest.name != Some(id) {
             let problem = "it was renamed while it was being attached";
             return Err(Error::unsupported(self.database().name(), problem));

@@ -3,6 +3,10 @@
 //! Writes use majority write concern and return the updated document. All but `Create` filter on
 //! the group's `_id` and protocol version, and never upsert. A new epoch has the next number and
 //! the request's `nonce`.
+//!
+//! The document lists the instances that share a sink's lanes. Its *epoch* identifies that list and
+//! the members' routes, so every change to them starts a new one. Members use their lanes only once
+//! all of them have acknowledged the current epoch.
 
 use std::time::Duration;
 
@@ -64,8 +68,10 @@ impl GroupState {
         }
 
         match request {
+            // Neither changes an existing group.
             Request::Read | Request::Create(_) => return None,
 
+            // A joiner holds no lanes that it would have to release, so it acknowledges at once.
             Request::Join { member, nonce } => {
                 self.epoch = self.epoch.successor(nonce.clone());
                 self.members.push(Member {

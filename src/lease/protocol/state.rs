@@ -1,4 +1,8 @@
 //! A member's view of its group, and the requests that follow from it.
+//!
+//! A group is one document that lists the instances that share a sink's lanes. Each change to the
+//! list starts a new *epoch*, and members own their lanes only once all have acknowledged it. To
+//! *renew* an epoch is to replace it with a new one, which all must acknowledge again.
 
 use super::{
     document::{Epoch, GroupState, Member, Routes, UniqueId},
@@ -48,7 +52,10 @@ impl Membership {
         }
     }
 
-    /// Applies the document returned by one of this member's acknowledged writes.
+    /// Applies the document returned by one of this member's acknowledged writes. `is_heartbeat`
+    /// says that the write was a heartbeat, which must have raised this member's counter.
+    ///
+    /// Fails if the member was evicted, or if the document was replaced or rolled back.
     pub fn observe(
         &mut self,
         now: BootInstant,
@@ -61,7 +68,9 @@ impl Membership {
             return Err(MembershipLost);
         }
 
-        // Only the creator of a group has no acknowledged epoch. Its initial wait starts here.
+        // Only the creator of a group has no acknowledged epoch. It waits one lease from here
+        // before it acknowledges, because the members of a dropped document may still be using
+        // their lanes.
         if entry.acked_epoch.is_some() {
             self.waiting_since = None;
         } else {
@@ -71,13 +80,15 @@ impl Membership {
         let peers = document.members.iter().filter(|peer| peer.id != self.id);
         self.peers.observe(now, peers, timing);
 
-        // After an expiry or an unanswered join, this epoch must be renewed before it is owned.
-        // The join went unanswered if the first reply is that of a heartbeat.
+        // If our lease expired, or the reply to our join was lost (so that the first reply is that
+        // of a heartbeat), peers may have evicted us meanwhile, and this document may be a restored
+        // backup. Mark its epoch as stale, so that we renew it instead of taking its lanes.
         let is_join_unanswered = is_heartbeat && self.group.is_none();
         if self.lease_expired || is_join_unanswered {
             self.stale_epoch = Some(document.epoch.clone());
             self.lease_expired = false;
         } else if self.stale_epoch.as_ref() != Some(&document.epoch) {
+            // A newer epoch has replaced the stale one.
             self.stale_epoch = None;
         }
 

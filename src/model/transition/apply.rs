@@ -1,4 +1,11 @@
 //! The definition of every [`Transition`], as a pure function of a row's state and the time.
+//!
+//! - A *route* leads from an outbox to one sink, and a *delivery* is one row on one route.
+//! - A new row lists no deliveries. Its first transition *routes* it: it lists one as outstanding
+//!   for each route in the sink registry. The row is *published* once none is outstanding.
+//! - A delivered route has no entry. Otherwise a delivery ends as a *dead letter* or as *skipped*.
+//! - A skipped delivery is *dropped* if it had no consumer. A delivery is *unconfirmed* if another
+//!   program marked the row as published, so that its result is unknown.
 
 use super::{
     Attempt, DeadDelivery, DeliveryUpdate, PARKED, PendingDelivery, REGISTRY_MAX_AGE,
@@ -59,6 +66,7 @@ impl Transition<'_> {
     fn change(&self, row: &mut RowState, now: Date) {
         match *self {
             // The relay's transitions.
+            // `Publish` means that every route was delivered, so none stays outstanding.
             Self::Publish { .. } => row.deliveries = None,
             Self::Complete { updates, .. } => {
                 for (route, update) in updates {
@@ -75,6 +83,7 @@ impl Transition<'_> {
                 before,
                 cause,
             } => row.skip_dead(|dead| dead.predates(sink, before), cause, now),
+            // Retention counts from `published_at`, so this restarts it.
             Self::RenewTtl => row.published_at = Some(now),
             Self::Schedule(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
@@ -86,6 +95,7 @@ impl Transition<'_> {
             Self::Replay(DeadDelivery { route, .. })
             | Self::Reopen(route)
             | Self::ReopenUnconfirmed(route) => row.reopen(route, now),
+            // Make it due now, unless it is due already.
             Self::ClearBackoff(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
                     entry.next_attempt_at = entry.next_attempt_at.min(Some(now.0));
@@ -96,10 +106,12 @@ impl Transition<'_> {
             Self::Discard(letter) => {
                 row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
             }
+            // The row records no result for the route, and so no replay count either.
             Self::DiscardUnconfirmed(route) => {
                 row.clear(route);
                 row.skip(route.clone(), 0, SkipCause::Discarded, now);
             }
+            // Replaces the skipped entry, so that health reports no longer count it as dropped.
             Self::DiscardDropped(route) => {
                 let replays = row.dropped(route).map_or(0, |entry| entry.replays);
                 row.skip(route.clone(), replays, SkipCause::Discarded, now);
@@ -139,6 +151,7 @@ impl Transition<'_> {
         let has_dead_or_skipped = !row.dead.is_empty() || !row.skipped.is_empty();
         match *self {
             // The relay's transitions.
+            // This shortcut for a fully delivered new row updates no lists, so it must have none.
             Self::Publish { .. } => {
                 !row.is_routed() && !has_dead_or_skipped && !row.has_malformed_dead
             }
@@ -146,9 +159,12 @@ impl Transition<'_> {
             Self::Complete { .. } | Self::DeadLetterAbandoned { .. } => {
                 !row.is_published || has_dead_or_skipped
             }
+            // Backfilling a sink also applies to published rows.
             Self::AddRoutes { .. } => true,
             Self::Reassign { from, .. } => row.delivery(from).is_some(),
+            // The route was removed as of `read_at`, but may have been registered again since.
             Self::Cancel { route, read_at } => is_fresh(read_at) && row.delivery(route).is_some(),
+            // A row that is not routed yet is outstanding on every route.
             Self::SkipOutstanding { route, .. } => {
                 !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
             }
@@ -156,6 +172,7 @@ impl Transition<'_> {
                 row.is_routed() && row.dead.iter().any(|dead| dead.predates(sink, before))
             }
             Self::RenewTtl => row.is_finished(),
+            // A delivery has no time while an ordered sink's cursor is expected to send it.
             Self::Schedule(route) => {
                 let is_unscheduled = |entry: &PendingDelivery| entry.next_attempt_at.is_none();
                 !row.is_published && row.delivery(route).is_some_and(is_unscheduled)
@@ -163,11 +180,13 @@ impl Transition<'_> {
 
             // An operator's transitions.
             Self::Replay(letter) | Self::Discard(letter) => {
+                // The time tells the dead letter that the operator saw from a later one.
                 let is_same =
                     |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
                 row.is_routed() && row.dead.iter().any(is_same)
             }
             Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
+            // The row may still list an unconfirmed delivery as outstanding, so allow that.
             Self::ReopenUnconfirmed(route) | Self::DiscardUnconfirmed(route) => {
                 row.is_routed() && !row.is_dead(route)
             }
@@ -178,6 +197,7 @@ impl Transition<'_> {
                         .is_some_and(PendingDelivery::is_backing_off)
             }
             Self::DiscardDropped(route) => row.is_routed() && row.dropped(route).is_some(),
+            // A published row lacks `published_at` if it has dead letters left to discard.
             Self::DiscardRow(_) => !row.is_published || row.published_at.is_none(),
         }
     }
@@ -306,14 +326,16 @@ impl RowState {
         }
     }
 
-    /// Records the result of a delivery on `route`. A result that names an attempt is ignored
-    /// unless that is still the current one. A success always applies.
+    /// Records the result of a delivery on `route`. A result that names an attempt is ignored if
+    /// the delivery has ended or moved on to a later attempt. A success always applies.
     fn record(&mut self, route: &RouteId, update: &DeliveryUpdate, now: Date) {
         match update {
             DeliveryUpdate::Delivered => self.clear(route),
+            // The delivery waits for an earlier row of its key, so polls should not read it.
             DeliveryUpdate::Parked => self.park(route),
 
-            // The delivery stays outstanding.
+            // The delivery stays outstanding. `Failed` uses up an attempt, and `Postponed` does
+            // not.
             DeliveryUpdate::Failed {
                 attempt,
                 delay,

@@ -8,6 +8,9 @@
 //!
 //! A change stream from `start` returns every row of any other outbox. This does not depend on the
 //! sink's state, so an old or overwritten watermark is still correct.
+//!
+//! An outbox is discovered only after it has rows. Starting its cursor at the sink's *watermark*,
+//! the document above, lets the sink receive even those first rows in commit order.
 
 use std::{sync::Arc, time::Duration};
 
@@ -68,6 +71,7 @@ impl Watermarks {
             if let (None, _) = database.get_document(SAVE_OPERATION, key).await? {
                 let mut new = doc! { "_id": &id };
                 new.extend(watermark.fields());
+                // Insert it. If another instance was faster, its watermark is just as good.
                 database
                     .swap_document(SAVE_OPERATION, key, None, Some(&new), NO_DEADLINE)
                     .await?;
@@ -78,7 +82,8 @@ impl Watermarks {
             database: database.clone(),
             sinks,
             opened_at: watermark.start,
-            // After a long outage, the stored watermarks may no longer be in the oplog.
+            // Have the first `advance` replace the existing watermarks without delay: after a long
+            // outage, they may be older than the oplog.
             next: Mutex::new((watermark, Instant::now())),
         }))
     }

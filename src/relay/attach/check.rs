@@ -79,7 +79,8 @@ pub(super) async fn outbox(
         failures.push((IssueKind::Sharding, error));
     }
 
-    // Rows would pile up for a sink that cannot read its stream.
+    // An ordered sink reads a change stream if the database has them (a `commit_log`). Try to open
+    // one, because rows would pile up for a sink that cannot.
     if let Some(sink) = ordered_sink
         && database.capabilities().commit_log.is_some()
         && let Err(error) = store.watch().await
@@ -87,6 +88,7 @@ pub(super) async fn outbox(
         if error.is_unauthorized() {
             failures.push((IssueKind::Privileges, error));
         } else if !error.is_outage() {
+            // An outage passes by itself, so only a refusal by the server counts.
             failures.push((IssueKind::Database, no_stream(database, sink, &error)));
         }
     }
@@ -138,6 +140,7 @@ pub(crate) struct CheckedOutbox<'a> {
 impl DryRun<'_> {
     /// Returns every failure, each with the name of its outbox if it concerns only one.
     pub(crate) async fn failures(&self) -> Vec<(Option<String>, IssueKind, Error)> {
+        // A service embeds its relay, and needs less of the database than a sidecar does.
         let role = if self.is_service {
             RelayRole::Embedded
         } else {
@@ -149,6 +152,8 @@ impl DryRun<'_> {
         if let Err(error) = orders(&self.requests(), self.snapshot) {
             shared.push((IssueKind::OrderConflict, error));
         }
+        // A discovering relay registers its sinks before it knows any outbox, so it checks for the
+        // whole database that an ordered sink can open change streams. Others do so per outbox.
         let ordered = self
             .sinks
             .iter()

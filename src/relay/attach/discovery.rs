@@ -1,4 +1,7 @@
 //! Finds and prepares the outboxes of a relay that declares none.
+//!
+//! Discovery runs in rounds. A *starting* sink is a new one that is configured to skip the existing
+//! rows. An outbox's *manifest* stores its component name and retention in the registry.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -69,8 +72,8 @@ pub(crate) struct Found {
 impl Found {
     /// Returns the outboxes whose existing rows a [starting](starting_now) sink will skip.
     ///
-    /// Writes their manifests first. Skipping finishes rows, and without a manifest those would
-    /// look like history that predates the relay.
+    /// Writes their manifests first. Skipping marks rows as finished, and an outbox that has
+    /// finished rows but no manifest is taken for someone's history, whose rows never expire.
     async fn prepare_passed_over(
         &self,
         attacher: &Attacher,
@@ -84,6 +87,7 @@ impl Found {
                 self.starting.contains(&request.id.sink) && snapshot.would_route(request, &outbox)
             });
 
+            // An outbox in the format of a newer release must not be modified.
             if is_passed_over && snapshot.newer_format(&outbox).is_none() {
                 let store = open_store(attacher.database(), component);
                 attacher
@@ -116,8 +120,10 @@ pub(crate) struct Discovery {
 }
 
 impl Discovery {
-    /// Registers each sink with its `selector` for all outboxes, present and future, and returns
-    /// the present ones. Safe to repeat.
+    /// Registers each sink for all outboxes, present and future. `selector` returns the event names
+    /// that a sink subscribes to. Safe to repeat.
+    ///
+    /// Returns the times from which every writer knows of the sinks, and the present outboxes.
     pub(crate) async fn register(
         &self,
         attacher: &mut Attacher,
@@ -132,13 +138,15 @@ impl Discovery {
             .iter()
             .map(|sink| {
                 let routes = vec![selector(&sink.name).to_route(&sink.name)];
+                // `None` registers the sink for all outboxes instead of a particular one.
                 registration::request(&sink.name, &sink.options, None, routes, &attacher.settings)
             })
             .collect();
         check::orders(&requests, &snapshot)?;
 
-        // Watermarks stand in for the cursors that do not exist yet, so they too must precede the
-        // registration.
+        // An ordered sink has no cursor in an outbox until that is discovered. Its watermark stores
+        // the time at which such a cursor will start, so it must precede the registration, or the
+        // sink could miss rows in between.
         let ordered: Vec<_> = attacher
             .workers
             .iter()
@@ -146,11 +154,13 @@ impl Discovery {
             .map(|sink| sink.name.clone())
             .collect();
         if let Some(sink) = ordered.first() {
+            // One check covers all ordered sinks. The name is only for the error message.
             check::streams(&database, sink).await?;
         }
         attacher.watermarks = Watermarks::open(&database, ordered).await?;
 
-        // An unreadable outbox keeps its backlog, even for a sink that starts now.
+        // Find the outboxes whose existing rows the starting sinks skip. An unreadable outbox is
+        // not among them, so even those sinks will get its backlog.
         let mut found = self.find(attacher).await?;
         found.starting = starting_now(&requests, &snapshot);
         let stores = found
@@ -169,7 +179,8 @@ impl Discovery {
         let database = attacher.database();
         let snapshot = attacher.cache.snapshot();
 
-        // An unmatched outbox is looked at again once it has another name.
+        // An outbox is unmatched if no local sink selected its events. Sinks select by component
+        // name, so it is looked at again once its stored name has changed.
         let is_unmatched = |name: &str| {
             lock(&self.unmatched).get(name).is_some_and(|known| {
                 snapshot
@@ -187,11 +198,13 @@ impl Discovery {
 
             match outbox.sidecar_skip_reason {
                 None => found.components.push(component),
-                // A renamed outbox is a failure while it has unfinished rows, and then an archive.
+                // A renamed table is not relayed. That is a failure while it has unfinished rows.
+                // After that it is just an archive, which is logged once.
                 Some(SkipReason::Renamed(renamed)) => {
                     let is_archived = lock(&self.archived).contains(&name);
                     if !is_archived && renamed.has_unfinished_rows(database).await {
                         let cause = format!("skipping outbox {name}: {renamed}");
+                        // No `scope`, so health reports omit it: `status` finds renames by itself.
                         found.failures.push(AttachFailure { scope: None, cause });
                     } else if lock(&self.archived).insert(name.clone()) {
                         let former = renamed.former;
@@ -202,9 +215,10 @@ impl Discovery {
                 Some(SkipReason::Unreadable { cause }) => {
                     found.failures.push(AttachFailure::new(&component, cause));
                 }
-                // Preparing it fails, which reports the problem.
+                // It is an outbox, but is incomplete or has a newer format. Pass it on, so that
+                // `prepare` fails and reports the problem.
                 Some(reason) if reason.is_error() => found.components.push(component),
-                // A service embeds the relay, but one of our sinks was active on the outbox first.
+                // A service relays this outbox itself, but sinks that had it before that keep it.
                 Some(SkipReason::Embedded { kept_by, .. }) if kept_by.iter().any(is_local) => {
                     found.components.push(component);
                 }

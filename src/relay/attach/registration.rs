@@ -135,8 +135,8 @@ impl Activation {
 /// Registers `requests`. From then on, rows stay outstanding for these sinks even while no instance
 /// runs.
 ///
-/// `outboxes` are the existing outboxes in their scopes. Their rows are first routed without the
-/// sinks that are [`starting_now`], but with all others.
+/// `outboxes` are the existing outboxes that the requests cover. `starting` names the sinks that
+/// are [`starting_now`], and so must not get the rows that those outboxes already have.
 ///
 /// # Errors
 ///
@@ -148,14 +148,16 @@ pub(super) async fn register(
     outboxes: &[StoreRef],
     starting: &[String],
 ) -> Result<Activation> {
-    // Preparing an outbox may have taken it out of discovery.
+    // Reload the registry, because preparing an outbox may have marked it as relayed by its own
+    // service, which hides it from discovering sinks.
     let before = cache.refresh().await?;
     let (starts_now, gets_backlog): (Vec<_>, Vec<_>) = requests
         .iter()
         .partition(|request| starting.contains(&request.id.sink));
 
-    // Routing fixes the sinks of a row. So route the existing rows after registering the sinks
-    // that must get them, and before registering those that must not.
+    // A new row is outstanding for whichever sinks are registered. *Routing* it writes the current
+    // sinks into the row, after which later ones do not get it. So route the existing rows after
+    // registering the sinks that must get them, and before registering the others.
     register_all(cache, &gets_backlog, &before).await?;
     for store in outboxes {
         if starts_now
@@ -166,9 +168,11 @@ pub(super) async fn register(
         }
     }
     register_all(cache, &starts_now, &before).await?;
+    // Shorten the wait for activation to the time that the writers need to notice the sinks.
     let activation = activate(cache, requests).await?;
 
-    // A removed sink that returns unordered may have left a cursor behind.
+    // If a removed ordered sink is registered again without a cursor, nothing will use or remove
+    // its old cursor (its position in the outbox), so delete it.
     for sink in before
         .sinks()
         .filter(|sink| sink.is_removed() && sink.has_cursor())

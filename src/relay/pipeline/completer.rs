@@ -12,6 +12,15 @@
 //! Transient errors are retried indefinitely. Meanwhile the rows stay
 //! [in flight](super::in_flight), which applies backpressure to the sources. A result that the
 //! server rejects for its row is [set aside](rejected) instead, so that it blocks no other row.
+//!
+//! # Terms
+//!
+//! - A *route* leads to one sink, and carries one label of entity changes or one *pattern* of event
+//!   names. The *registry* stores the routes of all instances.
+//! - A *completion* holds the outcomes of one row on some of its routes.
+//! - The dispatcher *claims* a row's routes in memory, so that they are not sent twice at once.
+//! - A *run* is a sequence of rows that an ordered sink sent together. Their completions share an
+//!   `ack`, on which the sender waits until they are written.
 
 mod rejected;
 
@@ -97,7 +106,8 @@ struct Batch {
 
 impl Completer {
     /// Collects completions, and writes them whenever a batch or a retry of rejected ones is due.
-    /// Runs until `drained` is cancelled and every completion is written.
+    /// Runs until `drained` is cancelled and nothing more can be written. Completions that the
+    /// server still rejects then are dropped, and their rows stay outstanding.
     pub(crate) async fn run(
         mut self,
         mut receiver: mpsc::UnboundedReceiver<Vec<Completion>>,
@@ -111,6 +121,8 @@ impl Completer {
             // Read once, or a cancellation during this iteration would wake no branch below.
             let is_closing = drained.is_cancelled();
             let is_drained = is_closing && receiver.is_empty();
+            // A shutdown or a rebalance (`flush_rx`) waits for the writes, so do not linger then.
+            // Otherwise a row waits first for its other outcomes, and then for other rows.
             let is_flushing = is_drained || *self.flush_rx.borrow_and_update();
             let (partial_linger, batch_linger) = if is_flushing {
                 (Duration::ZERO, Duration::ZERO)
@@ -118,7 +130,8 @@ impl Completer {
                 (PARTIAL_LINGER, self.linger)
             };
 
-            // Write nothing new while the queue of rejected completions is full.
+            // Write nothing new while the queue of rejected completions is full. That bounds the
+            // queue, and the resulting backpressure stops the sources.
             let is_blocked = rejected.is_full();
             let due = if is_blocked {
                 None
@@ -127,7 +140,8 @@ impl Completer {
             };
             let is_retry_due = rejected.is_due();
             if due.is_some() || is_retry_due {
-                // Keep receiving, so that new completions count towards the unwritten limit.
+                // Keep receiving during the write. `enqueue` counts the rows as unwritten, and the
+                // sources stop reading when there are too many of those.
                 let mut write = pin!(self.write_due(due, is_retry_due, &mut rejected));
                 loop {
                     tokio::select! {
@@ -183,12 +197,13 @@ impl Completer {
     fn enqueue(&self, batch: &mut Batch, completions: impl IntoIterator<Item = Completion>) {
         let mut claims = self.in_flight.lock();
         for mut completion in completions {
-            // Wake the pumps for what this row leaves outstanding: after its delay, or else below.
+            // The worker returned a message unsent, and asks for the row to be polled again later.
             if let Some(delay) = completion.reread_in {
                 self.timer.wake_after(delay);
             }
 
-            // Only a claimed row can have other outcomes to wait for.
+            // An ordered sender claims nothing, and submits all its outcomes of a row at once, so
+            // there are no others to wait for.
             if !completion.holds_claim() {
                 batch.push_ready(completion);
                 continue;
@@ -197,10 +212,13 @@ impl Completer {
             let routes = completion.attempts.routes;
             let unattempted = completion.unattempted();
             let is_last = claims.mark_sent(&completion.row, routes, unattempted);
+            // Routes without an outcome are still outstanding. Poll for them now, unless a delay
+            // was requested above.
             if !unattempted.is_empty() && completion.reread_in.is_none() {
                 self.timer.wake();
             }
 
+            // Merge with the row's earlier outcomes, so that it needs only one update.
             if !batch.partial.is_empty()
                 && let Some((_, mut earlier)) = batch.partial.remove(&completion.row)
             {
@@ -269,10 +287,12 @@ impl Completer {
         }
     }
 
-    /// Writes a part of one of the [`rounds`]. If the server rejects the update, bisects the batch.
-    /// Returns the rows that cause the rejection, each with `true` if it is oversized.
+    /// Writes `batch`, which is a part of one of the [`rounds`] and so has each row only once. If
+    /// the server rejects the update, bisects the batch to write all other rows. Returns the rows
+    /// that cause the rejection, each with `true` if the update would make it too large.
     ///
-    /// Sets the operation's error on a transient failure. The caller must clear it.
+    /// Retries other errors indefinitely, and reports them in `self.operation` for the health
+    /// report. The caller must clear that error.
     async fn complete(&self, batch: &[&Completion]) -> Vec<(RowRef, bool)> {
         let mut chunks = vec![batch];
         let mut refused = Vec::new();
@@ -289,6 +309,7 @@ impl Completer {
                         refused.push((row.clone(), error.is_too_large()));
                     } else {
                         let (first, second) = chunk.split_at(chunk.len() / 2);
+                        // `chunks` is a stack, so this keeps the rows in order.
                         chunks.extend([second, first]);
                     }
                 }
@@ -300,7 +321,7 @@ impl Completer {
             }
         }
 
-        // Poll again when the first of the retries is due.
+        // Wake the pumps when the first of the failed deliveries is due for its retry.
         for (_, update) in batch
             .iter()
             .flat_map(|completion| &completion.outcome.failures)
@@ -320,12 +341,15 @@ impl Completer {
         let outbox = self.store.outbox();
         let snapshot = self.registry.fresh_snapshot().await?;
         let mut registry = snapshot.registered_routes(outbox, &self.routes);
+        // If this process wrote the rows, other instances normally leave them alone for a while.
+        // Make the routes that it does not have due at once, since it will never send those.
         if batch.iter().all(|completion| completion.outcome.by_writer) {
             registry = registry.for_writer(|route| self.routes.index_of(route).is_some());
         }
 
-        // If a declaration has taken over a route, this instance may have sent its messages to the
-        // wrong place. They stay outstanding for the instances that follow the declaration.
+        // Record outcomes only on the routes that this instance still serves. A discovered route is
+        // lost once another instance declares the sink for this outbox, perhaps with another
+        // destination. Its rows then stay outstanding for that instance.
         let served = snapshot.served(outbox, &self.routes);
         let (mut finished, mut groups) = self.group(batch, served, &registry);
 
@@ -337,12 +361,13 @@ impl Completer {
             registry: &registry,
         };
         if !rows.is_empty() && self.store.apply(&rows, &publish).await? < rows.len() as u64 {
-            // Some rows did not match, as they already list deliveries. The full update covers
-            // them.
+            // Some rows did not match, for example because they already list per-route state, which
+            // the cheap update cannot change. Repeat them all in the full update.
             groups.append(&mut finished);
         }
 
-        // Any match proves that the server accepted the update, however late it was acknowledged.
+        // `complete` returns `true` if any row matched, which proves that the server accepted the
+        // snapshot. If none did but the snapshot is still fresh, the rows were already completed.
         Ok(groups.is_empty()
             || self.store.complete(&groups, &registry).await?
             || snapshot.is_fresh())
@@ -368,7 +393,10 @@ impl Completer {
             row, outcome, ack, ..
         } in batch
         {
-            // The cheap update is written first, so it must not overtake an earlier row of the run.
+            // The cheap update is written first, so a row must not use it if an earlier row of its
+            // run needs the other update. A crash in between would leave only the earlier row
+            // outstanding, and it would be sent again out of order. Nor can a row use it that is
+            // *routed*, which means that it already lists its deliveries.
             let follows_unfinished = ack.is_some() && ack == unfinished_run;
             let may_finish = !outcome.is_routed && !follows_unfinished;
 
@@ -386,6 +414,7 @@ impl Completer {
                     });
                 Some(*index)
             });
+            // The row has no outcome on a served route, so there is nothing to write.
             let Some(index) = *index else {
                 continue;
             };
@@ -476,6 +505,8 @@ impl Completer {
             }
 
             let is_sibling = |id: &RouteId| id.sink == route.sink && matches_name(id, name);
+            // A route is done if it does not select the event, or if the sink received the event
+            // through another pattern. Otherwise it shares the failure of that other pattern.
             if self.is_done(outcome, route) {
                 updates.push((route.clone(), DeliveryUpdate::Delivered));
             } else if let Some((_, update)) = updates.iter().find(|(id, _)| is_sibling(id)) {

@@ -7,6 +7,10 @@
 //! until one interval before `pending`, the time at which other instances may pick it up. Each
 //! message carries this lease, which is checked again just before sending. A call that outlasts
 //! the lease may be repeated by the lane's owner.
+//!
+//! A *route* leads from the outbox to one sink. A worker's *permits* limit its rows in flight. A
+//! sink with key order gets its numbered rows through a *sequencer* instead, which queues them per
+//! key, and can *look up* a key's next rows in the outbox.
 
 mod set;
 
@@ -194,14 +198,18 @@ impl Dispatcher {
     pub(crate) fn follow(&self, snapshot: &RegistrySnapshot) {
         let outbox = self.store.outbox();
         let served = snapshot.served(outbox, &self.routes);
+        // `serve` stores the routes, and returns `false` if they are unchanged. The rest only logs.
         if !self.lanes.serve(served) {
             return;
         }
 
+        // No route is served if a newer release has changed the outbox's format.
         if let Err(error) = snapshot.check_format(outbox) {
             return tracing::error!(%error, "stopped serving the outbox");
         }
 
+        // Otherwise, a discovered route is withheld because another instance has declared its sink
+        // for this outbox, or because the service now relays the outbox itself.
         let withheld = self.routes.ids(RouteSet::all().difference(served));
         let withheld: BTreeSet<&str> = withheld.iter().map(|route| &*route.sink).collect();
         let records = snapshot.records(outbox);
@@ -314,6 +322,7 @@ impl Dispatcher {
     ) -> RouteSet {
         let row = &candidate.row;
         let routes = candidate.keyed_routes(sink);
+        // Without a sequencer or a lease on these routes, there is nothing to offer.
         let (Some(sequencer), Some(lease)) = (&sink.sequencer, candidate.lease_for(routes)) else {
             return routes;
         };
@@ -324,11 +333,14 @@ impl Dispatcher {
         };
 
         if keys.has_capacity() {
+            // `None` offers only the key, which makes the sequencer look up its rows.
             let loaded = if lease.by_writer {
-                // Only the owner of the lane may send it.
+                // We hold this lease for having written the row, but in key order only the owner of
+                // the lane may send it.
                 None
             } else {
-                // The time does not matter, because only a lookup queues a row that has failed.
+                // Pass 0 as the time. It only decides whether a retry is due, and the sequencer
+                // leaves a row that has failed before to a lookup anyway.
                 let remaining = &candidate.remaining;
                 sequencer::load(row, remaining, sequence.number, lease, &self.routes, 0).ok()
             };
@@ -338,6 +350,8 @@ impl Dispatcher {
                 sequence,
                 lane: row.lane,
                 row: loaded,
+                // The sequencer may postpone a polled row in the outbox, so that later polls skip
+                // it. It needs the start of the read to tell whether the row may be stale.
                 poll: match source {
                     Source::Pump(read) => Some((read.began, &to_ref)),
                     Source::Commit | Source::Listener => None,
@@ -351,8 +365,10 @@ impl Dispatcher {
     /// [wait](Self::wait_capacity). Returns their number.
     ///
     /// Each sink gets one job, with the routes that are not already in flight and that it has room
-    /// for. A numbered row is only offered to key-ordered sinks.
+    /// for. A key-ordered sink gets a numbered row through its sequencer instead.
     pub(crate) fn dispatch(&self, candidates: &[Candidate], source: Source<'_>) -> usize {
+        // Polled rows are backlog, which may use only part of a worker's permits. The rest is
+        // reserved for fresh rows, so that a backlog does not delay them.
         let is_fresh = !matches!(source, Source::Pump(_));
         let mut intakes: Vec<_> = self
             .sinks
@@ -370,6 +386,7 @@ impl Dispatcher {
 
         let mut count = 0;
         for candidate in candidates {
+            // Always take the first row, so that the caller makes progress.
             if count > 0 && !is_ready(&intakes, candidate) {
                 break;
             }
@@ -377,7 +394,8 @@ impl Dispatcher {
             count += 1;
         }
 
-        // Release every lock first, because a job that cannot be sent drops its permit.
+        // Release every lock first: a job that cannot be sent drops its permit, which locks the
+        // sink's limit again. `build` releases the locks that the intakes hold.
         drop(claims);
         let jobs: Vec<_> = intakes
             .into_iter()
@@ -393,7 +411,9 @@ impl Dispatcher {
         count
     }
 
-    /// Offers a row to the key-ordered sinks, and claims its other routes for the sinks with room.
+    /// Offers a row to the key-ordered sinks, and adds its other routes to the jobs of the sinks
+    /// with room. `intakes` has each sink's job. The added routes are marked as in flight in
+    /// `claims`, so that no other source sends them too.
     fn dispatch_row(
         &self,
         candidate: &Candidate,
@@ -411,9 +431,12 @@ impl Dispatcher {
             return;
         }
 
-        // `claim` calls the closure only if a route is neither in flight nor already written.
         let attempts = candidate.attempts.restrict(routes);
+        // Whether the row is sent as the owner of its lane, rather than as its writer. A rebalance
+        // has to wait for such rows before it hands the lane over.
         let leased = candidate.leases.iter().any(|lease| !lease.by_writer);
+        // `claim` calls the closure with the routes that are neither in flight nor recently
+        // completed. If there are none, it does not call it, and the row is a duplicate.
         let mut is_duplicate = true;
         claims.claim(&candidate.row.to_ref(), &attempts, source, leased, |free| {
             is_duplicate = false;
@@ -433,6 +456,7 @@ impl Dispatcher {
     /// Waits until an available sink has capacity for a polled row. A slow sink blocks this only if
     /// all are slow. Returns `false` if no sink is available. Cancel safe.
     pub(crate) async fn wait_capacity(&self, candidate: &Candidate) -> bool {
+        // First wait until the completer has few enough outcomes left to write.
         self.in_flight.wait_capacity().await;
 
         // A sink that takes the row in key order needs room in its sequencer instead of a permit.
@@ -446,6 +470,8 @@ impl Dispatcher {
         }
 
         loop {
+            // Give each full worker a moment, so that fast sinks all get the row from this read.
+            // `false`, here and below, asks for a backlog permit, not one reserved for fresh rows.
             if self.any_permit_soon(routes, false).await {
                 return true;
             }
@@ -465,7 +491,8 @@ impl Dispatcher {
                 return false;
             }
 
-            // These workers may all hang while another sink becomes available.
+            // Start over periodically: these workers may all hang, while a sink that is not among
+            // them becomes available.
             let first_free = tokio::time::timeout(RECHECK_INTERVAL, select_all(waits));
             if first_free.await.is_ok() {
                 return true;

@@ -10,6 +10,10 @@
 //!
 //! A *mixed* batch spans partitions, and uses the capacity of the first. Its failure counts for no
 //! breaker. Instead, its partitions get separate batches until one of those has succeeded.
+//!
+//! A *partition* is a part of a sink that fails independently, such as an exchange. Each has its
+//! own circuit breaker, and one more per event name. A *probe* is the message that tests whether an
+//! open breaker can close.
 
 mod acquire;
 mod breaker;
@@ -156,6 +160,8 @@ impl Driver {
             name: name.into(),
             limits,
             timeout,
+            // One partition may use half of the sink's in-flight limit, so that a slow one leaves
+            // room for the others.
             partition_share: Load {
                 messages: (max_rows(settings, &limits) / 2).max(1),
                 bytes: settings.max_in_flight_bytes / 2,
@@ -177,6 +183,7 @@ impl Driver {
             stats,
         };
 
+        // Publish the initial availability, which is `false` until then.
         driver.notify();
         driver
     }
@@ -343,7 +350,8 @@ impl Driver {
             .skip_backoffs(Instant::now());
     }
 
-    /// Logs a change of the breakers of the partition `name`, and applies `after_outage`.
+    /// Logs a change of the breakers of the partition `name`. If the sink's `after_outage` option
+    /// asks for it, also pauses the sink, so that an operator can review the backlog first.
     fn report(&self, state: &mut State, name: &str, signal: Signal) {
         state.partitions.update_circuit_metric(name);
         let Partition {
@@ -361,6 +369,8 @@ impl Driver {
                     tracing::info!(sink, partition, count, "delivery recovered");
                 });
 
+                // `Canary` pauses once a probe has been delivered after an outage. `is_outage` is
+                // not set by a single request to slow down, and is reset here.
                 if std::mem::take(is_outage) && self.after_outage == AfterOutage::Canary {
                     self.pause(Pause::new(None, PAUSED_AFTER_CANARY.into(), None));
                 }
@@ -370,15 +380,17 @@ impl Driver {
                 event,
                 retry_in,
             } => {
+                // Workers watch this count, and regroup their queued messages when it changes.
                 state.openings += 1;
 
-                // Partitions without metrics share one throttle key, or thousands could flood the
-                // log.
+                // Only a limited number of partitions have their own metrics. The others also share
+                // one throttle key, or thousands of them could flood the log.
                 let key = if *has_metrics {
                     format!("{name} {reason}")
                 } else {
                     String::new()
                 };
+                // Round down to milliseconds for the log.
                 let retry_in = Duration::from_millis(retry_in.as_millis() as u64);
                 state.log_throttle.log_similar(&key, |count| {
                     tracing::warn!(
@@ -392,6 +404,7 @@ impl Driver {
                     );
                 });
 
+                // `Hold` pauses as soon as the outage begins.
                 if *is_outage && self.after_outage == AfterOutage::Hold {
                     self.pause(Pause::new(None, PAUSED_AFTER_OUTAGE.into(), None));
                 }

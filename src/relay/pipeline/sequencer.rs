@@ -1,4 +1,7 @@
 //! Collects the keys of one outbox that have rows for one key-ordered sink.
+//!
+//! The writer numbers the rows of each key, and the sink gets them in that order. A key is
+//! *blocked* while its first outstanding row cannot be sent, as during that row's backoff.
 
 pub(crate) mod keys;
 #[cfg(test)]
@@ -50,8 +53,9 @@ pub(crate) struct Sequencer {
     unnumbered_at: Mutex<Option<Instant>>,
 }
 
-/// Prepares the row with `number` for the sink that `lease` is for, or returns why none of its
-/// deliveries is due at `now`. Replays are left out, because they bypass the order.
+/// Prepares `row`, which has the sequence `number` in its key, for the sink that `lease` is for.
+/// `remaining` has the row's outstanding deliveries. If none is due at `now`, returns the reason,
+/// which then blocks the key. An operator's replays are left out, because they bypass the order.
 pub(crate) fn load(
     row: &Arc<Row>,
     remaining: &RemainingRoutes,
@@ -64,6 +68,7 @@ pub(crate) fn load(
     let mut attempts = Attempts::default();
     let mut error = None;
     match remaining {
+        // A new row lists no deliveries, and is outstanding on every route.
         RemainingRoutes::All => attempts = Attempts::first(lease.routes),
         RemainingRoutes::Only(deliveries) => {
             for delivery in deliveries
@@ -76,7 +81,8 @@ pub(crate) fn load(
                 };
 
                 error = delivery.error.as_ref().or(error);
-                // Without an error, the time comes from the writer's clock and does not matter.
+                // Only a retry waits for its time. A first attempt is due as soon as it is the
+                // row's turn in its key.
                 if delivery.error.is_none() || delivery.next_attempt_at.is_none_or(|at| at <= now) {
                     attempts.add_stored(route, delivery);
                 }
@@ -85,6 +91,8 @@ pub(crate) fn load(
     }
 
     if attempts.routes.is_empty() {
+        // Either the deliveries are backing off after `error`, or the row was found as outstanding
+        // although it lists no usable delivery for this sink.
         let malformed = Reason::from("its deliveries are malformed");
         let reason = error.unwrap_or(&malformed);
         return Err(reason.with_text(format!("row {}: {reason}", row.id)));
@@ -98,6 +106,7 @@ pub(crate) fn load(
             row: row.clone(),
             attempts,
             lease: lease.clone(),
+            // Whether the stored row lists its deliveries, which decides how it is updated later.
             is_routed: *remaining != RemainingRoutes::All,
         },
     })

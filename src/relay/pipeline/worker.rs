@@ -2,6 +2,9 @@
 //!
 //! A process has one worker per sink, shared by all outboxes. A row's permit is released when the
 //! sink responds, before the outcome is written.
+//!
+//! A *job* is a batch of rows from a dispatcher. *Rendering* turns a row into the sink's messages,
+//! which wait in queues until the driver, which enforces the sink's limits, lets them be sent.
 
 mod handle;
 mod job;
@@ -81,12 +84,14 @@ impl Workers {
         settings: &Settings,
     ) {
         options.kind = sink.kind();
+        // `mandatory` retries messages that have no consumer. The sink's own setting wins.
         options.mandatory = options.mandatory.or(settings.mandatory);
 
         let (jobs, receiver) = mpsc::unbounded_channel();
         let renderer = Renderer {
             format: sink.format(),
             filter: options.filter.clone(),
+            // Only a sink with commit or audit order can ask for whole events instead of payloads.
             full_event: options.cursor().is_some_and(|order| order.full_event),
         };
         let driver = Driver::new(name, sink, &options, settings, self.stats.clone());
@@ -192,9 +197,12 @@ impl Worker {
         let mut sending = FuturesUnordered::new();
 
         loop {
+            // Mark first, so that a change of the driver's capacity from here on wakes the
+            // `select!`. A closed channel tells the queues that the worker is stopping.
             changes.mark_unchanged();
             let wake_at =
                 queues.start_batches(jobs.is_closed(), |batch| sending.push(batch.send()));
+            // Pass the outcomes so far to the completers, and release their permits.
             queues.jobs.flush();
 
             let is_receiving = !jobs.is_closed() || !jobs.is_empty();
@@ -205,7 +213,9 @@ impl Worker {
 
             tokio::select! {
                 biased;
+                // The lease has ended, so return the queued messages to the outbox unsent.
                 _ = aborts.changed() => queues.clear(),
+                // Refuse new jobs. Those already in the channel are still received.
                 () = &mut stopped, if !jobs.is_closed() => jobs.close(),
                 // Never completes. Polling it keeps the driver's availability current.
                 () = &mut monitor => {}

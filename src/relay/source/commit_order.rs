@@ -118,7 +118,9 @@ impl CommitOrderDelivery {
         let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
         let mut log_throttle = LogThrottle::default();
 
-        // Every instance snapshots, because retention could delete rows before an owner is chosen.
+        // The snapshot marks the existing rows as outstanding for this sink. Every instance runs
+        // it, because retention could delete those rows before an owner is chosen. If it fails, the
+        // owner tries again.
         if let Some(Err(reason)) = stop.run_until_cancelled(self.snapshot()).await {
             self.report_stop(&reason, &mut log_throttle);
         }
@@ -136,6 +138,8 @@ impl CommitOrderDelivery {
                     }
                 }
                 None => {
+                    // This instance is not the owner, so clear the lag and the error that it may
+                    // have reported while it was.
                     self.record_lag(None);
                     self.operation.set_error(None);
                 }

@@ -1,4 +1,8 @@
 //! Grants a [`Slot`] once the pause state, the breakers and all limits allow a batch.
+//!
+//! A *partition* is a part of a sink that fails independently, such as an exchange. `WHOLE_SINK` is
+//! the default one. Any other may use only a *share* of the sink's in-flight limit. A *run* is a
+//! sequence of messages with one key that must be sent in order.
 
 use std::borrow::Borrow;
 
@@ -36,8 +40,12 @@ impl Driver {
     /// Reserves a slot in the partition `name` for as many of the leading `messages` as fit in one
     /// batch. They must be allowed to share one, and there must be at least one.
     ///
-    /// Each message comes with what it takes of the partition's share. The first message of a run
-    /// stands for all of it, because even those that are not in the batch keep their permits.
+    /// Each message comes with the load that it adds to the partition's share. The first message of
+    /// a run carries the load of the whole run, because all of it stays in memory, even the part
+    /// that is not in this batch.
+    ///
+    /// `Blocked::Busy` holds the time since which the batches ahead have made no progress, so that
+    /// the caller can stop waiting for a stalled partition.
     pub(crate) fn try_acquire<'m>(
         &self,
         name: &str,
@@ -57,7 +65,7 @@ impl Driver {
             return Err(Blocked::Busy(now));
         };
 
-        // The breakers.
+        // Wait while the breaker of the partition, or of the first message's event, is open.
         if let Some(until) = partition.open_until(head, now) {
             return Err(Blocked::Open(until));
         }
@@ -68,6 +76,8 @@ impl Driver {
         if capacity == 0 || partition.concurrency.in_flight() >= ceiling {
             return Err(Blocked::Busy(partition.stalled_since(head)));
         }
+        // Calls to a named partition and probes of a failing event are more likely to hang, so
+        // together they get only half of the whole sink's limit.
         let is_isolated = name != WHOLE_SINK || partition.failing_event(head).is_some();
         if shares_limit {
             state.calls.check_limit(is_isolated, ceiling, now)?;
@@ -109,7 +119,9 @@ impl Driver {
         let mut prefix = Prefix::default();
 
         for (message, load) in messages {
-            // A message without a load continues a run that has been admitted.
+            // Stop at the partition's share. The byte limit does not apply to its only message, or
+            // a large one could never be sent. A message without a load is exempt too, because it
+            // continues a run that was counted with its first message.
             let used = partition.load + prefix.load;
             let exceeds_bytes =
                 used.messages > 0 && used.bytes + message.size() as u64 > share.bytes;
@@ -119,6 +131,8 @@ impl Driver {
             }
 
             let body_bytes = prefix.body_bytes + message.body().len();
+            // A message is likely to fail if it recently failed in a batch of its own (a suspect),
+            // or if the breaker of its event is open.
             let is_doubtful =
                 partition.is_suspect(message) || partition.failing_event(message).is_some();
             if prefix.len > 0 && (body_bytes > self.limits.batch_bytes || is_doubtful) {

@@ -8,6 +8,15 @@
 //! | Fails, refuses or times out on most messages of an event | That [event](super::events) |
 //! | Fails, or names a delay, for one message | That message |
 //! | Is slow to answer the messages of a flow | That [flow](super::flows) |
+//!
+//! # Terms
+//!
+//! - A *partition* is a part of a sink that fails independently, such as an exchange. It has a
+//!   circuit breaker, and one more for each *event* name.
+//! - A *probe* is a batch of one message that tests whether an open breaker can close.
+//! - A *flow* is the messages of one event to one destination. Flows share the concurrency fairly.
+//! - A breaker's *generation* changes each time it opens, which makes the earlier batches stale.
+//! - An unroutable message had no consumer. It is *kept* if it will be retried instead of skipped.
 
 use std::{collections::HashMap, ops::Add, time::Duration};
 
@@ -271,11 +280,14 @@ impl Partition {
         load: Load,
         now: Instant,
     ) -> Ticket {
+        // An idle partition is not stalled, so measure its progress from now.
         if self.concurrency.in_flight() == 0 {
             self.progress_at = now;
         }
         self.load = self.load + load;
 
+        // A probe that has failed before may be a poison message, so the breakers let a better one
+        // overtake it if it is slow.
         let has_failed = self.has_failed(head);
         let event = self.failing_event(head).map(|id| {
             self.event_probes += 1;
@@ -304,6 +316,8 @@ impl Partition {
         self.load.messages -= ticket.load.messages;
         self.load.bytes -= ticket.load.bytes;
 
+        // The batch is current unless one of its breakers has opened since it began. If it is
+        // current although a breaker is not closed, it was that breaker's probe.
         let mut ended = Ended {
             request: ticket.request,
             at: now,
@@ -486,7 +500,8 @@ impl Partition {
         }
     }
 
-    /// Feeds the result of a batch to the breakers. Returns a signal if one opens or closes.
+    /// Feeds the result of a batch to the breakers. Returns a signal if one opens or closes. For an
+    /// `Overloaded` result, `cause` says whether the destination or the message is to blame.
     pub(super) fn observe(
         &mut self,
         ended: &Ended,
@@ -496,7 +511,8 @@ impl Partition {
     ) -> Option<Signal> {
         let now = ended.at;
         if !ended.is_current {
-            // The breaker already knows of the outage, but must still honor a longer delay.
+            // A breaker opened after this batch began, so the result is stale. Only honor a request
+            // for a longer delay.
             if let Err(BatchError::Throttled { retry_after, .. }) = result {
                 self.breaker.extend(now + retry_after.unwrap_or_default());
             }
@@ -513,14 +529,17 @@ impl Partition {
                 reason,
                 retry_after,
             }) => {
-                // A single request to slow down is not an outage that an operator has to review.
+                // `is_outage` can pause the sink for an operator's review. One request to slow down
+                // does not justify that, but a throttled probe does.
                 if ended.is_probe {
                     self.is_outage = true;
                 }
                 Some(self.open(reason, *retry_after, now))
             }
             Err(BatchError::Overloaded(reason)) => {
-                // While other requests are in flight, the lower concurrency limit may be enough.
+                // The caller has already adapted the concurrency limit, which may be enough. Open
+                // the event's breaker only if a probe failed, or if the destination is to blame, no
+                // other regular request is in flight, and that breaker is not open yet.
                 let is_last = self.concurrency.in_flight() == self.event_probes;
                 let head = &batch[0];
                 let is_new_outage = is_last
@@ -549,6 +568,7 @@ impl Partition {
         let mut follows_rejection = false;
         let mut is_refused = false;
 
+        // `informative` leaves out the messages of a key that follow a failed one.
         for (index, (message, outcome)) in informative(batch, outcomes) {
             let is_kept = ended.kept.contains(&index);
             match outcome {
@@ -570,34 +590,41 @@ impl Partition {
                 // The sink may have withheld the message because its lease ended, or so that it
                 // does not overtake a rejected one.
                 Outcome::Throttled { .. } if follows_rejection || !message.deadline.is_valid() => {}
-                // An unroutable message says nothing about others, because its content routes it.
+                // The sink routes by content and found no consumer for this message, which says
+                // nothing about other messages.
                 Outcome::Retry(_) if is_kept => {}
 
                 Outcome::Retry(reason) | Outcome::Throttled { reason, .. } => {
                     if matches!(outcome, Outcome::Throttled { .. }) {
                         is_refused = true;
                     }
-                    // Open the breaker at once: waiting for more timeouts would hold up other
-                    // events.
+                    // If a first attempt timed out while the destination answered nothing else,
+                    // open the breaker at once: waiting for more timeouts would hold up other
+                    // events. Otherwise `on_failure` counts it, and says if the event fails too
+                    // often.
                     let has_stalled = ended.has_stalled && message.attempt == 1;
                     if ended.is_probe || has_stalled || self.on_failure(message, outcome, now) {
                         failing.insert(EventId::of(message), (message, reason, is_kept));
                     }
                 }
 
-                // The destination responds, but that does not show that it can accept messages.
+                // The destination responds, but that does not show that it can accept messages, so
+                // the breakers stay as they are. An ordered sink withholds the next messages.
                 Outcome::Reject(_) => follows_rejection = message.is_ordered,
                 Outcome::Pause { .. } => {}
             }
         }
 
-        // The destination throttled part of a batch, so ramp up again from a small window.
+        // The destination throttled part of a batch, so ramp up again from a small window. Kept
+        // messages also count as throttled, but are no sign of load.
         if is_refused && batch.len() > 1 && ended.kept.is_empty() && self.breaker.is_closed() {
             self.breaker.start_slowly();
         }
 
         for (message, reason, is_kept) in failing.into_values() {
             signal = Some(self.open_event(message, reason, now));
+            // If the event only lacks a consumer, keep sending its new messages: that costs no more
+            // than postponing them, and they may find one.
             self.events.entry(message).admits_new = is_kept;
         }
         signal

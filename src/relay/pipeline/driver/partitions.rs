@@ -1,4 +1,7 @@
 //! The partitions of a sink. Their names can come from event data, so their number is bounded.
+//!
+//! A *partition* is a part of a sink that fails independently, such as an exchange. `WHOLE_SINK` is
+//! the unnamed default. Within a partition, single event names can fail while the others work.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 

@@ -1,4 +1,7 @@
 //! Sends one batch, and applies its result to the partition and the sink.
+//!
+//! A *partition* is a part of a sink that fails independently, such as an exchange. Each has its
+//! own circuit breakers, concurrency limit and batch size.
 
 use std::time::Duration;
 
@@ -116,11 +119,15 @@ impl Slot<'_> {
 
         ended.is_timeout = result.is_none();
         let mut result = result.unwrap_or_else(|| Err(timeout_error(driver.timeout)));
+        // A message that had no consumer may have to be kept for a retry instead of being skipped.
+        // This rewrites such outcomes in `result`.
         let outcomes = result.as_deref_mut().unwrap_or_default();
         ended.kept = driver.keep_unroutable(state, batch, outcomes);
+        // Partitions may share a batch only while their latest one succeeded completely.
         state.partitions.record_proof(batch, &result);
 
-        // A batch that spans partitions counts for no breaker.
+        // If a batch spans partitions, it is unknown which of them failed, so it counts for no
+        // breaker. `Failed` makes the caller offer the messages again, now in separate batches.
         let is_mixed = batch
             .iter()
             .any(|message| message.partition() != self.partition);
@@ -134,6 +141,8 @@ impl Slot<'_> {
         // Adapt the concurrency, the breakers and the batch size of the partition.
         let partition = state.partitions.entry(&self.partition);
         let cause = self.adapt_concurrency(partition, &mut ended, batch, &result);
+        // If the message itself caused an overload or timeout, treat that as its failure, which
+        // uses up an attempt.
         let result = attribute(result, cause, batch.len());
         let signal = if is_mixed {
             None
@@ -142,7 +151,8 @@ impl Slot<'_> {
         };
         self.adapt_batch_size(partition, &ended, &result, &mut state.log_throttle);
 
-        // Apply what concerns the whole sink.
+        // Apply what concerns the whole sink: the count of consecutive failures for the health
+        // report, and a pause that an outcome asks for.
         let outcomes = result.as_deref().unwrap_or_default();
         state.streak = batch.iter().zip(outcomes).fold(state.streak, extend_streak);
         driver.pause_if_requested(outcomes);

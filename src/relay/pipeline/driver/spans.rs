@@ -61,6 +61,8 @@ fn start(
     sink: &str,
     message: &Message,
 ) -> Span {
+    // The writer's trace context is in the headers. The conventions ask for a link to it, so it is
+    // both the parent and a link.
     let parent = writer_context([message.row.event.headers(), message.headers()]);
     let writer = parent.span().span_context().clone();
     let links = writer.is_valid().then(|| Link::with_context(writer));
@@ -72,6 +74,7 @@ fn start(
         .with_kind(SpanKind::Client)
         .with_links(links.into_iter().collect())
         .start_with_context(tracer, &parent);
+    // The span was not sampled, so attributes would be wasted.
     if !span.is_recording() {
         return span;
     }
@@ -92,7 +95,7 @@ fn start(
         KeyValue::new("toa.attempt", i64::from(message.attempt())),
     ]);
 
-    // The destination of a webhook is only the name of a partition.
+    // For a webhook, `destination` is only an internal grouping key, not a queue or a topic.
     if system != "http" && !message.destination().is_empty() {
         let destination = message.destination().to_owned();
         span.set_attribute(KeyValue::new("messaging.destination.name", destination));

@@ -1,4 +1,7 @@
 //! Decides whether a message that reached no consumer is kept or skipped.
+//!
+//! Such a message is *unroutable*. Keeping it means retrying it until a consumer exists, and
+//! skipping it ends its delivery. A *partition* is a part of the sink, such as an exchange.
 
 use super::{Driver, State};
 use crate::{
@@ -13,13 +16,15 @@ const NO_CONSUMER: &str =
 impl Driver {
     /// Records which partitions of `batch` have had a consumer, and applies the rule for unroutable
     /// messages: one is kept if the sink is mandatory or, by default, if its partition has ever had
-    /// a consumer. Returns the positions of those that are kept.
+    /// a consumer. Replaces the outcomes of the kept ones with a retry, and returns their
+    /// positions.
     pub(super) fn keep_unroutable(
         &self,
         state: &mut State,
         batch: &[Message],
         outcomes: &mut [Outcome],
     ) -> Vec<usize> {
+        // This kind of sink cannot tell whether a message had a consumer.
         if !self.limits.reports_unroutable {
             return Vec::new();
         }
@@ -37,10 +42,13 @@ impl Driver {
                 *outcome = self.kept_outcome(message);
                 kept.push(index);
             } else if self.mandatory.is_none() && consumers.on_skipped(message) {
+                // The event used to have consumers in another partition, so someone may be missing
+                // it. `on_skipped` has noted that for the health report.
                 needs_storing = true;
             }
         }
 
+        // Wake the task that stores the news in the registry, for the other instances.
         if needs_storing {
             self.consumer_found.notify_one();
         }

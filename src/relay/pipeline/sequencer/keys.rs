@@ -9,6 +9,13 @@
 //!
 //! A *lookup* is a query for the first outstanding rows of some keys. A key is *long* if its last
 //! lookup found more rows than it could queue.
+//!
+//! The rows of a key are numbered consecutively. A key is *active* while it is in one of the states
+//! before `idle`, and its `last` is the number up to which all rows are finished, in flight or
+//! queued. It is *blocked* if its first outstanding row, the *head*, cannot be sent now.
+//!
+//! Queued rows share a byte `budget`. Half of it is reserved, so that a lookup can queue a small
+//! share for each key even while other keys have long queues.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -254,7 +261,8 @@ impl<T> Keys<T> {
     }
 
     /// Queues the row if it directly follows the last one of its key. Otherwise the key is looked
-    /// up. A polled row that has to wait long is *parked*, so that later polls do not read it.
+    /// up. A polled row that has to wait long is *parked*: it is postponed in the outbox, so that
+    /// later polls do not read it. `offer.poll` is `None` for a row that was not polled.
     pub(crate) fn offer(&mut self, offer: Offer<'_, T>) {
         let Offer { lane, poll, .. } = offer;
         let name = &offer.sequence.key;
@@ -270,13 +278,15 @@ impl<T> Keys<T> {
                     .extend(poll.map(|(_, to_ref)| (lane, to_ref())));
                 return;
             }
+            // Activate the key. This restores its `last` if it was idle.
             self.insert(name, lane, poll.map(|(read_at, _)| read_at));
         }
         let Some(key) = self.active.get_mut(name) else {
             return;
         };
 
-        // The fast path needs no lookup.
+        // The fast path needs no lookup. A row that has failed before is excluded, because only a
+        // lookup checks whether its retry is due.
         let is_next = key.last == Some(number - 1) && key.queue.len() < key.capacity();
         if is_next
             && let Some(row) = offer.row
@@ -286,6 +296,7 @@ impl<T> Keys<T> {
             key.last = Some(number);
             self.bytes += row.bytes;
             key.queue.push_back(row);
+            // Keys are making progress, so polls may wait a little longer for room.
             self.extend_wait(1);
             if is_new {
                 self.ready.push_back(name.clone());
@@ -300,8 +311,9 @@ impl<T> Keys<T> {
             self.waiting.push_back(name.clone());
         }
 
-        // Remember a polled row, to park it if the lookup finds its key blocked. Without room for
-        // that, skip the row, and park it once polls have skipped the key's rows too often.
+        // If the row was polled and is not queued yet, remember it, to park it if the lookup finds
+        // its key blocked. `may_lead` limits how many are remembered. Beyond that, skip the row,
+        // and park it once `MAX_PASSES` polls have read the key's rows in vain.
         if let Some((_, to_ref)) = poll
             && key.last.is_none_or(|last| last < number)
         {
@@ -390,12 +402,15 @@ impl<T> Keys<T> {
     /// Each must be passed to [`loaded`](Self::loaded). Returns `None` if no key is waiting or the
     /// byte budget is used up.
     ///
-    /// `group_of` returns the group of a lane, or `None` to forget the keys in it.
+    /// `group_of` returns the group of a lane, which is the lease that its rows are sent under. It
+    /// returns `None` for a lane that this instance does not own, whose keys are then forgotten.
     pub(crate) fn start_lookup<G: PartialEq>(
         &mut self,
         max: usize,
         group_of: impl Fn(u8) -> Option<G>,
     ) -> Option<Selection<G>> {
+        // The bytes that a long key may load: the free part of the unreserved half of the budget,
+        // but at least its share.
         let free = SHARE_BYTES.max((self.budget / 2).saturating_sub(self.bytes));
         let mut selection: Option<Selection<G>> = None;
 
@@ -405,7 +420,9 @@ impl<T> Keys<T> {
                     continue;
                 };
 
-                // Only a long key has a `room`, and it shares its lookup with no other key.
+                // Only a long key has a `room`, the number of rows to load, and it shares its
+                // lookup with no other key. A key that cannot join this lookup goes to `unreached`,
+                // which the next lookup takes first.
                 let room = key
                     .row_bytes
                     .map(|row_bytes| (free / row_bytes).clamp(1, key.capacity()));
@@ -428,6 +445,7 @@ impl<T> Keys<T> {
                             group,
                             keys: vec![name],
                             room,
+                            // A long key continues after the rows that it has finished.
                             after: key.after,
                         });
                     }
@@ -437,6 +455,7 @@ impl<T> Keys<T> {
                         continue;
                     }
                 }
+                // This lookup covers all offers so far. A later offer sets the flag again.
                 key.has_more = false;
             }
         }
@@ -461,6 +480,7 @@ impl<T> Keys<T> {
                 self.block(name, number, reason);
                 return 1;
             }
+            // The lookup hit its limit before it came to this key, so the key goes first next time.
             Found::Unreached => {
                 self.unreached.push(name);
                 return 0;
@@ -476,16 +496,19 @@ impl<T> Keys<T> {
             self.blocked.remove(&name);
         }
 
+        // `fill` queues the rows and advances `key.last`.
         let found = rows.len();
         let bytes = key.fill(rows, |bytes| self.bytes + bytes <= self.budget / 2);
         let queued = key.queue.len();
         self.bytes += bytes;
 
         let is_long = has_more || queued < found;
-        // End with a lookup from the start, which finds rows that a restore has brought back.
+        // A long key needs another lookup. So does one whose lookup began after a number instead of
+        // at the start, because a database restore may have brought back earlier rows.
         if is_long || key.after > 0 {
             key.has_more = true;
         }
+        // The mean row size marks the key as long, and sizes its next lookup.
         key.row_bytes = (is_long && queued > 0).then(|| bytes.div_ceil(queued).max(1));
 
         // The polled rows that are now queued or finished need no parking.
@@ -494,6 +517,8 @@ impl<T> Keys<T> {
             .retain(|(number, _)| key.last.is_none_or(|last| last < *number));
         self.polled -= polled - key.polled.len();
 
+        // Let polls wait longer for room, since rows are moving. Then move the key to its next
+        // state: ready, waiting for another lookup, or idle.
         self.extend_wait(queued);
         self.advance(name);
         queued

@@ -1,4 +1,8 @@
 //! Connects a worker to one outbox, and turns the outcomes of its messages into row updates.
+//!
+//! An event is either a *named event* or an entity change. A change has no name of its own, and is
+//! published under the *label* of each route, such as `created`. A message is *unroutable* if the
+//! destination had no consumer for it.
 
 use std::sync::{Arc, atomic::AtomicUsize};
 
@@ -134,8 +138,11 @@ impl SinkHandle {
         written
     }
 
-    /// Converts an outcome into a row update, and logs failures. `name` is that of a named event.
-    /// `partition` matters only for an unroutable message.
+    /// Converts an outcome into a row update, and logs failures. Returns `None` if the row stays
+    /// unchanged, because the sink is paused, or throttled without naming a delay.
+    ///
+    /// `name` is that of a named event. `partition`, such as an exchange, is recorded only for an
+    /// unroutable message.
     pub(crate) fn resolve(
         &self,
         row: &RowId,
@@ -196,6 +203,7 @@ impl SinkHandle {
         outcome: &Outcome,
     ) {
         let metrics = &self.metrics;
+        // Anything but the first attempt is a retry, including an operator's replay.
         if attempt != Attempt::default() {
             metrics.retried.increment(1);
         }
@@ -208,6 +216,8 @@ impl SinkHandle {
                     .map(|created_at| now_millis() - created_at);
                 metrics.record_published(route, name, lag);
             }
+            // Throttling with a delay postpones this message, like a retry. Without one, the sink
+            // as a whole is usually the cause, so it counts as an interruption.
             Outcome::Retry(_)
             | Outcome::Throttled {
                 retry_after: Some(_),
@@ -224,7 +234,7 @@ impl SinkHandle {
 /// Applies the retry policy to an outcome.
 ///
 /// Throttling never counts as an attempt. Without a `retry_after` it returns `None`: the row is
-/// left unchanged and is retried when the sink is available again.
+/// left unchanged and is retried when the sink is available again. The same goes for a pause.
 fn to_update(
     outcome: &Outcome,
     partition: &str,
@@ -234,6 +244,8 @@ fn to_update(
     let (reason, decision) = match outcome {
         Outcome::Delivered => return Some(DeliveryUpdate::Delivered),
         Outcome::Unroutable => {
+            // The partition's name can come from event data and is stored in the row, so it is
+            // sanitized like an error text.
             let partition = sanitize_error(partition);
             return Some(DeliveryUpdate::Unroutable { attempt, partition });
         }

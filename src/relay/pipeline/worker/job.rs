@@ -2,6 +2,10 @@
 //!
 //! A job has one permit, and its outcomes reach the completer together if they arrive together. A
 //! row that is slow holds up no other, because the permit shrinks as rows finish.
+//!
+//! The *permit* is the job's part of the sink's limit on rows and bytes in flight. *Rendering*
+//! turns a row into messages for the sink's routes. A *run* is consecutive rows of one key that
+//! must be sent in order. They share an `Ack`, and rows outside a run have none.
 
 use std::{
     collections::VecDeque,
@@ -188,9 +192,11 @@ impl Jobs {
             .sink
             .render(&row.row, &row.attempts, &row.lease.deadline);
         if !rendered.failed.is_empty() {
+            // The later rows of the run must not overtake this one, so they stay in the outbox.
             active.drop_rest_of_run(&ack);
-            // Record the failure only for the first row of a run. A later row gets no outcome, so
-            // it stays outstanding and will be the first of another run.
+            // `self.run` holds the messages of the run's earlier rows. If there are any, do not
+            // record the failure, because those may still fail. This row then stays outstanding,
+            // and will be the first of another run.
             if self.run.is_some() {
                 rendered = RenderedRow::default();
             }
@@ -201,6 +207,7 @@ impl Jobs {
             self.unrendered.pop_front();
         }
 
+        // Collect the messages of a run until its last row, and then enqueue them together.
         let messages = self.track_row(index, &row, ack, rendered);
         if has_follower {
             self.run.get_or_insert_default().extend(messages);
@@ -218,8 +225,9 @@ impl Jobs {
         }
     }
 
-    /// Starts waiting for the outcomes of a rendered row of `job`, and returns its messages. The
-    /// routes that have no message get their outcome at once.
+    /// Starts waiting for the outcomes of a rendered row of `job`, and returns its messages, each
+    /// with the `Reply` that records its outcome. The routes that have no message, because they do
+    /// not match, are filtered or failed to render, get their outcome at once.
     fn track_row(
         &mut self,
         job: usize,
@@ -237,6 +245,8 @@ impl Jobs {
 
         let mut completion = start(row, ack);
         record_unsent(&active.job.sink, row, rendered, &mut completion);
+        // Submit to the completer now if no message is awaited, or if there is a failed or filtered
+        // route to record, which should not wait for a slow send.
         let should_submit = unacked.is_empty() || !completion.outcome.failures.is_empty();
 
         let index = self.rows.insert(ActiveRow {
@@ -245,6 +255,7 @@ impl Jobs {
             unacked,
             bytes,
         });
+        // Have the next `flush` resize the job's permit.
         self.mark_changed(job);
         if should_submit {
             self.submit(index);

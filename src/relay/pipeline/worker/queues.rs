@@ -6,6 +6,10 @@
 //!
 //! The messages of a run wait as one entry. Those that do not fit in its batch are queued again
 //! once that has succeeded. After a failure, the rest of the run gets no outcome.
+//!
+//! A *slot* is the driver's permission to send one batch. A *partition* is a part of the sink that
+//! fails independently, such as an exchange. A *run* is messages of one key that must stay in
+//! order. A *probe* is the message that tests whether an open circuit breaker can close.
 
 use std::{
     cmp::Reverse,
@@ -189,12 +193,14 @@ impl<'a> Queues<'a> {
         }
     }
 
-    /// Passes every batch that may be sent now to `start`, and returns when to call this again.
+    /// Passes every batch that may be sent now to `start`. Returns when to call this again, or
+    /// `None` if nothing is queued. If `is_stopping`, messages do not wait for the rate limit.
     pub(super) fn start_batches(
         &mut self,
         is_stopping: bool,
         mut start: impl FnMut(Batch<'a>),
     ) -> Option<Instant> {
+        // If a breaker has opened, move the messages that it holds back to queues of their own.
         self.regroup();
 
         let mut queues = Vec::new();
@@ -206,6 +212,7 @@ impl<'a> Queues<'a> {
             );
         }
 
+        // Periodically drop the messages whose lease has ended: another instance may now send them.
         let now = Instant::now();
         if self.check_leases_at <= now {
             self.check_leases_at = now + LEASE_CHECK_INTERVAL;
@@ -220,8 +227,11 @@ impl<'a> Queues<'a> {
         for (partition, group, queue) in queues {
             let turn = Turn {
                 partition,
+                // A main queue waits for the whole sink (the unnamed partition), not for one
+                // failing event. It may wait indefinitely, as no other queue could use its permits.
                 is_main: partition.is_empty() && !matches!(group, Group::HeldEvent(_)),
                 is_stopping,
+                // Under load, queues wait briefly to fill their batches.
                 is_busy: self.in_flight >= BUSY_MESSAGES,
                 now: Instant::now(),
             };
@@ -370,7 +380,8 @@ impl Queue {
         (!self.is_bisecting, waits_since, self.served_at)
     }
 
-    /// Starts batches until the driver refuses. Returns when to try again, if that is known.
+    /// Starts batches until the queue is empty or the driver refuses. Returns when to try again, or
+    /// `None` if the queue is empty or has to wait for a change of the driver.
     fn start_batches<'a>(
         &mut self,
         driver: &'a Driver,
@@ -391,7 +402,8 @@ impl Queue {
                 return Some(fill_until);
             }
 
-            // Collect several messages before choosing a probe among them.
+            // Collect several messages, and then move the one most likely to succeed to the front.
+            // A poison message as the probe would keep the breaker open.
             if driver.needs_probe(&first.message) {
                 let probe_at = queued_at + PROBE_DELAY;
                 if turn.now < probe_at {
@@ -401,6 +413,7 @@ impl Queue {
             }
 
             let head = &self.entries.front()?.message;
+            // Our lease on the row has ended, so another instance may be sending it.
             if !head.deadline.is_valid() {
                 self.release_expired(jobs);
                 continue;
@@ -409,17 +422,21 @@ impl Queue {
             match driver.try_acquire(turn.partition, self.batchable_with(head)) {
                 Ok(slot) => {
                     self.served_at = Some(turn.now);
+                    // The halves of a failed batch go before other queues, but only for one turn.
                     self.is_bisecting = false;
                     let contents = self.take(slot.size);
                     start(Batch { slot, contents });
                 }
                 Err(blocked) => match self.fallback(blocked, turn, queued_at) {
                     Fallback::Wait(until) => return until,
+                    // The breaker's backoff ends soon. Keep some messages as candidates for its
+                    // probe, and defer the others.
                     Fallback::AwaitProbe(until) => {
                         self.keep_for_probe(driver, jobs, until, turn.now);
                         return Some(until);
                     }
-                    // These two empty the queue, which ends the loop.
+                    // These two defer all messages, which ends the loop: `Postpone` because the
+                    // sink is slow or unavailable, and `GiveUp` because the worker is stopping.
                     Fallback::Postpone(reason) => self.postpone(driver, jobs, reason),
                     Fallback::GiveUp => self.defer(jobs, UNAVAILABLE.into(), None),
                 },

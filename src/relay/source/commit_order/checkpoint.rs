@@ -1,4 +1,9 @@
 //! Records the progress of an ordered stream: first in the rows, then in the cursor.
+//!
+//! The *cursor* is the sink's stored position in the stream. A *checkpoint* collects what has
+//! finished since the last write. Rows that the Toa framework manages cannot record a result, so
+//! the cursor keeps the highest delivered id (`toa_row`), and counts those that Toa deleted too
+//! early.
 
 use std::{collections::VecDeque, mem::take, time::Duration};
 
@@ -124,14 +129,17 @@ impl Checkpoint {
         let mut progress = take(self);
         owner.complete(take(&mut progress.completions)).await?;
 
-        // Leave the rows that the stream has passed to the pumps, unless they are still queued.
+        // `passed_rows` are behind the stream's position but may still be outstanding, so the
+        // stream will never send them. Make them due for the pumps, unless they are in the send
+        // queue.
         let is_queued = |row: &RowRef| queue.iter().any(|item| item.row.as_ref() == Some(row));
         progress.passed_rows.retain(|row| !is_queued(row));
         if !progress.passed_rows.is_empty() {
             owner.reschedule(&progress.passed_rows).await?;
         }
 
-        // Update the cursor in memory. It is saved after a loss, a new phase or enough progress.
+        // Update the cursor in memory. It is saved only after lost rows, on entering a new phase
+        // (backlog or stream), or after enough progress.
         cursor.toa_row = cursor.toa_row.take().max(progress.toa_row.take());
         if progress.lost > 0 {
             tracing::error!(
@@ -153,6 +161,7 @@ impl Checkpoint {
 
         cursor.phase = phase;
         last_save.at = Instant::now();
+        // Saving a finished row also clears the stored failure of a row that blocked the stream.
         if progress.row.is_some() {
             last_save.has_failure = false;
         }

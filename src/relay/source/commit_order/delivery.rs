@@ -2,6 +2,14 @@
 //!
 //! The *head* is the first unfinished row, and its *neighbour* is the next. If the head keeps
 //! failing, the [neighbour test](super::policy) tells a poison row from an outage.
+//!
+//! The test sends the neighbour out of turn. If that is delivered and the head then fails again,
+//! the head is dead-lettered. If the neighbour fails too, that counts as an outage.
+//!
+//! - The *reader* is a task that reads rows from the sink's stored position, the *cursor*.
+//! - A *stall* is the retry state of a head that has failed or is *blocked*. A blocked row can be
+//!   neither sent nor dead-lettered, for example because it is malformed.
+//! - The *checkpoint* collects finished rows, to write their outcomes and the cursor in one go.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -91,6 +99,7 @@ impl<'a> DeliveryLoop<'a> {
         let stream = owner.stream;
         let (sender, items) = mpsc::channel(stream.order.batch_size);
 
+        // A `JoinSet` aborts the reader when the loop is dropped.
         let mut reader_task = JoinSet::new();
         reader_task.spawn(
             stream
@@ -135,12 +144,13 @@ impl<'a> DeliveryLoop<'a> {
         {
             self.push(item);
         }
+        // Move the finished rows from the queue to the checkpoint.
         self.collect();
 
         let now = Instant::now();
         let is_reading = !self.items.is_closed() || !self.items.is_empty();
-        // Once the reader has stopped, deliver what it has left. A stalled head without a neighbour
-        // could stay stuck forever, so stop then too.
+        // Once the reader has stopped, deliver what it has left, and then return its error. Without
+        // a reader, a lone stalled head never gets a neighbour to test, so stop then too.
         let is_stuck = self.stall.is_some() && self.queue.len() == 1;
         if !is_reading && (self.queue.is_empty() || is_stuck) {
             return Err(self.stop_reason().await);
@@ -152,10 +162,12 @@ impl<'a> DeliveryLoop<'a> {
         } else if self.queue.is_empty() {
             None
         } else if self.linger_until > now && is_reading && !self.is_full() {
+            // Give the batch time to fill.
             Some(self.linger_until)
         } else {
             Some(now)
         };
+        // There is nothing to send yet, so record the progress and wait.
         if ready_at.is_none_or(|ready_at| ready_at > now) {
             self.write_checkpoint().await?;
             return self.receive(is_reading, ready_at).await;
@@ -173,6 +185,7 @@ impl<'a> DeliveryLoop<'a> {
         if let Some(reason) = self.queue[0].blocked.clone() {
             return self.block(RETRY_DELAY, &reason).await;
         }
+        // `send` returns `true` if a neighbour test needs another request at once.
         while self.send().await? {}
         Ok(())
     }
@@ -299,6 +312,7 @@ impl<'a> DeliveryLoop<'a> {
         let stream = self.owner.stream;
         let policy = self.stall.as_ref().map(|stall| &stall.policy);
         let is_neighbour = policy.is_some_and(|policy| policy.step == Step::Neighbour);
+        // Only a stalled head has failed before. Operators' replays never use the ordered stream.
         let attempts = match policy {
             Some(policy) if !is_neighbour => policy.failures,
             _ => 0,
@@ -308,7 +322,9 @@ impl<'a> DeliveryLoop<'a> {
             attempts,
         };
 
-        // Wait for a slot. Give way to a checkpoint that becomes due, except in a neighbour test.
+        // Wait for the driver's permission to send. If the checkpoint becomes due first, return so
+        // that `step` writes it, except in a neighbour test, whose requests must be consecutive.
+        // `indexes` has the queue position of each message's row.
         let (mut indexes, offered) = self.next_messages(is_neighbour);
         let due_at = self.checkpoint.due_at.filter(|_| !is_neighbour);
         let acquire = async {
@@ -332,7 +348,8 @@ impl<'a> DeliveryLoop<'a> {
             return Ok(false);
         }
 
-        // Track the request before checking the lease, so that a concurrent revocation sees it.
+        // Count the rows as in flight before checking the lease. A concurrent rebalance then either
+        // waits for them, or has already ended the lease.
         let rows = indexes.chunk_by(PartialEq::eq).count();
         let guard = stream
             .dispatcher
@@ -341,15 +358,20 @@ impl<'a> DeliveryLoop<'a> {
         self.owner.check_lease()?;
 
         let started_at = Instant::now();
+        // This request satisfies an operator's earlier request to retry now.
         self.retry_requests.mark_unchanged();
         let (outcomes, is_refused) = match slot.send(&mut batch).await {
             BatchResult::Outcomes(outcomes) => (outcomes, false),
+            // The only message timed out or was refused, which uses no attempt.
             BatchResult::Overloaded(reason) => (vec![Outcome::throttled(reason, None)], true),
+            // The batch failed as a whole, and the driver will grant a smaller one next.
             BatchResult::Bisect => return Ok(false),
             BatchResult::Aborted => return Err(StopReason::Cancelled),
         };
 
-        // Record the outcomes. A stall ends once the head's message has a final one.
+        // Record the outcomes. `failed` is the first message that must be retried, so a stall ends
+        // unless that is the head's. `collect` removes the finished rows from the queue, which
+        // makes the failed row the head.
         self.checkpoint.add_request(guard);
         let failed = self.apply(&indexes, &outcomes, attempt);
         if !is_neighbour && failed != Some(0) {
@@ -390,8 +412,9 @@ impl<'a> DeliveryLoop<'a> {
         Ok(())
     }
 
-    /// Finishes the messages with a final outcome, and returns the position of the first without
-    /// one. `indexes` has each message's position in the queue.
+    /// Finishes the messages of a batch that were delivered, skipped or are to be dead-lettered.
+    /// Returns the batch position of the first other one, which must be retried. `indexes` has the
+    /// queue position of each message's row, in ascending order.
     fn apply(
         &mut self,
         indexes: &[usize],
@@ -406,13 +429,15 @@ impl<'a> DeliveryLoop<'a> {
             let offset = position - indexes.partition_point(|&other| other < index);
             let item = &mut self.queue[index];
 
-            // The routes share one message, which is counted once.
+            // `unsent` pairs each message with the routes that share it. Count it once, on the
+            // first of them.
             if let (Some(row), Some(route)) = (&item.row, item.unsent[offset].0.iter().next()) {
                 stream
                     .sink
                     .record_metrics(&row.id, item.event_name(), route, attempt, outcome);
             }
 
+            // A permanent rejection is final, unless the retry policy has no dead letters.
             let is_dead =
                 matches!(outcome, Outcome::Reject(_)) && stream.policy(item).dead_letters();
             if is_dead || outcome.error().is_none() {
@@ -437,16 +462,20 @@ impl<'a> DeliveryLoop<'a> {
         let driver = stream.driver();
         let interval = stream.dispatcher.interval;
 
-        // A rejected neighbour is dead-lettered, which is impossible for a row that Toa manages.
+        // A neighbour that is rejected must be dead-lettered. That is impossible for a row that the
+        // Toa framework manages, because the relay cannot write to it.
         let is_testable = |item: &Item| item.blocked.is_none() && !item.is_toa_managed;
         let has_neighbour = self.queue.get(1).is_some_and(is_testable);
         let Some(retry) = self.queue.front().map(|head| stream.policy(head)) else {
             return Ok(false);
         };
+        // This starts a stall if the head has none yet.
         let Some(Stall { policy, since, .. }) = self.stall() else {
             return Ok(false);
         };
 
+        // Refusals use no attempts, so `on_refusal` starts a neighbour test once they have lasted
+        // long enough. A pause or throttling says nothing about the head, and cancels a test.
         let decision = if is_refused && policy.on_refusal(has_neighbour, retry, since.elapsed()) {
             Decision::Continue
         } else if let Outcome::Pause { .. } = outcome {
@@ -455,7 +484,8 @@ impl<'a> DeliveryLoop<'a> {
             return Ok(false);
         } else if let Outcome::Throttled { retry_after, .. } = outcome {
             policy.cancel_test();
-            // There is no deferral while the breaker paces the whole sink.
+            // Without a requested delay, wait as long as the driver suggests. It suggests none
+            // while the whole sink's breaker is open, which then delays the next request itself.
             let deferral = driver.deferral(message).unwrap_or_default();
             Decision::Retry(retry_after.unwrap_or(deferral.min(interval)))
         } else if policy.step == Step::Neighbour {
@@ -466,6 +496,7 @@ impl<'a> DeliveryLoop<'a> {
 
         // Carry out the decision.
         match (decision, outcome.error()) {
+            // The neighbour is sent at once, even if the head's failure has opened a breaker.
             (Decision::Continue, _) => driver.skip_backoff(message),
             (Decision::Retry(delay), Some(reason)) => self.block(delay, reason).await?,
             (Decision::Outage(delay), Some(reason)) => {
@@ -473,6 +504,7 @@ impl<'a> DeliveryLoop<'a> {
                 self.block(delay, reason).await?;
             }
             (Decision::DeadLetter, _) => {
+                // `failures` includes this attempt, but `Attempt` counts only the earlier ones.
                 let attempt = Attempt {
                     replays: 0,
                     attempts: policy.failures.saturating_sub(1),
@@ -503,18 +535,22 @@ impl<'a> DeliveryLoop<'a> {
     async fn block(&mut self, delay: Duration, reason: &Reason) -> Result<(), StopReason> {
         let stream = self.owner.stream;
         let now = Instant::now();
+        // Record the rows before the head now, because the stall may last long.
         self.write_checkpoint().await?;
         let Some(stall) = self.stall() else {
             return Ok(());
         };
 
         stall.retry_at = now + delay;
+        // Read the row again at least once per interval, to notice if an operator repairs, discards
+        // or deletes it.
         stall.reload_at = now + delay.min(stream.dispatcher.interval);
         let row = stall.row.clone();
         let failures = stall.policy.failures;
 
         let outbox = stream.dispatcher.store.name();
         let blockage = format!("ordered delivery from {outbox} is blocked by row {row}: {reason}");
+        // The health report lists the blockage for as long as the stall holds this handle.
         stall.blockage = Some(
             stream
                 .sink
@@ -532,6 +568,7 @@ impl<'a> DeliveryLoop<'a> {
             );
         });
 
+        // Make the next checkpoint with a finished row save the cursor, which clears this failure.
         self.last_save.has_failure = true;
         let saved = stream
             .cursors
@@ -564,7 +601,9 @@ impl<'a> DeliveryLoop<'a> {
                 let token = head.token.clone();
                 head.update(stream.build_item(head.phase, row, token, &self.owner.deadline))
             }
+            // The row predates the sink's registration, so its state says nothing about this sink.
             StoredRow::Unrouted => false,
+            // Someone else has finished the row. An empty item leaves nothing to send.
             StoredRow::Published => head.update(Item::new(head.phase, None, None)),
             StoredRow::Deleted => {
                 tracing::warn!(
@@ -584,14 +623,15 @@ impl<'a> DeliveryLoop<'a> {
         }
         stall.reload_at = stall.retry_at.min(now + stream.dispatcher.interval);
 
-        // Check after the reload, to see what the operator discarded before unblocking the head.
-        // This also covers a malformed head, which does not show which deliveries are left.
+        // Drop what an operator has discarded anywhere in the queue. Do so after the reload, so
+        // that no discard made before the head was repaired is missed. This also catches the
+        // discard of a malformed head, which the reload cannot decode.
         self.drop_withdrawn().await?;
         Ok(is_due && !self.queue[0].is_finished())
     }
 
-    /// Drops the queued messages that were discarded, or whose rows were deleted, since they were
-    /// read. Returns `true` if there were any.
+    /// Drops the queued messages that an operator has discarded, or whose rows were deleted, since
+    /// they were read. Returns `true` if there were any.
     async fn drop_withdrawn(&mut self) -> Result<bool, StopReason> {
         let stream = self.owner.stream;
         let now = now_millis();
@@ -608,9 +648,13 @@ impl<'a> DeliveryLoop<'a> {
 
         let mut has_changed = false;
         for item in &mut self.queue {
+            // `send` skips this check for rows that were checked recently.
             item.checked_at = Some(now);
+            // An item without a row only carries the stream's position.
             let Some(row) = &item.row else { continue };
 
+            // A stored row with the same id may be another row, as after a restore. Ours is then
+            // gone. `discarded` lists the routes on which an operator has discarded the row.
             has_changed |= match by_id.get(&row.id).filter(|(stored, _)| row.matches(stored)) {
                 None => item.delete(),
                 Some((_, discarded)) if discarded.is_empty() => false,
@@ -623,6 +667,7 @@ impl<'a> DeliveryLoop<'a> {
             };
         }
 
+        // The head or its neighbour may have changed, which invalidates a running neighbour test.
         if has_changed && let Some(stall) = &mut self.stall {
             stall.policy.cancel_test();
         }
