@@ -50,7 +50,7 @@ use crate::{
 use edit::{EditResult, array, entries_for, remove_entries, set_default, set_optional};
 
 pub(crate) use consumers::ConsumerHistory;
-pub(crate) use health::{HealthIssue, ISSUE_TTL};
+pub(crate) use health::{ISSUE_TTL, ReportedIssue};
 pub(crate) use manifest::Author;
 pub(crate) use records::RegistrationId;
 pub(crate) use snapshot::{Registration, RegistrySnapshot, RemovedRegistration, SinkRecord};

@@ -12,7 +12,7 @@ use crate::{
         failure::{Fault, Streak},
         sink::IssueScope,
     },
-    registry::HealthIssue,
+    registry::ReportedIssue,
     store::inspect::{FailureStats, cause, merge_by_cause},
 };
 
@@ -159,7 +159,7 @@ fn outbox_groups(
 /// Several relays may report the same outage in different words, so this picks a single issue.
 /// `is_masked` says that the errors in `sink` were replaced by hashes, for privacy.
 fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureStats)> {
-    let cause_of = |issue: &HealthIssue| match issue.scope {
+    let cause_of = |issue: &ReportedIssue| match issue.scope {
         // A `fault` means that the relay failed before it sent anything, such as on a template.
         IssueScope::Sink => issue.fault.map_or(LikelyCause::Destination, Into::into),
         // The other blocking issues are failures to read rows or to record their results.

@@ -13,16 +13,16 @@ const DEFAULT_LIMIT: u32 = 100;
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Filter {
-    query: inspect::Filter,
+    query: inspect::RowQuery,
     /// Whether [`ids`](Self::ids) was called. A store would take an empty list to mean any row.
     needs_ids: bool,
 }
 
 impl Default for Filter {
     fn default() -> Self {
-        let query = inspect::Filter {
+        let query = inspect::RowQuery {
             limit: DEFAULT_LIMIT,
-            ..inspect::Filter::default()
+            ..inspect::RowQuery::default()
         };
         Self {
             query,
@@ -121,7 +121,7 @@ impl Filter {
     }
 
     /// Fails for an empty list of ids, or a limit out of range. A store would take 0 as no limit.
-    pub(super) fn validate(self) -> Result<inspect::Filter> {
+    pub(super) fn validate(self) -> Result<inspect::RowQuery> {
         if self.needs_ids && self.query.ids.is_empty() {
             return Err(invalid_arg(
                 "Filter::ids",

@@ -10,7 +10,7 @@ use super::{
     RowList, Summary, Terms,
     details::row_details,
     preview::Preview,
-    replay::{Operation, Plan, SkipReason},
+    replay::{Plan, RowAction, SkipReason},
     rows::Listing,
     sinks,
     status::load_status,
@@ -160,7 +160,7 @@ impl Admin {
     /// A replayed event can arrive after later events of its key, even on an ordered sink.
     /// [`Summary::warnings`] says so. See [`Action`] for errors and cancel safety.
     pub fn replay(&self, filter: Filter) -> Action {
-        self.action(Operation::Replay, filter)
+        self.action(RowAction::Replay, filter)
     }
 
     /// Marks the selected deliveries as skipped. They can be replayed until their rows expire.
@@ -174,7 +174,7 @@ impl Admin {
     ///
     /// See [`Action`] for errors and cancel safety.
     pub fn discard(&self, filter: Filter) -> Action {
-        self.action(Operation::Discard, filter)
+        self.action(RowAction::Discard, filter)
     }
 
     /// Pauses a sink or handler, and returns the pause in effect. An existing one is kept.
@@ -248,7 +248,7 @@ impl Admin {
         }
     }
 
-    fn action(&self, operation: Operation, filter: Filter) -> Action {
+    fn action(&self, operation: RowAction, filter: Filter) -> Action {
         Action {
             admin: self.clone(),
             operation,
@@ -294,7 +294,7 @@ impl fmt::Debug for Admin {
 #[must_use = "an action does nothing unless it is awaited"]
 pub struct Action {
     admin: Admin,
-    operation: Operation,
+    operation: RowAction,
     filter: Filter,
     limits: ActionLimits,
     dry_run: bool,

@@ -28,7 +28,7 @@ use crate::{
     settings::mask_uris,
     store::{
         DeadDelivery, StoreRef, StoredId,
-        inspect::{Filter, RowMatch, StateFilter},
+        inspect::{RowMatch, RowQuery, StateFilter},
     },
     util::text::plural,
 };
@@ -39,15 +39,15 @@ pub(crate) use self::steps::SkipReason;
 pub(super) const MAX_ROWS: u32 = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum RowAction {
     Replay,
     Discard,
 }
 
-impl Operation {
+impl RowAction {
     /// Refuses a filter that would select deliveries by default alone, and the discarding of
     /// delivered ones.
-    pub(crate) fn check(self, filter: &Filter, terms: &Terms) -> Result<()> {
+    pub(crate) fn check(self, filter: &RowQuery, terms: &Terms) -> Result<()> {
         if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
             let Terms {
                 sink,
@@ -157,10 +157,10 @@ pub struct Summary {
 /// All rows are selected before any is changed. The approval therefore covers exactly these rows,
 /// and a replayed row cannot match the query a second time.
 pub(crate) struct Plan<'a> {
-    operation: Operation,
+    operation: RowAction,
     operator: Operator<'a>,
     /// The filter as it was given.
-    requested: Filter,
+    requested: RowQuery,
     registry: RegistrySnapshot,
     items: Vec<PlanItem<'a>>,
     /// The number of selected deliveries.
@@ -172,11 +172,11 @@ pub(crate) struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     /// Selects deliveries without changing anything. Without ids or a state, it selects dead
-    /// letters. Fails if the filter does not pass [`Operation::check`].
+    /// letters. Fails if the filter does not pass [`RowAction::check`].
     pub(crate) async fn new(
         operator: Operator<'a>,
-        operation: Operation,
-        requested: Filter,
+        operation: RowAction,
+        requested: RowQuery,
     ) -> Result<Self> {
         operation.check(&requested, operator.terms)?;
         let registry = load_registry(operator.database, operator.outboxes).await?;
@@ -187,8 +187,8 @@ impl<'a> Plan<'a> {
 
         // A discard retries no sink, so it need not know which of them are running.
         let membership = match operation {
-            Operation::Replay => MembershipSnapshot::load(operator.database).await?,
-            Operation::Discard => MembershipSnapshot::default(),
+            RowAction::Replay => MembershipSnapshot::load(operator.database).await?,
+            RowAction::Discard => MembershipSnapshot::default(),
         };
 
         let mut plan = Self {
@@ -359,10 +359,10 @@ impl<'a> Plan<'a> {
     /// Returns the [`summary`](Self::summary) as a sentence.
     pub(crate) fn describe(&self, dry_run: bool) -> String {
         let verb = match (self.operation, dry_run) {
-            (Operation::Replay, false) => "replayed",
-            (Operation::Replay, true) => "would replay",
-            (Operation::Discard, false) => "discarded",
-            (Operation::Discard, true) => "would discard",
+            (RowAction::Replay, false) => "replayed",
+            (RowAction::Replay, true) => "would replay",
+            (RowAction::Discard, false) => "discarded",
+            (RowAction::Discard, true) => "would discard",
         };
         let summary = &self.summary;
         format!(
@@ -387,8 +387,8 @@ impl<'a> Plan<'a> {
             sink, state, show, ..
         } = self.operator.terms;
         let mismatch = match self.operation {
-            Operation::Replay => "none of its deliveries matches".to_owned(),
-            Operation::Discard => format!(
+            RowAction::Replay => "none of its deliveries matches".to_owned(),
+            RowAction::Discard => format!(
                 "it is not a dead letter that matches the filter; an outstanding delivery needs \
                  {sink} or {state}"
             ),
@@ -427,7 +427,7 @@ impl<'a> Plan<'a> {
     /// Returns a warning for each selected sink that is paused or has no running relay, or that may
     /// be sending what is discarded.
     pub(crate) async fn warnings(&self) -> Result<Vec<String>> {
-        if self.operation == Operation::Discard {
+        if self.operation == RowAction::Discard {
             let warn =
                 |sink| format!("a message that sink {sink} is already sending may still arrive");
             // These are the sinks that lose outstanding deliveries. A discard pauses them briefly,
@@ -477,7 +477,7 @@ impl<'a> Plan<'a> {
     /// Returns a warning if replayed events arrive after later events of their keys. Call it
     /// before [`run`](Self::run).
     pub(crate) async fn order_warning(&self) -> Option<String> {
-        if self.operation == Operation::Discard {
+        if self.operation == RowAction::Discard {
             return None;
         }
 

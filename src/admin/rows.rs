@@ -14,7 +14,7 @@ use crate::{
     model::route::RouteId,
     registry::RegistrySnapshot,
     store::inspect::{
-        Coverage, Filter, KnownRoute, MergedStream, RowMatch, SCAN_WINDOW, StateFilter,
+        Coverage, KnownRoute, MergedStream, RowMatch, RowQuery, SCAN_WINDOW, StateFilter,
     },
 };
 
@@ -26,7 +26,7 @@ pub(crate) struct Listing<'a> {
 }
 
 impl<'a> Listing<'a> {
-    pub(crate) async fn open(operator: Operator<'a>, filter: &'a Filter) -> Result<Self> {
+    pub(crate) async fn open(operator: Operator<'a>, filter: &'a RowQuery) -> Result<Self> {
         let registry = load_registry(operator.database, operator.outboxes).await?;
         let unknown_sink = filter
             .sink
@@ -49,7 +49,7 @@ impl<'a> Listing<'a> {
 pub(super) async fn search<'a: 'f, 'f>(
     outboxes: &'a [OutboxHandle],
     registry: &RegistrySnapshot,
-    filter: &'f Filter,
+    filter: &'f RowQuery,
 ) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
     if filter.key.is_none() {
         return scan(outboxes, registry, filter).await;
@@ -57,7 +57,7 @@ pub(super) async fn search<'a: 'f, 'f>(
 
     // No index has a key's finished rows in sequence order, so read them all, sort them in memory
     // and keep the first `limit`.
-    let unlimited = Filter {
+    let unlimited = RowQuery {
         // A limit of 0 means no limit.
         limit: 0,
         // The rows are sorted below, so this only decides which of them a bounded search sees.
@@ -94,7 +94,7 @@ pub(super) async fn search<'a: 'f, 'f>(
 
 /// The rows of a key are sorted after the scan, whose direction then only decides which rows a
 /// bounded search examines.
-fn scans_newest_first(filter: &Filter) -> bool {
+fn scans_newest_first(filter: &RowQuery) -> bool {
     if filter.key.is_none() {
         return filter.newest;
     }
@@ -122,7 +122,7 @@ fn compare_in_key(a: &RowMatch, b: &RowMatch) -> Ordering {
 pub(super) async fn scan<'a: 'f, 'f>(
     outboxes: &'a [OutboxHandle],
     registry: &RegistrySnapshot,
-    filter: &'f Filter,
+    filter: &'f RowQuery,
 ) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
     let mut streams = Vec::new();
     for outbox in outboxes {
@@ -144,7 +144,7 @@ pub(super) async fn scan<'a: 'f, 'f>(
 fn known_routes(
     outbox: &OutboxHandle,
     registry: &RegistrySnapshot,
-    filter: &Filter,
+    filter: &RowQuery,
 ) -> Vec<KnownRoute> {
     let mut routes = Vec::new();
     let mut add = |route: &RouteId, since| {
@@ -192,11 +192,11 @@ pub(crate) struct Page {
 pub(crate) async fn load_page(
     outboxes: &[OutboxHandle],
     registry: &RegistrySnapshot,
-    filter: &Filter,
+    filter: &RowQuery,
     index: usize,
 ) -> Result<Page> {
     // A search has no offset, so read all pages up to this one, and drop the earlier ones below.
-    let filter = Filter {
+    let filter = RowQuery {
         // One extra row shows whether another page follows.
         limit: u32::try_from((index + 1) * PAGE_SIZE + 1).unwrap_or(u32::MAX),
         timeout: Some(PAGE_TIMEOUT),
@@ -218,7 +218,7 @@ pub(crate) async fn load_page(
     let may_lack_rows = !has_more || filter.key.is_some();
     let coverage = if may_lack_rows {
         // Ask about the same direction in which `search` has scanned.
-        let scanned = Filter {
+        let scanned = RowQuery {
             newest: scans_newest_first(&filter),
             ..filter.clone()
         };
@@ -243,7 +243,7 @@ pub(crate) async fn load_page(
 pub(super) async fn coverage(
     outboxes: &[OutboxHandle],
     registry: &RegistrySnapshot,
-    filter: &Filter,
+    filter: &RowQuery,
 ) -> Result<Coverage> {
     let mut coverage = Coverage::Complete;
     for outbox in outboxes {

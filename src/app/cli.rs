@@ -28,7 +28,7 @@ use clap::{FromArgMatches, Parser, Subcommand, error::ErrorKind};
 use clap_complete::Shell;
 
 use crate::{
-    admin::{limits::ActionLimits, replay::Operation},
+    admin::{limits::ActionLimits, replay::RowAction},
     app::config::mask_uris,
 };
 use failure::{CliResult, USAGE_EXIT_CODE, print_stderr};
@@ -206,10 +206,10 @@ impl Cli {
             Command::List(selector) => rows::list(selector, options).await,
             Command::Show { id, target } => rows::show(&id, &target, options).await,
             Command::Replay { args, limits } => {
-                args.run(Operation::Replay, &limits.into(), options).await
+                args.run(RowAction::Replay, &limits.into(), options).await
             }
             Command::Discard(args) => {
-                args.run(Operation::Discard, &ActionLimits::default(), options)
+                args.run(RowAction::Discard, &ActionLimits::default(), options)
                     .await
             }
             Command::Tail(tail) => tail.run(options).await,

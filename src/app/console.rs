@@ -80,7 +80,7 @@ impl Console {
                 "/api/failures",
             ))
             .merge(view_routes::<rows::Rows>("/rows", "/api/rows"))
-            .merge(view_routes::<row::Row>("/row", "/api/row"))
+            .merge(view_routes::<row::RowPage>("/row", "/api/row"))
             .merge(view_routes::<sinks::Sinks>("/sinks", "/api/sinks"))
             .merge(view_routes::<actions::Actions>("/actions", "/api/actions"))
             .merge(view_routes::<review::Review>("/review", "/api/review"))

@@ -20,7 +20,7 @@ use crate::{
     },
     registry::{
         Registry, RegistrySnapshot,
-        discovery::{SkipReason, discover, undeclared_outboxes},
+        discovery::{Exclusion, discover, undeclared_outboxes},
         renamed::RenamedOutbox,
     },
     routing::{component::Component, outbox_name::OutboxNames, selector::Selector},
@@ -50,7 +50,7 @@ pub(crate) struct Outboxes {
     pub(crate) names: OutboxNames,
     /// Outbox-like tables or collections that the sidecar skips. Empty outboxes and those that a
     /// service relays itself also appear in `handles`.
-    pub(crate) skipped: Vec<(String, SkipReason)>,
+    pub(crate) skipped: Vec<(String, Exclusion)>,
     /// Whether the command named some components, so that there may be other outboxes.
     pub(crate) is_filtered: bool,
 }
@@ -220,7 +220,7 @@ pub(crate) async fn locate_all(
 struct Candidates {
     components: Vec<Component>,
     /// See [`Outboxes::skipped`].
-    skipped: Vec<(String, SkipReason)>,
+    skipped: Vec<(String, Exclusion)>,
 }
 
 impl Candidates {
@@ -247,14 +247,12 @@ impl Candidates {
 
         let mut found = Self::default();
         for name in undeclared_outboxes(database, &located).await? {
-            found.skipped.push((name, SkipReason::Undeclared));
+            found.skipped.push((name, Exclusion::Undeclared));
         }
         for component in located {
             let name = component.outbox_name();
             match registry.newer_format(&name) {
-                Some(cause) => found
-                    .skipped
-                    .push((name, SkipReason::NewerFormat { cause })),
+                Some(cause) => found.skipped.push((name, Exclusion::NewerFormat { cause })),
                 None => found.components.push(component),
             }
         }
@@ -280,10 +278,10 @@ impl Candidates {
 
             self.skipped.retain(|(other, _)| *other != name);
             if renamed.has_unfinished_rows(database).await {
-                self.skipped.push((name, SkipReason::Renamed(renamed)));
+                self.skipped.push((name, Exclusion::Renamed(renamed)));
             } else if registry.component(&name).is_some() {
                 let former = renamed.former;
-                self.skipped.push((name, SkipReason::Archived { former }));
+                self.skipped.push((name, Exclusion::Archived { former }));
             }
         }
         Ok(())

@@ -18,7 +18,7 @@ use crate::{
     health::{Observations, probe::Probe},
     model::failure::Reason,
     store::inspect::{
-        Filter, StateFilter,
+        RowQuery, StateFilter,
         cause::{self, HTTP_STATUS_PREFIX},
     },
 };
@@ -91,8 +91,8 @@ impl Privacy {
     pub(crate) async fn resolve(
         self,
         outboxes: &[OutboxHandle],
-        filter: &Filter,
-    ) -> Result<Filter> {
+        filter: &RowQuery,
+    ) -> Result<RowQuery> {
         let mut resolved = filter.clone();
         // The reason of a skipped delivery is a fixed word, which is not masked.
         if self.show_payloads || filter.state() == StateFilter::Skipped {

@@ -24,7 +24,7 @@ use crate::{
     lease::Membership,
     model::sink::IssueScope,
     operations::Operation,
-    registry::discovery::{SkipReason, undeclared_outboxes},
+    registry::discovery::{Exclusion, undeclared_outboxes},
     relay::{
         Relay, ShutdownReport,
         attach::{
@@ -182,7 +182,7 @@ impl Sidecar {
                 // Best effort: the user may lack the privilege to inspect other collections.
                 let undeclared = undeclared_outboxes(database, &components).await;
                 for name in undeclared.unwrap_or_default() {
-                    tracing::warn!("skipping outbox {name}: {}", SkipReason::Undeclared);
+                    tracing::warn!("skipping outbox {name}: {}", Exclusion::Undeclared);
                 }
             }
         }

@@ -29,16 +29,16 @@ use crate::{
     settings::Settings,
     store::{
         DatabaseRef, StoreOptions, StoreRef,
-        sql::{self, Driver, NewPayload, NewRow, TableName, Writer},
+        sql::{self, NewPayload, NewRow, SqlDriver, TableName, Writer},
     },
 };
 
 pub use inbox::SqlInbox;
 
 /// A sqlx driver that can hold an outbox: `Postgres`, `MySql` or `Sqlite`. This trait is sealed.
-pub trait SqlDatabase: Driver {}
+pub trait SqlDatabase: SqlDriver {}
 
-impl<DB: Driver> SqlDatabase for DB {}
+impl<DB: SqlDriver> SqlDatabase for DB {}
 
 /// Writes [named events](Event::named) to a SQL table, and relays them to its sinks.
 ///

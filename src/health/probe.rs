@@ -9,7 +9,7 @@ use crate::{
         issue::{Issue, IssueKind, Severity},
         route::RouteId,
     },
-    registry::discovery::SkipReason,
+    registry::discovery::Exclusion,
     routing::outbox_name::OutboxName,
     sink::findings::{Finding, NodeState, NodeStatus},
     store::{
@@ -45,7 +45,7 @@ pub(crate) enum Probe {
     },
     Skipped {
         name: String,
-        reason: SkipReason,
+        reason: Exclusion,
     },
     /// A `TOA_EVENTS_*` variable that names no component.
     UnusedVariable(String),
@@ -186,7 +186,7 @@ fn no_outbox(database: &str) -> Issue {
     )
 }
 
-fn skipped(name: &str, reason: &SkipReason) -> Issue {
+fn skipped(name: &str, reason: &Exclusion) -> Issue {
     let cause = format!("skipped: {reason}");
     if reason.is_error() {
         error(IssueKind::Skipped, name, cause, WAITING)

@@ -15,7 +15,7 @@ use crate::{
         sink::IssueScope,
         transition::SkipCause,
     },
-    registry::HealthIssue,
+    registry::ReportedIssue,
     routing::outbox_name::OutboxName,
     store::backlog::OldestRow,
     telemetry::command::CliCommand,
@@ -71,7 +71,7 @@ impl SinkStatus {
     }
 
     /// Returns the issue for a problem that an instance or the sink's cursor reports.
-    fn reported_issue(&self, entry: &HealthIssue, observed: &Observations) -> Issue {
+    fn reported_issue(&self, entry: &ReportedIssue, observed: &Observations) -> Issue {
         let mut issue = Issue {
             outbox: entry.outbox.clone(),
             since: entry.since,

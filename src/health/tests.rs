@@ -9,7 +9,7 @@ use crate::{
         row::Date,
         sink::{IssueScope, Order},
     },
-    registry::HealthIssue,
+    registry::ReportedIssue,
     routing::outbox_name::OutboxNames,
     store::backlog::OldestRow,
 };
@@ -70,7 +70,7 @@ fn orphan(sink: &mut SinkStatus, is_served: bool) {
 }
 
 fn report(sink: &mut SinkStatus, scope: IssueScope) {
-    sink.reported.push(HealthIssue {
+    sink.reported.push(ReportedIssue {
         sink: sink.sink.clone(),
         outbox: scope.outbox().map(str::to_owned),
         scope,

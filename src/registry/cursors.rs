@@ -33,7 +33,7 @@ use std::{sync::Arc, time::Duration};
 
 use bson::{Bson, Document, Timestamp, doc};
 
-use super::{HealthIssue, Registry, RegistrySnapshot, encode_pause, get_date, pause_id};
+use super::{Registry, RegistrySnapshot, ReportedIssue, encode_pause, get_date, pause_id};
 use crate::{
     error::Result,
     model::{
@@ -545,7 +545,7 @@ fn is_failure_of(failure: &Document, row: &RowRef) -> bool {
 }
 
 /// Returns the health issues that a cursor records. Returns `None` for other registry documents.
-pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
+pub(super) fn parse_issues(document: &Document) -> Option<Vec<ReportedIssue>> {
     let key = document
         .get_document("_id")
         .ok()?
@@ -554,7 +554,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let sink = key.get_str("sink").ok()?;
     let outbox = key.get_str("collection").ok()?;
 
-    let issue = |scope, reason: String, since| HealthIssue {
+    let issue = |scope, reason: String, since| ReportedIssue {
         sink: sink.to_owned(),
         outbox: Some(outbox.to_owned()),
         scope,
@@ -569,7 +569,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         let row = StoredId::from_bson(failure.get("row")?.clone()).into_valid()?;
         let error = failure.get_str("error").unwrap_or_default();
         let reason = format!("blocked by row {row}: {error}");
-        Some(HealthIssue {
+        Some(ReportedIssue {
             fault: failure.get_str("fault").ok().and_then(Fault::parse),
             ..issue(IssueScope::Sink, reason, get_date(failure, "since"))
         })

@@ -17,14 +17,14 @@ const CONCURRENCY: usize = 16;
 pub(crate) struct Candidate {
     pub(crate) component: Component,
     /// Set if the collection is not known to be an outbox.
-    pub(crate) skip_reason: Option<SkipReason>,
+    pub(crate) skip_reason: Option<Exclusion>,
     /// Set if discovery must skip the collection. That includes embedded outboxes. A service flags
     /// its outbox before it writes, so the flag is reliable once there is a row.
-    pub(crate) sidecar_skip_reason: Option<SkipReason>,
+    pub(crate) sidecar_skip_reason: Option<Exclusion>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum SkipReason {
+pub(crate) enum Exclusion {
     #[error("it is empty, and will be discovered when it has a row")]
     Empty,
     #[error("{}", SampledContents::describe_foreign(.missing))]
@@ -72,7 +72,7 @@ pub(crate) enum SkipReason {
     Unnamed { outbox: String, vacant: Vec<String> },
 }
 
-impl SkipReason {
+impl Exclusion {
     /// Returns why a collection with these `contents` is not known to be a usable outbox.
     fn of(
         outbox: &str,
@@ -137,14 +137,14 @@ impl Candidate {
         let outbox = component.outbox_name();
         let record = registry.outbox(&outbox);
         let is_empty = matches!(contents, SampledContents::Empty);
-        let skip_reason = SkipReason::of(&outbox, contents, is_initialized, registry);
+        let skip_reason = Exclusion::of(&outbox, contents, is_initialized, registry);
 
         let sidecar_skip_reason = if skip_reason.is_some() {
             skip_reason.clone()
         } else if let Some(record) = record
             && record.embedded
         {
-            Some(SkipReason::Embedded {
+            Some(Exclusion::Embedded {
                 outbox,
                 // These sinks had the outbox before the service embedded a relay, and keep it.
                 kept_by: record.discovered_by.clone(),
@@ -152,7 +152,7 @@ impl Candidate {
         } else if is_empty && record.is_none_or(|record| !record.is_used()) {
             // A service flags its outbox as embedded before it writes the first row. Until then, it
             // is unknown whether a sidecar should relay it.
-            Some(SkipReason::Empty)
+            Some(Exclusion::Empty)
         } else {
             None
         };
@@ -164,7 +164,7 @@ impl Candidate {
         }
     }
 
-    fn skipped(component: Component, reason: SkipReason) -> Self {
+    fn skipped(component: Component, reason: Exclusion) -> Self {
         Self {
             component,
             skip_reason: Some(reason.clone()),
@@ -186,7 +186,7 @@ impl Candidate {
         if let Some(renamed) = renamed.iter().find(|renamed| renamed.outbox == outbox) {
             return Ok(Self::skipped(
                 self.component,
-                SkipReason::Renamed(renamed.clone()),
+                Exclusion::Renamed(renamed.clone()),
             ));
         }
 
@@ -209,7 +209,7 @@ impl Candidate {
         let vacant = vacant.to_vec();
         Ok(Self::skipped(
             self.component,
-            SkipReason::Unnamed { outbox, vacant },
+            Exclusion::Unnamed { outbox, vacant },
         ))
     }
 }
@@ -282,7 +282,7 @@ pub(crate) async fn discover(
         };
         candidates.push(inspect.await.unwrap_or_else(|error| {
             let cause = error.to_string();
-            Candidate::skipped(component, SkipReason::Unreadable { cause })
+            Candidate::skipped(component, Exclusion::Unreadable { cause })
         }));
     }
     Ok(candidates)
@@ -300,7 +300,7 @@ pub(crate) async fn undeclared_outboxes(
         .filter(|candidate| {
             matches!(
                 candidate.sidecar_skip_reason,
-                None | Some(SkipReason::Unnamed { .. })
+                None | Some(Exclusion::Unnamed { .. })
             )
         })
         .map(|candidate| candidate.component.outbox_name())

@@ -24,7 +24,7 @@ pub(crate) const ISSUE_TTL: Duration = Duration::from_secs(45);
 
 /// A problem, other than a pause, that keeps a sink from delivering.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct HealthIssue {
+pub(crate) struct ReportedIssue {
     pub(crate) sink: String,
     /// The affected outbox, or `None` for all.
     pub(crate) outbox: Option<String>,
@@ -36,7 +36,7 @@ pub(crate) struct HealthIssue {
     pub(crate) reporters: Vec<String>,
 }
 
-impl HealthIssue {
+impl ReportedIssue {
     /// Returns `true` if the issue does not block the whole sink in the outboxes it affects.
     pub(crate) fn is_partial(&self) -> bool {
         use IssueScope::{Outbox, Results, Sink};
@@ -54,7 +54,7 @@ impl RegistrySnapshot {
         outbox: &str,
         sink: &str,
         membership: &MembershipSnapshot,
-    ) -> impl Iterator<Item = &HealthIssue> {
+    ) -> impl Iterator<Item = &ReportedIssue> {
         let live = membership.live_instances(sink);
         self.issues.iter().filter(move |issue| {
             let is_current = live.is_empty()
@@ -203,7 +203,7 @@ fn is_expired(report: &Document, now: DateTime) -> bool {
 }
 
 /// Returns the sink, the instance and the issues of a health report younger than [`ISSUE_TTL`].
-fn parse_report(document: &Document) -> Option<((String, String), Vec<HealthIssue>)> {
+fn parse_report(document: &Document) -> Option<((String, String), Vec<ReportedIssue>)> {
     let id = document.get_document("_id").ok()?;
     let sink = id.get_str("health").ok()?;
     let instance = id.get_str("instance").ok()?;
@@ -219,7 +219,7 @@ fn parse_report(document: &Document) -> Option<((String, String), Vec<HealthIssu
         .iter()
         .filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok())
         .map(
-            |(scope, reason, fault): (IssueScope, String, Option<String>)| HealthIssue {
+            |(scope, reason, fault): (IssueScope, String, Option<String>)| ReportedIssue {
                 sink: sink.to_owned(),
                 outbox: scope.outbox().map(str::to_owned),
                 scope,

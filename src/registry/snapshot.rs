@@ -19,7 +19,7 @@ use std::{
 use bson::{Bson, Document};
 
 use super::{
-    ConsumerHistory, HealthIssue, RegistrationRequest, millis,
+    ConsumerHistory, RegistrationRequest, ReportedIssue, millis,
     records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
 };
 use crate::{
@@ -145,7 +145,7 @@ pub(crate) struct RegistrySnapshot {
     pub(crate) held: BTreeSet<String>,
     /// When an operator last asked each sink to end its backoff.
     pub(crate) retry_requests: BTreeMap<String, Date>,
-    pub(crate) issues: Vec<HealthIssue>,
+    pub(crate) issues: Vec<ReportedIssue>,
     pub(super) streaks: BTreeMap<String, Streak>,
     /// The id and the `toaRow` of each cursor that has one.
     pub(super) toa_rows: Vec<(Document, Bson)>,

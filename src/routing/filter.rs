@@ -9,19 +9,19 @@ type FilterFn = dyn Fn(&Message) -> Result<bool, BoxError> + Send + Sync;
 
 /// The condition under which a sink gets a message.
 #[derive(Clone)]
-pub(crate) struct Filter {
+pub(crate) struct Condition {
     pub(crate) condition: Arc<FilterFn>,
     /// The CEL expression, or `None` for a function.
     pub(crate) source: Option<String>,
 }
 
-impl Filter {
+impl Condition {
     pub(super) fn matches(&self, message: &Message) -> Result<bool, BoxError> {
         catch_panic(|| (self.condition)(message)).map_err(|error| format!("filter: {error}").into())
     }
 }
 
-impl fmt::Debug for Filter {
+impl fmt::Debug for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Filter")
     }

@@ -8,7 +8,7 @@ use super::{
     address::{Address, Headers},
     encoding::{Encoding, to_text},
     envelope::Envelope,
-    filter::Filter,
+    filter::Condition,
     message::Message,
     template::Template,
 };
@@ -139,7 +139,7 @@ impl Format {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Renderer {
     pub(crate) format: Format,
-    pub(crate) filter: Option<Filter>,
+    pub(crate) filter: Option<Condition>,
     /// Whether the body is the whole event instead of the label's payload.
     pub(crate) full_event: bool,
 }

@@ -9,7 +9,7 @@ mod check;
 mod config;
 mod connection;
 mod connector;
-mod envelope;
+mod encoder;
 mod servers;
 pub(super) mod settings;
 
@@ -24,7 +24,7 @@ use self::{
     capacity::Capacities,
     connection::{Connection, NoReply},
     connector::Connector,
-    envelope::Envelope,
+    encoder::Encoder,
     settings::NatsConfig,
 };
 use super::{BatchError, Limits, Outcome, Sink};
@@ -72,7 +72,7 @@ const ORIGIN: &str = "nats sink";
 /// connection, and [`reload`](Sink::reload) opens one.
 pub struct Nats {
     connector: Arc<Connector>,
-    envelope: Envelope,
+    encoder: Encoder,
     capacities: Capacities,
     _stop_guard: DropGuard,
 }
@@ -128,7 +128,7 @@ impl Nats {
         let mut requests = Vec::with_capacity(messages.len());
         for message in messages {
             let headers = self
-                .envelope
+                .encoder
                 .headers(message, nonce)
                 .map_err(|error| BatchError::Failed(Reason::unbuildable(error)))?;
             requests.push((headers, message.body.clone()));
@@ -169,7 +169,7 @@ impl Sink for Nats {
     /// at the first that is not stored.
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let subject = batch[0].destination();
-        if let Some(problem) = envelope::subject_error(subject) {
+        if let Some(problem) = encoder::subject_error(subject) {
             let start = abbreviate(subject, 100);
             let reason = format!("invalid subject {start:?}: {problem}");
             return Ok(vec![Outcome::unsendable(reason); batch.len()]);
@@ -213,7 +213,7 @@ impl Sink for Nats {
     }
 
     fn format(&self) -> Format {
-        self.envelope.format.clone()
+        self.encoder.format.clone()
     }
 
     fn readiness(&self) -> Option<watch::Receiver<bool>> {

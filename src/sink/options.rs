@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     error::BoxError,
     model::{rate_limit::RateLimit, retry::RetryPolicy, sink::Order},
-    routing::{filter::Filter, message::Message},
+    routing::{filter::Condition, message::Message},
 };
 
 /// Why a sink without a cursor cannot start now.
@@ -44,7 +44,7 @@ pub struct SinkOptions {
     pub(crate) rate_limit: Option<RateLimit>,
     pub(crate) after_outage: AfterOutage,
     pub(crate) mandatory: Option<bool>,
-    pub(crate) filter: Option<Filter>,
+    pub(crate) filter: Option<Condition>,
 }
 
 /// What a sink does with its backlog after an outage. See [`SinkOptions::after_outage`].
@@ -227,7 +227,7 @@ impl SinkOptions {
         mut self,
         condition: impl Fn(&Message) -> Result<bool, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.filter = Some(Filter {
+        self.filter = Some(Condition {
             condition: Arc::new(condition),
             source: None,
         });

@@ -28,7 +28,7 @@ use super::{
     backlog::RowFilter,
     feed::ordered::{FeedOptions, OrderedFeed, Unsent},
     fetched_ref,
-    inspect::{Filter, KnownRoute, RowSummary, StateFilter},
+    inspect::{KnownRoute, RowQuery, RowSummary, StateFilter},
 };
 use crate::{
     error::Result,

@@ -29,7 +29,7 @@ pub(super) use malformed::{Diagnosis, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, SAMPLE_ROWS, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;
 pub use query::StateFilter;
-pub(crate) use query::{Coverage, Filter, KnownRoute, RowMatch, SCAN_WINDOW};
+pub(crate) use query::{Coverage, KnownRoute, RowMatch, RowQuery, SCAN_WINDOW};
 
 /// The read-only queries that operators run on one outbox.
 #[async_trait]
@@ -55,16 +55,16 @@ pub(crate) trait Inspector: Send + Sync {
     async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>>;
 
     /// Returns the rows that match `filter`, as streams that are each sorted by
-    /// [`Filter::sort_key`]. `routes` are those of the outbox.
+    /// [`RowQuery::sort_key`]. `routes` are those of the outbox.
     async fn query<'a>(
         &'a self,
         component: &str,
-        filter: &Filter,
+        filter: &RowQuery,
         routes: &[KnownRoute],
     ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>>;
 
     /// Returns which rows [`query`](Self::query) examines, given that `filter` may be bounded.
-    async fn coverage(&self, filter: &Filter, routes: &[KnownRoute]) -> Result<Coverage>;
+    async fn coverage(&self, filter: &RowQuery, routes: &[KnownRoute]) -> Result<Coverage>;
 }
 
 pub(crate) struct RowDescription {

@@ -28,6 +28,6 @@ pub(super) mod schema;
 mod store;
 mod text;
 
-pub(crate) use connection::{driver::Driver, handle::SqlHandle};
+pub(crate) use connection::{driver::SqlDriver, handle::SqlHandle};
 pub(crate) use names::TableName;
 pub(crate) use rows::writer::{Inserted, NewPayload, NewRow, Writer};

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
-    Operation, Plan, PlanItem, Summary,
+    Plan, PlanItem, RowAction, Summary,
     hold::Hold,
     outcomes::await_canary,
     steps::{SkipReason, Step, by_delivery},
@@ -32,7 +32,7 @@ use crate::{
     },
     registry::{Registry, RegistrySnapshot},
     routing::routes::Routes,
-    store::inspect::Filter,
+    store::inspect::RowQuery,
 };
 
 impl Plan<'_> {
@@ -55,7 +55,7 @@ impl Plan<'_> {
         report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
     ) -> Result<()> {
         let database = self.operator.database;
-        if self.operation == Operation::Replay && !dry_run {
+        if self.operation == RowAction::Replay && !dry_run {
             // A large replay needs an approval, such as a ticket id. This checks and records it.
             self.authorize(limits).await?;
             // End the backoff of these sinks, so that they send the replayed rows promptly.
@@ -104,7 +104,7 @@ impl Plan<'_> {
         stop: &CancellationToken,
         mut report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
     ) -> Result<()> {
-        let is_replay = self.operation == Operation::Replay;
+        let is_replay = self.operation == RowAction::Replay;
         let mut needs_canary = limits.canary && is_replay && !dry_run;
         let mut hold = Hold::new(self.sinks_to_hold());
         let mut started = Instant::now();
@@ -320,7 +320,7 @@ impl Step {
 }
 
 /// Describes what a filter selects, for the audit log.
-fn describe_subject(filter: &Filter) -> String {
+fn describe_subject(filter: &RowQuery) -> String {
     let rows = if filter.ids.is_empty() {
         format!("{:?} rows", filter.state()).to_lowercase()
     } else {

@@ -15,7 +15,7 @@ use crate::{
     model::{retention::Retention, route::RouteId},
     registry::RegistrySnapshot,
     store::inspect::{
-        Coverage, Filter, RouteState, RowMatch, RowSummary, SCAN_WINDOW, StateFilter,
+        Coverage, RouteState, RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter,
     },
 };
 
@@ -194,7 +194,7 @@ impl History {
             .map(|event| event.position.due)
             .min()
             .flatten();
-        let filter = Filter {
+        let filter = RowQuery {
             state: Some(StateFilter::All),
             // Start earlier, because a later event's writer may have a clock that is behind.
             since: earliest.map(|due| Date(due.0.saturating_sub(CLOCK_SKEW_MS))),
@@ -204,7 +204,7 @@ impl History {
             // Examine at most `SCAN_WINDOW` index entries, even if few of them match.
             is_bounded: true,
             timeout: Some(QUERY_TIMEOUT),
-            ..Filter::default()
+            ..RowQuery::default()
         };
 
         let outboxes = slice::from_ref(outbox);

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Operation;
+use super::RowAction;
 use crate::{
     admin::{OutboxHandle, Terms, preview::render},
     error::Result,
@@ -15,7 +15,7 @@ use crate::{
     registry::RegistrySnapshot,
     store::{
         DeadDelivery,
-        inspect::{Filter, RouteState, RowMatch, StateFilter},
+        inspect::{RouteState, RowMatch, RowQuery, StateFilter},
     },
 };
 
@@ -106,8 +106,8 @@ pub(super) fn by_delivery<'a>(
 /// Plans what `operation` does to `row`: one step for each delivery that `filter` selects. A
 /// delivery that is selected but cannot be changed gets [`Step::Skip`].
 pub(super) async fn select_steps(
-    operation: Operation,
-    filter: &Filter,
+    operation: RowAction,
+    filter: &RowQuery,
     outbox: &OutboxHandle,
     row: &RowMatch,
     registry: &RegistrySnapshot,
@@ -118,15 +118,15 @@ pub(super) async fn select_steps(
         .iter()
         .filter_map(|&route| {
             let step = match operation {
-                Operation::Discard => discard_step(filter, row, route, terms),
-                Operation::Replay => replay_step(filter, row, route, registry),
+                RowAction::Discard => discard_step(filter, row, route, terms),
+                RowAction::Replay => replay_step(filter, row, route, registry),
             };
             Some((route.clone(), step?))
         })
         .collect();
 
     // An unreadable or scheduled row can be discarded only as a whole, in one update.
-    if operation == Operation::Discard
+    if operation == RowAction::Discard
         && let Some(whole_row) = discard_whole_row(filter, outbox, row, registry, &routes, &steps)
     {
         steps = whole_row;
@@ -137,7 +137,7 @@ pub(super) async fn select_steps(
         let refuse = |(route, _)| (route, Step::Skip(SkipReason::ToaManaged));
         return Ok(steps.into_iter().map(refuse).collect());
     }
-    if operation == Operation::Discard {
+    if operation == RowAction::Discard {
         return Ok(steps);
     }
 
@@ -154,7 +154,7 @@ pub(super) async fn select_steps(
 }
 
 /// Returns `true` if the filter selects deliveries, rather than only rows.
-fn is_explicit(filter: &Filter) -> bool {
+fn is_explicit(filter: &RowQuery) -> bool {
     filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty()
 }
 
@@ -175,7 +175,7 @@ fn is_unreadable(stored: &RowMatch) -> bool {
 }
 
 /// Returns `true` if a discard with `filter` applies to the row's deliveries in `state`.
-fn discards(filter: &Filter, stored: &RowMatch, state: StateFilter) -> bool {
+fn discards(filter: &RowQuery, stored: &RowMatch, state: StateFilter) -> bool {
     match (filter.state, state) {
         (Some(StateFilter::Unreadable), _) => state != StateFilter::Skipped,
         (Some(requested), _) => requested == state || requested == StateFilter::All,
@@ -196,7 +196,7 @@ fn discards(filter: &Filter, stored: &RowMatch, state: StateFilter) -> bool {
 
 /// Returns what a discard does to the delivery on `route`, or `None` if it does not select it.
 fn discard_step(
-    filter: &Filter,
+    filter: &RowQuery,
     stored: &RowMatch,
     route: &RouteId,
     terms: &Terms,
@@ -253,7 +253,7 @@ fn discard_step(
 /// That is needed for an unreadable or scheduled row, which may reject the update of one route.
 /// Returns `None` for other rows, or unless every unfinished delivery is selected.
 fn discard_whole_row(
-    filter: &Filter,
+    filter: &RowQuery,
     outbox: &OutboxHandle,
     stored: &RowMatch,
     registry: &RegistrySnapshot,
@@ -303,7 +303,7 @@ fn discard_whole_row(
 
 /// Returns what a replay does to the delivery on `route`, or `None` if it does not select it.
 fn replay_step(
-    filter: &Filter,
+    filter: &RowQuery,
     stored: &RowMatch,
     route: &RouteId,
     registry: &RegistrySnapshot,
@@ -347,7 +347,7 @@ fn replay_step(
 }
 
 /// Returns `true` if a replay with `filter` selects the delivery on `route`.
-fn replays(filter: &Filter, stored: &RowMatch, route: &RouteId) -> bool {
+fn replays(filter: &RowQuery, stored: &RowMatch, route: &RouteId) -> bool {
     let row = &stored.row;
     let requested = filter.state();
     let selects = |state| [state, StateFilter::All, StateFilter::Unreadable].contains(&requested);

@@ -10,7 +10,7 @@ use super::failure::print_stderr;
 use crate::{
     app::parse,
     model::row::Date,
-    store::inspect::{Filter, StateFilter, query::Progress},
+    store::inspect::{RowQuery, StateFilter, query::Progress},
     util::text::plural,
 };
 
@@ -78,7 +78,7 @@ pub(super) struct FilterArgs {
     newest: bool,
 }
 
-impl From<FilterArgs> for Filter {
+impl From<FilterArgs> for RowQuery {
     fn from(args: FilterArgs) -> Self {
         Self {
             ids: args.ids,

@@ -20,12 +20,12 @@ use super::{
 use crate::{
     admin::{
         limits::{ActionLimits, parse_approval},
-        replay::{Operation, Plan, SkipReason},
+        replay::{Plan, RowAction, SkipReason},
     },
     app::{outboxes::CLI_TERMS, parse},
     error::Error,
     model::route::RouteId,
-    store::inspect::Filter,
+    store::inspect::RowQuery,
 };
 
 const BLOCKED_KEY_HINT: &str = "without --state, --key selects only dead letters; to unblock a key, find its first row with `toa-outbox list --key KEY`, then pass that row's id and --sink";
@@ -75,12 +75,12 @@ impl ReplayArgs {
     /// Plans `operation` on the selected rows, runs it, and says what is left to do.
     pub(super) async fn run(
         self,
-        operation: Operation,
+        operation: RowAction,
         limits: &ActionLimits,
         options: &Options,
     ) -> CliResult {
         let Selector { filter, target } = self.selector;
-        let filter = Filter::from(filter);
+        let filter = RowQuery::from(filter);
         // `--key` alone selects only dead letters, which surprises a user who wants to unblock a
         // key. If that fails or matches nothing, print a hint.
         let is_by_key = filter.key.is_some() && filter.ids.is_empty() && filter.state.is_none();

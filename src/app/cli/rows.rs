@@ -24,7 +24,7 @@ use crate::{
     app::{config::mask_uris, outboxes::Outboxes},
     error::Result,
     model::{row::now_millis, transition::PARKED},
-    store::inspect::{Filter, RowMatch, RowSummary, query::FinalState},
+    store::inspect::{RowMatch, RowQuery, RowSummary, query::FinalState},
     util::clock::format_millis,
 };
 
@@ -91,7 +91,7 @@ async fn open(target: &Target, options: &Options) -> Result<Outboxes> {
 }
 
 pub(super) async fn list(Selector { filter, target }: Selector, options: &Options) -> CliResult {
-    let filter = &Filter::from(filter);
+    let filter = &RowQuery::from(filter);
     let outboxes = open(&target, options).await?;
 
     let print = async {

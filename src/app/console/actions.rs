@@ -39,13 +39,13 @@ use crate::{
         audit_log::{AuditEntry, AuditResult},
         invalid_arg,
         limits::{ActionLimits, parse_approval},
-        replay::{Operation, Plan, SkipReason},
+        replay::{Plan, RowAction, SkipReason},
         sinks::{pause, resume},
     },
     app::outboxes::Outboxes,
     error::{Error, Result},
     model::route::RouteId,
-    store::inspect::{Filter, StateFilter},
+    store::inspect::{RowQuery, StateFilter},
     util::lock::lock,
 };
 
@@ -301,14 +301,14 @@ pub(super) async fn select<'a>(
         outboxes: search.outboxes(outboxes),
         ..outboxes.operator()
     };
-    let filter = Filter {
+    let filter = RowQuery {
         limit,
         ..search.filter().clone()
     };
     let filter = console.privacy.resolve(operator.outboxes, &filter).await?;
     let operation = match kind {
-        ActionKind::Discard => Operation::Discard,
-        _ => Operation::Replay,
+        ActionKind::Discard => RowAction::Discard,
+        _ => RowAction::Replay,
     };
 
     Plan::new(operator, operation, filter).await

@@ -26,13 +26,13 @@ use crate::{
 };
 
 /// The rows that match an id. There is usually one.
-pub(super) struct Row {
+pub(super) struct RowPage {
     id: String,
     rows: Vec<RowDetails>,
     show_payloads: bool,
 }
 
-impl View for Row {
+impl View for RowPage {
     const PAGE: &str = "/rows";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
@@ -81,7 +81,7 @@ impl View for Row {
     }
 }
 
-impl Row {
+impl RowPage {
     /// Renders the buttons for a delivery. Each leads to the confirmation page, except for the
     /// replay of a row without a key, which cannot break any order and so is posted directly.
     fn actions(&self, row: &RowDetails, delivery: &Delivery, session: &Session) -> Markup {

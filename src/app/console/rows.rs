@@ -28,7 +28,7 @@ use crate::{
     store::{
         DeadDelivery, MONGODB,
         inspect::{
-            Filter, RowMatch, RowSummary, SCAN_WINDOW, StateFilter, cause, query::FinalState,
+            RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter, cause, query::FinalState,
         },
     },
     util::text::plural,
@@ -119,7 +119,7 @@ fn parse_page(fields: &Fields) -> Result<usize> {
 }
 
 /// Adds the order and the scan limit of the list to the filter of `search`.
-fn list_filter(search: &Search, fields: &Fields) -> Filter {
+fn list_filter(search: &Search, fields: &Fields) -> RowQuery {
     let mut filter = search.filter().clone();
     filter.is_bounded = fields.get("scan") != Some("all");
 

@@ -19,7 +19,7 @@ use crate::{
     store::{
         StoredId,
         id::value_candidates,
-        inspect::{Filter, StateFilter},
+        inspect::{RowQuery, StateFilter},
     },
 };
 
@@ -49,7 +49,7 @@ const PAYLOAD_PARAMS: [&str; 3] = ["key", "field", "value"];
 /// A link or form that carries them therefore applies the same filter, however late it is used.
 pub(super) struct Search {
     params: Fields,
-    filter: Filter,
+    filter: RowQuery,
 }
 
 impl Search {
@@ -127,7 +127,7 @@ impl Search {
         // The filter treats event names and the labels of entity changes, such as `created`, alike.
         let labels = params.get_all("event").chain(params.get_all("label"));
 
-        let filter = Filter {
+        let filter = RowQuery {
             ids: ids.collect(),
             dead_letters,
             state,
@@ -138,7 +138,7 @@ impl Search {
             key: params.get_owned("key"),
             condition,
             until: params.parse_field("until", parse::timestamp)?,
-            ..Filter::default()
+            ..RowQuery::default()
         };
         Ok(Self { params, filter })
     }
@@ -152,7 +152,7 @@ impl Search {
         &self.params
     }
 
-    pub(super) fn filter(&self) -> &Filter {
+    pub(super) fn filter(&self) -> &RowQuery {
         &self.filter
     }
 

@@ -23,7 +23,7 @@ use crate::{
         sink::Order,
         transition::SkipCause,
     },
-    registry::{HealthIssue, Registration, RegistrySnapshot, SinkRecord},
+    registry::{Registration, RegistrySnapshot, ReportedIssue, SinkRecord},
     routing::{outbox_name::OutboxName, routes::carries},
     store::{
         StoreRef,
@@ -100,7 +100,7 @@ pub(crate) struct SinkStatus {
     pub(crate) streak: Streak,
     /// What the instances and the sink's cursor report.
     #[serde(skip)]
-    pub(crate) reported: Vec<HealthIssue>,
+    pub(crate) reported: Vec<ReportedIssue>,
     pub(crate) dead: u64,
     pub(crate) dead_more: bool,
     /// The retained rows that were skipped while the handler was abandoned.

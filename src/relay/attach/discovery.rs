@@ -22,7 +22,7 @@ use crate::{
     registry::{
         Author, RegistrationRequest, RegistrySnapshot,
         cursors::Watermarks,
-        discovery::{SkipReason, discover},
+        discovery::{Exclusion, discover},
     },
     routing::{component::Component, routes::Routes, selector::Selector},
     store::{StoreRef, open_store},
@@ -114,7 +114,7 @@ pub(crate) struct Discovery {
     /// The outboxes that no local sink matches, each with its name. A new name may make it match.
     unmatched: Mutex<HashMap<String, String>>,
     /// The last logged skip reason of each skipped outbox.
-    skipped: Mutex<HashMap<String, Discriminant<SkipReason>>>,
+    skipped: Mutex<HashMap<String, Discriminant<Exclusion>>>,
     /// The renamed outboxes that were found to have only finished rows.
     archived: Mutex<HashSet<String>>,
 }
@@ -200,7 +200,7 @@ impl Discovery {
                 None => found.components.push(component),
                 // A renamed table is not relayed. That is a failure while it has unfinished rows.
                 // After that it is just an archive, which is logged once.
-                Some(SkipReason::Renamed(renamed)) => {
+                Some(Exclusion::Renamed(renamed)) => {
                     let is_archived = lock(&self.archived).contains(&name);
                     if !is_archived && renamed.has_unfinished_rows(database).await {
                         let cause = format!("skipping outbox {name}: {renamed}");
@@ -208,18 +208,18 @@ impl Discovery {
                         found.failures.push(AttachFailure { scope: None, cause });
                     } else if lock(&self.archived).insert(name.clone()) {
                         let former = renamed.former;
-                        let reason = SkipReason::Archived { former };
+                        let reason = Exclusion::Archived { former };
                         tracing::info!("skipping outbox {name}: {reason}");
                     }
                 }
-                Some(SkipReason::Unreadable { cause }) => {
+                Some(Exclusion::Unreadable { cause }) => {
                     found.failures.push(AttachFailure::new(&component, cause));
                 }
                 // It is an outbox, but is incomplete or has a newer format. Pass it on, so that
                 // `prepare` fails and reports the problem.
                 Some(reason) if reason.is_error() => found.components.push(component),
                 // A service relays this outbox itself, but sinks that had it before that keep it.
-                Some(SkipReason::Embedded { kept_by, .. }) if kept_by.iter().any(is_local) => {
+                Some(Exclusion::Embedded { kept_by, .. }) if kept_by.iter().any(is_local) => {
                     found.components.push(component);
                 }
                 Some(reason) => {

@@ -1,6 +1,6 @@
 //! Decides when a sink is called, and with how many messages, for every sink and ordering mode.
 //!
-//! A caller offers the messages it wants to send next and gets a [`Slot`] for a prefix of them,
+//! A caller offers the messages it wants to send next and gets a [`BatchSlot`] for a prefix of them,
 //! once the pause state, circuit breaker, concurrency limit and rate limit allow it. The
 //! [worker](super::worker) does so for unordered rows, and each
 //! [ordered stream](crate::relay::source::commit_order) for its own.
@@ -72,7 +72,7 @@ use partitions::Partitions;
 pub(crate) use acquire::Blocked;
 pub(crate) use breaker::MIN_BACKOFF;
 pub(crate) use partition::{Group, Load};
-pub(crate) use slot::{BatchResult, Slot};
+pub(crate) use slot::{BatchResult, BatchSlot};
 
 /// The partition of a sink that has no others, or of all that is not isolated in one. While its
 /// breaker is open, no rows are read. Its concurrency limit covers the other partitions too.

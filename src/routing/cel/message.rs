@@ -11,10 +11,10 @@ use super::{
     payload::eval_payload,
     scope::{self, MESSAGE_FIELDS},
 };
-use crate::routing::{filter::Filter, message::Message};
+use crate::routing::{filter::Condition, message::Message};
 
 /// Compiles a sink's filter. A constant one must be a boolean.
-pub(crate) fn compile_filter(source: &str) -> Result<Filter, String> {
+pub(crate) fn compile_filter(source: &str) -> Result<Condition, String> {
     let expression = Expression::parse(source)?;
     if let Some(value) = eval_constant(&expression.parsed)? {
         as_bool(&value)?;
@@ -24,7 +24,7 @@ pub(crate) fn compile_filter(source: &str) -> Result<Filter, String> {
         let value = expression.eval(message).map_err(with_filter_hint)?;
         Ok(as_bool(&value)?)
     });
-    Ok(Filter {
+    Ok(Condition {
         condition,
         source: Some(source.to_owned()),
     })

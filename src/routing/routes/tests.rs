@@ -5,7 +5,7 @@ use crate::{
     model::{event::Change, payload::Payload},
     routing::{
         component::Component,
-        filter::Filter,
+        filter::Condition,
         selector::{Selector, build_routes},
     },
     sink::fixtures::event_message,
@@ -178,7 +178,7 @@ fn message_is_filtered_if_the_filter_is_false() {
 
     for is_wanted in [false, true] {
         let renderer = Renderer {
-            filter: Some(Filter {
+            filter: Some(Condition {
                 condition: Arc::new(move |_: &Message| Ok(is_wanted)),
                 source: None,
             }),

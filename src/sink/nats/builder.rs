@@ -9,7 +9,7 @@ use super::{
     Nats, ORIGIN,
     capacity::Capacities,
     connector::Connector,
-    envelope::{Envelope, is_directive, syntax_error},
+    encoder::{Encoder, is_directive, syntax_error},
     invalid_setting,
     settings::NatsConfig,
 };
@@ -169,7 +169,7 @@ impl NatsBuilder {
         let Self { config, format } = self;
         config.load()?;
 
-        let envelope = Envelope {
+        let encoder = Encoder {
             format,
             is_cloud_events: config.cloud_events,
         };
@@ -181,7 +181,7 @@ impl NatsBuilder {
 
         Ok(Nats {
             connector,
-            envelope,
+            encoder,
             capacities: Capacities::default(),
             _stop_guard: stop.drop_guard(),
         })

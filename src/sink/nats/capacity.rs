@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{
     connection::{Connection, NoReply},
-    envelope::overlap,
+    encoder::overlap,
 };
 use crate::{
     model::sink::{HealthIssue, IssueScope},

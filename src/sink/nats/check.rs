@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::{
     connection::{CONNECT_TIMEOUT, Connection, diagnose},
-    envelope::{overlap, subject_error},
+    encoder::{overlap, subject_error},
     servers::Server,
 };
 use crate::{

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use serde_json::{Value, json};
 
 use super::{
-    NatsBuilder, builder::DEFAULT_SUBJECT, check, envelope::subject_error, settings::NatsConfig,
+    NatsBuilder, builder::DEFAULT_SUBJECT, check, encoder::subject_error, settings::NatsConfig,
 };
 use crate::{
     error::Result,

@@ -286,7 +286,7 @@ impl Fixture {
     }
 
     /// Returns the ids that match `filter`, and checks the order of each stream.
-    pub(super) async fn query(&self, filter: &Filter) -> Vec<String> {
+    pub(super) async fn query(&self, filter: &RowQuery) -> Vec<String> {
         let routes = ["a", "b"].map(|sink| KnownRoute {
             route: route(sink),
             since: Some(Date(0)),

@@ -71,10 +71,10 @@ const QUERIES: &str = "
     altered new --state unreadable                 | altered";
 
 /// Returns the filter that these options of `list` stand for.
-fn parse_filter(options: &str) -> Filter {
-    let mut filter = Filter {
+fn parse_filter(options: &str) -> RowQuery {
+    let mut filter = RowQuery {
         limit: 100,
-        ..Filter::default()
+        ..RowQuery::default()
     };
 
     let mut words = options.split_whitespace();
@@ -319,7 +319,7 @@ async fn failures_are_grouped_and_selected_by_cause() {
     );
 
     for group in groups {
-        let filter = Filter {
+        let filter = RowQuery {
             state: Some(if group.is_dead {
                 StateFilter::Dead
             } else {
@@ -327,7 +327,7 @@ async fn failures_are_grouped_and_selected_by_cause() {
             }),
             reason: Some(group.cause),
             limit: 3,
-            ..Filter::default()
+            ..RowQuery::default()
         };
 
         let first = group.row.unwrap().parse::<usize>().unwrap() % 4;
@@ -340,9 +340,9 @@ async fn failures_are_grouped_and_selected_by_cause() {
 async fn bounded_query_reports_unexamined_rows() {
     let fixture = Fixture::new().await;
     let exceeds = async |is_bounded| {
-        let filter = Filter {
+        let filter = RowQuery {
             is_bounded,
-            ..Filter::default()
+            ..RowQuery::default()
         };
         fixture.store.coverage(&filter, &[]).await.unwrap() != Coverage::Complete
     };
@@ -384,7 +384,7 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
 
     let assert_examines = async |options: &str, rows: usize| {
         for newest in [false, true] {
-            let filter = Filter {
+            let filter = RowQuery {
                 newest,
                 ..parse_filter(options)
             };
@@ -395,7 +395,7 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
     assert_examines("--state all --key чай", SCAN_WINDOW).await;
     assert_examines("--state all --event poured", SCAN_WINDOW).await;
 
-    let coverage = async |filter: &Filter| fixture.store.coverage(filter, &[]).await.unwrap();
+    let coverage = async |filter: &RowQuery| fixture.store.coverage(filter, &[]).await.unwrap();
     let mut recent = parse_filter("--state all --key чай");
     recent.newest = true;
     recent.is_bounded = true;
@@ -403,7 +403,7 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
         panic!("the search does not say how far back it looked");
     };
 
-    let older = Filter {
+    let older = RowQuery {
         until: Some(since),
         ..recent.clone()
     };

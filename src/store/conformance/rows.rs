@@ -168,10 +168,10 @@ async fn scans_page_through_equal_times() {
         .await;
     assert_eq!(sorted(drain(rows).await), ids);
 
-    let filter = Filter {
+    let filter = RowQuery {
         state: Some(StateFilter::Dead),
         newest: true,
-        ..Filter::default()
+        ..RowQuery::default()
     };
     assert_eq!(fixture.query(&filter).await, ids);
     assert_eq!(store.count_dead("a", 7).await.unwrap(), 7);

@@ -23,7 +23,7 @@ pub(crate) struct FailureStats {
     /// The error if all deliveries have the same one, or else the cause.
     #[serde(rename = "reason")]
     pub(crate) error: String,
-    /// See [`cause::of`]. As [`Filter::reason`](super::Filter::reason), it selects the group.
+    /// See [`cause::of`]. As [`RowQuery::reason`](super::RowQuery::reason), it selects the group.
     pub(crate) cause: String,
     #[serde(skip)]
     pub(crate) fault: Option<Fault>,

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// The number of rows in a slice of an index. A long search examines one slice per request, so that
-/// none times out, and a [bounded](Filter::is_bounded) one stops after the first.
+/// none times out, and a [bounded](RowQuery::is_bounded) one stops after the first.
 pub(crate) const SCAN_WINDOW: usize = 10_000;
 
 /// The rows that a query examines. The coverage of several scans is the maximum of theirs.
@@ -44,7 +44,7 @@ pub(crate) enum Coverage {
 impl Coverage {
     /// Returns the coverage of a scan that stops before a row. `time` is that of the row, if the
     /// scan is sorted by it.
-    pub(crate) fn stopping_at(time: Option<Date>, filter: &Filter) -> Self {
+    pub(crate) fn stopping_at(time: Option<Date>, filter: &RowQuery) -> Self {
         let since = time.map(|time| Date(time.0.saturating_add(1)));
         // If the whole window has one time, a query until then would examine the same rows.
         let since = since.filter(|&since| filter.newest && filter.until != Some(since));
@@ -119,7 +119,7 @@ impl StateFilter {
 
 /// Selects rows, and deliveries within them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Filter {
+pub(crate) struct RowQuery {
     /// Row ids, as printed by `list`.
     pub(crate) ids: Vec<String>,
     /// Only rows in this state.
@@ -165,7 +165,7 @@ pub(crate) struct RowMatch {
     #[serde(flatten, serialize_with = "RowSummary::serialize_with_name")]
     pub(crate) row: RowSummary,
     /// Why the row is unreadable. Checked only if the filter
-    /// [asks for it](Filter::needs_validation).
+    /// [asks for it](RowQuery::needs_validation).
     pub(crate) problem: Option<String>,
     pub(crate) bytes: u64,
     #[serde(skip)]
@@ -250,7 +250,7 @@ impl RowMatch {
     }
 }
 
-impl Filter {
+impl RowQuery {
     pub(crate) fn state(&self) -> StateFilter {
         self.state.unwrap_or(if self.ids.is_empty() {
             StateFilter::Outstanding

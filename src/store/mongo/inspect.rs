@@ -25,7 +25,7 @@ use crate::{
         StoredId,
         backlog::RowFilter,
         inspect::{
-            Coverage, FailureStats, Filter, Inspector, KnownRoute, RowDescription, RowMatch,
+            Coverage, FailureStats, Inspector, KnownRoute, RowDescription, RowMatch, RowQuery,
             RowSummary, SCAN_TIMEOUT, ScanDepth, UnreadableReport,
         },
     },
@@ -135,13 +135,13 @@ impl Inspector for MongoStore {
     async fn query<'a>(
         &'a self,
         component: &str,
-        filter: &Filter,
+        filter: &RowQuery,
         routes: &[KnownRoute],
     ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
         Self::query(self, component, filter, routes).await
     }
 
-    async fn coverage(&self, filter: &Filter, routes: &[KnownRoute]) -> Result<Coverage> {
+    async fn coverage(&self, filter: &RowQuery, routes: &[KnownRoute]) -> Result<Coverage> {
         Self::coverage(self, filter, routes).await
     }
 }

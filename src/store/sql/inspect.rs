@@ -34,9 +34,9 @@ use crate::{
     store::{
         ReadLimit, StoredId, any_rows,
         inspect::{
-            Coverage, FailureStats, Filter, Inspector, KnownRoute, MAX_UNREADABLE, RowDescription,
-            RowMatch, RowSummary, SAMPLE_ROWS, ScanDepth, StateFilter, UnreadableReport, cause,
-            group_by_cause,
+            Coverage, FailureStats, Inspector, KnownRoute, MAX_UNREADABLE, RowDescription,
+            RowMatch, RowQuery, RowSummary, SAMPLE_ROWS, ScanDepth, StateFilter, UnreadableReport,
+            cause, group_by_cause,
         },
     },
 };
@@ -211,7 +211,7 @@ impl Inspector for Table {
     async fn query<'a>(
         &'a self,
         component: &str,
-        filter: &Filter,
+        filter: &RowQuery,
         routes: &[KnownRoute],
     ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
         if filter.condition.is_some() {
@@ -225,7 +225,7 @@ impl Inspector for Table {
         let to_match = move |record: Record| {
             let (component, filter, routes) = &*query;
             let matched = self.to_match(component, record, filter.needs_validation())?;
-            // `Filter::select` leaves the comparison of keys to the store.
+            // `RowQuery::select` leaves the comparison of keys to the store.
             let has_key = filter.key.is_none() || filter.key == matched.row.key;
             filter.select(matched, routes).filter(|_| has_key)
         };
@@ -268,7 +268,7 @@ impl Inspector for Table {
         Ok(streams.collect())
     }
 
-    async fn coverage(&self, filter: &Filter, _: &[KnownRoute]) -> Result<Coverage> {
+    async fn coverage(&self, filter: &RowQuery, _: &[KnownRoute]) -> Result<Coverage> {
         let mut coverage = Coverage::Complete;
         if filter.window().is_some() {
             for search in self.searches(filter).await? {

@@ -7,16 +7,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Result, print,
-    shop::{Fault, OrderEvent},
+    shop::{Mistake, OrderEvent},
     warehouse::Warehouse,
 };
 use crate::{
     admin::{
         limits::{ActionLimits, POLL_INTERVAL},
-        replay::{Operation, Plan},
+        replay::{Plan, RowAction},
     },
     app::{config::Config, outboxes::Outboxes},
-    store::inspect::{Filter, StateFilter},
+    store::inspect::{RowQuery, StateFilter},
     util::text::{counted, plural},
 };
 
@@ -45,7 +45,7 @@ impl<'a> Incident<'a> {
     ) -> Result<Self> {
         // A locked ledger is retried, which blocks the later events of the same order. Every other
         // fault ends in a dead letter.
-        let is_retried = |event: &OrderEvent| event.fault == Some(Fault::LedgerLocked);
+        let is_retried = |event: &OrderEvent| event.fault == Some(Mistake::LedgerLocked);
         let failed = events.iter().filter(|event| event.fault.is_some()).count();
         let retrying = events.iter().filter(|event| is_retried(event)).count();
         // The events that follow the retried one within each order.
@@ -155,11 +155,11 @@ Waiting for you. Press Ctrl-C to stop.\n"
         let stop = CancellationToken::new();
 
         for state in [StateFilter::Dead, StateFilter::Retrying] {
-            let filter = Filter {
+            let filter = RowQuery {
                 state: Some(state),
-                ..Filter::default()
+                ..RowQuery::default()
             };
-            let mut plan = Plan::new(operator, Operation::Replay, filter).await?;
+            let mut plan = Plan::new(operator, RowAction::Replay, filter).await?;
             plan.run(&limits, false, Some("demo"), &stop, |_, _, _| {})
                 .await?;
         }

@@ -17,7 +17,7 @@ const ROLL_BACK_EVERY: usize = 10;
 
 /// Why the warehouse fails an event until it is fixed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum Mistake {
     /// Rejected, so it becomes a dead letter.
     UnknownCarrier,
     /// Rejected too, with another cause.
@@ -33,7 +33,7 @@ pub(super) struct OrderEvent {
     pub(super) step: u32,
     pub(super) name: &'static str,
     details: Value,
-    pub(super) fault: Option<Fault>,
+    pub(super) fault: Option<Mistake>,
 }
 
 impl OrderEvent {
@@ -70,16 +70,16 @@ fn order_events(order: u32) -> Vec<OrderEvent> {
         1 | 6 => vec![
             placed,
             paid(None),
-            shipped("pigeon", Some(Fault::UnknownCarrier)),
+            shipped("pigeon", Some(Mistake::UnknownCarrier)),
         ],
         3 => vec![
             placed,
-            paid(Some(Fault::LedgerLocked)),
+            paid(Some(Mistake::LedgerLocked)),
             shipped("post", None),
         ],
         4 => vec![
             placed,
-            cancelled("prefers_coffee", Some(Fault::UnknownReason)),
+            cancelled("prefers_coffee", Some(Mistake::UnknownReason)),
         ],
         _ => vec![placed, paid(None), shipped("post", None)],
     };

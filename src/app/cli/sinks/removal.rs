@@ -21,7 +21,7 @@ use crate::{
     routing::{outbox_name::OutboxName, routes::carries},
     store::{
         DatabaseRef, RowClass, StoreRef, fetched_ref,
-        inspect::{Filter, StateFilter},
+        inspect::{RowQuery, StateFilter},
     },
     util::text::plural,
 };
@@ -193,9 +193,9 @@ async fn count_dropped(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]) 
 
 /// Like [`count_dropped`], for the rows that are routed only once they are due.
 async fn count_scheduled(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]) -> Result<u64> {
-    let filter = Filter {
+    let filter = RowQuery {
         state: Some(StateFilter::Scheduled),
-        ..Filter::default()
+        ..RowQuery::default()
     };
 
     let mut count = 0;

@@ -1,4 +1,4 @@
-//! Grants a [`Slot`] once the pause state, the breakers and all limits allow a batch.
+//! Grants a [`BatchSlot`] once the pause state, the breakers and all limits allow a batch.
 //!
 //! A *partition* is a part of a sink that fails independently, such as an exchange. `WHOLE_SINK` is
 //! the default one. Any other may use only a *share* of the sink's in-flight limit. A *run* is a
@@ -8,7 +8,7 @@ use std::borrow::Borrow;
 
 use tokio::time::Instant;
 
-use super::{Driver, Load, Partition, Slot, WHOLE_SINK};
+use super::{BatchSlot, Driver, Load, Partition, WHOLE_SINK};
 use crate::{
     routing::message::Message,
     util::{clock::sleep_until_opt, lock::lock},
@@ -50,7 +50,7 @@ impl Driver {
         &self,
         name: &str,
         messages: impl Iterator<Item = (&'m Message, Load)>,
-    ) -> Result<Slot<'_>, Blocked> {
+    ) -> Result<BatchSlot<'_>, Blocked> {
         let state = &mut *lock(&self.state);
         let now = Instant::now();
         if self.is_suspended() {
@@ -95,7 +95,7 @@ impl Driver {
         }
 
         state.calls.begin(is_isolated, now);
-        Ok(Slot {
+        Ok(BatchSlot {
             driver: self,
             partition: name.to_owned(),
             size: prefix.len,
@@ -147,7 +147,7 @@ impl Driver {
     }
 
     /// Waits for a slot for a prefix of `messages`, which must not be empty. Cancel safe.
-    pub(crate) async fn acquire(&self, messages: &[impl Borrow<Message>]) -> Slot<'_> {
+    pub(crate) async fn acquire(&self, messages: &[impl Borrow<Message>]) -> BatchSlot<'_> {
         let name = messages[0].borrow().partition();
         let mut changes = self.changes();
 

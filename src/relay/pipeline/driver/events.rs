@@ -41,13 +41,13 @@ impl EventId {
 
 /// The events that have failed recently. It is empty while the destination is healthy.
 pub(super) struct Events {
-    pub(super) by_id: HashMap<EventId, Event>,
+    pub(super) by_id: HashMap<EventId, EventState>,
     /// Those that have failed since the last delivery, up to [`MIN_SAMPLES`].
     in_a_row: HashSet<EventId>,
     max_backoff: Duration,
 }
 
-pub(super) struct Event {
+pub(super) struct EventState {
     pub(super) name: String,
     pub(super) breaker: Breaker,
     /// Why the breaker last opened.
@@ -72,7 +72,7 @@ impl Events {
     }
 
     /// Returns the event of `message` if its breaker holds the message back.
-    pub(super) fn holding(&self, message: &Message) -> Option<&Event> {
+    pub(super) fn holding(&self, message: &Message) -> Option<&EventState> {
         if self.by_id.is_empty() {
             return None;
         }
@@ -83,21 +83,21 @@ impl Events {
     }
 
     /// Returns the events whose breakers are open or half-open.
-    pub(super) fn failing(&self) -> impl Iterator<Item = &Event> {
+    pub(super) fn failing(&self) -> impl Iterator<Item = &EventState> {
         self.by_id
             .values()
             .filter(|event| !event.breaker.is_closed())
     }
 
     /// Returns the event of `message`, and starts to track it if necessary.
-    pub(super) fn entry(&mut self, message: &Message) -> &mut Event {
+    pub(super) fn entry(&mut self, message: &Message) -> &mut EventState {
         if self.by_id.len() > MAX_EVENTS {
             self.by_id.clear();
         }
 
         self.by_id
             .entry(EventId::of(message))
-            .or_insert_with(|| Event {
+            .or_insert_with(|| EventState {
                 name: message.full_name(),
                 breaker: Breaker::new(self.max_backoff),
                 reason: Reason::default(),
@@ -161,7 +161,7 @@ impl Events {
     }
 }
 
-impl Event {
+impl EventState {
     fn on_failure(&mut self, message: u64) -> bool {
         self.sample(message, true);
         self.failures += 1;

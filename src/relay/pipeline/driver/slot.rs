@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// The right to send one batch now. Dropping it frees the capacity.
-pub(crate) struct Slot<'a> {
+pub(crate) struct BatchSlot<'a> {
     pub(super) driver: &'a Driver,
     pub(super) partition: String,
     /// How many of the offered messages the batch consists of.
@@ -50,7 +50,7 @@ pub(crate) enum BatchResult {
     Aborted,
 }
 
-impl Slot<'_> {
+impl BatchSlot<'_> {
     /// Sends `batch`, which must be the first [`size`](Self::size) of the offered messages.
     ///
     /// If the future is dropped, the messages count as undelivered.
@@ -223,7 +223,7 @@ impl Slot<'_> {
     }
 }
 
-impl Drop for Slot<'_> {
+impl Drop for BatchSlot<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
             self.end(&mut lock(&self.driver.state), Instant::now());

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::job::{Jobs, Reply, Run};
 use crate::{
     model::failure::Reason,
-    relay::pipeline::driver::{BatchResult, Blocked, Driver, Group, Load, MIN_BACKOFF, Slot},
+    relay::pipeline::driver::{BatchResult, BatchSlot, Blocked, Driver, Group, Load, MIN_BACKOFF},
     routing::message::Message,
     sink::Outcome,
     util::clock::LEASE_CHECK_INTERVAL,
@@ -66,7 +66,7 @@ struct Entry {
 }
 
 pub(super) struct Batch<'a> {
-    slot: Slot<'a>,
+    slot: BatchSlot<'a>,
     contents: Contents,
 }
 

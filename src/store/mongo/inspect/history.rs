@@ -9,7 +9,7 @@ use crate::{
     model::row::Date,
     store::{
         id::value_candidates,
-        inspect::{Filter, SCAN_WINDOW},
+        inspect::{RowQuery, SCAN_WINDOW},
         mongo::{
             collection::MongoStore,
             connection::request::timed,
@@ -63,7 +63,7 @@ impl MongoStore {
     pub(super) fn slices(
         &self,
         rows: Document,
-        filter: &Filter,
+        filter: &RowQuery,
     ) -> impl Stream<Item = Result<Document>> + use<'_> {
         let (direction, within, beyond) = if filter.newest {
             (-1, "$gte", "$lt")

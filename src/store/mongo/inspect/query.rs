@@ -1,6 +1,6 @@
-//! Reads the rows that a [`Filter`] may select.
+//! Reads the rows that a [`RowQuery`] may select.
 //!
-//! [`Filter::select`] decides. The conditions here choose the indexes, and keep the server from
+//! [`RowQuery::select`] decides. The conditions here choose the indexes, and keep the server from
 //! sending the rows that plainly do not match.
 //!
 //! A query consists of *scans*, each over a range of one index. A scan's *residual* holds the
@@ -35,7 +35,7 @@ use crate::{
         backlog::RowFilter,
         evidence::FINISHED_ELSEWHERE_AT,
         id::value_candidates,
-        inspect::{Coverage, Filter, KnownRoute, RowMatch, StateFilter, cause},
+        inspect::{Coverage, KnownRoute, RowMatch, RowQuery, StateFilter, cause},
         mongo::{
             codec,
             collection::MongoStore,
@@ -106,7 +106,7 @@ impl Scan {
     }
 }
 
-impl Filter {
+impl RowQuery {
     /// Returns the condition that `field` is between `since` and `until`.
     fn time_range(&self, field: &str) -> Document {
         let mut bounds = Document::new();
@@ -402,7 +402,7 @@ impl Filter {
     }
 
     /// Returns `true` if the selected state depends on a list of the row that is empty or cannot be
-    /// parsed. [`Filter::select`] would miss such a row although `status` counts it, so the
+    /// parsed. [`RowQuery::select`] would miss such a row although `status` counts it, so the
     /// server's match stands. That does not hold for a cause, which the server cannot match.
     fn reads_broken_list(&self, raw: &RawDocument) -> bool {
         let reason = self.reason.as_deref();
@@ -532,7 +532,7 @@ fn is_carried_by(route: &RouteId) -> Document {
 /// What the scans of one query share.
 struct Query {
     component: String,
-    filter: Filter,
+    filter: RowQuery,
     routes: Vec<KnownRoute>,
 }
 
@@ -638,7 +638,7 @@ impl MongoStore {
     pub(crate) async fn query(
         &self,
         component: &str,
-        filter: &Filter,
+        filter: &RowQuery,
         routes: &[KnownRoute],
     ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
         let query = &Arc::new(Query {
@@ -673,7 +673,7 @@ impl MongoStore {
     }
 
     /// Returns the scans of `filter`, with the key index for the finished rows if that is possible.
-    async fn plan_scans(&self, filter: &Filter, routes: &[KnownRoute]) -> Result<Vec<Scan>> {
+    async fn plan_scans(&self, filter: &RowQuery, routes: &[KnownRoute]) -> Result<Vec<Scan>> {
         let mut scans = filter.scans(routes);
         if let Some(key) = &filter.key
             && let Some(scan) = scans.iter_mut().find(|scan| scan.index == TTL_INDEX)
@@ -716,7 +716,7 @@ impl MongoStore {
 
     async fn open_query(
         &self,
-        filter: &Filter,
+        filter: &RowQuery,
         scan: &Scan,
         limit: Option<u32>,
     ) -> Result<Cursor<RawDocumentBuf>> {
@@ -736,7 +736,7 @@ impl MongoStore {
     /// window is cut short there, and the result is the most incomplete of them.
     pub(crate) async fn coverage(
         &self,
-        filter: &Filter,
+        filter: &RowQuery,
         routes: &[KnownRoute],
     ) -> Result<Coverage> {
         let options = AggregateOptions::builder().max_time(filter.timeout).build();

@@ -201,12 +201,14 @@ pub(crate) type Host =
     Arc<dyn Fn() -> BoxFuture<'static, sqlx::Result<Box<dyn Connection>>> + Send + Sync>;
 
 /// Returns a host that calls `options` for each connection, because credentials can change.
-pub(crate) fn host<DB: Driver>(options: impl Fn() -> Options<DB> + Send + Sync + 'static) -> Host {
+pub(crate) fn host<DB: SqlDriver>(
+    options: impl Fn() -> Options<DB> + Send + Sync + 'static,
+) -> Host {
     Arc::new(move || DB::connect(options().disable_statement_logging()))
 }
 
 /// A supported sqlx driver. Unnameable outside the crate, which seals `SqlDatabase`.
-pub trait Driver: sqlx::Database {
+pub trait SqlDriver: sqlx::Database {
     const DIALECT: Dialect;
 
     fn erase(connection: &mut Self::Connection) -> &mut dyn Connection;
@@ -224,7 +226,7 @@ macro_rules! impl_driver {
         adjust: $adjust:expr,
         bytes: $bytes:expr $(,)?
     ) => {
-        impl Driver for sqlx::$driver {
+        impl SqlDriver for sqlx::$driver {
             const DIALECT: Dialect = Dialect::$driver;
 
             fn erase(connection: &mut Self::Connection) -> &mut dyn Connection {
@@ -336,7 +338,7 @@ fn bind<'a, DB>(
     params: &'a Params,
 ) -> sqlx::query::Query<'a, DB, DB::Arguments>
 where
-    DB: Driver + sqlx::database::HasStatementCache,
+    DB: SqlDriver + sqlx::database::HasStatementCache,
     &'a str: sqlx::Encode<'a, DB> + sqlx::Type<DB>,
     &'a [u8]: sqlx::Encode<'a, DB> + sqlx::Type<DB>,
 {

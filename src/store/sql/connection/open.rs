@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     connector::Connector,
-    driver::{self, Driver, Options},
+    driver::{self, Options, SqlDriver},
     handle::SqlHandle,
     pool::Pool,
     url::Target,
@@ -60,7 +60,10 @@ pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlHandle, Con
     database.map_err(ConnectError::Failed)
 }
 
-fn open_hosts<DB: Driver>(hosts: Vec<Options<DB>>, options: &ConnectOptions) -> Result<SqlHandle> {
+fn open_hosts<DB: SqlDriver>(
+    hosts: Vec<Options<DB>>,
+    options: &ConnectOptions,
+) -> Result<SqlHandle> {
     let (name, path) = hosts.first().map(DB::locate).unwrap_or_default();
     let to_host = |host: Options<DB>| driver::host::<DB>(move || host.clone());
     let hosts = hosts.iter().cloned().map(to_host).collect();
@@ -75,7 +78,7 @@ impl SqlHandle {
     /// own connections, so that the application cannot starve a heartbeat.
     ///
     /// All handles for one `pool` share those connections, up to the largest `max_connections`.
-    pub(crate) fn beside<DB: Driver>(
+    pub(crate) fn beside<DB: SqlDriver>(
         pool: &sqlx::Pool<DB>,
         schema: Option<&str>,
         max_connections: u32,

@@ -1,6 +1,6 @@
-//! Reads the rows that a [`Filter`] may select.
+//! Reads the rows that a [`RowQuery`] may select.
 //!
-//! [`Filter::select`] decides. An index selects by state and time, and the server drops the rows of
+//! [`RowQuery::select`] decides. An index selects by state and time, and the server drops the rows of
 //! other keys and events. `LIMIT` does not bound such a statement, so it covers only one
 //! [slice](SCAN_WINDOW) of the index.
 //!
@@ -19,7 +19,7 @@ use crate::{
         row::{Date, now_millis},
     },
     store::{
-        inspect::{Filter, SCAN_WINDOW, StateFilter},
+        inspect::{RowQuery, SCAN_WINDOW, StateFilter},
         sql::{
             connection::record::Record,
             rows::{
@@ -35,7 +35,7 @@ use crate::{
 /// What remains to be examined of one index.
 pub(super) struct Search<'a> {
     table: &'a Table,
-    filter: Filter,
+    filter: RowQuery,
     scan: Scan,
     /// See [`Scan::between`]. The scan has no other bounds, because SQLite uses only one per side.
     after: Option<Place>,
@@ -44,7 +44,7 @@ pub(super) struct Search<'a> {
 
 impl Table {
     /// Returns the disjoint searches that cover the selected state and time range.
-    pub(super) async fn searches(&self, filter: &Filter) -> Result<Vec<Search<'_>>> {
+    pub(super) async fn searches(&self, filter: &RowQuery) -> Result<Vec<Search<'_>>> {
         let states: &[_] = match (filter.state(), &filter.sink) {
             (StateFilter::Outstanding, _) => &[New, Partial],
             // Malformed rows are also looked for among those with only dead letters.
@@ -181,7 +181,7 @@ impl<'a> Search<'a> {
     }
 }
 
-fn bindable_key(filter: &Filter) -> Option<&str> {
+fn bindable_key(filter: &RowQuery) -> Option<&str> {
     filter.key.as_deref().filter(|key| is_bindable(key))
 }
 

@@ -21,12 +21,13 @@ const NAME: &AsciiSet = &CONTROLS.add(b' ').add(b':');
 /// What the CloudEvents NATS binding percent-encodes in a value, besides non-ASCII.
 const ATTRIBUTE: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
-pub(super) struct Envelope {
+/// Builds the headers of the messages of one sink.
+pub(super) struct Encoder {
     pub(super) format: Format,
     pub(super) is_cloud_events: bool,
 }
 
-impl Envelope {
+impl Encoder {
     /// Returns the headers of `message`. A `nonce` changes its `Nats-Msg-Id`.
     pub(super) fn headers(
         &self,
@@ -131,14 +132,14 @@ mod tests {
 
     #[test]
     fn message_id_is_shared_only_by_retries() {
-        let envelope = Envelope {
+        let encoder = Encoder {
             format: Format::default(),
             is_cloud_events: true,
         };
         let id = |change: fn(&mut Message)| {
             let mut message = message("1", "{}");
             change(&mut message);
-            let headers = envelope.headers(&message, None).unwrap();
+            let headers = encoder.headers(&message, None).unwrap();
             headers.get(NATS_MESSAGE_ID).unwrap().to_string()
         };
 
