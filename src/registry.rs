@@ -143,7 +143,7 @@ impl RegistrySnapshot {
 
         if let Some(outbox) = key("outbox") {
             self.outboxes
-                .insert(outbox, records::OutboxRecord::parse(document)?);
+                .insert(outbox, manifest::OutboxRecord::parse(document)?);
         } else if let Some(sink) = key("consumers") {
             self.consumers
                 .insert(sink, bson::deserialize_from_document(document)?);

@@ -24,7 +24,6 @@ use super::{
     edit::{get_number, set_default, set_optional},
     outbox_id,
     outboxes::add_names,
-    records::OutboxRecord,
 };
 use crate::{
     error::{Error, Result},
@@ -137,6 +136,50 @@ fn parse_retention<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Retenti
     let text = Option::<String>::deserialize(input)?;
     text.map(|text| text.parse().map_err(de::Error::custom))
         .transpose()
+}
+
+/// The manifest and discovery state of an outbox.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct OutboxRecord {
+    #[serde(skip)]
+    pub(super) manifest: Manifest,
+    /// The [ids](crate::store::Database::outbox_uuids) of the collections that have had its name.
+    pub(super) ids: Vec<String>,
+    /// Whether a relay or a writer has declared it.
+    pub(super) declared: bool,
+    /// Whether a service relays it itself, which excludes it from discovery.
+    pub(crate) embedded: bool,
+    /// The discovering sinks that were active on it while it was not embedded. They keep it.
+    pub(crate) discovered_by: Vec<String>,
+    /// Set by a writer without sinks: for how many milliseconds after reading the registry it may
+    /// omit rows.
+    pub(super) omit_window: i64,
+}
+
+impl OutboxRecord {
+    pub(super) fn parse(document: Document) -> bson::error::Result<Self> {
+        if let Some(manifest) = Manifest::parse_newer(&document) {
+            return Ok(Self {
+                manifest,
+                ..Self::default()
+            });
+        }
+        Ok(Self {
+            manifest: bson::deserialize_from_document(document.clone())?,
+            ..bson::deserialize_from_document(document)?
+        })
+    }
+
+    /// Returns `true` if a relay or a writer has used the outbox, rather than only `init`.
+    pub(crate) fn is_used(&self) -> bool {
+        self.embedded || self.declared || !self.discovered_by.is_empty()
+    }
+
+    /// Returns `true` if the outbox is in the scope of the discovering `sink`.
+    pub(crate) fn is_discoverable_by(&self, sink: &str) -> bool {
+        !self.embedded || self.discovered_by.iter().any(|name| name == sink)
+    }
 }
 
 /// Who writes a manifest.

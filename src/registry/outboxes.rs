@@ -1,4 +1,5 @@
-//! Updates of [outbox records](super::OutboxRecord). Only the embedded flag is ever taken back.
+//! Updates of [outbox records](super::manifest::OutboxRecord). Only the embedded flag is ever taken
+//! back.
 
 use std::time::Duration;
 

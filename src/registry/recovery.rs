@@ -7,9 +7,10 @@
 use super::{
     Registry, RegistrySnapshot,
     edit::{array, entries_for, remove_entries, set_default},
+    manifest::OutboxRecord,
     outbox_id,
     outboxes::{add_names, widen_omit_window},
-    records::{OutboxRecord, StoredRoute, StoredSink},
+    records::{StoredRoute, StoredSink},
 };
 use crate::error::Result;
 

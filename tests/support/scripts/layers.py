@@ -31,7 +31,6 @@ LAYERS = {
     ],
     ("relay",): ["attach", "standalone supervisor upkeep", "source", "pipeline"],
 }
-ACYCLIC = {"app", "client", "model", "relay", "routing", "settings", "sink", "store"}
 WITHOUT_SIDECAR = {"model", "store"}
 MAX_FILES = 20
 
@@ -158,7 +157,7 @@ def check_layers():
 
 
 def check_cycles():
-    """Yields an error for each module in `ACYCLIC` or below whose children import each other in a cycle."""
+    """Yields an error for each module whose children import each other in a cycle."""
     # For each parent and each of its children, the siblings that import that child.
     siblings = collections.defaultdict(lambda: collections.defaultdict(set))
     for module in CODE:
@@ -168,7 +167,7 @@ def check_cycles():
                 continue
 
             parent = module[:depth]
-            if parent not in LAYERS and parent[0] in ACYCLIC:
+            if parent not in LAYERS:
                 siblings[parent][target[depth]].add(module[depth])
 
     for parent, importers in siblings.items():
