@@ -580,6 +580,7 @@ fn pending_expr() -> Document {
     doc! { "$cond": [is_valid, "$pending", NEVER] }
 }
 
+/// Reads a total of an aggregation. One over no rows yields no document, so its totals are zero.
 fn get_i64(raw: &RawDocument, field: &str) -> i64 {
     codec::get_i64(raw, field).unwrap_or_default()
 }

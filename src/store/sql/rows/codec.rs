@@ -187,15 +187,24 @@ pub(crate) fn read_delivery(record: &Record) -> RawDocumentBuf {
         .unwrap_or_default()
 }
 
+/// Why a record is not a valid row.
+struct Rejection {
+    problem: String,
+    defect: Defect,
+}
+
+impl<T: Into<String>> From<T> for Rejection {
+    fn from(problem: T) -> Self {
+        Self {
+            problem: problem.into(),
+            defect: Defect::Invalid,
+        }
+    }
+}
+
 /// Decodes a record that has a payload, which becomes the row's without being copied.
 pub(crate) fn decode(mut record: Record, dialect: Dialect, require_digest: bool) -> Fetched {
-    try_decode(&mut record, dialect, require_digest).map_err(|problem| {
-        let defect = if problem == DIGEST_MISMATCH {
-            Defect::Altered
-        } else {
-            Defect::Invalid
-        };
-
+    try_decode(&mut record, dialect, require_digest).map_err(|Rejection { problem, defect }| {
         Box::new(Malformed {
             id: display_id(&record),
             problem,
@@ -215,7 +224,7 @@ fn try_decode(
     record: &mut Record,
     dialect: Dialect,
     require_digest: bool,
-) -> Result<(Arc<Row>, RemainingRoutes), String> {
+) -> Result<(Arc<Row>, RemainingRoutes), Rejection> {
     // This is the only column that need not be UTF-8.
     let bytes = record.take_bytes(column::BYTES, dialect)?;
     if record.has_invalid_text() {
@@ -248,7 +257,10 @@ fn try_decode(
         return Err(DIGEST_MISSING.into());
     }
     if !is_intact {
-        return Err(DIGEST_MISMATCH.into());
+        return Err(Rejection {
+            problem: DIGEST_MISMATCH.into(),
+            defect: Defect::Altered,
+        });
     }
 
     let not_before = record.int_opt(column::NOT_BEFORE)?;
