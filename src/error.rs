@@ -28,7 +28,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The errors returned by this crate. Their messages never contain credentials.
 ///
-/// A later release may add variants, and fields to a variant, so match them with `..`.
+/// A later release may add variants, and fields to those with named fields, so
+/// match them with `..`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -89,7 +90,7 @@ pub enum Error {
         problem: String,
     },
 
-    /// A temporary file cannot be opened.
+    /// A file that the relay keeps next to a SQLite database, such as its lock, cannot be opened.
     #[error("cannot open {}: {source}{}", path.display(), open_hint(source))]
     #[non_exhaustive]
     File {

@@ -142,8 +142,9 @@ impl Admin {
     /// # Errors
     ///
     /// Only [`Error::Store`].
-    pub async fn show(&self, id: &str) -> Result<Option<RowDetails>> {
-        Ok(row_details(self.operator(), id).await?.into_iter().next())
+    pub async fn show(&self, id: impl ToString) -> Result<Option<RowDetails>> {
+        let id = id.to_string();
+        Ok(row_details(self.operator(), &id).await?.into_iter().next())
     }
 
     /// Makes the selected deliveries outstanding again. It does not wait for them to be sent.

@@ -46,7 +46,7 @@ pub struct Event {
 }
 
 /// The result of [cancelling](crate::Transaction::cancel) a scheduled event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Cancellation {
     /// The event is never delivered, provided that the transaction commits.

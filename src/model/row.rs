@@ -8,7 +8,7 @@ use std::{
 };
 
 use bson::{Bson, DateTime, oid::ObjectId};
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use uuid::Uuid;
 
 use super::{lane::LANES, raw_event::RawEvent};
@@ -108,7 +108,20 @@ impl fmt::Display for RowRef {
 }
 
 /// The `_id` of a row. This crate generates UUIDv7 ids; other writers may use any variant.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+///
+/// Its text, as consumers see it, does not tell the variant. To keep an id, for example to cancel
+/// its event later, serialize it:
+///
+/// ```
+/// use toa_outbox::{RowId, bson, serde_json};
+///
+/// let id = RowId::new();
+/// assert_eq!(id, serde_json::from_str(&serde_json::to_string(&id)?)?);
+/// assert_eq!(id, bson::deserialize_from_bson(bson::serialize_to_bson(&id)?)?);
+/// # Ok::<(), toa_outbox::BoxError>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub enum RowId {
     /// A UUID, BSON binary subtype 4.

@@ -68,7 +68,7 @@ impl Progress {
 }
 
 /// The delivery state that a [`Filter`](crate::admin::Filter) selects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StateFilter {
     /// Not delivered yet, and not scheduled for later.

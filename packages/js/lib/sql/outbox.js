@@ -66,7 +66,7 @@ function cancel(tx, id, { table = 'outbox', ...rest } = {}) {
     validateIdentifier(id, 'The event id')
 
     const outbox = yield* openTable(adapter, table)
-    // `+ 0` rules out the indexes on state.
+    // State 0 is a new row. `+ 0` rules out the indexes on state.
     const isDeleted = yield* outbox.deleteEvent(id, `state + 0 = 0 AND not_before > ${outbox.now}`)
     return isDeleted ? 'cancelled' : 'may-be-delivered'
   })

@@ -134,7 +134,8 @@ def _cancel(table: str, event_id: str) -> Operation[Cancellation]:
 
 async def _delete_event(outbox: Table, event_id: str) -> bool:
     """Deletes the event unless it is due. Returns True if it did."""
-    is_early = f"state + 0 = 0 AND not_before > {outbox.now}"  # `+ 0` rules out the indexes on state
+    # State 0 is a new row. `+ 0` rules out the indexes on state.
+    is_early = f"state + 0 = 0 AND not_before > {outbox.now}"
     if outbox.dialect != "mysql":
         return await outbox.delete(f"event_id = ? AND {is_early}", event_id)
 
