@@ -23,6 +23,7 @@ pub(crate) mod cursors;
 pub(crate) mod discovery;
 mod edit;
 mod health;
+mod issue;
 mod manifest;
 mod outboxes;
 mod records;
@@ -49,10 +50,10 @@ use crate::{
 };
 use edit::{EditResult, array, entries_for, remove_entries, set_default, set_optional};
 
-pub(crate) use consumers::ConsumerHistory;
-pub(crate) use health::{ISSUE_TTL, ReportedIssue};
+pub(crate) use health::ISSUE_TTL;
+pub(crate) use issue::ReportedIssue;
 pub(crate) use manifest::Author;
-pub(crate) use records::RegistrationId;
+pub(crate) use records::{ConsumerHistory, RegistrationId};
 pub(crate) use snapshot::{Registration, RegistrySnapshot, RemovedRegistration, SinkRecord};
 
 /// The time after which a route's removal has taken effect everywhere: older registry snapshots
@@ -143,7 +144,7 @@ impl RegistrySnapshot {
 
         if let Some(outbox) = key("outbox") {
             self.outboxes
-                .insert(outbox, manifest::OutboxRecord::parse(document)?);
+                .insert(outbox, records::OutboxRecord::parse(document)?);
         } else if let Some(sink) = key("consumers") {
             self.consumers
                 .insert(sink, bson::deserialize_from_document(document)?);

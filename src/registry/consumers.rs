@@ -12,33 +12,12 @@
 use std::collections::BTreeSet;
 
 use bson::{Bson, Document, doc};
-use serde::Deserialize;
 
 use super::{
-    Registry, RegistrySnapshot,
+    ConsumerHistory, Registry, RegistrySnapshot,
     edit::{EditResult, array},
 };
 use crate::error::Result;
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(crate) struct ConsumerHistory {
-    /// The partitions that have delivered a message.
-    pub(crate) consumed: BTreeSet<String>,
-    /// The full names of the events that a named partition has delivered.
-    pub(crate) events: BTreeSet<String>,
-    /// The partitions that have skipped one of those events, as after a move to another exchange.
-    pub(crate) awaited: BTreeSet<String>,
-    /// The partitions that an operator has declared to have no consumers since then.
-    pub(crate) forgotten: BTreeSet<String>,
-}
-
-impl ConsumerHistory {
-    /// Returns the partitions whose skipped messages someone may be missing.
-    pub(crate) fn expected(&self) -> impl Iterator<Item = &String> {
-        self.consumed.union(&self.awaited)
-    }
-}
 
 pub(super) fn id(sink: &str) -> Document {
     doc! { "consumers": sink }

@@ -6,14 +6,15 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
 
-use super::{Registry, RegistrySnapshot, edit::set_optional, get_date, get_datetime};
+use super::{
+    Registry, RegistrySnapshot, ReportedIssue, edit::set_optional, get_date, get_datetime,
+};
 use crate::{
     error::Result,
     lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::{
         failure::{Fault, Reason},
         route::RouteId,
-        row::Date,
         sink::IssueScope,
     },
     store::documents::Query,
@@ -21,28 +22,6 @@ use crate::{
 
 /// How long a health report stays valid, since the reporting instance may have crashed.
 pub(crate) const ISSUE_TTL: Duration = Duration::from_secs(45);
-
-/// A problem, other than a pause, that keeps a sink from delivering.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ReportedIssue {
-    pub(crate) sink: String,
-    /// The affected outbox, or `None` for all.
-    pub(crate) outbox: Option<String>,
-    pub(crate) scope: IssueScope,
-    pub(crate) reason: String,
-    pub(crate) fault: Option<Fault>,
-    pub(crate) since: Option<Date>,
-    /// The instances that report it. Empty if a cursor records it.
-    pub(crate) reporters: Vec<String>,
-}
-
-impl ReportedIssue {
-    /// Returns `true` if the issue does not block the whole sink in the outboxes it affects.
-    pub(crate) fn is_partial(&self) -> bool {
-        use IssueScope::{Outbox, Results, Sink};
-        !matches!(self.scope, Sink | Outbox(_) | Results(_))
-    }
-}
 
 impl RegistrySnapshot {
     /// Returns the issues of a sink in one outbox.

@@ -17,13 +17,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bson::Document;
-use serde::{Deserialize, Deserializer, de};
 
 use super::{
     Registry, RegistrySnapshot,
     edit::{get_number, set_default, set_optional},
     outbox_id,
     outboxes::add_names,
+    records::{Manifest, OutboxRecord},
 };
 use crate::{
     error::{Error, Result},
@@ -34,153 +34,12 @@ use crate::{
     },
     settings::Settings,
     store::{
-        DEFAULT_RETENTION, FinishedRows, SampledContents, Store,
+        FinishedRows, SampledContents, Store,
         migration::{LATEST, Migration},
         try_set_retention,
     },
     telemetry::command::CliCommand,
 };
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct Manifest {
-    /// The component name. Printed DDL leaves it to the first relay, unless one was chosen.
-    pub(crate) name: Option<String>,
-    /// Counts the changes of `name`, which tells a new name from one that replaces a lost manifest.
-    renames: i64,
-    /// The name before the last change. It serves only to refuse a declaration that is out of date.
-    former_name: Option<String>,
-    /// The namespace that the discovery rule used when the manifest was written. It outlives a
-    /// change of the database's name.
-    namespace: Option<String>,
-    /// Whether any relay may set the retention. `false` if the rows may be someone's history, and
-    /// `None` if the outbox has not been examined yet, as after printed DDL.
-    adopted: Option<bool>,
-    /// `None` stands for the default, so that restoring a chosen retention can replace it.
-    #[serde(deserialize_with = "parse_retention")]
-    retention: Option<Retention>,
-    /// The last migration that was applied, or 0 if there is no manifest.
-    pub(crate) version: i64,
-    /// A release whose latest format is older must leave the outbox alone.
-    min_version: i64,
-}
-
-impl Manifest {
-    /// Returns `None` if no row may be deleted. An outbox that is not adopted has a retention only
-    /// if the server was applying one already.
-    pub(crate) fn retention(&self) -> Option<Retention> {
-        let default = (self.adopted == Some(true)).then_some(DEFAULT_RETENTION);
-        self.retention.or(default)
-    }
-
-    /// Returns `false` if the retention still depends on the outbox's [`FinishedRows`].
-    pub(crate) fn is_settled(&self) -> bool {
-        self.adopted.is_some()
-    }
-
-    /// Reads only the versions of a record whose other fields may have changed their meaning.
-    pub(super) fn parse_newer(record: &Document) -> Option<Self> {
-        let min_version =
-            get_number(record, "minVersion").filter(|version| *version > LATEST.version)?;
-        Some(Self {
-            version: get_number(record, "version").unwrap_or(min_version),
-            min_version,
-            ..Self::default()
-        })
-    }
-
-    pub(super) fn is_too_new(&self) -> bool {
-        self.min_version > LATEST.version
-    }
-
-    /// Returns `true` if `new` lacks something that no command removes.
-    pub(super) fn is_lost_in(&self, new: &Self) -> bool {
-        self.is_name_lost(new.name.as_deref(), new.renames)
-            // `adopted` only ever advances from `None` over `false` to `true`.
-            || self.adopted > new.adopted
-            || (self.retention.is_some() && new.retention.is_none())
-            || (self.version != 0 && new.version == 0)
-    }
-
-    fn is_name_lost(&self, new: Option<&str>, renames: i64) -> bool {
-        let is_renamed = new.is_some() && renames > self.renames;
-        self.name.is_some() && new != self.name.as_deref() && !is_renamed
-    }
-
-    /// Writes back what `record` [has lost](Self::is_lost_in).
-    pub(super) fn restore(&self, record: &mut Document) {
-        let renames = get_number(record, "renames").unwrap_or(0);
-        if self.is_name_lost(record.get_str("name").ok(), renames) {
-            // A relay that has seen the other name takes this for a rename, and leaves it.
-            record.insert("name", &self.name);
-            record.insert("renames", self.renames + 1);
-        }
-
-        if let Some(namespace) = &self.namespace {
-            record.insert("namespace", namespace);
-        }
-        if self.adopted > record.get_bool("adopted").ok() {
-            record.insert("adopted", self.adopted);
-        }
-        if let Some(retention) = self.retention {
-            set_default(record, "retention", retention.to_string());
-        }
-        if self.version != 0 {
-            set_default(record, "version", self.version);
-            set_default(record, "minVersion", self.min_version);
-        }
-    }
-}
-
-fn parse_retention<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Retention>, D::Error> {
-    let text = Option::<String>::deserialize(input)?;
-    text.map(|text| text.parse().map_err(de::Error::custom))
-        .transpose()
-}
-
-/// The manifest and discovery state of an outbox.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct OutboxRecord {
-    #[serde(skip)]
-    pub(super) manifest: Manifest,
-    /// The [ids](crate::store::Database::outbox_uuids) of the collections that have had its name.
-    pub(super) ids: Vec<String>,
-    /// Whether a relay or a writer has declared it.
-    pub(super) declared: bool,
-    /// Whether a service relays it itself, which excludes it from discovery.
-    pub(crate) embedded: bool,
-    /// The discovering sinks that were active on it while it was not embedded. They keep it.
-    pub(crate) discovered_by: Vec<String>,
-    /// Set by a writer without sinks: for how many milliseconds after reading the registry it may
-    /// omit rows.
-    pub(super) omit_window: i64,
-}
-
-impl OutboxRecord {
-    pub(super) fn parse(document: Document) -> bson::error::Result<Self> {
-        if let Some(manifest) = Manifest::parse_newer(&document) {
-            return Ok(Self {
-                manifest,
-                ..Self::default()
-            });
-        }
-        Ok(Self {
-            manifest: bson::deserialize_from_document(document.clone())?,
-            ..bson::deserialize_from_document(document)?
-        })
-    }
-
-    /// Returns `true` if a relay or a writer has used the outbox, rather than only `init`.
-    pub(crate) fn is_used(&self) -> bool {
-        self.embedded || self.declared || !self.discovered_by.is_empty()
-    }
-
-    /// Returns `true` if the outbox is in the scope of the discovering `sink`.
-    pub(crate) fn is_discoverable_by(&self, sink: &str) -> bool {
-        !self.embedded || self.discovered_by.iter().any(|name| name == sink)
-    }
-}
 
 /// Who writes a manifest.
 #[derive(Clone, Copy)]

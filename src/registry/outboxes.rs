@@ -1,4 +1,4 @@
-//! Updates of [outbox records](super::manifest::OutboxRecord). Only the embedded flag is ever taken
+//! Updates of [outbox records](super::records::OutboxRecord). Only the embedded flag is ever taken
 //! back.
 
 use std::time::Duration;

@@ -7,10 +7,9 @@
 use super::{
     Registry, RegistrySnapshot,
     edit::{array, entries_for, remove_entries, set_default},
-    manifest::OutboxRecord,
     outbox_id,
     outboxes::{add_names, widen_omit_window},
-    records::{StoredRoute, StoredSink},
+    records::{OutboxRecord, StoredRoute, StoredSink},
 };
 use crate::error::Result;
 

@@ -19,10 +19,8 @@ use std::{
 use bson::{Bson, Document};
 
 use super::{
-    ConsumerHistory, RegistrationRequest, ReportedIssue,
-    manifest::OutboxRecord,
-    millis,
-    records::{RegistrationId, StoredRoute, StoredSink, duration},
+    ConsumerHistory, RegistrationRequest, ReportedIssue, millis,
+    records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
 };
 use crate::{
     model::{
