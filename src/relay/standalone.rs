@@ -82,11 +82,14 @@ async fn deliver_to(
         let mut delay = RETRY_DELAY;
         for (route, update) in completion.outcome.failures {
             let (increment, retry_after, error) = match update {
-                // These need no retry.
+                // These need no retry. `Filtered` means that the sink's filter left the message
+                // out, and `Unroutable` that the broker confirmed it but no queue took it. `Parked`
+                // applies only to stored rows that wait for an earlier row of their key.
                 DeliveryUpdate::Delivered
                 | DeliveryUpdate::Filtered { .. }
                 | DeliveryUpdate::Unroutable { .. }
                 | DeliveryUpdate::Parked => continue,
+                // A stored row would become a dead letter. Here, the write fails instead.
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),
                 // The destination has asked for a delay, which does not count as an attempt.
                 DeliveryUpdate::Postponed { delay, error, .. } => (0, delay, error),
@@ -143,6 +146,7 @@ async fn send_once(
         // `true`: MongoDB rows can hold entity changes, so their labels get counters.
         metrics: routes.metrics(&worker.name, true),
         completions,
+        // Key order and the count of repeated reads apply only to stored rows.
         sequencer: None,
         rereads: Default::default(),
     };
@@ -153,8 +157,10 @@ async fn send_once(
         lease: Lease {
             routes: attempts.routes,
             deadline: LeaseDeadline::Never,
+            // The right to send comes from writing the row, not from owning its lane.
             by_writer: true,
         },
+        // Only a stored row can list its deliveries.
         is_routed: false,
     };
 

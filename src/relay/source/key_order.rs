@@ -188,6 +188,7 @@ impl KeyOrderDelivery {
             // Give up a run while the sink is down or the lease has expired. `failed` makes a later
             // lookup find its rows again.
             if !is_available || !next.row.lease.deadline.is_valid() {
+                // The closure drops the run's first row unsent, and its `false` ends the run.
                 if let Some((key, _)) = keys.pop_run(|_| false) {
                     keys.failed(key);
                 }
@@ -199,6 +200,8 @@ impl KeyOrderDelivery {
 
             // Note the first row, so that the key can be blocked on it if the run fails.
             let head = (next.row.row.to_ref(), next.number);
+            // If that row has failed before and now gets no outcome, its destination is backing
+            // off. The key is then blocked, so that a lookup does not resend the row at once.
             let is_waiting = next.has_failed;
             // Move the key's rows into the job, until the run ends or the worker is full.
             let add_to_job = |next: Loaded<Sendable>| {
@@ -254,11 +257,13 @@ impl KeyOrderDelivery {
             return None;
         }
 
-        // Keys can share a query only if their lanes are leased for the same routes.
+        // Keys can share a query only if their lanes are leased for the same routes. `lanes` covers
+        // only this sink, so `pop` yields a lane's single lease, or `None` if it is not owned.
         let group_of = |lane| lanes.leases(lane).pop().map(LeaseGroup);
         // Select at most `limit / 2` keys, so that a lookup of keys with one row each stays below
         // the limit, and does not count as truncated.
         let selection = keys.start_lookup(limit / 2, group_of)?;
+        // A shared lookup is sure to have room for only `SHARE_ROWS` rows per key.
         let shared_limit = limit.min(selection.keys.len() * SHARE_ROWS);
         let lookup = Lookup {
             // `room` is set only for a key with a lookup of its own: how many rows it can queue.

@@ -63,6 +63,7 @@ pub(super) async fn abandon_route(
     registry: &Registry,
 ) -> Result<bool> {
     let outbox = store.outbox();
+    // `class` selects either the rows that are not routed yet, or those that list `route`.
     let mut batches = store.scan(class).await?;
     while let Some(mut batch) = batches.next_batch().await? {
         // Sort the rows by what becomes of their delivery.
@@ -213,6 +214,7 @@ pub(crate) async fn release_route(
             .flatten()
             .cloned()
             .collect();
+        // `any` refers to every row with this id, including such duplicates.
         groups.entry(to).or_default().push(RowRef::any(id));
     }
 

@@ -183,6 +183,7 @@ impl Gauges {
                     .sinks_for(outbox)
                     .filter(|sink| !sink.is_removed())
                     .collect(),
+                // The relay does not look for routes whose kind of event the outbox lacks.
                 unused: &[],
                 membership: &self.membership,
                 registry: &snapshot,

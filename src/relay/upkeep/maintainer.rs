@@ -128,7 +128,8 @@ impl RegistryMaintainer {
                 }
             }
 
-            // Report the task as stalled if the refresh hangs.
+            // Mark the refresh as due now. If it hangs, it becomes overdue, and the health report
+            // shows the task as stalled. `set_idle` clears the due time.
             self.progress.expect_within(Duration::ZERO);
             let Some(result) = stop.run_until_cancelled(self.run_once()).await else {
                 break;

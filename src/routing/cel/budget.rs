@@ -240,6 +240,8 @@ fn meter_as(expression: &mut IdedExpr, payment: Option<&'static str>) {
                 Some(LiteralValue::Int(body)),
             );
 
+            // Meter the initial value, the step and the result. `loop_cond` is left out: the macros
+            // generate it, and it is a constant or only tests the accumulator.
             for part in [
                 &mut comprehension.accu_init,
                 &mut comprehension.loop_step,

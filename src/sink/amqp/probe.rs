@@ -163,10 +163,13 @@ impl Survey<'_> {
                     &restoration_hint(self.check.sink, name),
                 );
             }
+            // The relay creates an exchange on first use, provided that its type is known and its
+            // name is not reserved. Otherwise `creation_type` says what the operator should do.
             Presence::Missing => match creation_type(self.addressing, name) {
                 Ok(_) => self.creatable += 1,
                 Err(remedy) => self.add_issue(Severity::Error, name, "it does not exist", remedy),
             },
+            // The broker has refused the lookup, so it is unknown whether the exchange exists.
             Presence::Refused(reason) => {
                 self.add_issue(
                     Severity::Error,

@@ -173,8 +173,12 @@ impl Shared {
     ) -> Result<Vec<Outcome>, BatchError> {
         let exchange = batch[0].destination();
         match error {
+            // No message of the batch can be encoded, so all get the same outcome.
             PublishError::Unsendable(outcome) => Ok(vec![outcome; batch.len()]),
+            // One of several messages cannot be encoded. Publishing only the others would reorder
+            // them, so have the batch bisected.
             PublishError::Invalid(reason) => Err(BatchError::Failed(reason.into())),
+            // The exchange cannot be used, whatever the messages are.
             PublishError::Unavailable(reason) => Err(BatchError::Unavailable(reason.into())),
 
             // The batch has several exchanges. Bisecting it will show which one is at fault.
@@ -183,6 +187,7 @@ impl Shared {
             {
                 Err(BatchError::Failed(reason.into()))
             }
+            // The exchange no longer exists.
             PublishError::Missing(mut reason) => {
                 lock(&self.exchanges).remove(exchange);
                 // The relay does not create such an exchange again, because its bindings are lost.
@@ -204,7 +209,8 @@ impl Shared {
                 Err(BatchError::Failed(reason.into()))
             }
 
-            // On the shared connection, another exchange's message may have been the cause.
+            // A message made the broker close the connection. On the shared connection, it may have
+            // been one for another exchange, so only an isolated batch is bisected.
             PublishError::ConnectionClosed(reason) => {
                 self.isolation.isolate(exchange);
                 if is_isolated {
@@ -213,6 +219,7 @@ impl Shared {
                     Err(BatchError::Unavailable(reason.into()))
                 }
             }
+            // No message explains the loss, as after a network failure or a broker shutdown.
             PublishError::ConnectionLost => Err(BatchError::unavailable(
                 "connection lost before the publisher confirm",
             )),
@@ -264,6 +271,8 @@ impl Shared {
         let sent_at = Instant::now();
         let publishes = start_publishes(&channel, batch, exchanges, args);
         let responses = self.wait_for_confirms(session, publishes).await;
+        // One failure makes the other pending confirms fail too. `root_error` picks the error that
+        // explains the rest, and `classify` turns it into a `PublishError`.
         if let Some(error) = root_error(&responses) {
             return Err(classify(session, Some(error)).await);
         }

@@ -165,7 +165,8 @@ impl Item {
                 .iter()
                 .find(|(routes, _)| routes.contains(*route))
                 .map_or("", |(_, name)| name);
-            // Applies the retry policy to the outcome, and logs a failure.
+            // Apply the retry policy to the outcome, and log a failure. `update` is `None` if the
+            // route must stay unchanged, as when the sink is paused.
             let update = sink.resolve(
                 &row.id,
                 self.event_name(),

@@ -112,8 +112,9 @@ impl HeadPolicy {
             // just now (`Confirm`) or in an earlier test that was triggered by time.
             Decision::DeadLetter
         } else if was_exhausted && has_neighbour && self.requests() >= self.next_test {
-            // The head has failed once more after its last attempt, so start the neighbour test.
-            // `next_test` spaces the tests out during an outage.
+            // The head has failed once more after its last attempt, so start the neighbour test:
+            // `Continue` sends the neighbour at once. During an outage, tests are spaced out by
+            // waiting until the head's failed or refused `requests` reach `next_test`.
             self.step = Step::Neighbour;
             Decision::Continue
         } else if is_exhausted {

@@ -49,6 +49,7 @@ impl CommitOrderDelivery {
             batch_size: u32::try_from(self.order.batch_size).unwrap_or(u32::MAX),
             interval: self.dispatcher.interval,
             routes: self.route_ids(),
+            // The sink's registered routes that this instance does not serve.
             remote_routes: &|| self.remote_routes(),
             now: &|| self.dispatcher.registry.now(),
         };
@@ -70,7 +71,8 @@ impl CommitOrderDelivery {
             }
 
             // The feed never returns some due rows, such as scheduled ones. Pass their ids on in an
-            // item without a row, so that the next checkpoint hands them to the pumps.
+            // item with neither a row nor a resume token (the two `None`s), so that the next
+            // checkpoint hands them to the pumps, which poll for due rows.
             if !entry.passed_rows.is_empty() {
                 let item = Item {
                     passed_rows: entry.passed_rows,
@@ -84,6 +86,8 @@ impl CommitOrderDelivery {
             let item = match entry.row {
                 Some(row) => Item {
                     permit: reserve(&budget, &row).await,
+                    // If this is long ago when the row is to be sent, the row is first checked
+                    // again, because an operator may have discarded it.
                     checked_at: entry.read_at,
                     ..self.build_item(entry.phase, row, entry.token, &deadline)
                 },

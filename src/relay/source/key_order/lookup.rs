@@ -84,6 +84,7 @@ impl Results {
     /// A row that is malformed or waits for a retry is not kept, and neither are the key's later
     /// rows. If it is the first, it blocks the key.
     fn add(&mut self, fetched: &Fetched, lease: &Lease, dispatcher: &Dispatcher, now: i64) {
+        // Count even the rows that are not kept, to tell whether the query has reached its limit.
         self.rows += 1;
         let sequence = match fetched {
             Ok((row, _)) => &row.sequence,
@@ -116,6 +117,7 @@ impl Results {
             Err(malformed) => {
                 dispatcher.report_malformed(malformed);
                 let problem = Reason::unreadable(&malformed.problem);
+                // Add the row's id to the text, which is reported if the row blocks its key.
                 Err(problem.with_text(row_problem(&malformed.id, &problem)))
             }
         };
