@@ -200,6 +200,7 @@ impl Delivery {
             SkipCause::Discarded => "an operator discarded it",
             SkipCause::Expired => "the dead letter outlived its retention",
             SkipCause::Cancelled => "an operator removed or narrowed the sink",
+            // The sink is an in-process handler that no instance ran during its grace period.
             SkipCause::Abandoned => ABANDONED,
             SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
             SkipCause::BeforeStart => "the row predates the sink or its current `events`",

@@ -193,7 +193,8 @@ fn describe_row(
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         not_before: summary.not_before,
         finished_at: summary.published_at,
-        // `seq` is the row's position within its key, which only an ordered outbox assigns.
+        // A replay could put the events of a key out of order, so the console asks for a review
+        // first. `seq` is the row's position within its key, which only an ordered outbox assigns.
         is_keyed: summary.seq.is_some() || (summary.name.is_some() && summary.key.is_some()),
         name: summary.name,
         row: stored.fields,
@@ -250,12 +251,15 @@ fn find_issue(
     let issue = registry
         .issues(outbox, &delivery.route.sink, membership)
         .find(|issue| match &issue.scope {
-            // These stop the whole sink, which matters only while the delivery waits for it.
+            // The sink is down, or the database fails to read its rows (`Outbox`), record its
+            // results (`Results`) or maintain its lease (`Coordination`). That matters only while
+            // the delivery waits for the sink.
             IssueScope::Sink
             | IssueScope::Outbox(_)
             | IssueScope::Results(_)
             | IssueScope::Coordination => is_outstanding,
-            // These do not stop the sink, or cannot be attributed to a particular delivery.
+            // These are warnings about a sink that still delivers, such as slow throughput or a
+            // failed credential renewal, or they cannot be attributed to this delivery.
             IssueScope::Maintenance(_)
             | IssueScope::Auxiliary
             | IssueScope::Unattached(_)
@@ -267,7 +271,9 @@ fn find_issue(
             | IssueScope::Deleted
             | IssueScope::Key
             | IssueScope::Unnumbered => false,
-            // These apply in any state, since they also explain why a message was dropped.
+            // The messages for the partition `name` stay outstanding (`Partition`), or are dropped
+            // for lack of a recipient (`Dropping`). These apply in any state, since a dropped
+            // delivery has already ended.
             IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == partition,
         })?;
     Some(issue.reason.clone())

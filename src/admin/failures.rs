@@ -171,8 +171,9 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
         (LikelyCause::Paused, error, Some(pause.since))
     } else {
         // Ignore partial issues, which do not block the whole sink. Take the first cause in the
-        // order of `LikelyCause`. Among equals, prefer an issue that affects all outboxes, so that
-        // their groups merge, and then the oldest.
+        // order of `LikelyCause`: the database, a row, the configuration, the destination. Among
+        // equals, prefer an issue that affects all outboxes, so that their groups merge, and then
+        // the oldest.
         let issue = sink
             .reported
             .iter()

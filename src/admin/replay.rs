@@ -201,7 +201,8 @@ impl<'a> Plan<'a> {
             retried_sinks: BTreeSet::new(),
             summary: Summary::default(),
         };
-        // These fill in `retried_sinks`, and then `items`, `selected` and `summary`.
+        // A sink's own backoff leaves no trace in its rows, so the sinks to retry are selected
+        // separately. This fills in `retried_sinks`, and then `items`, `selected` and `summary`.
         plan.select_sinks(&membership);
         plan.select_rows(&membership).await?;
 

@@ -289,7 +289,8 @@ async fn observe_configured(
         let found = unused_routes(outbox, routes.collect(), kinds, membership, registry).await;
         unused = found.unwrap_or_default();
     }
-    // Remove the unused routes from `unregistered`, unless that would leave none.
+    // Do not warn about unused routes. If all are unused, keep them: health reports take a
+    // non-empty list to mean that a configured sink wants this outbox.
     retain_used(&mut unregistered, &unused);
 
     let observer = OutboxObserver {
@@ -304,8 +305,8 @@ async fn observe_configured(
     // has chosen a retention since. Its rows do not expire.
     observation.outbox.is_unadopted = outbox.retention(registry).await.is_none();
     observation.outbox.unregistered_routes = unregistered;
-    // `check` skips the destinations of these labels. That needs evidence: the sample must have
-    // rows, and only named events.
+    // The `check` command does not test the exchanges or topics of `unused_labels`. An empty outbox
+    // may yet get entity changes, so this requires a sample with rows, all of them named.
     if kinds.is_ok_and(|kinds| kinds == [EventKind::Named]) {
         observation.outbox.unused_labels = unused;
     }

@@ -205,8 +205,8 @@ impl Inspection {
         probe: &mut OutboxProbe,
     ) -> Result<()> {
         let store = &outbox.store;
-        // A sink with commit or audit order cannot work on a sharded outbox, so note if there is
-        // one.
+        // A sink with commit or audit order cannot work on a sharded outbox. Record the name of
+        // such a sink, if there is one, so that the report can name the conflict.
         if database.capabilities().is_sharded {
             probe.ordered_across_shards = config.ordered_sink(&outbox.component, &self.registry)?;
         }
@@ -238,6 +238,7 @@ impl Inspection {
         // A postdated row is due in the future although it is not scheduled.
         probe.postdated = report.postdated.clone();
         probe.unreadable = Some(unreadable_probe(database, probe.name.clone(), report));
+        // Count the rows that list a route which is neither configured, registered nor served.
         probe.unknown_routes = store.unknown_routes(&self.known_routes(outbox)).await?;
         Ok(())
     }
@@ -278,7 +279,8 @@ impl Inspection {
     }
 
     /// Works out which destinations (exchanges, topics or subjects) the routes of `sink` lead to,
-    /// and returns the findings of the sink's own check of them.
+    /// and returns the findings of the sink's own check of them. `nodes` has the state of each
+    /// server of the sink's broker.
     async fn check_sink(
         &self,
         database: &DatabaseRef,
@@ -289,7 +291,8 @@ impl Inspection {
         // The destinations that are known to have had a consumer.
         let consumed = &self.registry.consumers(&sink.name).consumed;
 
-        // A template yields either the whole name of a destination, or only how it starts.
+        // `template` computes a destination's name from an event. Without an event, only the text
+        // before its first event-dependent placeholder is known: the whole name, or just a prefix.
         let mut names = BTreeSet::new();
         let mut prefixes = BTreeSet::new();
         for outbox in &self.outboxes {

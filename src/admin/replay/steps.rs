@@ -4,6 +4,10 @@
 //! route. A delivery is *unattempted* while no relay has recorded anything in its row. It is
 //! *unconfirmed* if something other than a relay marked the row as finished, so that it may never
 //! have been sent. `Terms` has the names of the options that error messages mention.
+//!
+//! A `Step` is the change to one delivery. In a replay, `Resend` makes a delivered one outstanding
+//! again, and `Unskip` a skipped one. `Dead` and `Unconfirmed` replay or discard a delivery in that
+//! state, depending on the operation. `Skip` changes nothing, and tells the operator why.
 
 use std::collections::BTreeSet;
 
@@ -235,9 +239,11 @@ fn discard_step(
         // skip it. Discarding acknowledges the loss.
         RouteState::Skipped(skipped) => {
             let step = match skipped.cause {
-                // The broker had no queue for the message, or no instance ran its handler.
+                // The broker had no queue for the message, or no instance ran its handler. The step
+                // changes the cause to "discarded", so that health reports stop counting it.
                 SkipCause::Unroutable | SkipCause::Abandoned => Step::DiscardDropped,
-                // The caller refuses the step if the Toa framework still manages the row.
+                // Another program finished the row, so the step records the delivery as discarded.
+                // The caller refuses it if the Toa framework still manages the row.
                 SkipCause::Unconfirmed | SkipCause::ToaManaged => Step::Unconfirmed,
                 // The other causes are intentional, so there is nothing to acknowledge.
                 _ => return None,

@@ -123,6 +123,7 @@ fn summarize_settings(config: &Config) -> Map<String, Value> {
         ("auto_migrate", json!(settings.auto_migrate)),
         ("entity_fields", json!(process.entity_fields.to_string())),
         ("listen", json!(process.listen)),
+        // Show only the names of the tokens, never their secrets.
         ("console_tokens", tokens.map(|token| &*token.name).collect()),
         ("console_payloads", json!(process.console_payloads)),
         ("log_format", json!(log_format)),

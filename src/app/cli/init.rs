@@ -167,6 +167,7 @@ impl Init {
             copy,
         };
         let outboxes = initializer.select().await?;
+        // Validate the names and formats of all outboxes before changing any of them.
         initializer.check(&outboxes).await?;
 
         let mut output = Output::best_effort(options.json);
@@ -253,6 +254,9 @@ impl Init {
 
         let mut tables = self.outboxes.clone();
         if tables.is_empty() {
+            // `resolve_name` validates a name and strips its schema. Its changes to this copy can
+            // be dropped: `Config::resolve_outboxes` has already moved the tables' schema into
+            // `config`.
             let mut schema = config.process.schema.clone();
             for name in config.components.iter().map(Component::outbox_name) {
                 tables.push(connect::resolve_name(kind, &name, &mut schema)?);
@@ -463,6 +467,9 @@ impl Initializer<'_> {
         // Fail if the database itself could delete unfinished rows, such as through a TTL index.
         registry.refuse_hazards(&**store).await?;
 
+        // `pending` lists the migrations after the stored format version. Without a manifest, that
+        // is all of them: the notes report them as applied, since creating the outbox is
+        // equivalent.
         let before = snapshot.manifest(&table);
         let pending = migration::after(before.map_or(0, |manifest| manifest.version));
         let options = InitOptions {

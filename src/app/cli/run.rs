@@ -51,7 +51,8 @@ pub(super) async fn run(options: &Options) -> CliResult {
 
     let result = async {
         config.require_sink()?;
-        // A component that was taken over from the Toa framework must still reach Toa's receivers.
+        // If the relay replaces the Toa framework as the publisher of a component, fail unless some
+        // sink still sends its events to the services that consumed them from Toa.
         config.check_takeovers()?;
         // Set up the export of traces.
         export::init(

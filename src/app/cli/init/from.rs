@@ -128,8 +128,9 @@ impl FromTable {
 
         let headers = self.headers()?;
         let no_payload = || invalid_arg("--column", "payload=none", "an event needs a payload");
-        // `--content-type` copies the payload's bytes, and `--quote` sends it as a JSON string,
-        // like Kafka Connect. By default, JSON stays JSON.
+        // `--content-type` copies the payload's bytes. `--quote` sends it as a JSON string, like
+        // Kafka Connect, and inside Connect's schema envelope if `envelope` is set. By default,
+        // text that is JSON stays JSON, and anything else becomes a binary payload.
         let format = match self.content_type.clone() {
             Some(content_type) => PayloadFormat::Binary { content_type },
             None if self.quote => PayloadFormat::Quoted {
@@ -149,6 +150,8 @@ impl FromTable {
             headers_from: self.headers_from.clone(),
             not_before: self.not_before.clone(),
             types: self.types.clone(),
+            // The rows that already exist are copied too if they meet the SQL condition `unsent`,
+            // sorted by the columns `order_by`.
             unsent: self.unsent.clone(),
             order_by: self.order_by.clone(),
         };
@@ -176,6 +179,10 @@ impl FromTable {
 
     /// Returns the headers for Debezium's fields, and then those of `--header`. A later header
     /// replaces an earlier one of the same name.
+    ///
+    /// Each header copies one column into the event, where a sink's templates can read it.
+    /// `is_in_record` says that Debezium would send it as a header of its Kafka record, and
+    /// `is_key` that templates read the record's key from it.
     fn headers(&self) -> Result<Vec<Header>> {
         let mut headers: Vec<_> = [
             Field::Id,
@@ -189,7 +196,7 @@ impl FromTable {
                 name: field.name()?,
                 // `--column FIELD=none` omits the field, and so its header.
                 column: self.column(field)?,
-                // Debezium sends only the id as a header. The others only serve templates.
+                // Of these fields, Debezium sends only the id as a header.
                 is_in_record: field == Field::Id,
                 is_key: field == Field::AggregateId,
             })
