@@ -69,7 +69,8 @@ impl Outboxes {
         } else {
             Candidates::declared(database, &config.components, &registry).await?
         };
-        // Add renamed outboxes to `skipped`, because discovery may miss them under their new names.
+        // `candidates` has the outboxes to open, and the `skipped` ones with a reason to report.
+        // Add those whose table was renamed, because the new name may not look like an outbox.
         candidates.skip_renamed(database, &registry).await?;
 
         let names = registry.names(candidates.components.iter().map(Component::table_and_name));
@@ -327,8 +328,8 @@ impl Candidates {
         }
 
         components.retain(|component| only.iter().any(|name| has_name(component, name)));
-        // An outbox can be in both lists, such as an empty one. Keep its entry only if it is
-        // selected.
+        // An outbox that the sidecar skips, such as an empty one, can still be inspected, and is
+        // then in both lists. Keep its `skipped` entry only if it is selected.
         skipped.retain(|(outbox, _)| {
             components
                 .iter()

@@ -118,7 +118,8 @@ impl Sidecar {
         let claim = async || attach::claim(database, settings, role).await;
         let (guard, cache) = outlast_outage(report, claim).await?;
 
-        // `membership` shares the lanes with other instances, and `attacher` prepares outboxes.
+        // Each row belongs to a lane, and `membership` divides the lanes among the instances.
+        // `attacher` prepares outboxes for relaying.
         let membership = Membership::new(settings, connections.membership.clone());
         let mut attacher = Attacher::new(settings, role, cache.clone(), &workers);
         let discovery = Discovery::default();
@@ -226,6 +227,9 @@ impl Sidecar {
             }
 
             let snapshot = self.relay.registry.snapshot();
+            // Both arms publish their failures in the metrics and health reports:
+            // `attach_discovered` calls `report` itself. `message` is the text with which they are
+            // logged below.
             let (failures, message) = match self.discovery.find(&self.attacher).await {
                 Ok(found) => (self.attach_discovered(found).await, NOT_RELAYED),
                 Err(error) => {
@@ -239,8 +243,9 @@ impl Sidecar {
             // A recreated outbox has a new collection id. Record it, to recognize the outbox if it
             // is renamed later.
             records.set_error(registry.record_ids(&snapshot).await.err().as_ref());
-            // A watermark is the oplog position from which an ordered sink will read an outbox that
-            // is not discovered yet. It must advance to stay within the oplog.
+            // A watermark is the position in MongoDB's oplog from which an ordered sink will read
+            // an outbox that is not discovered yet. The oplog drops its oldest entries, so the
+            // watermark must keep advancing.
             advances.set_error(self.attacher.advance_watermarks().await.err().as_ref());
 
             for AttachFailure { cause, .. } in failures {

@@ -1,4 +1,11 @@
 //! [`Outbox`], the entry point for writing events.
+//!
+//! An outbox runs in one of three modes. `Relayed` stores rows and delivers them from this process.
+//! `Writer` stores rows for another process to deliver. `Inline`, for a standalone server, stores
+//! none and publishes directly.
+//!
+//! Each row belongs to a *lane*, and the relay instances divide the lanes among themselves. An
+//! instance's *pump* polls its lanes for rows that are due.
 
 mod cancel;
 pub(super) mod commit;
@@ -475,9 +482,11 @@ impl Outbox {
             pending,
             sequence: None,
             not_before,
-            // The stamp, which tells rows with the same id apart, is derived from `pending` and
-            // `lane`. The next two fields apply only to rows that the Toa framework writes.
+            // The stamp tells apart rows that reuse an id. `None` derives it from `pending` and
+            // `lane`.
             stamp: None,
+            // These two apply only to rows that the Toa framework writes: whether Toa delivers the
+            // row itself, and the calls that led to it.
             is_toa_managed: false,
             trail: Vec::new(),
             event,

@@ -149,6 +149,8 @@ impl RowTail {
         };
 
         let outbox = &*inserted.outbox;
+        // `self.components` describes the outboxes known so far. The output names a row's outbox by
+        // the id of its component, or by its table if the registry has no component for it.
         let declared = self
             .components
             .iter()

@@ -284,7 +284,8 @@ async fn execute(
         tracing::warn!(id, %error, "failed to record action result in audit log");
     }
 
-    // Drop the cached status too, so that the next page shows the effect of the action.
+    // The action can no longer be cancelled. Drop the cached status, so that the next page shows
+    // its effect.
     lock(&console.running).remove(id);
     console.status.invalidate().await;
 }
@@ -324,6 +325,8 @@ async fn apply(
 ) -> Result<String> {
     let outboxes = console.outboxes().await?;
     let limits = parse_limits(fields)?;
+    // The plan holds the deliveries that `search` selects. Nothing changes until `plan.run`, which
+    // counts the changed ones in `summary.deliveries` and the others in `summary.skipped`.
     let mut plan = select(console, &outboxes, kind, search, MAX_ROWS).await?;
     // Warns if replayed events will arrive after later events of their keys. It must be computed
     // before the plan changes the rows.
@@ -347,8 +350,9 @@ async fn apply(
         .store(plan.summary.deliveries, Ordering::Relaxed);
     result?;
 
-    // Summarize the result as a list of the non-zero counts, followed by the warnings. A replay
-    // first waits for the outcomes, unless a warning says that a sink is paused or has no relay.
+    // Summarize the result as a list of the non-zero counts, followed by the warnings. For a
+    // replay, `count_results` first waits for the next attempt of each delivery. A warning means
+    // that a sink is paused or has no relay, so there would be no attempt to wait for.
     let warnings = plan.warnings().await?;
     let mut counts = count_results(kind, &plan, warnings.is_empty(), &progress.stop).await?;
     counts.extend(skipped.iter().map(|(text, count)| (*count, text.as_str())));

@@ -137,6 +137,8 @@ fn chart(sink: &str, stats: &SinkStats, series: Series, minutes: usize) -> Marku
         Series::Lag => ("lag", "Maximum lag", "peak"),
     };
 
+    // `stats.minutes` has one entry per minute of the last hour, oldest first. The caller picks
+    // `minutes` to leave out the period before there was any data.
     let shown = &stats.minutes[stats.minutes.len() - minutes..];
     let values: Vec<i64> = shown.iter().map(|counts| series.value(counts)).collect();
     let peak = values.iter().copied().max().unwrap_or(0);

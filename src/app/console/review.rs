@@ -100,7 +100,8 @@ impl View for Review {
             } @else if session.can_write {
                 form.card method="post" action="/actions" {
                     (session.action_inputs(params))
-                    // These two can release many messages, so offer safeguards such as a canary.
+                    // These two can release many messages, so offer safeguards such as a canary: a
+                    // trial message that must be delivered before the rest are sent.
                     @if matches!(self.kind, ActionKind::Replay | ActionKind::Resume) { (self.limit_inputs()) }
                     button.primary.danger[self.kind == ActionKind::Discard] { (wording.button) }
                     " " a.button href=(session.referer.as_deref().unwrap_or("/failures")) { "Cancel" }

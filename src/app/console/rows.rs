@@ -161,6 +161,7 @@ impl Rows {
 
         html! {
             form.search action="/rows" {
+                // `Some("all")` adds an option that turns the filter off. The state has none.
                 label { "State" (self.dropdown("state", None, states)) }
                 label { "Outbox" (self.dropdown("outbox", Some("all"), outboxes)) }
                 label { "Sink" (self.dropdown("sink", Some("all"), sinks)) }
@@ -182,6 +183,7 @@ impl Rows {
                 @if let Some(reason) = param("reason") {
                     label.wide { "Reason" input name="reason" value=(reason); }
                 }
+                // A partition is a part of a sink that fails independently, such as an exchange.
                 @if let Some(partition) = param("partition") {
                     label { "Exchange" input name="partition" value=(partition); }
                 }

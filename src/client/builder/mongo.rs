@@ -280,6 +280,7 @@ impl Builder<Database> {
         let routes = Arc::new(self.routes()?);
         let store = self.store();
         // An ordered outbox numbers the rows of each key, and needs a collection for the counters.
+        // `ensure_keys` checks access to it, and creates it only with `auto_migrate`.
         if self.component.ordered {
             store.ensure_keys(&self.settings).await?;
         }
@@ -349,6 +350,8 @@ impl Builder<Database> {
             entities: self
                 .database
                 .collection(&self.component.entity_collection()),
+            // Both cells are filled on first use: when the entity collection is first created, and
+            // when cancelling an event first needs the server's longest transaction time.
             entities_created: OnceCell::new(),
             cancel_margin: OnceCell::new(),
             store,

@@ -104,9 +104,10 @@ where
                 }
             }
             Err(error) => {
-                // `label` tells whether the error is transient, and is `None` if the body hid the
-                // driver's error. `abort_failed` then asks the server whether it had aborted the
-                // transaction, and counts such errors in `unknown_errors` to limit their retries.
+                // `label` tells whether the error is transient. It is `None` if the body's error
+                // type hides the driver's error. In that case, `abort_failed` allows a retry only
+                // if the server had already aborted the transaction, as it does after a transient
+                // error. That is a guess, so `unknown_errors` limits such retries.
                 let label = transient_label(error.as_std_error());
                 let may_retry = abort_failed(context.session(), label, &mut unknown_errors).await;
                 (error, may_retry)

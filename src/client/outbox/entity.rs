@@ -212,7 +212,9 @@ impl Outbox {
                 return Ok(None);
             };
 
-            // Keep the caller's filter, which the positional `$` operator depends on.
+            // Match the id and version just read. A standalone server has no transaction to isolate
+            // the read from concurrent writes. Keep the caller's filter too, which a positional `$`
+            // operator in `update` depends on.
             let mut versioned = filter.clone();
             versioned.extend(version_filter(&origin, &fields.version));
             let action = entities

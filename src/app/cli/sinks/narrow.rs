@@ -67,8 +67,9 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
     let has_changes = !removals.is_empty() || !selectors.is_empty();
     let should_apply = args.yes && !args.dry_run;
     if should_apply {
-        // A new row lists no routes, so it would lose the removed ones without a trace. Write the
-        // current routes into such rows first, so that they record the cancellation.
+        // A row gets its list of routes only when a relay first processes it, so a new row would
+        // lose the removed ones without a trace. Write the current routes into such rows first, so
+        // that they record the cancellation. `&[]` means that no sink is being added.
         for store in removals.iter().filter_map(|removal| removal.store.as_ref()) {
             route_backlog(store, &[], &Registry::new(database)).await?;
         }
@@ -129,18 +130,19 @@ async fn plan(
     // without the stale ones.
     let discovering = RegistrationId::new(None, name);
     let narrowed = snapshot.without(&discovering, &selectors);
-    // Removing a discovered route leaves a tombstone, which disables the selectors of its record
-    // for that route. The live selector must stay in effect, so take the records from a snapshot
-    // without it.
+    // Removing a discovered route leaves a tombstone: a marker that stops the selectors listed in
+    // the route's record from deriving that route again. The live selector must stay in effect, so
+    // take the records from `former`, a copy of the registry without it.
     let former = snapshot.without(&discovering, live.cloned().as_slice());
 
     let mut removals = Vec::new();
+    // A record holds the routes from one outbox to this sink.
     for record in former.sinks_named(name) {
         let outbox = &record.outbox;
         let mut kept = narrowed.routes_to(outbox, name);
 
-        // A declared outbox keeps the routes that its live instances serve, provided that they
-        // agree.
+        // A declared outbox keeps the routes that its live instances serve. Refuse if they declare
+        // it differently, as during a rollout. If they serve none, leave the outbox alone.
         if record.is_declared() {
             if membership.declarations(outbox, name) > 1 {
                 return Err(disagreement(name));

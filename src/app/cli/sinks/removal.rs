@@ -67,14 +67,16 @@ impl Removal {
         // `None` if the outbox has no rows, or its table is gone.
         let store = store_with_rows(&outboxes.database, record).await?;
 
+        // Count the sink's unfinished deliveries: those that await an attempt (`outstanding`),
+        // those of events that are scheduled for later, and dead letters.
         let mut outstanding = 0;
         let mut scheduled = 0;
         let mut dead = 0;
         if let Some(store) = &store {
             dead = store.count_dead(&record.sink, MAX_COUNT).await?;
             scheduled = count_scheduled(store, &routes, kept).await?;
-            // If no route remains, the whole backlog is lost. Otherwise, count only the rows that
-            // no remaining route takes over.
+            // If no route remains, the whole backlog is lost. Otherwise, count only the rows whose
+            // event matches none of the `kept` routes.
             outstanding = if kept.is_empty() {
                 sink_backlog(store, record).await?.rows
             } else {

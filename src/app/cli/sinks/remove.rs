@@ -117,7 +117,9 @@ impl RemoveArgs {
             }
 
             let routes = snapshot.routes_to(&record.outbox, name);
-            // Once a declaration is gone, the remaining selectors may route the outbox instead.
+            // A record holds the routes from one outbox to this sink. Declared routes override
+            // selectors, so once they are gone, the remaining selectors may apply to the outbox.
+            // `kept` is the routes that those would derive.
             let kept = if record.is_declared() {
                 remaining
                     .without(&record.source(), &routes)
