@@ -3,6 +3,7 @@
 //! Terms:
 //!
 //! - A *route* is a sink with one pattern of event names, its *label*.
+//! - A *lane* is one of 128 shards of the rows. Relays divide the lanes among themselves.
 //! - A `New` row is outstanding on every route. Once it is *routed*, it has an entry in the table
 //!   of deliveries for each outstanding route, and is `Partial` until none is left.
 //! - A *mark* lets a PostgreSQL scan skip the index entries of old row versions. It covers the
@@ -141,12 +142,15 @@ impl Store for Table {
         }
 
         // If the outbox has been idle, first look for any due row, in a query that is combined with
-        // those of other outboxes. If there is none, return an empty cursor.
+        // those of other outboxes. If there is none, return an empty cursor. For a busy outbox,
+        // `finds_nothing` returns `false` without a query.
         let due = self.marked_due().await?;
         if self.finds_nothing(&due.select("id", 1), NO_PARAMS).await {
             return Ok(Box::new(self.read([], Projection::Full)));
         }
 
+        // Scan the new rows, from their mark if they have one, by `pending`: the time at which a
+        // row becomes due.
         let until = self.database.now().await?.min(until.unwrap_or(i64::MAX));
         let scan = self
             .marked_state(New)
@@ -195,9 +199,9 @@ impl Store for Table {
         lanes: &[u8],
         limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>> {
-        // A delivery without a time is stored as `UNSCHEDULED`, which is negative. A sink with
-        // commit order sends those from its own feed, so this scan starts at 0. For any other sink,
-        // they are due.
+        // A delivery without a time is stored as `UNSCHEDULED`, which is negative. If the sink's
+        // `order` is commit or audit, its cursor sends those in sequence, so this scan starts at 0
+        // to leave them out. Otherwise they remain from an earlier configuration, and are due.
         let earliest = if order.is_due(None, now) {
             UNSCHEDULED
         } else {
@@ -233,6 +237,7 @@ impl Store for Table {
             }
         }
 
+        // Rows are listed first and read later, so check again that each is still `Partial`.
         let rows = self
             .read(scans, Projection::Full)
             .limit(limit)

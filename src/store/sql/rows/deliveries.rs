@@ -84,6 +84,7 @@ impl<'a> Entry<'a> {
             replays: attempt.replays.into(),
             attempts: attempt.attempts.into(),
             error: error.map(|error| text::encode(error)),
+            // Set if the failure arose in the relay, as in a template, and not at the destination.
             fault: error.and_then(Reason::fault_name),
             ..Self::default()
         };
@@ -96,8 +97,9 @@ impl<'a> Entry<'a> {
             // `UNSCHEDULED`, which is negative, so real times must not be.
             entry.due = Some(delivery.next_attempt_at.map_or(UNSCHEDULED, |at| at.max(0)));
 
-            // Key order finds its deliveries by `key` and `seq`. Replays and scheduled rows are
-            // outside that order, so they get neither.
+            // A sink with key order finds its deliveries by `key` and `seq`, the row's number
+            // within its key. Deliveries that an operator has replayed, and rows scheduled with
+            // `not_before`, are outside that order, so they get neither.
             if delivery.attempt.replays == 0
                 && row.not_before.is_none()
                 && let Ok(key) = record.text(column::KEY)
@@ -121,8 +123,9 @@ impl<'a> Entry<'a> {
         }
 
         for skip in &row.skipped {
-            // Only a dropped message has a partition. If its route is outstanding or dead again,
-            // the route has its one entry already.
+            // `skipped` lists the routes that ended without a delivery. Only those whose message
+            // was dropped have a partition, and are indexed. If such a route is outstanding or dead
+            // again, it has its one entry already.
             if let Some(partition) = &skip.partition
                 && !row.is_unfinished(&skip.route)
             {

@@ -121,8 +121,10 @@ impl Table {
     /// Returns the low-water mark of `range`, from the cache if it is recent. Only PostgreSQL has
     /// marks.
     ///
-    /// `inflow` is the mark of the new rows, if they enter `range` at their original time once they
-    /// are partly delivered. The result covers those times too, so that it does not hide such rows.
+    /// Pass the mark of the new rows as `inflow` if `range` holds partly delivered rows or their
+    /// deliveries. A new row that fails for some sink moves into such a range with its original
+    /// time, which may lie before the range's own floor. So the result covers the times of `inflow`
+    /// too.
     async fn survey(&self, range: &Scan, inflow: Option<Mark>) -> Result<Option<Mark>> {
         if self.dialect() != Dialect::Postgres {
             return Ok(None);
@@ -165,7 +167,8 @@ impl Table {
     /// decides whether the mark is worth using, and how long it lasts.
     async fn read_mark(&self, range: Scan) -> Result<Mark> {
         let (time, id) = range.order;
-        // The id column tells a range of rows from one of deliveries.
+        // A range is ordered by a time column and an id column. The latter is `id` in the outbox,
+        // and `row_id` in its table of deliveries.
         let table = if id == "id" {
             self.quoted()
         } else {
@@ -179,8 +182,9 @@ impl Table {
              || ARRAY(SELECT relid::oid FROM pg_partition_tree('{table}')))"
         );
 
-        // Listing a batch lets the floor move past rows that are stuck. Finished rows, which are
-        // scanned by `done_at`, expire in order and are never stuck, so the first is enough.
+        // The listed times become stragglers, and the last becomes the floor. So a few old rows
+        // that keep failing do not hold the floor back. Finished rows, which are scanned by
+        // `done_at`, are deleted oldest first and never linger like that, so the first is enough.
         let limit = if time == "done_at" {
             1
         } else {

@@ -252,7 +252,7 @@ pub(super) fn is_one_of(
         .filter(|row| row.stamp.is_none())
         .filter_map(|row| as_text(&row.id))
         .collect();
-    // No valid id comes with a stamp, so there is none to compare.
+    // Every valid id is wanted whatever its stamp, so there are no stamps to compare.
     if unstamped == ids {
         return has_id;
     }

@@ -187,8 +187,9 @@ impl Table {
         select: impl Fn(&Record) -> Option<Transition<'a>>,
     ) -> Result<u64> {
         let records = self.lock_rows(session, rows).await?;
-        // A transition refuses to complete rows if its copy of the sink registry is too old at
-        // `now`. Read the time after the locks are held, so that the wait for them counts.
+        // A transition decides that a row is complete from its copy of the list of registered
+        // sinks. It refuses if that copy is too old at `now`, because a new sink would miss the
+        // row. Read the time after the locks are held, so that the wait for them counts.
         let sql = format!("SELECT {}", self.dialect().now());
         let now = Date(Record::single(session.query(&sql, NO_PARAMS).await?).int(0)?);
 
@@ -206,7 +207,8 @@ impl Table {
                 continue;
             }
 
-            // The old column is passed on, so that the fields of a newer version are kept.
+            // The `delivery` column holds the state as JSON. Its old value is passed on, so that
+            // any fields that a newer version of the relay has written are kept.
             let stored = record.text(column::DELIVERY).ok();
             let (state, delivery) = codec::encode_state(&after, &before, stored);
             changes.push(Change {
@@ -219,10 +221,11 @@ impl Table {
         }
 
         if let Some(largest) = changes.iter().map(|change| change.delivery.len()).max() {
-            // `write_rows` needs the changes sorted. Size its chunks by the largest change, so that
-            // each statement stays near `WRITE_BYTES`, because MySQL limits the size of a
-            // statement.
+            // `write_rows` picks each row's values by a binary search in SQL, so the changes must
+            // be sorted by id and stamp. The stamp tells apart rows that share an id.
             changes.sort_unstable_by_key(|change| change.key);
+            // MySQL limits the size of a statement, so size the chunks by the largest change, to
+            // keep each near `WRITE_BYTES`.
             for chunk in changes.chunks(WRITE_BYTES.div_ceil(largest.max(1))) {
                 self.write_rows(session, chunk).await?;
             }

@@ -262,11 +262,14 @@ impl Writer {
 
         let mut source = format!("VALUES ({})", values.join(", "));
         if self.dialect == Dialect::Postgres && row.has_own_id {
-            // Only an id that the caller chose can be a duplicate. `ON CONFLICT` would skip it only
-            // after the trigger for key order has used up a number and locked the key, so look it
-            // up first. Do not under `SERIALIZABLE`, where the lookup would conflict with other
-            // writers. Ignore a stored scheduled row, which may have been cancelled since the
-            // snapshot.
+            // Only an id that the caller chose can be a duplicate. With key order, an insert
+            // trigger locks the row's key and takes its next number before `ON CONFLICT` can skip
+            // the row. To avoid that, insert only if a lookup does not find the id.
+            //
+            // Two cases are left to `ON CONFLICT`:
+            // - Under `SERIALIZABLE`, the lookup would conflict with other writers.
+            // - A scheduled row (one with `not_before`) that the lookup sees may have been
+            //   cancelled since this transaction's snapshot, which frees its id.
             source = format!(
                 "SELECT {} WHERE current_setting('transaction_isolation') = 'serializable' \
                  OR NOT EXISTS (SELECT 1 FROM {} WHERE event_id = {} AND not_before IS NULL)",

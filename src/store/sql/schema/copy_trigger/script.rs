@@ -38,8 +38,17 @@ impl Script<'_> {
     /// Returns the statements that create the trigger and record the source in `outbox_meta`. They
     /// also copy the existing rows that match the SQL condition `trigger.unsent`, unless that was
     /// done before for the same condition.
+    ///
+    /// The template runs these steps, though not in the same order in every dialect:
+    ///
+    /// - If no enabled trigger exists, forget any earlier copy, because inserts may have been
+    ///   missed since.
+    /// - Create or replace the trigger, which inserts one outbox row for each new source row.
+    /// - Copy the existing rows that match the condition, if that is still needed.
+    /// - Write the records to `outbox_meta`.
     pub(crate) fn install(&self, trigger: &CopyTrigger, outbox: &str) -> Result<Vec<String>> {
         let dialect = self.dialect;
+        // Fail if the column that schedules events cannot hold a time.
         check_not_before(trigger, dialect)?;
         // On MySQL, the trigger lives in the source's database, and would look for an unqualified
         // outbox there.
@@ -92,20 +101,33 @@ impl Script<'_> {
         self.render(
             "install",
             &[
+                // PostgreSQL only: an array of the column types of the key and the headers, from
+                // which the relay later formats their text.
                 ("{types}", &postgres_types(trigger)),
+                // PostgreSQL only: the time for which the event is scheduled, or null.
                 ("{due}", &new_row.postgres_due()),
+                // The outbox as the script names it, and as the trigger's body does.
                 ("{outbox}", &dialect.qualify(self.schema, outbox)),
                 ("{trigger_outbox}", &dialect.qualify(trigger_schema, outbox)),
+                // The outbox columns that each copied row fills.
                 ("{columns}", COLUMNS),
+                // PostgreSQL only: a select list that reads the source's columns as text.
                 ("{fields}", &postgres_fields(trigger)),
+                // The rows to write to `outbox_meta`.
                 ("{records}", &records),
+                // Three conditions: an enabled trigger exists already; a row of `outbox_meta` is
+                // the record of an earlier copy; the existing rows must still be copied.
                 ("{is_working}", &self.is_working()),
                 ("{is_copy_record}", &is_copy_record),
                 ("{needs_copy}", &needs_copy),
+                // The order in which the existing rows are copied, and so get their ids.
                 ("{order_by}", &order_by),
+                // PostgreSQL only: a cast of the payload whose failure shows that it is not JSON.
                 ("{parse}", &new_row.parse()),
+                // The values for `{columns}`, from an inserted row and from an existing one.
                 ("{new_values}", &new_row.list().join(separator)),
                 ("{row_values}", &source_row.list().join(separator)),
+                // The condition that selects the existing rows to copy.
                 ("{unsent}", trigger.unsent.as_deref().unwrap_or("false")),
             ],
         )

@@ -297,10 +297,12 @@ impl Values<'_> {
         let is_binary = self.is_binary(column);
 
         // Three SQL expressions: whether the value goes into `payload` rather than `payload_bytes`,
-        // the JSON to store there, and the content type.
+        // the JSON to store there, and the content type. If `payload` is set, the relay ignores any
+        // content type but `MAYBE_JSON`.
         let (is_json, mut json, content_type) = match &self.trigger.format {
-            // The database and the relay may disagree on what is valid JSON, so `MAYBE_JSON` tells
-            // the relay to decide for itself.
+            // Text that the database accepts as JSON goes into `payload`, and all else into
+            // `payload_bytes`. The relay may disagree on what is valid JSON, so the content type
+            // `MAYBE_JSON` tells it to parse the text and decide for itself.
             PayloadFormat::Detect => (
                 format!(
                     "CASE WHEN {is_binary} THEN false ELSE {} END",
