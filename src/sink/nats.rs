@@ -114,7 +114,10 @@ impl Nats {
     }
 
     /// Publishes the messages of one subject, and returns the reply to each. A message that exceeds
-    /// the limits of its stream is not sent. A `nonce` gives the messages new deduplication ids.
+    /// the limits of its stream is not sent.
+    ///
+    /// A `nonce` gives the messages new deduplication ids. A resend needs them if the stream has
+    /// remembered the id of a message that it refused, and now takes the message for a duplicate.
     async fn publish(
         &self,
         connection: &Connection,
@@ -181,7 +184,9 @@ impl Sink for Nats {
             .connection()
             .ok_or_else(|| BatchError::unavailable("not connected"))?;
 
-        // A stream may refuse one message and store the next, so an order allows no pipelining.
+        // A stream may refuse one message and store the next, which would reorder them. So an
+        // ordered batch waits for each reply. Any other batch is published at once, as a single
+        // chunk.
         let window = if batch[0].is_ordered { 1 } else { batch.len() };
         let mut replies = Vec::with_capacity(batch.len());
         for messages in batch.chunks(window) {
@@ -200,6 +205,7 @@ impl Sink for Nats {
                 .await;
         }
 
+        // `is_denied` tells whether our user lacks the permission to read the stream's size limits.
         let mut outcomes = ack::outcomes(subject, replies, self.capacities.is_denied())?;
         // The messages behind a failure were not sent, and wait for the same reason.
         if let Some(reason) = outcomes.last().and_then(Outcome::error) {

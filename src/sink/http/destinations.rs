@@ -86,9 +86,10 @@ impl Destinations {
         message: &Message,
         request: impl Future<Output = Result<Vec<Outcome>, BatchError>>,
     ) -> Result<Vec<Outcome>, BatchError> {
-        // If the URL has timed out since this message was queued, sending it in the shared
-        // partition would hold up the other URLs. Have it requeued into the URL's own partition. In
-        // commit order that gains nothing, because the others must wait for it anyway.
+        // The shared partition has an empty name. If the URL has timed out since this message was
+        // queued, sending it there would hold up the other URLs. `throttled` makes the relay retry
+        // it at no cost in attempts, this time in the URL's own partition. In commit order that
+        // gains nothing, because the others must wait for it anyway.
         let is_shared = partition(message).is_empty();
         if is_shared && !message.is_ordered && self.has_timed_out(message) {
             let reason = "not sent: another request to the URL has timed out";
@@ -103,7 +104,8 @@ impl Destinations {
         let result = request.await;
         unanswered.message = None;
 
-        // Only a request for a pause or a delay continues below this `match`.
+        // The request had one message, so there is one outcome. Every arm returns, except when the
+        // server asks for a pause (as with HTTP 410) or a delay (as with `Retry-After`).
         let (reason, mut delay) = match result.as_deref() {
             Ok([Outcome::Delivered]) => {
                 let mut isolated = lock(&self.isolated);

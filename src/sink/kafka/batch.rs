@@ -37,8 +37,9 @@ const REPORT_GRACE: Duration = Duration::from_secs(5);
 pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
     let mut state = BatchState::new(batch, &kafka.config);
 
-    // While the broker throttles this client, send one batch at a time. A single message is exempt:
-    // it adds little load, and may be a probe that would hold the lock until it times out.
+    // `has_quota` means that a broker has recently throttled this client. Batches then take turns,
+    // by holding the `turn` lock. A single message is exempt: it adds little load, and may be a
+    // probe of a stalled partition, which would hold the lock until it times out.
     let mut _turn = None;
     if batch.len() > 1 && kafka.monitor.has_quota() {
         _turn = Some(kafka.turn.lock().await);
@@ -60,6 +61,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
         gapless = producer.gapless().await;
     }
     if let Some(gapless) = &gapless {
+        // A record above this size is likely to be refused, so it uses the ordinary producer.
         state.on_gapless(gapless.batch_bytes());
     }
 
@@ -109,7 +111,8 @@ async fn send_round(
     round: Round,
 ) -> Result<(), BatchError> {
     let records = state.records(round);
-    // An exclusive round has its topic to itself, so that a refusal is its one record's fault.
+    // A broker refuses all records of a request if one is bad. An *exclusive* round finds the bad
+    // one: it has a single record and locks other batches out of the topic.
     let _locks = producer
         .topic_locks
         .acquire(records, round.is_exclusive)
@@ -189,7 +192,9 @@ async fn usable_producer(kafka: &Kafka) -> Result<Arc<Producer>, BatchError> {
 /// for which the whole destination should back off.
 fn explain(kafka: &Kafka, message: &Message, code: Code) -> (String, bool) {
     let topic = message.destination();
+    // `Placement::Stalled` if the message's Kafka partition is stalled, with a description.
     let placement = lock(&kafka.monitor.stalls).place(message, Instant::now());
+    // A description of the problem, if there is one with the cluster as a whole.
     let outage = kafka.monitor.outage();
     let is_timeout = code == Code::MessageTimedOut;
 

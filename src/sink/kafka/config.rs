@@ -62,6 +62,8 @@ impl Table for KafkaConfig {
 
         let config = &mut kafka.config;
         config.content.apply(section, &mut kafka.format)?;
+        // TOML reads an unquoted `linger.ms` as nested tables, so restore the dotted property
+        // names. `""` is the name prefix at the top level.
         flatten("", &config.property_table, &mut config.properties, section)?;
         if config.tls == Some(false) && config.uses_tls() {
             return Err(section.error("tls", "other settings configure TLS; remove them or this"));

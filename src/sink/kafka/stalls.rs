@@ -194,6 +194,8 @@ impl Stalls {
     ///
     /// A partition is stalled if it has had no leader for too long, or no acknowledgement while
     /// another partition works. Waiting counts only if the cluster `is_responsive`.
+    ///
+    /// `self` has the stalls of the whole sink, and `progress` what this one producer has observed.
     pub(super) fn update(
         &mut self,
         sample: &Statistics,
@@ -229,13 +231,15 @@ impl Stalls {
                 let lags_behind = has_working_partition && partition.wait >= max_wait;
 
                 if lacks_leader || lags_behind {
-                    // Returns a cause only if the producer should give up its queued records, so
-                    // that their batches can end. `NoLeader` outranks the other cause.
+                    // `record_stall` returns a cause only if the producer should give up its queued
+                    // records, so that their batches can end. `max` keeps the more severe cause: no
+                    // leader outranks no acknowledgement.
                     let new_stall = self.record_stall(name, partition, now);
                     progress.new_stall = progress.new_stall.max(new_stall);
                 } else if let Some(stall) = self.stall_mut(name, partition.id) {
-                    // The partition has stalled before. An acknowledgement ends that stall
-                    // elsewhere, and a change of leader ends it here.
+                    // The partition has stalled before. A new leader ends that stall. A short wait
+                    // does not, as it may only mean that nothing is being sent: that takes an
+                    // actual acknowledgement, which `on_acknowledgement` records.
                     stall.has_ended = stall.has_ended || stall.leader != partition.leader;
                     stall.has_records = partition.has_records;
                 }

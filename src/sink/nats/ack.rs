@@ -89,17 +89,21 @@ pub(super) fn outcomes(
     // `Ok` is the outcome of one message. `Err` says why the whole subject seems unavailable.
     let classify = |reply: Result<Ack, NoReply>| match reply {
         Ok(ack) => ack.outcome(subject, are_limits_denied),
+        // The message exceeds what the stream could hold even if it were empty.
         Err(NoReply::Oversized(reason)) => Ok(Outcome::Reject(reason.into())),
         Err(error @ NoReply::UnknownLimits(_)) => Err(format!(
             "{error}; check that the cluster and the stream have a leader"
         )),
+        // The message exceeds the server's `max_payload`.
         Err(error @ NoReply::TooLarge(_)) => Ok(Outcome::Reject(
             format!("cannot publish to {subject}: {error}; raise the limit").into(),
         )),
+        // We did not send it, because our lease on the row ended.
         Err(error @ NoReply::Withheld) => Ok(Outcome::throttled(error.to_string(), None)),
         Err(NoReply::NoResponders) => {
             Err("no stream covers the subject, or it has no leader; create or repair it".into())
         }
+        // The request timed out.
         Err(error @ NoReply::Silence(_)) => Err(format!(
             "{error}; check that a stream covers the subject, has a leader and does not set `no_ack`"
         )),

@@ -134,6 +134,8 @@ impl Connection {
         // Closes the connection if this future fails or is dropped, and later when `Self` is.
         let close_guard = shared.closed.clone().drop_guard();
         let (opened, result) = oneshot::channel();
+        // `serve` connects, sends the client and its inbox (the subject prefix for replies) to
+        // `opened`, and then forwards each reply to the request that waits for it.
         let serve = shared.clone().serve(server, timeout, opened);
         let closed = shared.closed.clone();
 

@@ -315,15 +315,17 @@ impl RowQuery {
     fn has_state(&self, matched: &RowMatch, routes: &[KnownRoute]) -> bool {
         let row = &matched.row;
 
-        // New and delivered rows do not list their routes, so infer the selected ones from
-        // `routes`. A filter without sink, labels or reason needs no such route.
+        // New and delivered rows do not list their routes, so infer them: `implied` has the routes
+        // that carry the row's event and that the filter selects. They have no error (`None`).
+        // `is_implied` holds if there is one, or if the filter has no sink, labels or reason.
         let mut implied = routes
             .iter()
             .filter(|known| matched.had_route(known) && self.matches(row, &known.route, None))
             .map(|known| &known.route);
         let is_implied = !self.restricts_routes() || implied.clone().next().is_some();
 
-        // The selected entries of the row's lists. Each arm consumes them at most once.
+        // The listed deliveries that the filter selects. An unfinished one is outstanding or
+        // dead-lettered, and comes as `(is_dead, route, error)`.
         let mut unfinished = row
             .unfinished()
             .filter(|(_, route, error)| self.matches(row, route, *error));
@@ -361,7 +363,8 @@ impl RowQuery {
             }
 
             StateFilter::Skipped => skipped.next().is_some(),
-            // A defect no longer matters once the row is finished or has only dead letters.
+            // `problem` says why the row is malformed, altered or too large. That matters only
+            // while the row `is_stuck`: it is not finished, and has more left than dead letters.
             StateFilter::Unreadable => row.is_stuck() && matched.problem.is_some(),
             StateFilter::All => {
                 is_implied || skipped.next().is_some() || unfinished.next().is_some()

@@ -96,6 +96,7 @@ pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
     let malformed = |defect, problem: &str| describe_malformed(raw, options, defect, problem);
     let invalid = |problem: &str| malformed(Defect::Invalid, problem);
 
+    // `pending` is the time, in Unix milliseconds, until which only the writer may publish the row.
     let pending = get_i64(raw, "pending").ok_or_else(|| invalid("pending is not a number"))?;
     let not_before = decode_not_before(raw, pending).map_err(invalid)?;
     let sequence = decode_sequence(raw).map_err(invalid)?;
@@ -108,11 +109,13 @@ pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
         // A row that is scheduled for later is outside the order of its key.
         sequence: sequence.filter(|_| not_before.is_none()),
         not_before,
-        // The stamp, which tells rows with one id apart, is derived from `pending` and `lane`.
+        // A stamp tells apart rows that reuse one id. MongoDB stores none, and `None` means that it
+        // is derived from `pending` and `lane`.
         stamp: None,
         event: decode_event(raw).map_err(|problem| invalid(&problem))?,
         // Whether the Toa framework delivers this row itself, so that we must not modify it.
         is_toa_managed: is_toa_managed(raw, options.takes_over),
+        // The calls and events that led Toa to write the row, by which Toa detects cycles.
         trail: read_trail(raw),
     };
 

@@ -59,12 +59,17 @@ impl Database for MongoDatabase {
 
         Capabilities {
             kind: crate::store::MONGODB,
+            // Rows can hold entity changes as well as named events.
             has_entities: true,
+            // The library commits the application's transactions, and so learns of its own rows.
             has_commit_hook: true,
             is_sharded: self.is_sharded(),
+            // The database itself cannot refuse inserts into a full outbox.
             can_limit_size: false,
             new_rows,
+            // Ids are not in commit order, so ordered sinks take that order from the oplog.
             commit_log: Some(self),
+            // MongoDB has no triggers.
             copy_triggers: None,
             wording: Wording {
                 check_connection: "check the connection string: hosts, replicaSet, user and \

@@ -186,6 +186,7 @@ impl<'a> BatchState<'a> {
 
         self.pending.retain_mut(|record| {
             let message = record.message;
+            // Returning `false` withholds the record. `first_reason` is set once one is withheld.
             if (message.is_ordered && first_reason.is_some()) || stalled_runs.contains(message) {
                 return false;
             }
@@ -195,7 +196,9 @@ impl<'a> BatchState<'a> {
             // else could be sent meanwhile: the sink is ordered, or the partition is batched apart.
             let may_probe = is_alone && (message.is_ordered || has_own_partition(message));
             record.partition = match place(message) {
+                // With `None`, librdkafka chooses the partition.
                 Placement::Default => None,
+                // A record without a key is steered to a partition that is not stalled.
                 Placement::Partition(id) => Some(id),
                 Placement::Stalled(Cause::NoAcknowledgement, _) if may_probe => None,
                 Placement::Stalled(_, reason) => {
@@ -328,12 +331,13 @@ impl<'a> BatchState<'a> {
             let outcome = &mut self.outcomes[record.index];
             match report {
                 Ok(()) => *outcome = Some(Outcome::Delivered),
-                // The record was alone in flight, so the refusal is its fault.
+                // An exclusive round is one record with no other in flight to its topic, so the
+                // refusal is that record's fault.
                 Err(code) if is_refusal(code) && round.is_exclusive => {
                     *outcome = Some(Outcome::Reject(rejection(record, code).into()));
                     self.rejected_runs.insert(record.message);
                 }
-                // Another record may be at fault, so this one is sent again.
+                // Another record may be at fault. Without an outcome, this one stays pending.
                 Err(code) if is_refusal(code) || was_aborted => {}
                 Err(code) if is_purged(code) && may_resend => self.has_resent_purged = true,
                 Err(code) => failure = failure.or(Some((record.message, code))),

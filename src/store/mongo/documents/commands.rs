@@ -3,6 +3,10 @@
 //! A *group* is the set of relay instances that share the lanes of one sink. Its state is one
 //! document, and each change to it is one conditional update.
 //!
+//! An *epoch* is one version of the member list: a number, and a unique *nonce* that tells equal
+//! numbers apart if the document is recreated. A request with an `epoch` applies only while that
+//! epoch is current. A request with a `nonce` starts a new epoch with it.
+//!
 //! Raw commands bypass the driver's retries, read preference and error handling.
 
 use std::time::Duration;
@@ -31,6 +35,8 @@ pub(super) fn command(
     timeout: Duration,
 ) -> Document {
     let timeout = millis(timeout);
+    // `Read` and `Create` are commands of their own. Every other request updates an existing group,
+    // and yields a filter that must match and the update to apply.
     let (precondition, update) = match request {
         Request::Read => return read_command(collection, group, timeout),
         Request::Create(state) => {
@@ -38,7 +44,9 @@ pub(super) fn command(
         }
         Request::Join { member, nonce } => join(member, nonce),
         Request::Heartbeat { id } => heartbeat(id),
+        // Member `id` confirms that it has seen `epoch`.
         Request::Ack { id, epoch } => ack(id, epoch),
+        // Member `id` replaces the routes and the lease duration that it has announced.
         Request::Renew {
             id,
             epoch,
@@ -46,6 +54,7 @@ pub(super) fn command(
             lease,
             nonce,
         } => renew(id, routes, *lease, epoch, nonce),
+        // Removes member `id`, unless its heartbeat counter has moved on from `heartbeat`.
         Request::Evict {
             id,
             heartbeat,

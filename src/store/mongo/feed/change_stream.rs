@@ -145,6 +145,7 @@ impl InsertStream {
             stream: stream.with_type(),
             database: db.name().to_owned(),
             pacer,
+            // The options for decoding rows. A caller that watches one outbox sets that outbox's.
             options: StoreOptions::default(),
             is_closed: false,
         })

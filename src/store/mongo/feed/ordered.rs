@@ -228,10 +228,12 @@ impl Feed<'_> {
         let start_ms = i64::from(self.start.time.time) * 1000;
         while self.store.advance(rows).await? {
             let raw = rows.current();
-            // A row with `notBefore` may not be due yet. It bypasses the order: the pump sends it.
+            // A row that is scheduled with `notBefore` may not be due yet. It is outside the order,
+            // and the relay's polling sends it once it is due.
             if codec::is_scheduled(raw) {
                 continue;
             }
+            // The caller decodes the row from `self.backlog`. Here, only its identity is read.
             if let Some(row) = codec::read_ref(raw) {
                 // The stream may repeat a row that was written around the cursor's start, so
                 // remember such rows in order to drop the repeat. Their times come from the
