@@ -414,6 +414,8 @@ impl Inner {
             return Err(Error::unsupported(&self.writer.name, problem));
         };
 
+        // `Event::named` keeps its payload in `content.payload`, and `Event::binary` in
+        // `named.payload`. This encodes whichever is set.
         let payload = encode_payload(
             component,
             content.payload,

@@ -132,11 +132,13 @@ impl Probe {
                     report.add(error(IssueKind::Database, *kind, cause.to_string(), remedy));
                 }
             },
+            // A query about `subject` failed, so its state is unknown.
             Self::Failed { subject, error } => report.add(unobservable(subject, error)),
             // The change stream cannot be opened.
             Self::NoStream(cause) => report.add(no_stream(cause)),
 
             Self::NoOutbox { database } => report.add(no_outbox(database)),
+            // A collection is named like an outbox, but discovery excludes it.
             Self::Skipped { name, reason } => report.add(skipped(name, reason)),
             Self::Outbox(outbox) => outbox.assess(report),
             // A sample of the outbox was checked for rows that cannot be decoded.
@@ -146,7 +148,9 @@ impl Probe {
                 }
             }
 
+            // A `TOA_EVENTS_*` environment variable names no component.
             Self::UnusedVariable(name) => report.add(unused_variable(name)),
+            // `failures` would keep `toa-outbox run` from starting with this many `outboxes`.
             Self::Startup { outboxes, failures } => assess_startup(*outboxes, failures, report),
 
             Self::NoBroker => {
@@ -155,6 +159,7 @@ impl Probe {
             // The outboxes have registered sinks, but this configuration has none.
             Self::NoLocalSink => report.add(no_local_sink()),
             Self::Broker { sink, nodes } => assess_broker(sink, nodes, report),
+            // The results of a sink's own health check.
             Self::Sink(findings) => {
                 for finding in findings {
                     match finding {

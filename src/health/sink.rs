@@ -658,16 +658,22 @@ fn reported_remedy(sink: &str, scope: &IssueScope, fault: Option<Fault>) -> Stri
             "bind a queue, then resend the dropped messages: `{}`",
             replay_unroutable(sink, partition)
         ),
+        // The database fails to read the sink's rows, record its results, maintain its lease or the
+        // registry, or do background maintenance.
         Outbox(_) | Results(_) | Coordination | Maintenance(_) => {
             "fix the cause in the database; the relay then recovers by itself"
         }
         // Requests that no delivery depends on, such as for statistics.
         Auxiliary => DELIVERY_GOES_ON,
+        // A sidecar cannot start relaying an outbox, or the messages for one partition of the
+        // destination, such as an exchange, stay outstanding. Both are retried.
         Unattached(_) | Partition(_) => RESUMES,
+        // The outbox is sharded in an unsupported way.
         Sharding(_) => "see docs/stores/sharding.md",
         Throughput => "fix the cause; delivery is slower until then",
+        // The sink's credentials could not be renewed.
         Credentials => "fix the cause before the previous credentials expire",
-        // The sink may not read the size limits of its destination.
+        // The sink lacks the permission to read the size limits of its destination.
         Limits => "grant the permission; until then, limit the size of messages at the destination",
         // The sink has fallen back from commit order to id order.
         Order => {

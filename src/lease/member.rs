@@ -99,6 +99,7 @@ impl GroupMember {
             timing,
             // Set while the sink is unhealthy here, and its lanes are left to other members.
             is_yielding: false,
+            // The epoch in which the member holds lanes, and the deadline for its sends.
             held: None,
             ack_tx,
             ack_rx,

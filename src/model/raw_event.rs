@@ -161,6 +161,7 @@ impl RawEvent {
                 .len(),
         };
         let texts_size = name.map_or(0, str::len) + payload.content_type().map_or(0, str::len);
+        // The headers are kept decoded, which takes a multiple of their BSON size.
         let size =
             payload.as_bytes().len() + key_size + texts_size + headers_size * DECODED_SIZE_FACTOR;
 
@@ -174,6 +175,8 @@ impl RawEvent {
                 .transpose()?
                 .unwrap_or_default(),
             source: None,
+            // Two caches of the decoded event, filled on demand. `shared` lasts while a caller uses
+            // it, and `retained` as long as the event.
             shared: Mutex::default(),
             retained: OnceLock::new(),
         })

@@ -98,8 +98,9 @@ impl SinkCursor {
     /// Call this before registering the sink, so that each of its rows is either already in the
     /// outbox or committed after the cursor's start.
     pub(crate) async fn create(&self, start: Start) -> Result<()> {
-        // Only a sink that wants the existing rows needs a snapshot. `Now` and `Since` skip them,
-        // and `At` is a time before the first row, so that the stream returns them all.
+        // Only a sink that wants the existing rows needs a snapshot. `Now` skips them, and `Since`
+        // is like `Now` as of an earlier time. `At` is a time before the first row, so the stream
+        // returns them all.
         let phase = match start {
             Start::Existing => Phase::Snapshot,
             Start::Now | Start::Since(_) | Start::At(_) => Phase::Stream,
@@ -122,10 +123,11 @@ impl SinkCursor {
             }
         }
 
-        // Insert it unless it exists. The write is durable, so later reads see every row committed
-        // before `start`. Unlike an upsert, it does not conflict with a running snapshot. Repeat a
-        // refused insert until the cursor is known to exist.
+        // Insert the cursor: `None` makes the swap succeed only if there is no document. Unlike an
+        // upsert, that does not conflict with a running snapshot. The write is durable, so later
+        // reads see every row committed before `start`.
         let operation = "creating the cursor of an ordered sink";
+        // Repeat a refused insert until the cursor is known to exist.
         while !self.swap(operation, None, &cursor).await? {
             let key = Key::Registry(&self.id);
             if let (Some(_), _) = self.registry.database.get_document(operation, key).await? {
@@ -323,6 +325,8 @@ impl SinkCursor {
                 .first_queued(&*self.store, &self.sink, routes)
                 .await?
                 .is_some();
+        // Restart the stream at `start`. The backlog phase first delivers the rows up to the
+        // current highest id, and the other phases need no such bound.
         if needs_snapshot {
             cursor.reset(start, Phase::Snapshot, None);
         } else if has_backlog {
@@ -558,9 +562,12 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<ReportedIssue>> {
         sink: sink.to_owned(),
         outbox: Some(outbox.to_owned()),
         scope,
+        // Only a blocked row can have a fault, which is a failure before sending, such as in a
+        // template.
         fault: None,
         reason,
         since,
+        // The issue is stored in the cursor, so no particular instance reports it.
         reporters: Vec::new(),
     };
 

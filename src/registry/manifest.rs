@@ -490,7 +490,8 @@ impl Registry {
             return Err(error);
         }
 
-        // An outbox without finished rows is adopted at once, so look for some, unless the manifest
+        // Relays expire rows only in an adopted outbox. One without finished rows has no history to
+        // lose and is adopted at once, so look for such rows. Skip that (`None`) if the manifest
         // already records whether it is adopted.
         let finished_rows = match snapshot.manifest(outbox) {
             Some(manifest) if manifest.is_settled() => None,
@@ -503,6 +504,7 @@ impl Registry {
             // The database name from which new component names are derived.
             namespace: snapshot.namespaces()[0].to_owned(),
             finished_rows,
+            // The newest schema version that this release knows.
             format: LATEST,
         };
 

@@ -110,6 +110,7 @@ impl Transaction {
         let id = event.id.clone().unwrap_or(generated);
 
         match outbox.inner.mode {
+            // Both modes store rows. A writer has no relay, so another process delivers them.
             Mode::Relayed(..) | Mode::Writer(_) => {
                 // An outbox without sinks needs no row. So queue the event, and write the queue
                 // only if there is a sink. It is checked again before the commit, in case a sink
@@ -267,9 +268,14 @@ impl Outbox {
         let mut tx = Transaction {
             outbox: self.clone(),
             session: start_session(self.inner.database.client(), &collection).await?,
+            // The ids generated so far, which a retry of the body reuses. `emitted` counts the
+            // events of the current attempt.
             row_ids: Vec::new(),
             emitted: 0,
+            // Only `consume_once` handlers may exceed the backlog limit, because the backlog cannot
+            // drain unless they finish.
             bypass_limit: false,
+            // Events that have no row yet, because their outbox has no sink.
             unwritten: Vec::new(),
             staged: Vec::new(),
             inline_rows: Vec::new(),

@@ -492,18 +492,27 @@ impl SinkStatus {
             oldest: outstanding.oldest,
             retrying: outstanding.failed,
             retrying_more: outstanding.failed_truncated,
+            // `error` is that of one retrying delivery. `fault` classifies it if the relay failed
+            // before sending, such as on a template.
             fault: outstanding.error.as_ref().and_then(|error| error.fault),
             error: outstanding.error.as_deref().map(str::to_owned),
+            // How many messages in a row the sink has failed to deliver.
             streak: snapshot.streak(&sink.sink),
+            // The issues that the instances and the sink's cursor have stored in the registry.
             reported: snapshot
                 .issues(&sink.outbox, &sink.sink, membership)
                 .cloned()
                 .collect(),
             dead: counts.dead,
             dead_more: is_truncated(counts.dead),
+            // Rows that the sink has missed: skipped while its handler was abandoned, dropped by a
+            // broker that had no queue for them (`unroutable`), or marked as finished by another
+            // program (`unconfirmed`).
             abandoned: counts.abandoned,
             unroutable: counts.unroutable,
             unconfirmed: counts.unconfirmed,
+            // Whether the sink misses rows that the Toa framework writes, or those may expire
+            // before it reads them.
             toa: counts.toa,
         }
     }

@@ -68,16 +68,24 @@ impl Transition<'_> {
             // The relay's transitions.
             // `Publish` means that every route was delivered, so none stays outstanding.
             Self::Publish { .. } => row.deliveries = None,
+            // Some routes have a result, such as a success or a failed attempt.
             Self::Complete { updates, .. } => {
                 for (route, update) in updates {
                     row.record(route, update, now);
                 }
             }
+            // No instance has run the route's handler for its grace period, so the delivery becomes
+            // a dead letter.
             Self::DeadLetterAbandoned { route, .. } => row.abandon(route, now),
+            // Backfills an ordered sink, by making an existing row outstanding on its routes.
             Self::AddRoutes { routes, .. } => routes.iter().for_each(|route| row.add_route(route)),
+            // Moves a delivery from one event pattern of a sink to others, with its attempts and
+            // schedule.
             Self::Reassign { from, to } => row.reassign(from, to),
+            // The route was removed from the registry.
             Self::Cancel { route, .. } => row.skip_delivery(route, SkipCause::Cancelled, now),
             Self::SkipOutstanding { route, cause, .. } => row.skip_delivery(route, cause, now),
+            // Gives up the sink's dead letters that are older than `before`.
             Self::PruneDead {
                 sink,
                 before,
@@ -85,24 +93,26 @@ impl Transition<'_> {
             } => row.skip_dead(|dead| dead.predates(sink, before), cause, now),
             // Retention counts from `published_at`, so this restarts it.
             Self::RenewTtl => row.published_at = Some(now),
+            // An ordered sink's cursor has passed the row without sending it, so make it due.
             Self::Schedule(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
                     entry.next_attempt_at = Some(now.0);
                 }
             }
 
-            // An operator sends a delivery again.
+            // An operator sends a delivery again: a dead letter (`Replay`), a delivered or skipped
+            // one (`Reopen`), or an unconfirmed one.
             Self::Replay(DeadDelivery { route, .. })
             | Self::Reopen(route)
             | Self::ReopenUnconfirmed(route) => row.reopen(route, now),
-            // Make it due now, unless it is due already.
+            // Retry a failed delivery now. `min` keeps the time of one that is due already.
             Self::ClearBackoff(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
                     entry.next_attempt_at = entry.next_attempt_at.min(Some(now.0));
                 }
             }
 
-            // An operator gives a delivery up.
+            // An operator gives up a dead letter.
             Self::Discard(letter) => {
                 row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
             }
@@ -116,6 +126,7 @@ impl Transition<'_> {
                 let replays = row.dropped(route).map_or(0, |entry| entry.replays);
                 row.skip(route.clone(), replays, SkipCause::Discarded, now);
             }
+            // Finishes the whole row, whatever its state, and lists `routes` as discarded.
             Self::DiscardRow(routes) => row.discard_all(routes, now),
         }
     }
@@ -134,7 +145,8 @@ impl Transition<'_> {
     /// Returns `true` if the precondition of the transition holds for `row` at `now`. It keeps a
     /// delayed or repeated write from changing a row that has moved on.
     fn matches(&self, row: &RowState, now: Date) -> bool {
-        // A decision that was based on a stale registry could miss a new sink.
+        // A transition that can route the row carries the registered routes, as read at `read_at`.
+        // Refuse it if they are stale, because it could miss a new sink.
         let is_fresh = |read_at: i64| now.0 < read_at + millis(REGISTRY_MAX_AGE);
         if let Some(registry) = self.registry()
             && !is_fresh(registry.read_at)
@@ -150,46 +162,55 @@ impl Transition<'_> {
 
         let has_dead_or_skipped = !row.dead.is_empty() || !row.skipped.is_empty();
         match *self {
-            // The relay's transitions.
-            // This shortcut for a fully delivered new row updates no lists, so it must have none.
+            // The relay's transitions. `Publish` marks a new row as delivered on every route. It
+            // does not update dead letters or skipped entries, so the row must have none, nor a
+            // malformed list of dead letters.
             Self::Publish { .. } => {
                 !row.is_routed() && !has_dead_or_skipped && !row.has_malformed_dead
             }
-            // A late success still clears the dead letter or skip of a published row.
+            // These record results. On a published row, a late success can still clear a dead
+            // letter or a skipped entry.
             Self::Complete { .. } | Self::DeadLetterAbandoned { .. } => {
                 !row.is_published || has_dead_or_skipped
             }
             // Backfilling a sink also applies to published rows.
             Self::AddRoutes { .. } => true,
+            // Moves an outstanding delivery from the event pattern `from` to other patterns.
             Self::Reassign { from, .. } => row.delivery(from).is_some(),
-            // The route was removed as of `read_at`, but may have been registered again since.
+            // Skips the delivery of a route that was removed as of `read_at`. If that is stale, the
+            // route may have been registered again.
             Self::Cancel { route, read_at } => is_fresh(read_at) && row.delivery(route).is_some(),
             // A row that is not routed yet is outstanding on every route.
             Self::SkipOutstanding { route, .. } => {
                 !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
             }
+            // Gives up the sink's dead letters that are older than `before`.
             Self::PruneDead { sink, before, .. } => {
                 row.is_routed() && row.dead.iter().any(|dead| dead.predates(sink, before))
             }
+            // Restarts the retention period, which only a finished row has.
             Self::RenewTtl => row.is_finished(),
-            // A delivery has no time while an ordered sink's cursor is expected to send it.
+            // Makes a delivery due that was left to an ordered sink's cursor, and therefore has no
+            // time for its next attempt.
             Self::Schedule(route) => {
                 let is_unscheduled = |entry: &PendingDelivery| entry.next_attempt_at.is_none();
                 !row.is_published && row.delivery(route).is_some_and(is_unscheduled)
             }
 
-            // An operator's transitions.
+            // An operator's transitions. These two resend or give up one dead letter.
             Self::Replay(letter) | Self::Discard(letter) => {
                 // The time tells the dead letter that the operator saw from a later one.
                 let is_same =
                     |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
                 row.is_routed() && row.dead.iter().any(is_same)
             }
+            // Resends a delivered or skipped delivery, so it must be neither outstanding nor dead.
             Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
             // The row may still list an unconfirmed delivery as outstanding, so allow that.
             Self::ReopenUnconfirmed(route) | Self::DiscardUnconfirmed(route) => {
                 row.is_routed() && !row.is_dead(route)
             }
+            // Retries at once a delivery that is waiting after a failure.
             Self::ClearBackoff(route) => {
                 !row.is_published
                     && row
@@ -331,7 +352,8 @@ impl RowState {
     fn record(&mut self, route: &RouteId, update: &DeliveryUpdate, now: Date) {
         match update {
             DeliveryUpdate::Delivered => self.clear(route),
-            // The delivery waits for an earlier row of its key, so polls should not read it.
+            // The delivery waits for an earlier row of its key. `park` moves its next attempt far
+            // into the future, so that polls do not read it.
             DeliveryUpdate::Parked => self.park(route),
 
             // The delivery stays outstanding. `Failed` uses up an attempt, and `Postponed` does
@@ -356,18 +378,21 @@ impl RowState {
                 }
             }
 
-            // The delivery ends without reaching a consumer.
+            // The delivery has failed for good, and becomes a dead letter.
             DeliveryUpdate::Dead { attempt, error } => {
                 if self.delivery_at(route, *attempt).is_some() {
                     self.take_delivery(route);
                     self.dead_letter(route, attempt.next(), error.clone(), now);
                 }
             }
+            // The broker confirmed the message, but no queue was bound to `partition` (an
+            // exchange).
             DeliveryUpdate::Unroutable { attempt, partition } => {
                 if self.delivery_at(route, *attempt).is_some() {
                     self.skip_unroutable(route, partition, now);
                 }
             }
+            // The sink's filter rejected the event, so nothing was sent.
             DeliveryUpdate::Filtered { attempt } => {
                 if self.delivery_at(route, *attempt).is_some() {
                     self.skip_delivery(route, SkipCause::Filtered, now);

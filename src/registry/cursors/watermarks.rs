@@ -64,6 +64,7 @@ impl Watermarks {
             return Ok(None);
         };
 
+        // Take a cluster time, and list the outboxes that have rows from before it.
         let watermark = Watermark::measure(database, log).await?;
         for sink in &sinks {
             let id = id(sink);
