@@ -23,6 +23,8 @@
 //! - The *registry* is the stored list of sinks and their *routes*, the events that each one gets.
 //! - An `Embedded` relay runs in the service that writes the outbox, where the *commit hook* hands
 //!   it each new row. A `Discovering` one is a sidecar that finds its outboxes by itself.
+//! - Each sink has a *lease group*, the instances that run it, which share out the lanes. A
+//!   *rebalance* moves lanes between them when one joins or leaves.
 //! - A sink *with a cursor* gets its rows in commit order, from an ordered stream of its own.
 //! - An *operation* tracks the errors of a recurring database request for the health report.
 
@@ -155,7 +157,8 @@ impl Relay {
         maintainer::update_drivers(&workers.workers, &attacher.cache.snapshot());
 
         // The supervisor ends the tasks in phases: `stop` ends delivery, `drained` then ends the
-        // tasks that record outcomes, and `leave` gives up the lanes.
+        // tasks that record outcomes, and `leave` gives up the lanes. `crashed` signals that a task
+        // has died, which also triggers `stop`.
         let (tasks, task_rx) = mpsc::unbounded_channel();
         let mut supervisor = Supervisor {
             delivery_tasks: workers.tasks,

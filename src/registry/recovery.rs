@@ -79,8 +79,12 @@ impl Registry {
         for (name, outbox) in &outboxes {
             let operation = "restoring the record of an outbox";
             self.upsert(operation, &outbox_id(name), |stored, _| {
+                // The manifest holds the outbox's name and retention. `ids` are the UUIDs of the
+                // collections that have had that name.
                 outbox.manifest.restore(stored);
                 add_names(stored, "ids", &outbox.ids)?;
+                // `declared`: a relay or a writer has configured the outbox. `discoveredBy`: the
+                // sinks that found it by discovery. `embedded`: its own service relays it.
                 if outbox.declared {
                     stored.insert("declared", true);
                 }
@@ -121,6 +125,9 @@ impl Registry {
             // An instance may have registered the sink again since, and its settings win.
             set_default(stored, "kind", &sink.kind);
             set_default(stored, "order", sink.order.name());
+            // `mandatory` retries messages that have no consumer. `grace` is how long rows wait for
+            // a handler that no instance runs. From `activeAt` on, all writers store rows for the
+            // sink.
             if let Some(mandatory) = sink.mandatory {
                 set_default(stored, "mandatory", mandatory);
             }

@@ -341,8 +341,9 @@ impl Completer {
         let outbox = self.store.outbox();
         let snapshot = self.registry.fresh_snapshot().await?;
         let mut registry = snapshot.registered_routes(outbox, &self.routes);
-        // If this process wrote the rows, other instances normally leave them alone for a while.
-        // Make the routes that it does not have due at once, since it will never send those.
+        // `by_writer` means that this process wrote the row, so other instances leave it alone for
+        // a while. But only they can send the routes that this process does not have. `for_writer`
+        // marks those routes, so that the update makes them due at once.
         if batch.iter().all(|completion| completion.outcome.by_writer) {
             registry = registry.for_writer(|route| self.routes.index_of(route).is_some());
         }

@@ -40,9 +40,9 @@ impl Driver {
     /// Reserves a slot in the partition `name` for as many of the leading `messages` as fit in one
     /// batch. They must be allowed to share one, and there must be at least one.
     ///
-    /// Each message comes with the load that it adds to the partition's share. The first message of
-    /// a run carries the load of the whole run, because all of it stays in memory, even the part
-    /// that is not in this batch.
+    /// Each message comes with its `Load`: the message count and bytes that it adds to the
+    /// partition's share. The first message of a run carries the load of the whole run, because all
+    /// of it stays in memory, even the part that is not in this batch.
     ///
     /// `Blocked::Busy` holds the time since which the batches ahead have made no progress, so that
     /// the caller can stop waiting for a stalled partition.
@@ -57,7 +57,8 @@ impl Driver {
             return Err(Blocked::Suspended);
         }
 
-        // Only a sink that uses the `WHOLE_SINK` partition has a limit across its partitions.
+        // The concurrency limit always applies per partition. If the sink has also used its default
+        // partition, the same limit applies to the total of all partitions as well.
         let shares_limit = state.partitions.get(WHOLE_SINK).is_some();
         let partition = state.partitions.entry(name);
         let mut messages = messages.peekable();

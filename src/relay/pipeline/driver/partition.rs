@@ -271,8 +271,11 @@ impl Partition {
         }
     }
 
-    /// Counts a batch that starts with `head` as in flight, and returns the ticket that ends it.
-    /// The probe of a failing event counts towards that event's breaker instead of its flow.
+    /// Counts a batch of `messages` messages, of which `head` is the first, as in flight. Returns
+    /// the ticket that the caller passes to `end` when the batch has finished.
+    ///
+    /// `load` is the number of messages and bytes that the batch keeps in memory. It counts towards
+    /// the partition's share of the sink's in-flight limit.
     pub(super) fn begin(
         &mut self,
         head: &Message,
@@ -286,9 +289,12 @@ impl Partition {
         }
         self.load = self.load + load;
 
-        // A probe that has failed before may be a poison message, so the breakers let a better one
-        // overtake it if it is slow.
+        // An open breaker normally admits one probe at a time. If the probe is a message that has
+        // failed before, it may hang through its own fault. The breakers remember `has_failed`, and
+        // if such a probe is slow, they admit a second one that has never failed.
         let has_failed = self.has_failed(head);
+        // If the breaker of the head's event is not closed, this batch is its probe. It then counts
+        // towards that breaker instead of its flow. `admit` returns the breaker's generation.
         let event = self.failing_event(head).map(|id| {
             self.event_probes += 1;
             let breaker = &mut self.events.entry(head).breaker;

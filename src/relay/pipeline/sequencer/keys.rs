@@ -296,7 +296,8 @@ impl<T> Keys<T> {
             key.last = Some(number);
             self.bytes += row.bytes;
             key.queue.push_back(row);
-            // Keys are making progress, so polls may wait a little longer for room.
+            // A poll that finds a key's queue full waits for room, but only while rows keep moving.
+            // Each queued row extends the time for which it may wait.
             self.extend_wait(1);
             if is_new {
                 self.ready.push_back(name.clone());
@@ -311,9 +312,10 @@ impl<T> Keys<T> {
             self.waiting.push_back(name.clone());
         }
 
-        // If the row was polled and is not queued yet, remember it, to park it if the lookup finds
-        // its key blocked. `may_lead` limits how many are remembered. Beyond that, skip the row,
-        // and park it once `MAX_PASSES` polls have read the key's rows in vain.
+        // A polled row that is not queued yet would be read again by every poll. Remember it, to
+        // park it if the lookup finds its key blocked. `may_lead` is `false` if too many rows are
+        // remembered already. Then `pass_over` only counts the polls that have read the key's rows
+        // in vain. After `MAX_PASSES` of them, parking is cheaper than reading again.
         if let Some((_, to_ref)) = poll
             && key.last.is_none_or(|last| last < number)
         {
@@ -517,8 +519,8 @@ impl<T> Keys<T> {
             .retain(|(number, _)| key.last.is_none_or(|last| last < *number));
         self.polled -= polled - key.polled.len();
 
-        // Let polls wait longer for room, since rows are moving. Then move the key to its next
-        // state: ready, waiting for another lookup, or idle.
+        // Rows are moving, so a poll that finds a full queue may wait longer for room. `advance`
+        // moves the key to its next state: ready, waiting for another lookup, or idle.
         self.extend_wait(queued);
         self.advance(name);
         queued

@@ -231,7 +231,11 @@ impl SinkHandle {
     }
 }
 
-/// Applies the retry policy to an outcome.
+/// Converts the sink's `outcome` for a message into the update to store in its row. `attempt`
+/// counts the earlier failures.
+///
+/// A transient failure (`Retry`) or a permanent one (`Reject`) uses an attempt, and `policy`
+/// chooses between another attempt after a delay (`Failed`) and a dead letter (`Dead`).
 ///
 /// Throttling never counts as an attempt. Without a `retry_after` it returns `None`: the row is
 /// left unchanged and is retried when the sink is available again. The same goes for a pause.

@@ -195,12 +195,17 @@ impl<'a> Queues<'a> {
 
     /// Passes every batch that may be sent now to `start`. Returns when to call this again, or
     /// `None` if nothing is queued. If `is_stopping`, messages do not wait for the rate limit.
+    ///
+    /// A partition has one queue per `Group`, so that troubled messages do not delay the others.
+    /// New, postponed and retried messages are separate groups. So are those that wait for the
+    /// partition's open breaker (`Held`) or for that of one failing event name (`HeldEvent`).
     pub(super) fn start_batches(
         &mut self,
         is_stopping: bool,
         mut start: impl FnMut(Batch<'a>),
     ) -> Option<Instant> {
-        // If a breaker has opened, move the messages that it holds back to queues of their own.
+        // If a breaker has opened since the last call, reassign the queued messages to their
+        // groups, which moves those that it holds back to a `Held` or `HeldEvent` queue.
         self.regroup();
 
         let mut queues = Vec::new();
@@ -221,14 +226,18 @@ impl<'a> Queues<'a> {
             }
         }
 
-        // The queues compete for the concurrency and the rate limit, so they take turns.
+        // The queues compete for the concurrency and the rate limit, so they take turns. `rank`
+        // puts a queue that is splitting a failed batch first, and then the one that has waited
+        // longest. Retries count as having arrived a little later, to give way to new messages.
         queues.sort_by_key(|(_, group, queue)| queue.rank(*group));
         let mut wake_at = self.check_leases_at;
         for (partition, group, queue) in queues {
             let turn = Turn {
                 partition,
-                // A main queue waits for the whole sink (the unnamed partition), not for one
-                // failing event. It may wait indefinitely, as no other queue could use its permits.
+                // Queued messages hold permits that the whole sink shares. So the queue of a named
+                // partition or a failing event waits only briefly for a slot, and is then deferred.
+                // Any other queue is *main*: it is busy only when the sink itself is, so deferring
+                // it would help nobody, and it waits without a time limit.
                 is_main: partition.is_empty() && !matches!(group, Group::HeldEvent(_)),
                 is_stopping,
                 // Under load, queues wait briefly to fill their batches.

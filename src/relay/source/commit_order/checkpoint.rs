@@ -129,17 +129,19 @@ impl Checkpoint {
         let mut progress = take(self);
         owner.complete(take(&mut progress.completions)).await?;
 
-        // `passed_rows` are behind the stream's position but may still be outstanding, so the
-        // stream will never send them. Make them due for the pumps, unless they are in the send
-        // queue.
+        // `passed_rows` are rows that the stream has moved past without sending them, such as
+        // scheduled ones. Hand those that are still outstanding to the pumps, which poll for due
+        // rows. Leave out any that is in the send `queue`, because the stream sends it after all.
         let is_queued = |row: &RowRef| queue.iter().any(|item| item.row.as_ref() == Some(row));
         progress.passed_rows.retain(|row| !is_queued(row));
         if !progress.passed_rows.is_empty() {
             owner.reschedule(&progress.passed_rows).await?;
         }
 
-        // Update the cursor in memory. It is saved only after lost rows, on entering a new phase
-        // (backlog or stream), or after enough progress.
+        // Update the cursor in memory. `lost` counts the rows that Toa deleted before their
+        // delivery. The cursor is saved only if there are any, if it has advanced enough, or if its
+        // phase changes. The phases go from the rows that predate the sink to the live change
+        // stream.
         cursor.toa_row = cursor.toa_row.take().max(progress.toa_row.take());
         if progress.lost > 0 {
             tracing::error!(

@@ -334,6 +334,7 @@ impl<'a> DeliveryLoop<'a> {
                 () = sleep_until_opt(due_at) => None,
             }
         };
+        // `wait` fails if the lease ends, and meanwhile reports the head's age as the sink's lag.
         let Some(slot) = self.owner.wait(self.created_at(), acquire).await? else {
             return Ok(false);
         };
@@ -452,6 +453,10 @@ impl<'a> DeliveryLoop<'a> {
     /// Handles a failure of the head or any outcome of its neighbour. Returns `true` if the
     /// neighbour is next. `is_refused` marks an overload or timeout, which the message itself may
     /// have caused.
+    ///
+    /// The stall's `policy` counts the head's failures and makes the decision: take the next step
+    /// of the neighbour test at once (`Continue`), send the head again after a delay (`Retry`), do
+    /// so and also report the destination as down (`Outage`), or give up on it (`DeadLetter`).
     async fn decide(
         &mut self,
         message: &Message,
@@ -598,13 +603,18 @@ impl<'a> DeliveryLoop<'a> {
             .await?
         {
             StoredRow::Unfinished(row) => {
+                // Render the row again, at the head's position in the stream (`phase` and `token`).
+                // `update` takes over the new messages, and returns `true` if they differ.
                 let token = head.token.clone();
                 head.update(stream.build_item(head.phase, row, token, &self.owner.deadline))
             }
             // The row predates the sink's registration, so its state says nothing about this sink.
             StoredRow::Unrouted => false,
-            // Someone else has finished the row. An empty item leaves nothing to send.
+            // Someone else has finished the row. Updating from an item with no row and no resume
+            // token (the two `None`s) clears the head's messages, but keeps its position.
             StoredRow::Published => head.update(Item::new(head.phase, None, None)),
+            // `delete` clears the messages too. Unlike `update`, it also drops the results, which
+            // have no row to be written to, and counts a row that Toa manages as lost.
             StoredRow::Deleted => {
                 tracing::warn!(
                     outbox = stream.dispatcher.store.name(),
@@ -627,11 +637,13 @@ impl<'a> DeliveryLoop<'a> {
         // that no discard made before the head was repaired is missed. This also catches the
         // discard of a malformed head, which the reload cannot decode.
         self.drop_withdrawn().await?;
+        // `drop_withdrawn` only empties items and removes none, so the head is still at index 0.
         Ok(is_due && !self.queue[0].is_finished())
     }
 
     /// Drops the queued messages that an operator has discarded, or whose rows were deleted, since
-    /// they were read. Returns `true` if there were any.
+    /// they were read. Returns `true` if there were any. The emptied items stay in the queue until
+    /// `collect` removes them.
     async fn drop_withdrawn(&mut self) -> Result<bool, StopReason> {
         let stream = self.owner.stream;
         let now = now_millis();
