@@ -228,6 +228,7 @@ impl SqlHandle {
                 return Ok(Some(output));
             }
 
+            // `stored` is the old JSON text in the table, and `body` the new one.
             let is_renewal = self.is_renewal(&old, &new);
             let body = new.map(|new| text::to_json(&Bson::from(new).into_canonical_extjson()));
             // On SQLite, a renewal goes to the log file. It needs no compare-and-swap, because

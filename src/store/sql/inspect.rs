@@ -214,6 +214,7 @@ impl Inspector for Table {
         filter: &RowQuery,
         routes: &[KnownRoute],
     ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
+        // `condition` is the raw MongoDB filter that the user has passed with `--where`.
         if filter.condition.is_some() {
             let problem =
                 "only MongoDB supports it; select the `event_id`s with SQL and pass those";
@@ -224,6 +225,8 @@ impl Inspector for Table {
         let query = Arc::new((component.to_owned(), filter.clone(), routes.to_vec()));
         let to_match = move |record: Record| {
             let (component, filter, routes) = &*query;
+            // Decode the record. `select` below then applies the filter, for which `routes` tell
+            // which sinks a new row is for.
             let matched = self.to_match(component, record, filter.needs_validation())?;
             // `RowQuery::select` leaves the comparison of keys to the store.
             let has_key = filter.key.is_none() || filter.key == matched.row.key;

@@ -95,6 +95,7 @@ impl Schema for Table {
         }
 
         let mut sections = vec![(Section::Meta, META), (Section::Outbox, name)];
+        // `ordered` asks for the counters that key order needs.
         if options.ordered {
             sections.push((Section::Keys, name));
         }
@@ -112,13 +113,16 @@ impl Schema for Table {
 
         for (section, name) in incomplete {
             database.create(section, name).await?;
-            // With `may_create` off, this only verifies the result.
+            // Verify the result. `false` forbids `ensure` to create anything itself.
             database.ensure(section, name, false).await?;
         }
 
+        // Bring the table of deliveries, the recorded size and the key counters in line with the
+        // rows, which may have been restored or edited by hand.
         self.rebuild().await?;
         if let Some(bytes) = options.max_size {
-            // Only SQLite has this limit. `u64::MAX` does not fit, so it becomes null: no limit.
+            // Only SQLite can limit the size of the unfinished rows. The caller passes `u64::MAX`
+            // to remove the limit: that does not fit an `i64`, so it is stored as null.
             let sql = format!(
                 "UPDATE {name}_usage SET max_bytes = {}",
                 or_null(i64::try_from(bytes).ok())

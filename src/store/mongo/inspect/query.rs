@@ -578,8 +578,8 @@ impl Matches<'_> {
                 return Ok(None);
             };
 
-            // The second pass skips the rows that the first one returned. Ids can be reused, and
-            // the stamp tells such rows apart.
+            // The second pass skips the rows that the first one has `seen`. An id can be reused
+            // after its row is deleted, and the `stamp` tells the new row from the old.
             let matched = store.to_match(component, &raw, filter.needs_validation());
             let id = (matched.row.id.clone(), matched.stored.stamp);
             if let Some(remaining) = &mut self.remaining {
@@ -589,11 +589,12 @@ impl Matches<'_> {
                 continue;
             }
 
-            // `select` would miss a row whose delivery state is malformed, although `status` counts
-            // it. Trust the server's match for such a row.
+            // `select` would reject a row whose list of deliveries or dead letters is malformed,
+            // although the `status` command counts it. Trust the server's match for such a row.
             if filter.reads_broken_list(&raw) {
                 return Ok(Some(matched.with_routes(routes)));
             }
+            // The server's conditions are approximate, so `select` applies the exact filter.
             match filter.select(matched, routes) {
                 Some(matched) => return Ok(Some(matched)),
                 None => self.has_rejected = true,
@@ -649,8 +650,9 @@ impl MongoStore {
 
         let open = |scan: Scan| async move {
             let query = query.clone();
-            // The TTL index covers all finished rows. A filter that matches few of them could time
-            // out unless a window bounds it, so it reads one time range, a slice, per request.
+            // The TTL index covers all finished rows. A selective filter passes over many rows for
+            // each match, so without a window it could time out. Such a scan is split into time
+            // ranges, called slices, with one request each.
             let needs_slices =
                 scan.index == TTL_INDEX && filter.is_selective() && filter.window().is_none();
             if !needs_slices {
@@ -658,6 +660,7 @@ impl MongoStore {
             }
 
             let slices = self.slices(filter.index_range(&scan), filter);
+            // Each slice is the same scan, with its time range as `base`, the index condition.
             let open_slice = move |base| {
                 let slice = Scan {
                     base,
@@ -732,8 +735,12 @@ impl MongoStore {
         timed(&self.rows(), "querying rows", cursor).await
     }
 
-    /// Returns how much of the matching rows the query covers. Each scan that has a row beyond its
-    /// window is cut short there, and the result is the most incomplete of them.
+    /// Returns whether the windows of the query leave rows unexamined, so that its result may be
+    /// incomplete.
+    ///
+    /// The result is `Complete` if no scan has a row beyond its window, `Since` if all rows from
+    /// some time on are examined, and otherwise `Partial`. These compare in that order, so `max`
+    /// keeps the worst of all scans.
     pub(crate) async fn coverage(
         &self,
         filter: &RowQuery,

@@ -37,14 +37,17 @@ impl MongoStore {
         projection: Option<Document>,
     ) -> Result<RawBatchCursor> {
         let filter = match class {
-            // New rows, except those that are scheduled for later. Their index starts with `lane`,
-            // so the query needs a bound on it.
+            // New rows, whose `deliveries` no relay has listed yet. `exclude_early` leaves out
+            // those scheduled for later. Every lane is `>= 0`: that bound only lets the server use
+            // the index, which starts with `lane`.
             RowClass::Unrouted => update::exclude_early(
                 doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } },
             ),
+            // Rows that are still to be delivered on `route`, a sink with one label.
             RowClass::OutstandingOn(route) => {
                 doc! { "published": false, "deliveries": update::has_entry(route) }
             }
+            // Rows with a dead letter of `sink` that is older than `before`.
             RowClass::DeadBefore(sink, before) => {
                 doc! { "dead": { "$elemMatch": { "sink": sink, "at": { "$lt": before } } } }
             }

@@ -240,33 +240,43 @@ pub(super) fn exclude_early(mut filter: Document) -> Document {
     filter
 }
 
-/// Returns the precondition of `transition`.
+/// Returns the precondition of `transition`, a change to the delivery state of rows. A row that
+/// does not meet it is left unchanged, which makes late and repeated requests harmless.
 fn to_filter(transition: &Transition<'_>) -> Document {
     match *transition {
-        // Delivery.
+        // `Publish` marks a new row as delivered on every route, so it must have no entries yet.
         Transition::Publish { registry } => may_publish(registry),
+        // These record the results of attempts, or give up on a handler that no instance runs any
+        // more. They skip a published row that has no dead or skipped entry left to change.
         Transition::Complete { registry, .. }
         | Transition::DeadLetterAbandoned { registry, .. } => may_complete(registry),
-        // A delivery has no time while it waits for the cursor of an ordered sink.
+        // Hands over for retry a delivery that an ordered sink has passed without sending it. Until
+        // then, such a delivery has no time for its next attempt.
         Transition::Schedule(route) => is_outstanding(route, doc! { "nextAttemptAt": null }),
 
-        // Changes of routes, and retention.
+        // Backfills a new ordered sink, so published rows match too.
         Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.read_at) },
+        // Moves an outstanding delivery to other patterns of its sink, after those have changed.
         Transition::Reassign { from, .. } => doc! { "deliveries": has_entry(from) },
+        // Skips the delivery of a removed route. If the registry was read too long ago, at
+        // `read_at`, the route may have been registered again.
         Transition::Cancel { route, read_at } => {
             doc! { "deliveries": has_entry(route), "$expr": is_fresh(read_at) }
         }
+        // Removes the sink's dead letters that are older than `before`.
         Transition::PruneDead { sink, before, .. } => {
             let entry = doc! { "sink": sink, "at": { "$lt": before } };
             doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
         }
+        // Restarts the retention period, which only a finished row has.
         Transition::RenewTtl => is_expiring(),
 
-        // Replays and discards.
+        // An operator retries or gives up a dead letter.
         Transition::Replay(dead) | Transition::Discard(dead) => {
             // With `at`, a delivery that was replayed and dead-lettered again does not match.
             doc! { "dead": has_entry_with(&dead.route, doc! { "at": dead.at }), "$or": is_routed() }
         }
+        // Gives up a delivery that is outstanding, either because the row is new or by its entry.
         Transition::SkipOutstanding {
             registry, route, ..
         } => doc! {
@@ -274,15 +284,17 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             "$or": [{ "deliveries": null }, { "deliveries": has_entry(route) }],
             "$expr": is_fresh(registry.read_at),
         },
+        // An operator acknowledges a dropped delivery: one that was skipped automatically, because
+        // no queue received it or no instance ran its handler.
         Transition::DiscardDropped(route) => {
             let dropped = doc! { "reason": { "$in": SkipCause::DROPPED.map(SkipCause::as_str) } };
             doc! { "skipped": has_entry_with(route, dropped), "$or": is_routed() }
         }
-        // Any row that is not finished, however malformed it is.
+        // An operator gives up a whole row. Matches any unfinished row, however malformed it is.
         Transition::DiscardRow(_) => {
             doc! { "$nor": [{ "published": true, "publishedAt": { "$type": "date" } }] }
         }
-        // Only a route that was delivered or skipped.
+        // An operator resends a route that was delivered or skipped, so it is in neither list.
         Transition::Reopen(route) => {
             let absent = doc! { "$not": has_entry(route) };
             doc! { "$or": is_routed(), "deliveries": &absent, "dead": &absent }
@@ -293,7 +305,8 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             doc! { "$or": is_routed(), "dead": { "$not": has_entry(route) } }
         }
 
-        // Forced retries.
+        // An operator retries a failed delivery now. One without a time is left to its ordered
+        // sink, which retries it in order.
         Transition::ClearBackoff(route) => {
             let failed = doc! {
                 "error": { "$exists": true },
@@ -345,13 +358,18 @@ fn is_expiring() -> Document {
 }
 
 /// Returns what `transition` changes in a row that meets its precondition.
+///
+/// `pipeline` wraps the given changes in an update that also works out whether the row is finished.
+/// Given a registry, it routes a new row first. With `None`, the row must be routed already. `skip`
+/// and `skip_route` move entries from the named list to `skipped`, and record the cause.
 fn to_update(transition: &Transition<'_>) -> UpdateModifications {
     match *transition {
-        // These set the final state directly.
+        // The common case: a new row was delivered on every route, so it needs no lists.
         Transition::Publish { registry } => {
             let fields = doc! { "published": true, "routed": registry.fingerprints() };
             doc! { "$set": fields, "$currentDate": { "publishedAt": true } }.into()
         }
+        // Keeps a finished row from expiring while a new ordered sink is being backfilled.
         Transition::RenewTtl => {
             // The TTL index counts from `publishedAt`. If another program finished the row, keep
             // the original time before overwriting it.
@@ -359,28 +377,35 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
                 doc! { FINISHED_ELSEWHERE_AT: finished_elsewhere_at(), "publishedAt": "$$NOW" };
             vec![doc! { "$set": fields }].into()
         }
+        // An operator gives up a whole row. This avoids `pipeline`, as the row may be malformed.
         Transition::DiscardRow(routes) => vec![discard_row(routes)].into(),
 
-        // These route a new row first, so they need the registry.
+        // Records the result of an attempt on each of some routes.
         Transition::Complete { registry, updates } => pipeline(Some(registry), complete(updates)),
+        // The route's handler is abandoned: no instance has run it for its grace period.
         Transition::DeadLetterAbandoned { registry, route } => {
             pipeline(Some(registry), [dead_letter_abandoned(route)])
         }
+        // Backfills a new ordered sink, by making an existing row outstanding on its routes.
         Transition::AddRoutes { routes, registry } => {
             pipeline(Some(registry), routes.iter().map(add_route))
         }
+        // Gives up an outstanding delivery, which an operator discarded or whose handler is gone.
         Transition::SkipOutstanding {
             registry,
             route,
             cause,
         } => pipeline(Some(registry), [skip_route("deliveries", route, cause)]),
 
-        // These apply only to rows that are routed already.
+        // The sink's patterns have changed. Moves the delivery from the pattern `from` to the
+        // patterns `to` that select the event now, with the same attempts and schedule.
         Transition::Reassign { from, to } => pipeline(None, reassign(from, to)),
+        // The route was removed while its delivery was outstanding.
         Transition::Cancel { route, .. } => pipeline(
             None,
             [skip_route("deliveries", route, SkipCause::Cancelled)],
         ),
+        // Gives up the sink's dead letters that are older than `before`.
         Transition::PruneDead {
             sink,
             before,
@@ -389,23 +414,33 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             let is_old = doc! { "$and": [matches_sink(sink), { "$lt": ["$$this.at", before] }] };
             pipeline(None, [skip("dead", &is_old, cause)])
         }
+        // An ordered sink has passed this delivery without sending it. Giving it a time lets the
+        // poll for due retries find it.
         Transition::Schedule(route) => pipeline(None, [reschedule(route, server_now())]),
+        // An operator retries a failed delivery without waiting for its backoff.
         Transition::ClearBackoff(route) => {
             // Due now, unless it has been due for longer.
             let due = doc! { "$min": ["$$this.nextAttemptAt", server_now()] };
             pipeline(None, [reschedule(route, due)])
         }
 
-        // So do replays and the other discards.
+        // An operator makes a delivery outstanding again. The three differ only in their
+        // precondition: it was dead (`Replay`), delivered or skipped (`Reopen`), or *unconfirmed*,
+        // which means that another program marked the row as published.
         Transition::Replay(DeadDelivery { route, .. })
         | Transition::Reopen(route)
         | Transition::ReopenUnconfirmed(route) => pipeline(None, [reopen(route)]),
+        // An operator gives up a dead letter.
         Transition::Discard(DeadDelivery { route, .. }) => {
             pipeline(None, [skip_route("dead", route, SkipCause::Discarded)])
         }
+        // An operator acknowledges a *dropped* delivery: one that was skipped automatically,
+        // because no queue received it or its handler was abandoned. The entry stays in `skipped`,
+        // and its new cause takes it out of the health report.
         Transition::DiscardDropped(route) => {
             pipeline(None, [skip_route("skipped", route, SkipCause::Discarded)])
         }
+        // An operator gives up an unconfirmed delivery, which may have no entry to move.
         Transition::DiscardUnconfirmed(route) => pipeline(None, [discard_unconfirmed(route)]),
     }
 }
@@ -499,9 +534,8 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
     Some(match update {
         DeliveryUpdate::Delivered => return None,
 
-        // These stay outstanding.
-        // The row waits for an earlier row of its key, and `PARKED` keeps the pump from retrying
-        // it. A delivery that has failed or is a replay keeps its own schedule.
+        // The row waits for an earlier row of its key. `PARKED` is a time that never comes, so the
+        // poll for due retries ignores it. A failed or replayed delivery keeps its own schedule.
         DeliveryUpdate::Parked => {
             let is_untried = doc! { "$and": [
                 matches_route(route),
@@ -528,11 +562,12 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
             update_deliveries(&is_current(attempt), with_error(fields, error))
         }
 
-        // These move to another list.
+        // The delivery has failed for good, and becomes a dead letter.
         DeliveryUpdate::Dead { attempt, error } => {
             let fields = with_error(doc! { "attempts": next(attempt) }, error);
             move_entries("deliveries", "dead", &is_current(attempt), fields)
         }
+        // The sink's filter rejected the event, so nothing was sent.
         DeliveryUpdate::Filtered { attempt } => {
             skip("deliveries", &is_current(attempt), SkipCause::Filtered)
         }

@@ -85,13 +85,17 @@ impl SchemaDrift {
                 "to let toa-outbox manage retention, run {target}.dropIndex({name:?}), then: {}",
                 init.flags("--retention DURATION")
             ),
+            // An index has one of our names, but a different definition.
             Self::IndexConflict(name) => format!("run {target}.dropIndex({name:?}), then: {init}"),
             Self::HiddenIndex(name) => format!("run {target}.unhideIndex({name:?})"),
+            // The collection has no validator.
             Self::Validator => format!("run, with the collMod privilege: {init}"),
+            // Validation is disabled, or only warns.
             Self::ValidationOff => format!(
                 "unless that is intended, run db.runCommand({{ collMod: {collection:?}, \
                  validationLevel: \"moderate\", validationAction: \"error\" }}), then: {init}"
             ),
+            // The collection has the user's own validator, which `init` never replaces.
             Self::ForeignValidator { .. } => format!(
                 "to use ours instead, run db.runCommand({{ collMod: {collection:?}, validator: \
                  {{}} }}), then: {init}"
@@ -102,11 +106,12 @@ impl SchemaDrift {
                  docs/stores/mongodb.md",
                 ddl::relay_fields().join(", ")
             ),
-            // The collection's collation may equate different ids, keys, sinks or labels. The
-            // remedy follows a message that names them.
+            // The collection's collation, such as a case-insensitive one, may equate different ids,
+            // keys, sinks or labels. The preceding message names those ("them") and the collation.
             Self::Collation => {
                 "make them differ by more than it ignores, or use an outbox without one".into()
             }
+            // The collection or an index is missing, or the retention differs.
             Self::Collection | Self::Index(_) | Self::Retention { .. } => format!("run: {init}"),
         }
     }

@@ -400,11 +400,12 @@ impl Feed<'_> {
     }
 
     /// Returns the next batch of due rows that may be outstanding, but that this feed will not
-    /// return from now on. The relay hands them to the pumps, unless they are finished or queued.
+    /// return from now on. Unless they are finished or about to be sent, the relay gives their
+    /// deliveries a time, so that the ordinary poll for due retries finds them.
     ///
-    /// Once per interval, starts a scan for scheduled rows that are due and for rows on remote
-    /// routes, and reports the returned rows that are still outstanding. Otherwise continues the
-    /// running scan, if any.
+    /// Once per interval, reports the rows that the feed has `returned` and that are still
+    /// outstanding, and starts a scan for scheduled rows that are due and for rows on remote
+    /// routes. `bypassing` holds that scan between calls, and each call reads one batch of it.
     async fn passed_rows(&mut self) -> Result<Vec<RowRef>> {
         let table = self.table;
         let mut passed = Vec::new();
@@ -412,7 +413,8 @@ impl Feed<'_> {
             self.next_scan = Instant::now() + self.options.interval;
             passed.extend(self.returned.values().flatten().cloned());
 
-            // `marked` lets PostgreSQL skip the index entries of old row versions.
+            // New rows whose time has come. On PostgreSQL, `marked` starts the scan after the index
+            // entries that belong only to old row versions, which are slow to step over.
             let scheduled = table
                 .marked(table.scan_new())
                 .await?
@@ -420,6 +422,8 @@ impl Feed<'_> {
             // If the index is mostly old row versions and few rows are outstanding, this is a
             // condition that names those rows, so the scan can look them up by id.
             let few_rows = table.few_outstanding().await?;
+            // The deliveries without a time on each remote route. `UNSCHEDULED` sorts before every
+            // real time, so `=` and `<=` below select the same entries.
             let remote = (self.options.remote_routes)()
                 .into_iter()
                 .map(|route| table.scan_route(&route.sink, &route.label))
@@ -452,7 +456,8 @@ impl OrderedFeed for Feed<'_> {
     /// After the last row of a poll, returns an entry without a row, which reports the due rows
     /// that bypass this feed. The next call polls again.
     async fn next(&mut self) -> Result<FeedEntry, FeedError> {
-        // This feed has no resume token, and no rows that the Toa framework manages.
+        // `Stream` is the phase of normal delivery. The resume `token` and `is_deleted_toa_row`
+        // apply only to MongoDB.
         let mut entry = FeedEntry {
             phase: Phase::Stream,
             row: None,
@@ -479,12 +484,14 @@ impl OrderedFeed for Feed<'_> {
                 None => {
                     // Ticks are aligned, so that the polls of several feeds can be combined.
                     sleep_until(next_tick(Instant::now(), self.delay)).await;
+                    // Polls, unless that would be slow and nothing was inserted since the last.
                     let entries = self.poll_sparingly().await?;
                     self.table.read_entries(entries, Projection::Full)
                 }
             };
 
-            // Tells the relay how recently the rows were seen not to be discarded.
+            // Tells the relay when the rows were last known to exist, and not to have been
+            // discarded by an operator.
             self.read_at = now_millis();
             let Some(rows) = unread.next().await? else {
                 entry.passed_rows = self.passed_rows().await?;
