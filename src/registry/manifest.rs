@@ -545,6 +545,7 @@ mod tests {
     use bson::doc;
 
     use super::*;
+    use crate::store::DEFAULT_RETENTION;
     use crate::store::migration::FUTURE_MIGRATION;
 
     const HOUR: Retention = Retention::For(Duration::from_secs(3600));
