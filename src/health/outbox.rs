@@ -48,6 +48,9 @@ pub(crate) struct ObservedOutbox {
 }
 
 /// Adds to `report` the issues that concern an outbox as a whole, rather than one of its sinks.
+///
+/// `add_in` marks an issue as affecting the sinks of one outbox, and `has_error_in` sees only such
+/// issues. `add` and `add_all` leave an issue as its rule has built it.
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
     let mut tables_by_name = HashMap::new();
     for outbox in &observed.outboxes {

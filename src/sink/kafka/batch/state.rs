@@ -48,7 +48,9 @@ pub(super) struct BatchState<'a> {
     pub(super) batch: &'a [Message],
     /// Whether the batch is in commit order.
     pub(super) is_ordered: bool,
+    /// The most messages of one key in the batch, which decides if the gapless producer pays off.
     longest_run: usize,
+    /// Whether the broker throttles this client, so that rounds must stay small.
     has_quota: bool,
 
     /// The records that are still to be sent. A round takes them from the front.

@@ -289,7 +289,8 @@ impl Values<'_> {
     }
 
     /// Returns the SQL expressions for `payload`, `content_type` and `payload_bytes`. Exactly one
-    /// of the first and the last is set, and a null value becomes the JSON `null`.
+    /// of the first and the last is set, and a null value becomes the JSON `null`, inside Kafka
+    /// Connect's envelope if the trigger adds one.
     fn content(&self) -> [String; 3] {
         let column = &self.trigger.payload;
         let value = self.value(column);
