@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Result, print,
-    shop::{Mistake, OrderEvent},
+    shop::{InjectedFault, OrderEvent},
     warehouse::Warehouse,
 };
 use crate::{
@@ -45,7 +45,7 @@ impl<'a> Incident<'a> {
     ) -> Result<Self> {
         // A locked ledger is retried, which blocks the later events of the same order. Every other
         // fault ends in a dead letter.
-        let is_retried = |event: &OrderEvent| event.fault == Some(Mistake::LedgerLocked);
+        let is_retried = |event: &OrderEvent| event.fault == Some(InjectedFault::LedgerLocked);
         let failed = events.iter().filter(|event| event.fault.is_some()).count();
         let retrying = events.iter().filter(|event| is_retried(event)).count();
         // The events that follow the retried one within each order.

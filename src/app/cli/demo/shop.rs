@@ -17,7 +17,7 @@ const ROLL_BACK_EVERY: usize = 10;
 
 /// Why the warehouse fails an event until it is fixed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mistake {
+pub(super) enum InjectedFault {
     /// Rejected, so it becomes a dead letter.
     UnknownCarrier,
     /// Rejected too, with another cause.
@@ -33,7 +33,7 @@ pub(super) struct OrderEvent {
     pub(super) step: u32,
     pub(super) name: &'static str,
     details: Value,
-    pub(super) fault: Option<Mistake>,
+    pub(super) fault: Option<InjectedFault>,
 }
 
 impl OrderEvent {
@@ -70,16 +70,16 @@ fn order_events(order: u32) -> Vec<OrderEvent> {
         1 | 6 => vec![
             placed,
             paid(None),
-            shipped("pigeon", Some(Mistake::UnknownCarrier)),
+            shipped("pigeon", Some(InjectedFault::UnknownCarrier)),
         ],
         3 => vec![
             placed,
-            paid(Some(Mistake::LedgerLocked)),
+            paid(Some(InjectedFault::LedgerLocked)),
             shipped("post", None),
         ],
         4 => vec![
             placed,
-            cancelled("prefers_coffee", Some(Mistake::UnknownReason)),
+            cancelled("prefers_coffee", Some(InjectedFault::UnknownReason)),
         ],
         _ => vec![placed, paid(None), shipped("post", None)],
     };

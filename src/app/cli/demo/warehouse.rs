@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
-use super::shop::{Mistake, OrderEvent};
+use super::shop::{InjectedFault, OrderEvent};
 use crate::{app::server, util::task::spawn};
 
 /// An order number, and the position of an event in that order.
@@ -89,14 +89,14 @@ impl Warehouse {
 }
 
 /// Like most APIs, the webhook puts an id in each error response.
-fn failure(fault: Mistake) -> (StatusCode, String) {
+fn failure(fault: InjectedFault) -> (StatusCode, String) {
     let (status, error) = match fault {
-        Mistake::UnknownCarrier => (StatusCode::UNPROCESSABLE_ENTITY, "unknown carrier"),
-        Mistake::UnknownReason => (
+        InjectedFault::UnknownCarrier => (StatusCode::UNPROCESSABLE_ENTITY, "unknown carrier"),
+        InjectedFault::UnknownReason => (
             StatusCode::UNPROCESSABLE_ENTITY,
             "unknown cancellation reason",
         ),
-        Mistake::LedgerLocked => (StatusCode::INTERNAL_SERVER_ERROR, "the ledger is locked"),
+        InjectedFault::LedgerLocked => (StatusCode::INTERNAL_SERVER_ERROR, "the ledger is locked"),
     };
 
     let id = format!("req_{:08x}", rand::random::<u32>());
