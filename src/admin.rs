@@ -6,7 +6,8 @@
 //! - A replay or discard needs row ids, a sink or a state, and by default selects at most 100 rows.
 //! - Replaying or resuming more than 100 rows needs an [approval](ActionLimits::approval).
 //! - A sink that no outbox of the database has is an error, not an empty result.
-//! - Discarding an outstanding delivery is recorded in the audit log.
+//! - Actions are recorded in the audit log, which the console shows. If that fails, one that would
+//!   drop events from the backlog is refused, and the others log a warning.
 //!
 //! ```no_run
 //! use toa_outbox::admin::{Admin, Filter, ActionLimits, StateFilter};

@@ -34,8 +34,8 @@ db.createRole({
     privilege('outbox_sinks', ['insert', 'update', 'remove']),
     // Delivery statistics. Without these privileges the console's charts omit this sidecar.
     privilege('outbox_stats', ['insert', 'update', 'createIndex']),
-    // The audit log. Without these privileges the console is read-only, and `discard` cannot
-    // unblock an ordered sink.
+    // The audit log. Without these privileges the console is read-only, and commands refuse to drop
+    // events from the backlog. Other commands only warn.
     privilege('outbox_actions', ['insert', 'update', 'createIndex']),
   ],
 })

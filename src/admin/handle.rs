@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     ActionLimits, Filter, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause, RowDetails,
     RowList, Summary, Terms,
+    audit_log::Actor,
     details::row_details,
     preview::Preview,
     replay::{Plan, RowAction, SkipReason},
@@ -50,7 +51,7 @@ const TERMS: Terms = Terms {
 pub struct Admin {
     database: DatabaseRef,
     outbox: Arc<OutboxHandle>,
-    actor: Arc<str>,
+    actor: Actor,
 }
 
 impl Admin {
@@ -81,16 +82,18 @@ impl Admin {
         Self {
             database: database.clone(),
             outbox: Arc::new(outbox),
-            actor: format!("{} (library)", component.id()).into(),
+            actor: Actor {
+                name: format!("{} (library)", component.id()).into(),
+                warn: |problem| tracing::warn!("{problem}"),
+            },
         }
     }
 
-    /// Sets the name under which the audit log records a [discard](Self::discard) of outstanding
-    /// deliveries, such as that of a signed-in user. Other actions are not recorded there.
+    /// Sets the name under which the audit log records actions, such as that of a signed-in user.
     /// Defaults to `<namespace>.<name> (library)`.
     #[must_use]
     pub fn with_actor(mut self, name: &str) -> Self {
-        self.actor = name.into();
+        self.actor.name = name.into();
         self
     }
 
@@ -168,8 +171,7 @@ impl Admin {
     ///
     /// Without a state, it selects dead letters. An id also selects a row that is unreadable,
     /// scheduled or unroutable and, with a sink, its outstanding deliveries to that sink.
-    /// Discarding an outstanding delivery is recorded in the audit log, which the console shows. If
-    /// the delivery is due and a relay is running, the call first holds the sink for six seconds,
+    /// If a delivery is due and a relay is running, the call first holds the sink for six seconds,
     /// so that the relay does not send what it has queued. It does not recall a message that is
     /// being sent. A key that the delivery blocked continues within 12 poll intervals.
     ///
@@ -190,7 +192,8 @@ impl Admin {
     /// Returns [`Error::Setting`] for an unknown sink, and [`Error::ActionFailed`] if someone else
     /// resumed it at once.
     pub async fn pause(&self, sink: &str, reason: &str) -> Result<Pause> {
-        let (pause, _) = sinks::pause(&self.database, sink, reason, false).await?;
+        let (pause, _) =
+            sinks::pause(&self.database, sink, reason, false, Some(&self.actor)).await?;
         Ok(pause)
     }
 
@@ -212,7 +215,15 @@ impl Admin {
     /// Dropping the future while it waits leaves the sink resumed.
     pub async fn resume(&self, sink: &str, circuit: &str, limits: ActionLimits) -> Result<bool> {
         let stop = CancellationToken::new();
-        sinks::resume(self.operator(), sink, circuit, &limits, &stop).await
+        sinks::resume(
+            self.operator(),
+            sink,
+            circuit,
+            &limits,
+            Some(&self.actor),
+            &stop,
+        )
+        .await
     }
 
     /// Counts the backlog and the dead letters, and assesses each sink.
@@ -264,7 +275,7 @@ impl fmt::Debug for Admin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Admin")
             .field("outbox", &self.outbox.name())
-            .field("actor", &self.actor)
+            .field("actor", &self.actor.name)
             .finish_non_exhaustive()
     }
 }
@@ -325,7 +336,7 @@ impl Action {
         let report = |_: &str, route: &RouteId, skipped: Option<&SkipReason>| {
             reasons.extend(skipped.map(|reason| format!("{route}: unchanged: {reason}")));
         };
-        let actor = Some(&*admin.actor);
+        let actor = Some(&admin.actor);
         let stop = CancellationToken::new();
         plan.run(&self.limits, self.dry_run, actor, &stop, report)
             .await?;

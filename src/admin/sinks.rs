@@ -12,7 +12,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Operator, OutboxHandle, Terms, invalid_arg,
+    Operator, OutboxHandle, Terms,
+    audit_log::{Actor, Audit},
+    invalid_arg,
     limits::{ActionLimits, POLL_INTERVAL},
     load_registry,
     preview::render,
@@ -70,6 +72,7 @@ pub(crate) async fn pause(
     name: &str,
     reason: &str,
     may_be_new: bool,
+    actor: Option<&Actor>,
 ) -> Result<(Pause, bool)> {
     let registry = Registry::new(database);
     if !may_be_new {
@@ -78,7 +81,22 @@ pub(crate) async fn pause(
 
     let reason = reason.chars().filter(|c| !c.is_control());
     let requested = Pause::new(None, reason.take(MAX_REASON_LEN).collect(), None);
-    registry.pause(name, &requested).await?;
+
+    let subject = format!("sink {name}, reason {}", requested.reason);
+    let audit = Audit::begin(database, actor, "pause", &subject).await;
+    let result = store_pause(&registry, name, &requested).await;
+    let is_new = matches!(result, Ok((_, true)));
+    let outcome = if is_new {
+        "sink paused"
+    } else {
+        "sink was already paused"
+    };
+    audit.end(is_new.into(), outcome, &result).await;
+    result
+}
+
+async fn store_pause(registry: &Registry, name: &str, requested: &Pause) -> Result<(Pause, bool)> {
+    registry.pause(name, requested).await?;
 
     // Read it back, because a concurrent pause may have won.
     let Some(pause) = registry.load().await?.paused.remove(name) else {
@@ -91,7 +109,12 @@ pub(crate) async fn pause(
 
 /// Records that the consumers of some of a sink's partitions are gone for good. An exchange stands
 /// for the partitions of all its routing keys.
-pub(crate) async fn forget(database: &DatabaseRef, name: &str, targets: &[String]) -> Result<()> {
+pub(crate) async fn forget(
+    database: &DatabaseRef,
+    name: &str,
+    targets: &[String],
+    actor: &Actor,
+) -> Result<()> {
     let registry = Registry::new(database);
     let snapshot = registry.load().await?;
     require_sink(name, &snapshot, database)?;
@@ -112,7 +135,12 @@ pub(crate) async fn forget(database: &DatabaseRef, name: &str, targets: &[String
         .filter(|partition| targets.iter().any(|target| is_part_of(partition, target)))
         .cloned()
         .collect();
-    registry.forget_consumers(name, &partitions).await
+
+    let subject = format!("sink {name}, exchange {}", targets.join(" "));
+    let audit = Audit::begin(database, Some(actor), "forget", &subject).await;
+    let result = registry.forget_consumers(name, &partitions).await;
+    audit.end(1, "consumers forgotten", &result).await;
+    result
 }
 
 /// Resumes a sink that was paused with the id `circuit`. Returns `false` if it was not paused.
@@ -124,6 +152,7 @@ pub(crate) async fn resume(
     name: &str,
     circuit: &str,
     limits: &ActionLimits,
+    actor: Option<&Actor>,
     stop: &CancellationToken,
 ) -> Result<bool> {
     let Operator {
@@ -174,12 +203,17 @@ pub(crate) async fn resume(
     } else {
         Vec::new()
     };
-    // Another process may have lifted or replaced the pause in the meantime.
-    if !resumption.registry.resume(name, circuit).await? {
-        return Ok(false);
-    }
-    resumption.watch(limits, &canaries).await?;
-    Ok(true)
+
+    let audit = Audit::begin(database, actor, "resume", &format!("sink {name}")).await;
+    let result = resumption.run(limits, &canaries).await;
+    let is_resumed = matches!(result, Ok(true));
+    let outcome = if is_resumed {
+        "sink resumed"
+    } else {
+        "sink was not paused"
+    };
+    audit.end(is_resumed.into(), outcome, &result).await;
+    result
 }
 
 /// Returns the outbox of `sink`, unless it has no rows. A registration outlives a table that is
@@ -210,8 +244,13 @@ struct Resumption<'a> {
 }
 
 impl Resumption<'_> {
-    /// Waits for a canary and for the backlog to drain, as far as `limits` ask for them.
-    async fn watch(&self, limits: &ActionLimits, canaries: &[Vec<StoredId>]) -> Result<()> {
+    /// Lifts the pause, and waits for a canary and for the backlog to drain, as far as `limits` ask
+    /// for them. Returns `false` if another process has lifted or replaced the pause.
+    async fn run(&self, limits: &ActionLimits, canaries: &[Vec<StoredId>]) -> Result<bool> {
+        if !self.registry.resume(self.name, &self.pause.circuit).await? {
+            return Ok(false);
+        }
+
         let started = Instant::now();
         if canaries.iter().any(|rows| !rows.is_empty()) {
             let deadline = started + limits.canary_timeout();
@@ -233,7 +272,7 @@ impl Resumption<'_> {
             self.wait_or_pause(started + max_time, drained, &failure)
                 .await?;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns, per outbox, the ids of the first rows of each lane that render a message for

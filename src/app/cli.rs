@@ -127,8 +127,7 @@ enum Command {
     ///
     /// Selects dead letters by default. A row id also selects a row that is unreadable, scheduled
     /// or unroutable and, with --sink, its outstanding deliveries. --state selects those in bulk.
-    /// Discarding an outstanding delivery holds its sink for some seconds, and is recorded in the
-    /// audit log.
+    /// Discarding an outstanding delivery holds its sink for some seconds.
     ///
     /// A row with no outstanding or dead deliveries left expires after the retention period.
     /// Exits with 1 if a row given by id was not changed.

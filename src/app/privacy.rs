@@ -42,8 +42,8 @@ const ROW_METADATA: [&str; 7] = [
 ];
 
 /// The first words of the parts of an audit log subject that reveal nothing about an event.
-const SUBJECT_METADATA: [&str; 8] = [
-    "all", "row", "rows", "sink", "event", "label", "outbox", "until",
+const SUBJECT_METADATA: [&str; 10] = [
+    "all", "row", "rows", "state", "sink", "event", "label", "outbox", "since", "until",
 ];
 
 /// Whether event data may be served.

@@ -6,13 +6,12 @@
 
 use std::{
     collections::BTreeSet,
+    fmt::Display,
     slice,
     time::{Duration, Instant},
 };
 
-use bson::DateTime;
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 use super::{
     Plan, PlanItem, RowAction, Summary,
@@ -23,7 +22,7 @@ use super::{
 use crate::{
     admin::{
         ActionLimits, Terms,
-        audit_log::{AuditEntry, AuditLog, AuditResult},
+        audit_log::{Actor, Audit},
     },
     error::Result,
     model::{
@@ -32,15 +31,14 @@ use crate::{
     },
     registry::{Registry, RegistrySnapshot},
     routing::routes::Routes,
-    store::inspect::RowQuery,
+    store::inspect::StateFilter,
 };
 
 impl Plan<'_> {
     /// Applies the plan until it is complete, a limit is reached or `stop` is cancelled. Calls
     /// `report` with the row id and displayed route of each delivery, and why it was skipped.
     ///
-    /// Discarding an outstanding delivery is recorded in the audit log under the name `actor`,
-    /// which may be `None` only if the caller has made an entry of its own.
+    /// The action is [recorded](Audit) under the name of `actor`.
     ///
     /// # Errors
     ///
@@ -50,7 +48,7 @@ impl Plan<'_> {
         &mut self,
         limits: &ActionLimits,
         dry_run: bool,
-        actor: Option<&str>,
+        actor: Option<&Actor>,
         stop: &CancellationToken,
         report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
     ) -> Result<()> {
@@ -64,33 +62,60 @@ impl Plan<'_> {
             }
         }
 
-        // Only dropping a message that could still be delivered needs an audit log entry.
-        let is_audited = !dry_run && self.steps().any(|(_, step)| step.discards_outstanding());
-        let Some(actor) = actor.filter(|_| is_audited) else {
-            return self.apply(limits, dry_run, stop, report).await;
+        let has_effect = !dry_run && (self.selected > 0 || !self.retried_sinks.is_empty());
+        let actor = actor.filter(|_| has_effect);
+        let action = match self.operation {
+            RowAction::Replay => "replay",
+            RowAction::Discard => "discard",
         };
+        let subject = self.describe_subject();
 
-        let audit_log = AuditLog::new(database);
-        let entry = AuditEntry {
-            id: Uuid::now_v7().simple().to_string(),
-            actor: actor.to_owned(),
-            action: "discard".into(),
-            subject: describe_subject(&self.requested),
-            at: DateTime::now(),
-            result: None,
+        // Write the entry first, so that even an interrupted action leaves a record.
+        let drops_events = self.steps().any(|(_, step)| step.discards_outstanding());
+        let audit = if drops_events {
+            Audit::require(database, actor, action, &subject).await?
+        } else {
+            Audit::begin(database, actor, action, &subject).await
         };
-        // Write the entry first, so that even an interrupted discard leaves a record.
-        audit_log.begin(&entry).await?;
 
         let result = self.apply(limits, dry_run, stop, report).await;
-        let completion = AuditResult {
-            at: DateTime::now(),
-            affected: self.summary.deliveries,
-            outcome: self.describe(dry_run),
-            has_failed: result.is_err(),
-        };
-        audit_log.end(&entry.id, &completion).await?;
+        let outcome = self.describe(dry_run);
+        audit.end(self.summary.deliveries, &outcome, &result).await;
         result
+    }
+
+    /// Describes the filter for the audit log. The parts that can quote an event come last, because
+    /// the console may mask everything from the first of them on.
+    fn describe_subject(&self) -> String {
+        fn part(name: &str, value: Option<impl Display>) -> Option<String> {
+            value.map(|value| format!("{name} {value}"))
+        }
+
+        let filter = &self.requested;
+        let rows = filter.ids.iter().map(|id| format!("row {id}"));
+        let events = filter.labels.iter().map(|name| format!("event {name}"));
+        let outbox = match self.operator.outboxes {
+            [outbox] => Some(outbox.name()),
+            _ => None,
+        };
+        let others = [
+            part("state", filter.state.map(StateFilter::as_str)),
+            part("sink", filter.sink.as_ref()),
+            part("outbox", outbox),
+            part("since", filter.since),
+            part("until", filter.until),
+            part("lane", filter.lane),
+            part("exchange", filter.partition.as_ref()),
+            part("reason", filter.reason.as_ref()),
+            part("key", filter.key.as_ref()),
+            part("where", filter.condition.as_ref()),
+        ];
+
+        let parts: Vec<_> = rows
+            .chain(events)
+            .chain(others.into_iter().flatten())
+            .collect();
+        parts.join(", ")
     }
 
     /// Writes the plan's rows in order, and stops at the first that would exceed `limits`. Updates
@@ -316,18 +341,5 @@ impl Step {
             (Self::DiscardRow, Some(problem)) => SkipReason::Unreadable(problem.clone()),
             _ => SkipReason::Conflict,
         }
-    }
-}
-
-/// Describes what a filter selects, for the audit log.
-fn describe_subject(filter: &RowQuery) -> String {
-    let rows = if filter.ids.is_empty() {
-        format!("{:?} rows", filter.state()).to_lowercase()
-    } else {
-        format!("rows {}", filter.ids.join(", "))
-    };
-    match &filter.sink {
-        Some(sink) => format!("{rows} for sink {sink}"),
-        None => rows,
     }
 }

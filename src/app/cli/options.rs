@@ -4,8 +4,9 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 
-use super::output::format_plain;
+use super::{failure::print_stderr, output::format_plain};
 use crate::{
+    admin::audit_log::Actor,
     app::config::{Config, sinks::validate_files},
     error::Result,
     settings::{keys::accepted_keys, layer::Layer},
@@ -133,6 +134,15 @@ pub(super) fn uses(command: &str, option: &str) -> bool {
         ("console", "listen" | "max_connections") => true,
         ("console", _) => option.starts_with("console_") || option.starts_with("log_"),
         _ => false,
+    }
+}
+
+/// Returns the user who runs this command, for the audit log.
+pub(super) fn actor() -> Actor {
+    let name = std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)"));
+    Actor {
+        name: name.into(),
+        warn: print_stderr,
     }
 }
 

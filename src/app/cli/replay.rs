@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     failure::{CliError, CliResult, print_stderr},
     filter::with_progress,
-    options::Options,
+    options::{Options, actor},
     output::{Output, progress_bar},
     rows::Selector,
     signals::Signals,
@@ -169,8 +169,7 @@ async fn execute(
         signals.second().await;
     };
 
-    // The name under which a discard appears in the audit log.
-    let actor = std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)"));
+    let actor = actor();
     let result = tokio::select! {
         result = plan.run(limits, dry_run, Some(&actor), &stop, report) => result,
         () = interrupt => Ok(()),

@@ -9,7 +9,11 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    failure::CliResult, options::Options, output::Output, replay::LimitArgs, target::Target,
+    failure::CliResult,
+    options::{Options, actor},
+    output::Output,
+    replay::LimitArgs,
+    target::Target,
 };
 use crate::admin::{limits::ActionLimits, sinks};
 
@@ -108,7 +112,8 @@ impl SinksCommand {
 async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) -> CliResult {
     let config = options.load_config()?;
     let may_be_new = may_be_new || config.selectors().any(|(sink, _)| sink == name);
-    let (pause, is_new) = sinks::pause(&config.connect().await?, name, reason, may_be_new).await?;
+    let database = config.connect().await?;
+    let (pause, is_new) = sinks::pause(&database, name, reason, may_be_new, Some(&actor())).await?;
 
     let circuit = &pause.circuit;
     let reason = &pause.reason;
@@ -126,7 +131,8 @@ async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) ->
 async fn resume(name: &str, circuit: &str, limits: &ActionLimits, options: &Options) -> CliResult {
     let (_, outboxes) = Target::default().open(options).await?;
     let stop = CancellationToken::new();
-    let is_resumed = sinks::resume(outboxes.operator(), name, circuit, limits, &stop).await?;
+    let operator = outboxes.operator();
+    let is_resumed = sinks::resume(operator, name, circuit, limits, Some(&actor()), &stop).await?;
 
     let status = if is_resumed {
         "resumed, delivery restarts within TOA_OUTBOX_INTERVAL"
@@ -139,7 +145,8 @@ async fn resume(name: &str, circuit: &str, limits: &ActionLimits, options: &Opti
 }
 
 async fn forget(name: &str, partitions: &[String], options: &Options) -> CliResult {
-    sinks::forget(&options.load_config()?.connect().await?, name, partitions).await?;
+    let database = options.load_config()?.connect().await?;
+    sinks::forget(&database, name, partitions, &actor()).await?;
 
     let document = json!({ "sink": name, "forgotten": partitions, "done": true });
     let text = format!(

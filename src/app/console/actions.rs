@@ -17,13 +17,11 @@ use axum::{
     http::{HeaderMap, StatusCode, Uri},
     response::{IntoResponse, Redirect, Response},
 };
-use bson::DateTime;
 use clap::ValueEnum;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 use super::{
     Console,
@@ -225,14 +223,8 @@ async fn start(console: Arc<Console>, user: &str, fields: Fields) -> Result<Stri
         search = search.resolve(&*console.outboxes().await?)?;
     }
 
-    let action = AuditEntry {
-        id: Uuid::now_v7().simple().to_string(),
-        actor: user.to_owned(),
-        action: fields.get_owned("action").unwrap_or_default(),
-        subject: describe_subject(&search),
-        at: DateTime::now(),
-        result: None,
-    };
+    let name = fields.get("action").unwrap_or_default();
+    let action = AuditEntry::new(user, name, &describe_subject(&search));
     console.audit_log.begin(&action).await?;
 
     let id = action.id.clone();
@@ -264,12 +256,7 @@ async fn execute(
         ActionKind::Resume => resume_sink(&console, &fields, &progress).await,
     };
 
-    let completion = AuditResult {
-        at: DateTime::now(),
-        affected: progress.done.load(Ordering::Relaxed),
-        has_failed: result.is_err(),
-        outcome: result.unwrap_or_else(|error| error.to_string()),
-    };
+    let completion = AuditResult::new(progress.done.load(Ordering::Relaxed), result);
     let id = &action.id;
     tracing::info!(
         user = action.actor,
@@ -417,7 +404,7 @@ async fn count_results(
 async fn pause_sink(console: &Console, fields: &Fields) -> Result<String> {
     let sink = fields.get("sink").unwrap_or_default();
     let reason = fields.get("reason").unwrap_or("paused by an operator");
-    let (pause, is_new) = pause(&console.database, sink, reason, false).await?;
+    let (pause, is_new) = pause(&console.database, sink, reason, false, None).await?;
 
     Ok(if is_new {
         "sink paused; instances stop delivering within a few seconds".into()
@@ -432,7 +419,15 @@ async fn resume_sink(console: &Console, fields: &Fields, progress: &Progress) ->
     let limits = parse_limits(fields)?;
 
     let outboxes = console.outboxes().await?;
-    let is_resumed = resume(outboxes.operator(), sink, circuit, &limits, &progress.stop).await?;
+    let is_resumed = resume(
+        outboxes.operator(),
+        sink,
+        circuit,
+        &limits,
+        None,
+        &progress.stop,
+    )
+    .await?;
     Ok(if is_resumed {
         "sink resumed; instances start delivering within a few seconds".into()
     } else {
@@ -499,7 +494,7 @@ impl View for Actions {
                         " " (completion.outcome)
                     },
                     (None, None) => {
-                        html! { "Running on another instance, or interrupted by a shutdown." }
+                        html! { "Running in another process, or interrupted." }
                     }
                 },
             ]
@@ -507,7 +502,7 @@ impl View for Actions {
 
         html! {
             @if self.0.is_empty() {
-                (empty_state("No console actions in the last 90 days."))
+                (empty_state("No actions in the last 90 days."))
             } @else {
                 (table(&["Started", "User", "Action", "Target", "Result"], self.0.iter().map(cells)))
                 div.actions { a.button href="/" { "Back to overview" } }

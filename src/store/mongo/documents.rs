@@ -78,7 +78,9 @@ impl MongoDatabase {
             // The deadline applies only to the registry, so an audit entry is a plain insert. The
             // TTL index is created here, as the audit collection may not exist yet.
             // Best effort: without the `createIndex` privilege, entries never expire.
-            let _ = collection.create_index(ttl_index(AUDIT_RETENTION)).await;
+            let index = collection.create_index(ttl_index(AUDIT_RETENTION));
+            let _ = timed(&collection, operation, index).await;
+
             return match timed(&collection, operation, collection.insert_one(new)).await {
                 Err(error) if error.is_duplicate() => Ok(false),
                 result => result.map(|_| true),

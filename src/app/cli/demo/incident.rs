@@ -15,7 +15,7 @@ use crate::{
         limits::{ActionLimits, POLL_INTERVAL},
         replay::{Plan, RowAction},
     },
-    app::{config::Config, outboxes::Outboxes},
+    app::{cli::options::actor, config::Config, outboxes::Outboxes},
     store::inspect::{RowQuery, StateFilter},
     util::text::{counted, plural},
 };
@@ -160,7 +160,7 @@ Waiting for you. Press Ctrl-C to stop.\n"
                 ..RowQuery::default()
             };
             let mut plan = Plan::new(operator, RowAction::Replay, filter).await?;
-            plan.run(&limits, false, Some("demo"), &stop, |_, _, _| {})
+            plan.run(&limits, false, Some(&actor()), &stop, |_, _, _| {})
                 .await?;
         }
 

@@ -14,11 +14,11 @@ use serde_json::json;
 
 use super::removal::{self, Removal};
 use crate::{
-    admin::{load_registry, sinks::require_sink},
+    admin::{audit_log::Audit, load_registry, sinks::require_sink},
     app::{
         cli::{
             failure::{CliResult, unconfirmed},
-            options::Options,
+            options::{Options, actor},
             output::Output,
         },
         outboxes::Outboxes,
@@ -73,7 +73,13 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
         for store in removals.iter().filter_map(|removal| removal.store.as_ref()) {
             route_backlog(store, &[], &Registry::new(database)).await?;
         }
-        removal::apply(database, name, &mut removals, &selectors).await?;
+
+        let actor = has_changes.then(actor);
+        let subject = format!("sink {name}");
+        let audit = Audit::require(database, actor.as_ref(), "narrow", &subject).await?;
+        let result = removal::apply(database, name, &mut removals, &selectors).await;
+        removal::record(audit, &removals, "narrowed", "kept", &result).await;
+        result?;
     }
 
     let mut output = Output::best_effort(options.json);

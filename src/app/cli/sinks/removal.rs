@@ -11,7 +11,10 @@ use futures::TryStreamExt;
 use serde::Serialize;
 
 use crate::{
-    admin::sinks::{sink_backlog, store_with_rows},
+    admin::{
+        audit_log::Audit,
+        sinks::{sink_backlog, store_with_rows},
+    },
     app::{cli::output::format_count, outboxes::Outboxes},
     error::Result,
     health::sink::{MAX_COUNT, is_truncated},
@@ -164,6 +167,21 @@ pub(super) async fn apply(
         removal.done = true;
     }
     Ok(())
+}
+
+/// Completes the audit log entry of `removals`. The texts are as for [`Removal::describe`].
+pub(super) async fn record(
+    audit: Audit<'_>,
+    removals: &[Removal],
+    change: &str,
+    dead_action: &str,
+    result: &Result<()>,
+) {
+    let lines: Vec<_> = removals
+        .iter()
+        .map(|removal| removal.describe(change, dead_action))
+        .collect();
+    audit.end(1, &lines.join("; "), result).await;
 }
 
 /// Counts the rows with a delivery on the `removed` routes that none of the `kept` ones takes over.

@@ -11,11 +11,11 @@ use serde_json::json;
 
 use super::removal::{self, Removal};
 use crate::{
-    admin::{invalid_arg, load_registry, sinks::require_sink},
+    admin::{audit_log::Audit, invalid_arg, load_registry, sinks::require_sink},
     app::{
         cli::{
             failure::{CliResult, unconfirmed},
-            options::Options,
+            options::{Options, actor},
             output::Output,
         },
         outboxes::Outboxes,
@@ -57,6 +57,11 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
     let outboxes = Outboxes::find(&config.connect().await?, &config, &[]).await?;
     let snapshot = load_registry(&outboxes.database, &outboxes.handles).await?;
 
+    let dead_action = if args.discard_dead {
+        "discarded"
+    } else {
+        "kept"
+    };
     let (mut removals, selectors) = args.plan(&outboxes, &snapshot).await?;
     if !args.dry_run {
         let membership = MembershipSnapshot::load(&outboxes.database).await?;
@@ -64,15 +69,16 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
         // deliveries would be lost (unless `--yes`).
         args.check_unserved(&removals, &snapshot, &membership)?;
         args.check_confirmed(&removals)?;
-        args.apply(&outboxes, &mut removals, &selectors).await?;
+
+        let actor = actor();
+        let subject = format!("sink {}", args.name);
+        let audit = Audit::require(&outboxes.database, Some(&actor), "remove", &subject).await?;
+        let result = args.apply(&outboxes, &mut removals, &selectors).await;
+        removal::record(audit, &removals, "removed", dead_action, &result).await;
+        result?;
     }
 
     let mut output = Output::best_effort(options.json);
-    let dead_action = if args.discard_dead {
-        "discarded"
-    } else {
-        "kept"
-    };
     for removal in &removals {
         output.print(removal, removal.describe("removed", dead_action))?;
     }
