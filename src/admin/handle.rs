@@ -97,7 +97,8 @@ impl Admin {
         self
     }
 
-    /// Returns the rows that match `filter`. Without ids or a state, it lists outstanding rows.
+    /// Returns the rows that match `filter`. Without a state, it lists outstanding rows, or those
+    /// in any state if the filter has ids or a key.
     ///
     /// A filter that few rows match can scan every row in its state. This method is cancel safe.
     ///

@@ -406,7 +406,7 @@ impl<'a> Plan<'a> {
 
             if items.is_empty() {
                 return Some(format!(
-                    "{display_id}: no such row, or {mismatch}; see `{show}`"
+                    "{display_id}: no such row, or {mismatch}; pass the whole id, and see `{show}`"
                 ));
             }
 

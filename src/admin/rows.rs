@@ -18,6 +18,10 @@ use crate::{
     },
 };
 
+/// Explains a search of all states that finds nothing.
+pub(crate) const NO_MATCH_HINT: &str = "ids and keys must be whole, a field path looks like \
+    payload.orderId, and delivered rows are deleted after the retention period";
+
 /// The rows that match a filter, in the order of [`search`].
 pub(crate) struct Listing<'a> {
     rows: MergedStream<'a, (&'a OutboxHandle, RowMatch)>,

@@ -90,9 +90,10 @@ enum Command {
         #[arg(long)]
         all: bool,
     },
-    /// List rows, oldest first; by default the outstanding ones.
+    /// List rows, oldest first; by default the outstanding ones, or any by id, --key or --where.
     #[command(after_help = "Examples:
   toa-outbox list --outbox tea.pots --older-than 5m
+  toa-outbox list --where payload.orderId=42
   toa-outbox list --state dead --sink billing --newest")]
     List(rows::Selector),
     /// Show a row, the state of each of its deliveries, and its rendered messages.

@@ -2,9 +2,17 @@
 
 use std::time::Duration;
 
-use bson::{DateTime, Document};
+use bson::{Bson, DateTime, Document, doc};
 
-use crate::model::row::{Date, now_millis};
+use crate::{
+    model::row::{Date, now_millis},
+    store::id::value_candidates,
+};
+
+/// The fields of a row's `event`. A path that starts with one need not start with `event.`.
+const EVENT_FIELDS: [&str; 7] = [
+    "name", "key", "payload", "origin", "state", "trailers", "input",
+];
 
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text)
@@ -29,15 +37,55 @@ pub(crate) fn timestamp(text: &str) -> Result<Date, String> {
         })
 }
 
+/// Returns the condition that the field at `path` has any value that `text` may denote.
+pub(crate) fn field_equals(path: &str, text: &str) -> Result<Document, String> {
+    if path.is_empty() || path.starts_with('$') {
+        return Err("expected a path such as payload.orderId".into());
+    }
+    let mut condition = doc! { path: { "$in": value_candidates(text) } };
+    qualify_paths(&mut condition);
+    Ok(condition)
+}
+
+/// Adds `event.` to the paths that omit it.
+fn qualify_paths(filter: &mut Document) {
+    for (path, mut value) in std::mem::take(filter) {
+        // The operands of `$and`, `$or` and `$nor` are filters too.
+        if path.starts_with('$')
+            && let Bson::Array(operands) = &mut value
+        {
+            let filters = operands.iter_mut().filter_map(Bson::as_document_mut);
+            filters.for_each(qualify_paths);
+        }
+
+        let root = path.split('.').next().unwrap_or_default();
+        if EVENT_FIELDS.contains(&root) {
+            filter.insert(format!("event.{path}"), value);
+        } else {
+            filter.insert(path, value);
+        }
+    }
+}
+
+/// Parses `PATH=VALUE`, or a MongoDB filter in Extended JSON.
 pub(crate) fn filter(text: &str) -> Result<Document, String> {
+    if !text.trim_start().starts_with('{')
+        && let Some((path, value)) = text.split_once('=')
+    {
+        return field_equals(path.trim(), value.trim());
+    }
+
     let expected = |problem: String| {
         format!(
-            "expected a MongoDB filter as JSON, such as '{{\"event.state.material\": \"clay\"}}': {problem}"
+            "expected a MongoDB filter as JSON, or a field such as payload.orderId=42: {problem}"
         )
     };
     match serde_json::from_str(text) {
         Ok(serde_json::Value::Object(map)) => {
-            Document::try_from(map).map_err(|error| expected(error.to_string()))
+            let mut filter =
+                Document::try_from(map).map_err(|error| expected(error.to_string()))?;
+            qualify_paths(&mut filter);
+            Ok(filter)
         }
         Ok(_) => Err(expected("not a JSON object".into())),
         Err(error) => Err(expected(error.to_string())),
@@ -47,7 +95,6 @@ pub(crate) fn filter(text: &str) -> Result<Document, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bson::doc;
 
     #[test]
     fn parses_durations() {

@@ -118,13 +118,14 @@ pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
     }
 
     // A writer may have stored a UUID as binary, or as a string with or without hyphens.
-    if let Ok(uuid) = uuid::Uuid::try_parse(text) {
+    if let Ok(uuid) = uuid::Uuid::try_parse(text.trim()) {
         values.push(bson::Uuid::from_bytes(*uuid.as_bytes()).into());
         values.push(uuid.to_string().into());
         values.push(uuid.simple().to_string().into());
     }
-    if let Ok(id) = bson::oid::ObjectId::parse_str(text) {
+    if let Ok(id) = bson::oid::ObjectId::parse_str(text.trim()) {
         values.push(id.into());
+        values.push(id.to_hex().into());
     }
 
     if let Ok(number) = text.parse::<i64>() {

@@ -67,8 +67,8 @@ pub(super) struct FilterArgs {
     /// Only rows with this ordering key, event key or entity id, in sequence order
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
-    /// Only rows that match this MongoDB filter
-    #[arg(long = "where", value_name = "JSON", value_parser = parse::filter)]
+    /// Only rows with this field, such as payload.orderId=42, or that match a MongoDB filter
+    #[arg(long = "where", value_name = "PATH=VALUE|JSON", value_parser = parse::filter)]
     condition: Option<Document>,
     /// Maximum number of rows, or 0 for no limit; ignored if ids are given
     #[arg(long, value_name = "N", default_value_t = 100)]

@@ -19,12 +19,12 @@ use crate::{
         delivery::{Delivery, WAITING_FOR_KEY},
         details::{RowDetails, row_details},
         preview::{Rendered, body_json},
-        rows::Listing,
+        rows::{Listing, NO_MATCH_HINT},
     },
     app::{config::mask_uris, outboxes::Outboxes},
     error::Result,
     model::{row::now_millis, transition::PARKED},
-    store::inspect::{RowMatch, RowQuery, RowSummary, query::FinalState},
+    store::inspect::{RowMatch, RowQuery, RowSummary, StateFilter, query::FinalState},
     util::clock::format_millis,
 };
 
@@ -108,7 +108,15 @@ pub(super) async fn list(Selector { filter, target }: Selector, options: &Option
             count += 1;
         }
 
-        if filter.max_rows() == Some(count) {
+        if count == 0 {
+            print_stderr(&match filter.state() {
+                StateFilter::All => format!("no rows match in any state; {NO_MATCH_HINT}"),
+                state => format!(
+                    "no {} rows match; pass --state all to search every state",
+                    state.as_str()
+                ),
+            });
+        } else if filter.max_rows() == Some(count) {
             print_stderr("more rows may match; pass --limit 0 to list them all");
         }
         Ok(())

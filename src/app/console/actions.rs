@@ -118,7 +118,7 @@ pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields)
         // These select no rows, so the state is only a placeholder for `Search::parse`.
         ActionKind::Pause | ActionKind::Resume => &["dead"],
     };
-    let search = Search::parse(fields, states[0], console.privacy.show_payloads)?;
+    let search = Search::parse(fields, Some(states[0]), console.privacy.show_payloads)?;
     if !kind.targets_rows() {
         return Ok(search);
     }

@@ -60,7 +60,7 @@ impl View for RowPage {
     fn render(&self, session: &Session) -> Markup {
         html! {
             @if self.rows.is_empty() {
-                (empty_state("Row not found. Delivered rows are deleted after the retention period, one day by default."))
+                (empty_state("Row not found. The id must be whole. Delivered rows are deleted after the retention period, one day by default."))
             }
             @for row in &self.rows {
                 (render_summary(row))

@@ -20,13 +20,13 @@ use crate::{
         Date,
         delivery::WAITING_FOR_KEY,
         load_registry,
-        rows::{MAX_PAGES, Page, load_page},
+        rows::{MAX_PAGES, NO_MATCH_HINT, Page, load_page},
     },
     app::outboxes::Outboxes,
     error::Result,
     model::transition::PARKED,
     store::{
-        DeadDelivery, MONGODB,
+        DeadDelivery,
         inspect::{
             RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter, cause, query::FinalState,
         },
@@ -67,7 +67,7 @@ impl View for Rows {
         let show_payloads = console.privacy.show_payloads;
 
         let page_index = parse_page(fields)?;
-        let search = Search::parse(fields, "outstanding", show_payloads)?.resolve(&outboxes)?;
+        let search = Search::parse(fields, None, show_payloads)?.resolve(&outboxes)?;
 
         let selected = search.outboxes(&outboxes);
         let filter = list_filter(&search, fields);
@@ -174,11 +174,8 @@ impl Rows {
                 // Searching by key or field would reveal payloads, which the console may hide.
                 @if self.show_payloads {
                     label { "Key" input name="key" value=[param("key")] placeholder="order-7" size="10"; }
-                }
-                // The search by field is a MongoDB query.
-                @if self.show_payloads && self.outboxes.database.capabilities().kind == MONGODB {
-                    label { "Event field" input name="field" value=[param("field")] placeholder="payload.country" size="14"; }
-                    label { "Equals" input name="value" value=[param("value")] placeholder="de" size="8"; }
+                    label { "Event field" input name="field" value=[param("field")] placeholder="payload.orderId" size="14"; }
+                    label { "Equals" input name="value" value=[param("value")] placeholder="42" size="8"; }
                 }
                 @if let Some(reason) = param("reason") {
                     label.wide { "Reason" input name="reason" value=(reason); }
@@ -200,11 +197,14 @@ impl Rows {
         options: impl IntoIterator<Item = (String, String)>,
     ) -> Markup {
         let current = self.search.params().get(name);
+        // A default is submitted as blank, so that entering a key widens the search to all states.
+        let default = current.filter(|_| self.params.get(name).is_none());
         html! {
             select name=(name) {
                 @if let Some(placeholder) = placeholder { option value="" { (placeholder) } }
                 @for (value, text) in options {
-                    option value=(value) selected[current == Some(&value)] { (text) }
+                    @let submitted = if default == Some(&value) { "" } else { value.as_str() };
+                    option value=(submitted) selected[current == Some(&value)] { (text) }
                 }
             }
         }
@@ -237,6 +237,21 @@ impl Rows {
         }
     }
 
+    /// Says which states were searched in vain, and offers the others.
+    fn no_matches(&self, noun: &str) -> Markup {
+        html! {
+            p.empty-state {
+                "No matching " (noun) ". "
+                @if self.state() == StateFilter::All {
+                    "All states were searched; " (NO_MATCH_HINT) "."
+                } @else {
+                    "Only the state " (self.state().as_str()) " was searched. "
+                    a href=(self.search.params().with("state", "all").url("/rows")) { "Search all states" }
+                }
+            }
+        }
+    }
+
     fn render_rows(&self) -> Markup {
         let is_delivered = self.state() == StateFilter::Delivered;
         html! {
@@ -245,7 +260,7 @@ impl Rows {
                 p.lead { "The sink and reason filters are ignored for delivered rows." }
             }
             @if self.page.rows.is_empty() {
-                (empty_state("No matching rows."))
+                (self.no_matches("rows"))
             } @else {
                 (list(&ROW_COLUMNS, self.page.rows.iter().map(cells)))
             }
@@ -285,7 +300,7 @@ impl Rows {
 
         html! {
             @if self.page.rows.is_empty() {
-                (empty_state("No matching dead letters."))
+                (self.no_matches("dead letters"))
             } @else if session.can_write {
                 form method="post" action="/review" {
                     (hidden_inputs(params))

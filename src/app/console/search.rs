@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::{extract::State, response::Redirect};
-use bson::doc;
 
 use super::{
     Console,
@@ -18,7 +17,6 @@ use crate::{
     model::route::RouteId,
     store::{
         StoredId,
-        id::value_candidates,
         inspect::{RowQuery, StateFilter},
     },
 };
@@ -53,12 +51,17 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Parses the search in `fields`, and resolves an age against the current time.
+    /// Parses the search in `fields`, and resolves an age against the current time. Without any
+    /// state, it takes [that of a listing](RowQuery::state).
     ///
     /// # Errors
     ///
     /// Fails if a parameter is invalid or not allowed. Ignoring it would widen an action.
-    pub(super) fn parse(fields: &Fields, default_state: &str, show_payloads: bool) -> Result<Self> {
+    pub(super) fn parse(
+        fields: &Fields,
+        default_state: Option<&str>,
+        show_payloads: bool,
+    ) -> Result<Self> {
         let payload_param = PAYLOAD_PARAMS
             .into_iter()
             .find(|name| fields.get(name).is_some());
@@ -67,16 +70,17 @@ impl Search {
             return Err(invalid_arg(name, "", problem));
         }
 
-        let state = fields.get("state").unwrap_or(default_state);
-        let mut params = fields.only(&PARAMS).with("state", state);
-
+        let mut params = fields.only(&PARAMS);
         let older_than = fields.parse_field("older_than", parse::timestamp)?;
         let until = fields.parse_field("until", parse::timestamp)?;
         if let Some(earliest) = [older_than, until].into_iter().flatten().min() {
             params = params.with("until", &earliest.to_string());
         }
 
-        Self::from_params(params)
+        // Links name the state, since an action has another default than the list that offers it.
+        let listed = Self::from_params(params.clone())?.filter.state().as_str();
+        let state = fields.get("state").or(default_state).unwrap_or(listed);
+        Self::from_params(params.with("state", state))
     }
 
     /// Narrows the search to the rows that reached their state before `time`.
@@ -103,11 +107,9 @@ impl Search {
     fn from_params(params: Fields) -> Result<Self> {
         let state = params.parse_field("state", parse_state)?;
 
-        // `field` and `value` become a MongoDB condition on the event. A form value has no type, so
-        // the condition accepts each value that the text could stand for.
         let condition = match (params.get("field"), params.get("value")) {
-            (Some(name), Some(value)) => {
-                Some(doc! { format!("event.{name}"): { "$in": value_candidates(value) } })
+            (Some(_), Some(value)) => {
+                params.parse_field("field", |path| parse::field_equals(path, value))?
             }
             (None, None) => None,
             (name, _) => {
@@ -231,7 +233,7 @@ pub(super) async fn find_row_or_key(
     let text = fields.get("q").unwrap_or_default();
     let is_key = console.privacy.show_payloads && !has_row(&console, text).await?;
     Ok(Redirect::to(&if is_key {
-        url("/rows", [("state", "all"), ("key", text)])
+        url("/rows", [("key", text)])
     } else {
         url("/row", [("id", text)])
     }))
@@ -253,7 +255,7 @@ mod tests {
     use super::*;
 
     fn search(query: &str) -> Search {
-        Search::parse(&Fields::parse(query), "dead", true).unwrap()
+        Search::parse(&Fields::parse(query), Some("dead"), true).unwrap()
     }
 
     #[test]
@@ -286,11 +288,12 @@ mod tests {
         for (query, show_payloads) in [
             ("field=a", true),
             ("value=a", true),
+            ("field=$comment&value=a", true),
             ("state=gone", true),
             ("key=a", false),
             ("field=a&value=b", false),
         ] {
-            let result = Search::parse(&Fields::parse(query), "dead", show_payloads);
+            let result = Search::parse(&Fields::parse(query), Some("dead"), show_payloads);
             assert!(result.is_err(), "{query}");
         }
     }

@@ -17,9 +17,6 @@ use crate::{
     util::clock::format_millis,
 };
 
-/// The number of characters that [`row_link`] keeps of a long id.
-const SHORT_ID_CHARS: usize = 8;
-
 /// Navigation entries, as path and title.
 const PAGES: [(&str, &str); 5] = [
     ("/", "Overview"),
@@ -150,18 +147,8 @@ pub(super) fn error_cell(error: &str) -> Markup {
     html! { span.reason title=(error) { (cause::brief(error)) } }
 }
 
-/// Links to a row. Shows only the end of a long id, since UUIDv7s and `ObjectId`s start with a
-/// time.
 pub(super) fn row_link(row: &str) -> Markup {
-    let tail = row.char_indices().nth_back(SHORT_ID_CHARS - 1);
-    html! {
-        a.id href=(url("/row", [("id", row)])) title=(row) {
-            @match tail {
-                Some((start, _)) if start > SHORT_ID_CHARS => { "…" (row[start..]) },
-                _ => (row),
-            }
-        }
-    }
+    html! { a.id.row-id href=(url("/row", [("id", row)])) { (row) } }
 }
 
 /// Only named events have a name.
@@ -173,7 +160,7 @@ pub(super) fn event_name(name: Option<&str>) -> Markup {
 pub(super) fn row_key(key: Option<&str>) -> Markup {
     html! {
         @match key {
-            Some(key) => a.id href=(url("/rows", [("state", "all"), ("key", key)])) { (key) },
+            Some(key) => a.id href=(url("/rows", [("key", key)])) { (key) },
             None => "-",
         }
     }

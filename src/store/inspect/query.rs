@@ -251,11 +251,14 @@ impl RowMatch {
 }
 
 impl RowQuery {
+    /// Without a state, a lookup by id, key or field covers all of them, since the user does not
+    /// know what became of the event. `replay` and `discard` have their own default.
     pub(crate) fn state(&self) -> StateFilter {
-        self.state.unwrap_or(if self.ids.is_empty() {
-            StateFilter::Outstanding
-        } else {
+        let is_lookup = !self.ids.is_empty() || self.key.is_some() || self.condition.is_some();
+        self.state.unwrap_or(if is_lookup {
             StateFilter::All
+        } else {
+            StateFilter::Outstanding
         })
     }
 
@@ -425,5 +428,6 @@ impl RowQuery {
             self.state(),
             StateFilter::Outstanding | StateFilter::Unreadable
         ) || !self.ids.is_empty()
+            || self.state.is_none()
     }
 }

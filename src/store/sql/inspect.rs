@@ -4,6 +4,7 @@
 //! once only dead letters are left, and otherwise finished. A second table has an entry for each
 //! outstanding delivery and each dead letter.
 
+mod condition;
 mod search;
 pub(super) mod summary;
 
@@ -29,7 +30,7 @@ use super::{
     },
 };
 use crate::{
-    error::{Error, Result},
+    error::Result,
     model::{failure::Fault, route::RouteId, row::Date, transition::PARKED},
     store::{
         ReadLimit, StoredId, any_rows,
@@ -40,6 +41,8 @@ use crate::{
         },
     },
 };
+use condition::Condition;
+use search::key_spellings;
 use summary::summarize;
 
 const MAX_UNKNOWN_ROUTES: usize = 20;
@@ -214,22 +217,25 @@ impl Inspector for Table {
         filter: &RowQuery,
         routes: &[KnownRoute],
     ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
-        // `condition` is the raw MongoDB filter that the user has passed with `--where`.
-        if filter.condition.is_some() {
-            let problem =
-                "only MongoDB supports it; select the `event_id`s with SQL and pass those";
-            return Err(Error::setting("--where", "argument", "…", problem));
-        }
+        let condition = filter.condition.as_ref().map(Condition::new).transpose()?;
+        let checks = Arc::new((key_spellings(filter), condition));
 
         // The streams outlive the borrowed arguments, so they share a copy.
         let query = Arc::new((component.to_owned(), filter.clone(), routes.to_vec()));
         let to_match = move |record: Record| {
             let (component, filter, routes) = &*query;
+            // `RowQuery::select` leaves keys and fields to the store.
+            let (keys, condition) = &*checks;
+            if let Some(condition) = condition
+                && !condition.matches(&self.to_fields(record.clone()))
+            {
+                return None;
+            }
+
             // Decode the record. `select` below then applies the filter, for which `routes` tell
             // which sinks a new row is for.
             let matched = self.to_match(component, record, filter.needs_validation())?;
-            // `RowQuery::select` leaves the comparison of keys to the store.
-            let has_key = filter.key.is_none() || filter.key == matched.row.key;
+            let has_key = keys.is_empty() || matched.row.key.iter().any(|key| keys.contains(key));
             filter.select(matched, routes).filter(|_| has_key)
         };
 
@@ -246,8 +252,8 @@ impl Inspector for Table {
             return Ok(vec![stream::iter(rows).map(Ok).boxed()]);
         }
 
-        // Reporting malformed rows requires their payloads, which a summary leaves out.
-        let projection = if filter.needs_validation() {
+        // A summary leaves out the payload.
+        let projection = if filter.needs_validation() || filter.condition.is_some() {
             Projection::Full
         } else {
             Projection::Summary

@@ -5,7 +5,7 @@ use serde_json::Value;
 use test_support::{EVENT, event, eventually, now_millis, row, state, store_test, with};
 
 use super::{Browser, Console, TIMEOUT, WRITE_TOKEN, events, http::Client};
-use crate::common::seeded::{keyed, scheduled};
+use crate::common::seeded::{keyed, published, scheduled};
 
 const HOUR_MILLIS: i64 = 3_600_000;
 
@@ -56,9 +56,8 @@ async fn search_finds_keys_and_scheduled_events() {
     }
 }
 
-/// Each of the rows that must remain differs from the discarded one in a single field. Only MongoDB
-/// can filter by the payload.
-#[store_test(mongodb, nightly)]
+/// Each of the rows that must remain differs from the discarded one in a single field.
+#[store_test(mongodb, sqlite, nightly)]
 async fn bulk_action_applies_every_filter_on_screen() {
     let console = Console::new().await;
     console.publish_row().await;
@@ -92,6 +91,57 @@ async fn bulk_action_applies_every_filter_on_screen() {
 
     let other_state = "/api/review?action=discard&state=delivered&all=1";
     assert_eq!(console.sidecar.get(other_state).await.0, 400);
+}
+
+#[store_test(mongodb, sql)]
+async fn delivered_event_is_found_by_id_key_and_field() {
+    let console = Console::new().await;
+    let (id, key) = (bson::Uuid::new().to_string(), bson::Uuid::new().to_string());
+    let payload = doc! { "order": 42, "items": [{ "sku": "pot" }] };
+    let order = with(keyed(event(EVENT, payload), &key), doc! { "_id": &id });
+    let rows = [order, named("other", "de")];
+    console.insert_all(rows.map(published).into()).await;
+    let ids = std::slice::from_ref(&id);
+    let client = Client::bearer(&console, WRITE_TOKEN);
+    let retyped = |uuid: &str| uuid.replace('-', "").to_uppercase();
+
+    for key in [key.clone(), retyped(&key)] {
+        assert_eq!(console.list_ids(&format!("--key {key}")).await, ids);
+        let page = search(&console, &format!("key={key}")).await;
+        assert_eq!(page["rows"][0]["id"], id.as_str());
+    }
+    for (path, value, count) in [
+        ("payload.order", "42", 1),
+        ("event.payload.order", "42.0", 1),
+        ("payload.items.sku", "pot", 1),
+        ("payload.items.0.sku", "pot", 1),
+        ("payload.order", "4", 0),
+    ] {
+        let listed = console.list_ids(&format!("--where {path}={value}")).await;
+        assert_eq!(listed, ids[..count], "{path}");
+        let query = format!("field={path}&value={value}");
+        assert_eq!(search_keys(&console, &query).await.len(), count, "{path}");
+    }
+    let json = r#"--where {"payload.order":42}"#;
+    assert_eq!(console.list_ids(json).await, ids);
+
+    // The id is shown in full, and is accepted however it is pasted.
+    let page = client.get(&format!("/rows?key={key}")).await.body;
+    assert!(page.contains(&format!(">{id}</a>")), "{page}");
+    console.run(&["show", &format!(" {} ", retyped(&id))]).await;
+    let partial = console.run(&["list", &id[28..]]).await;
+    assert!(partial.stderr.contains("must be whole"), "{partial:?}");
+
+    // An empty list offers the other states, and a replay does not extend to them.
+    let empty = console.run("list --state dead").await;
+    assert!(empty.stderr.contains("--state all"), "{empty:?}");
+    let page = client.get("/rows").await.body;
+    assert!(page.contains("Search all states"), "{page}");
+    assert!(page.contains(r#"<option value="" selected>"#), "{page}");
+    for filter in [&format!("--key {key}"), json] {
+        let replay = console.run(&format!("replay --sink shop {filter}")).await;
+        replay.line("replayed 0 rows");
+    }
 }
 
 #[store_test(mongodb, sql)]

@@ -21,7 +21,7 @@ async fn commands_do_not_scan_published_rows() {
         "check",
         "status",
         "list",
-        r#"list --where {"event.state.material":"clay"}"#,
+        r#"list --state outstanding --where {"event.state.material":"clay"}"#,
         "replay --state outstanding --dry-run",
     ] {
         fixture.try_run(args).await;

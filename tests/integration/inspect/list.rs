@@ -36,11 +36,12 @@ async fn list_sorts_oldest_first_across_components() {
         assert_eq!(list_ids(args).await, expected, "{args}");
     }
     if is_mongo {
-        assert_eq!(list_ids(r#"--where {"_id":{"$gt":"b"}}"#).await, "c d soon");
+        let later = r#"--where {"_id":{"$gt":"b"}}"#;
+        assert_eq!(list_ids(later).await, "c d done soon");
         let glass = r#"--where {"event.state.material":"glass"}"#;
         assert_eq!(list_ids(glass).await, "");
     } else {
-        let output = fixture.try_run(r#"list --where {"lane":1}"#).await;
+        let output = fixture.try_run(r#"list --where {"lane":{"$gt":1}}"#).await;
         assert!(output.assert_code(2).stderr.contains("--where"));
     }
 

@@ -36,11 +36,7 @@ async fn replay_respects_filter_limit_dry_run_and_approval() {
     replay("--until 1h", 0).await.line("replayed 0 rows");
     assert_eq!(reopened().await, 0);
 
-    if fixture.store.is_mongo() {
-        replay(r#"--where {"_id":"row-7"}"#, 0).await;
-    } else {
-        replay("row-7", 0).await;
-    }
+    replay(r#"--where {"_id":"row-7"}"#, 0).await;
     assert_eq!(reopened().await, 1);
     replay("--max-rows 9", 0).await;
     assert_eq!(reopened().await, 10);

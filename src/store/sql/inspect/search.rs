@@ -7,6 +7,8 @@
 //! A row is `New` until its deliveries are recorded, `Partial` while some are outstanding, `Dead`
 //! once only dead letters are left, and otherwise `Finished`.
 
+use std::collections::BTreeSet;
+
 use futures::{
     StreamExt, TryStreamExt,
     stream::{BoxStream, try_unfold},
@@ -19,6 +21,7 @@ use crate::{
         row::{Date, now_millis},
     },
     store::{
+        id::value_candidates,
         inspect::{RowQuery, SCAN_WINDOW, StateFilter},
         sql::{
             connection::record::Record,
@@ -64,10 +67,10 @@ impl Table {
             // Finished rows are the bulk of the table, so look a key up in the optional index by
             // key, if it exists. A key with a null character cannot be sent to the server.
             if state == Finished
-                && let Some(key) = bindable_key(filter)
+                && let Some(keys) = bindable_keys(filter)
                 && let Some(index) = self.database.find_key_index(&self.name).await?
             {
-                scans.push(self.scan_history(&index, key));
+                scans.extend(keys.iter().map(|key| self.scan_history(&index, key)));
             } else {
                 scans.push(self.scan_state(state));
             }
@@ -156,8 +159,8 @@ impl<'a> Search<'a> {
     fn narrow(&self, mut scan: Scan) -> Scan {
         let filter = &self.filter;
         let mut conditions = Vec::new();
-        if let Some(key) = bindable_key(filter) {
-            conditions.push(format!("msg_key = {}", scan.params.bind(key)));
+        if let Some(keys) = bindable_keys(filter) {
+            conditions.push(format!("msg_key IN ({})", scan.params.bind_all(keys)));
         }
 
         let is_name = |label: &String| is_bindable(label) && !label.starts_with(NAMED_PREFIX);
@@ -181,8 +184,17 @@ impl<'a> Search<'a> {
     }
 }
 
-fn bindable_key(filter: &RowQuery) -> Option<&str> {
-    filter.key.as_deref().filter(|key| is_bindable(key))
+/// Returns the texts that the filter's key may be stored as, such as a UUID without hyphens.
+pub(super) fn key_spellings(filter: &RowQuery) -> BTreeSet<String> {
+    let values = filter.key.iter().flat_map(|key| value_candidates(key));
+    values
+        .filter_map(|value| value.as_str().map(str::to_owned))
+        .collect()
+}
+
+fn bindable_keys(filter: &RowQuery) -> Option<BTreeSet<String>> {
+    let keys = key_spellings(filter);
+    (!keys.is_empty() && keys.iter().all(|key| is_bindable(key))).then_some(keys)
 }
 
 /// PostgreSQL rejects null characters.

@@ -14,6 +14,7 @@ use crate::{
                 codec::{self, column},
                 table::Table,
             },
+            schema::columns::MAYBE_JSON,
         },
     },
 };
@@ -100,7 +101,7 @@ impl Table {
 
     /// Returns the stored columns as relaxed Extended JSON, under the field names of a MongoDB row,
     /// so that the CLI and console show all databases alike. Unreadable values are null or omitted.
-    fn to_fields(&self, mut record: Record) -> Value {
+    pub(super) fn to_fields(&self, mut record: Record) -> Value {
         let bytes = record.take_bytes(column::BYTES, self.dialect());
         let text = |column| record.text(column).ok();
         let json = |column| serde_json::from_str::<Value>(text(column)?).ok();
@@ -132,7 +133,12 @@ impl Table {
 
         let event = &mut fields["event"];
         event["name"] = text(column::NAME).into();
-        if let Ok(Some(bytes)) = bytes {
+        if let Ok(Some(bytes)) = &bytes
+            && text(column::CONTENT_TYPE) == Some(MAYBE_JSON)
+            && let Ok(payload) = serde_json::from_slice(bytes)
+        {
+            event["payload"] = payload;
+        } else if let Ok(Some(bytes)) = bytes {
             let subtype = BinarySubtype::Generic;
             event["contentType"] = text(column::CONTENT_TYPE).into();
             event["payload"] = Bson::Binary(bson::Binary { subtype, bytes }).into_relaxed_extjson();
