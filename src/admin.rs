@@ -45,6 +45,7 @@ pub(crate) mod rows;
 pub(crate) mod sinks;
 pub(crate) mod stats;
 pub(crate) mod status;
+pub(crate) mod timeline;
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -66,6 +67,7 @@ pub use self::{
     limits::ActionLimits,
     replay::Summary,
     reports::{ListedRow, OutboxStatus, RowList, SinkSummary},
+    timeline::{TimelineEntry, TimelineKind},
 };
 pub use crate::{
     model::{issue::SinkState, pause::Pause},

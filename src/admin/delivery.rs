@@ -7,7 +7,11 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 
-use super::{Date, preview::Rendered};
+use super::{
+    Date,
+    preview::Rendered,
+    timeline::{TimelineEntry, TimelineKind},
+};
 use crate::{
     model::{
         failure::ABANDONED,
@@ -57,6 +61,8 @@ pub struct Delivery {
     /// A health issue of the partition or, while the delivery is outstanding, of the sink.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) issue: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) timeline: Vec<TimelineEntry>,
 }
 
 /// How far a [`Delivery`] has come.
@@ -136,6 +142,11 @@ impl Delivery {
         self.ended().map(Into::into)
     }
 
+    /// Returns what happened so far, oldest first. Only [`Admin::show`](super::Admin::show) loads it.
+    pub fn timeline(&self) -> &[TimelineEntry] {
+        &self.timeline
+    }
+
     pub(crate) fn ended(&self) -> Option<Date> {
         self.dead_at.or(self.skipped_at).or(self.finished_at)
     }
@@ -172,6 +183,7 @@ impl Delivery {
             error: error.map(str::to_owned),
             is_orphaned: false,
             issue: None,
+            timeline: Vec::new(),
         }
     }
 
@@ -281,4 +293,29 @@ pub(super) fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rend
             }
         }
     }
+}
+
+/// Returns the timeline of `delivery`, in a row that was written at `created_at`.
+pub(super) fn timeline(
+    delivery: &Delivery,
+    created_at: Option<Date>,
+    not_before: Option<Date>,
+) -> Vec<TimelineEntry> {
+    let mut entries = vec![TimelineEntry::new(TimelineKind::Created, created_at)];
+    if not_before.is_some() {
+        entries.push(TimelineEntry::new(TimelineKind::Due, not_before));
+    }
+
+    let kind = match delivery.state {
+        DeliveryState::Delivered => TimelineKind::Delivered,
+        DeliveryState::Dead => TimelineKind::DeadLettered,
+        DeliveryState::Skipped => TimelineKind::Skipped,
+        _ if delivery.error.is_some() => TimelineKind::Failed,
+        _ => return entries,
+    };
+    entries.push(TimelineEntry {
+        error: delivery.error.clone(),
+        ..TimelineEntry::new(kind, delivery.ended())
+    });
+    entries
 }

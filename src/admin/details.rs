@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{
     Date, Operator, OutboxHandle,
-    delivery::{CONDITION_UNMET, Delivery, DeliveryState, FILTER_UNMET, delivery_status},
+    delivery::{CONDITION_UNMET, Delivery, DeliveryState, FILTER_UNMET, delivery_status, timeline},
     diff::{FieldChange, diff},
     load_registry,
     preview::{Rendered, body_json, render},
@@ -172,6 +172,8 @@ fn describe_row(
             summary.skip_unless_sent(&route, since);
 
             let mut delivery = delivery_status(&summary, &route, &rendered);
+            let created_at = row.id.timestamp_millis().map(Date);
+            delivery.timeline = timeline(&delivery, created_at, summary.not_before);
             delivery.issue = find_issue(&delivery, &rendered, registry, membership, table);
             // An orphaned delivery waits on a registered route that no running relay serves.
             delivery.is_orphaned = delivery.state == DeliveryState::Outstanding

@@ -11,8 +11,8 @@ use serde_json::Value;
 
 use crate::{
     admin::{
-        OutboxHandle, audit_log::AuditEntry, details::RowDetails, failures::failure_groups,
-        preview::Rendered, replay::SelectedDeadLetter, rows::Page,
+        OutboxHandle, TimelineKind, audit_log::AuditEntry, details::RowDetails,
+        failures::failure_groups, preview::Rendered, replay::SelectedDeadLetter, rows::Page,
     },
     error::Result,
     health::{Observations, probe::Probe},
@@ -244,6 +244,11 @@ impl Conceal for RowDetails {
             delivery.issue.conceal();
             if delivery.skip_reason.is_none() {
                 delivery.error.conceal();
+            }
+            for entry in &mut delivery.timeline {
+                if entry.kind != TimelineKind::Skipped {
+                    entry.error.conceal();
+                }
             }
             if matches!(rendered, Rendered::Message(_) | Rendered::Failed(_)) {
                 *rendered = Rendered::Hidden;
