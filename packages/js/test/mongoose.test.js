@@ -110,6 +110,24 @@ test('documents are emitted as they are stored, and queries are rejected', async
   }
 })
 
+test('a document publishes its `select: false` fields, and the payload in the README does not', async (t) => {
+  const { mongoose, connection } = await connect(t)
+  const outbox = await Outbox.open(connection, 'orders')
+  const Order = mongoose.model('CardOrder', new Schema({ total: Number, card: { type: String, select: false } }))
+  const created = await Order.create({ total: 5, card: '4242' })
+  const [, fields] = readFileSync(join(root, 'README.md'), 'utf8').match(/`payload: (\{ _id.*?\})`/)
+  const listFields = new Function('order', `return ${fields}`)
+
+  const publish = async (payload) => {
+    const [event] = await emitted(outbox, () => connection.transaction((session) => outbox.emit(session, { name: 'placed', payload })))
+    return event.payload
+  }
+  for (const order of [created, await Order.findById(created._id).select('+card')]) {
+    assert.equal((await publish(order)).card, '4242')
+    assert.deepEqual(await publish(listFields(order)), { _id: created._id, total: 5 })
+  }
+})
+
 test('open waits for Mongoose to connect, and rejects other arguments', async (t) => {
   const mongoose = new Mongoose()
   t.after(() => mongoose.disconnect())
