@@ -28,6 +28,7 @@ nav:
       - Consuming events: guides/consuming.md
       - Ordering: guides/ordering.md
       - Routing: guides/routing.md
+      - Backfilling and erasing data: guides/recipes.md
       - Migration tools: guides/migration-tools.md
       - Switching from Debezium: guides/debezium.md
       - Python: guides/python.md

@@ -7,6 +7,7 @@ mod brokers;
 mod examples;
 #[cfg(feature = "kafka")]
 mod kafka_docs;
+mod recipes;
 mod sql;
 mod writers;
 

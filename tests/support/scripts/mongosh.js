@@ -1,7 +1,7 @@
 #!/usr/bin/env node
-// A minimal mongosh substitute for running examples/deploy/role.js. Usage: mongosh.js URI FILE
+// A minimal mongosh substitute for role.js and the documentation. Usage: mongosh.js URI FILE
 //
-// Calls to `db.createRole` are collected and then run as database commands.
+// Calls to `db.createRole` and `db.COLLECTION.deleteMany` are collected and then run as database commands.
 
 const { readFileSync } = require('node:fs')
 const { runInNewContext } = require('node:vm')
@@ -11,10 +11,12 @@ async function main(uri, file) {
   const client = new MongoClient(uri)
   const database = client.db()
   const commands = []
-  const db = {
+  const methods = {
     getName: () => database.databaseName,
     createRole: ({ role, ...fields }) => commands.push({ createRole: role, ...fields }),
   }
+  const collection = (name) => ({ deleteMany: (q) => commands.push({ delete: name, deletes: [{ q, limit: 0 }] }) })
+  const db = new Proxy(methods, { get: (_, name) => methods[name] ?? collection(name) })
   runInNewContext(readFileSync(file, 'utf8'), { db }, { filename: file })
   for (const command of commands) await database.command(command)
   await client.close()
