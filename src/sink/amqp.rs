@@ -188,7 +188,7 @@ impl Amqp {
     /// with `x-max-priority`.
     #[must_use]
     pub fn priority(mut self, template: Template) -> Self {
-        self.addressing.priority = Some(template);
+        self.addressing.priority = Some(template.named("priority"));
         self
     }
 
@@ -196,7 +196,17 @@ impl Amqp {
     /// 49 days, or null for none.
     #[must_use]
     pub fn expiration(mut self, template: Template) -> Self {
-        self.addressing.expiration = Some(template);
+        self.addressing.expiration = Some(template.named("expiration"));
+        self
+    }
+
+    /// Sets the `correlation_id` property: text of at most 255 bytes, or null for none. A message
+    /// with a longer one is dead-lettered.
+    ///
+    /// The template `{headers.?request_id}` yields null for an event without that header.
+    #[must_use]
+    pub fn correlation_id(mut self, template: Template) -> Self {
+        self.addressing.correlation_id = Some(template.named("correlation_id"));
         self
     }
 

@@ -11,6 +11,7 @@ use crate::{
     error::BoxError,
     routing::{
         cloud_event::binary_headers,
+        encoding::to_text,
         envelope::Envelope,
         format::{EVENT_NAME, Format},
         message::Message,
@@ -75,6 +76,7 @@ pub(super) struct Addressing {
     pub(super) priority: Option<Template>,
     /// Evaluates to milliseconds.
     pub(super) expiration: Option<Template>,
+    pub(super) correlation_id: Option<Template>,
     pub(super) cloud_events: bool,
 }
 
@@ -92,6 +94,7 @@ impl Default for Addressing {
             is_key_from_content: false,
             priority: None,
             expiration: None,
+            correlation_id: None,
             cloud_events: false,
         }
     }
@@ -169,15 +172,21 @@ impl Addressing {
         }
     }
 
-    pub(super) fn priority(&self, message: &Message) -> Result<Option<u8>, String> {
-        eval_integer(self.priority.as_ref(), message, u8::MAX)
-            .map_err(|error| format!("priority: {error}"))
+    pub(super) fn priority(&self, message: &Message) -> Result<Option<u8>, BoxError> {
+        eval_property(self.priority.as_ref(), message, |value| {
+            to_integer(value, u8::MAX)
+        })
     }
 
     /// Returns the TTL in milliseconds. RabbitMQ accepts up to 49 days.
-    pub(super) fn expiration(&self, message: &Message) -> Result<Option<u32>, String> {
-        eval_integer(self.expiration.as_ref(), message, u32::MAX)
-            .map_err(|error| format!("expiration: {error}"))
+    pub(super) fn expiration(&self, message: &Message) -> Result<Option<u32>, BoxError> {
+        eval_property(self.expiration.as_ref(), message, |value| {
+            to_integer(value, u32::MAX)
+        })
+    }
+
+    pub(super) fn correlation_id(&self, message: &Message) -> Result<Option<String>, BoxError> {
+        eval_property(self.correlation_id.as_ref(), message, to_text)
     }
 
     /// Returns the message's headers with those of CloudEvents and of its numbering. Only the row's
@@ -206,35 +215,37 @@ impl Addressing {
     }
 }
 
-fn eval_integer<T: TryFrom<u64> + Display>(
+/// Returns the value of an optional property, or `None` if its template is unset or yields null.
+fn eval_property<T>(
     template: Option<&Template>,
     message: &Message,
-    max: T,
+    convert: impl Fn(&Bson) -> Result<T, BoxError>,
 ) -> Result<Option<T>, BoxError> {
-    let value = template
-        .map(|template| template.eval(message))
-        .transpose()?;
-    Ok(to_integer(value.unwrap_or_default(), max)?)
+    let Some(template) = template else {
+        return Ok(None);
+    };
+
+    match template.eval(message)? {
+        Bson::Null => Ok(None),
+        value => convert(&value)
+            .map(Some)
+            .map_err(|error| template.error(error)),
+    }
 }
 
-/// Converts `value` to an unsigned integer whose type has the maximum `max`. Null becomes `None`.
-pub(super) fn to_integer<T: TryFrom<u64> + Display>(
-    value: Bson,
-    max: T,
-) -> Result<Option<T>, String> {
-    let number = match value {
-        Bson::Null => return Ok(None),
+/// Converts `value` to an unsigned integer whose type has the maximum `max`.
+pub(super) fn to_integer<T: TryFrom<u64> + Display>(value: &Bson, max: T) -> Result<T, BoxError> {
+    let number = match *value {
         Bson::Int32(number) => u64::try_from(number).ok(),
         Bson::Int64(number) => u64::try_from(number).ok(),
         Bson::Double(number) if number.fract() == 0.0 && number >= 0.0 => Some(number as u64),
-        Bson::String(text) => text.parse().ok(),
+        Bson::String(ref text) => text.parse().ok(),
         _ => None,
     };
 
     number
         .and_then(|number| T::try_from(number).ok())
-        .map(Some)
-        .ok_or_else(|| format!("expected an integer from 0 to {max}"))
+        .ok_or_else(|| format!("expected an integer from 0 to {max}").into())
 }
 
 #[cfg(test)]

@@ -47,6 +47,7 @@ pub(in crate::sink) struct AmqpTable {
     headers: Headers,
     priority: Option<String>,
     expiration: Option<String>,
+    correlation_id: Option<String>,
     #[serde(deserialize_with = "de::variant")]
     encoding: Option<Encoding>,
     #[serde(deserialize_with = "de::variant")]
@@ -102,6 +103,7 @@ impl Target for Broker {
             "exchange": table.exchange.as_deref().unwrap_or(EVENT_NAME),
             "exchange_type": self.addressing.assumed_type(), "routing_key": table.routing_key,
             "headers": table.headers, "priority": table.priority, "expiration": table.expiration,
+            "correlation_id": table.correlation_id,
             "cloud_events": table.cloud_events, "mandatory": self.mandatory(),
             "envelope": self.addressing.format.envelope,
             "concurrency": table.batching.concurrency, "batch_size": table.batching.batch_size,
@@ -137,6 +139,7 @@ impl Target for Broker {
             "routing_key": message.routing_key().unwrap_or_default(),
             "priority": self.addressing.priority(message).unwrap_or_default(),
             "expiration": self.addressing.expiration(message).unwrap_or_default(),
+            "correlation_id": self.addressing.correlation_id(message).unwrap_or_default(),
             "headers": extended_json::relaxed(Bson::Document(headers)),
         })
     }
@@ -189,18 +192,18 @@ impl AmqpTable {
             return Err(section.error("exchange", NO_QUEUE_NAME));
         }
 
-        let parse = |key: &str, source: &Option<String>| {
-            let template = source.as_deref().map(Template::parse).transpose();
-            template.map_err(|problem| section.error(key, problem))
-        };
-        addressing.priority = parse("priority", &self.priority)?;
+        addressing.correlation_id =
+            template(section, "correlation_id", self.correlation_id.as_deref())?;
+
+        addressing.priority = template(section, "priority", self.priority.as_deref())?;
         // A constant priority is checked now. A template is checked for each message.
         if let Some(text) = addressing.priority.as_ref().and_then(Template::as_literal) {
-            to_integer(text.into(), u8::MAX).map_err(|error| section.error("priority", error))?;
+            to_integer(&text.into(), u8::MAX)
+                .map_err(|error| section.error("priority", error.to_string()))?;
         }
 
         // A constant expiration is written as a duration, but sent as 32-bit milliseconds.
-        addressing.expiration = parse("expiration", &self.expiration)?;
+        addressing.expiration = template(section, "expiration", self.expiration.as_deref())?;
         if let Some(text) = addressing
             .expiration
             .as_ref()

@@ -8,6 +8,7 @@ use lapin::{
 
 use super::addressing::Addressing;
 use crate::{
+    error::BoxError,
     routing::{encoding::to_text, message::Message},
     sink::Outcome,
 };
@@ -30,7 +31,7 @@ const AMQP_1_0_PREFIX: &str = "x-amqp-1.0-";
 const STREAM_FILTER: &str = "x-stream-filter-value";
 const MAX_STREAM_FILTER_BYTES: usize = 4096;
 
-/// Frame bytes reserved for properties other than headers: five short strings and a few numbers.
+/// Frame bytes reserved for properties other than headers: six short strings and a few numbers.
 const FRAME_OVERHEAD: usize = 2048;
 
 /// Frame bytes for the type tag and the length prefixes of a header.
@@ -46,9 +47,10 @@ impl PublishArgs {
         message: &Message,
         frame_max: usize,
     ) -> Result<Self, Outcome> {
-        let failed = |reason| Outcome::unrenderable(&message.row, reason);
+        let failed = |error: BoxError| Outcome::unrenderable(&message.row, error.to_string());
         let priority = addressing.priority(message).map_err(failed)?;
         let expiration = addressing.expiration(message).map_err(failed)?;
+        let correlation_id = addressing.correlation_id(message).map_err(failed)?;
 
         let mut args = Self::encode(addressing, message, frame_max).map_err(Outcome::unsendable)?;
         if let Some(priority) = priority {
@@ -56,6 +58,10 @@ impl PublishArgs {
         }
         if let Some(millis) = expiration {
             args.properties = args.properties.with_expiration(millis.to_string().into());
+        }
+        if let Some(id) = correlation_id {
+            let id = short("the correlation id", &id).map_err(Outcome::unsendable)?;
+            args.properties = args.properties.with_correlation_id(id);
         }
         Ok(args)
     }

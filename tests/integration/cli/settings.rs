@@ -339,6 +339,7 @@ routing_key = "pots.{stat.colour}" => routing_key | unknown variable stat
 routing_key = "state.colour" => routing_key | put it in braces: {state.colour}
 routing_key = "{state.colour" => routing_key | unclosed {
 headers = { colour = "'pot ' + state.colour" } => headers.colour | in braces
+correlation_id = "headers.request_id" => correlation_id | in braces
 priority = true => priority | from 0 to 255
 "#,
     );

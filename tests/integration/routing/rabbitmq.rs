@@ -1,5 +1,7 @@
 //! RabbitMQ routing in the sidecar: exchange types, routing keys and headers.
 
+use std::collections::BTreeMap;
+
 use bson::{Document, doc};
 use lapin::{
     ExchangeKind,
@@ -34,6 +36,7 @@ mandatory = true
 headers = {{ tenant = "t1", trace = "{{headers.traceparent}}", total = "{{state.total}}" }}
 priority = "{{state.total > 100 ? 9 : 1}}"
 expiration = "10m"
+correlation_id = "{{payload.?request}}"
 "#
     ));
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
@@ -78,7 +81,7 @@ async fn queues_receive_messages_by_routing_key() {
     let queues = bind_topic(&admin, &fixture.name, &["orders.de", "orders.*", "#"]).await;
     let sidecar = fixture.start();
     for state in [
-        doc! { "_id": 1, "country": "de", "total": 250.5 },
+        doc! { "_id": 1, "country": "de", "total": 250.5, "request": "r-1" },
         doc! { "_id": 2, "country": "fr", "total": 2 },
         // Its routing key cannot be rendered. The error is logged and delays no other row.
         doc! { "_id": 3, "total": 3 },
@@ -96,6 +99,7 @@ async fn queues_receive_messages_by_routing_key() {
     let properties = &german[0].properties;
     assert_eq!(*properties.priority(), Some(9));
     assert_eq!(properties.expiration().as_ref().unwrap().as_str(), "600000");
+    assert_eq!(*properties.correlation_id(), Some("r-1".into()));
     let headers = properties.headers().as_ref().unwrap().inner();
     assert_eq!(headers["tenant"], string("t1"));
     assert_eq!(headers["trace"], string("00-0af7-b7ad-01"));
@@ -111,6 +115,56 @@ async fn queues_receive_messages_by_routing_key() {
     let messages = drain(&admin, &queues[2], 1).await;
     assert_eq!(routing_keys(&messages), ["orders.at"]);
     fixture.wait_published().await;
+    assert!(sidecar.stop().await.success());
+}
+
+#[store_test(mongodb, sql)]
+async fn correlation_id_is_set_where_the_event_has_one() {
+    let fixture = Fixture::new().await.with_broker().await;
+    let consumer = fixture.consumer("placed").await;
+    let placed = |headers: Document| with(event("placed", 1), doc! { "headers": headers });
+    let longest = "x".repeat(255);
+    // The limit is in bytes, and this is 256 of them.
+    let too_long = placed(doc! { "x-request-id": "é".repeat(128) });
+    let too_long = fixture.insert(too_long).await;
+
+    let mut expected = BTreeMap::new();
+    for (row, correlation_id) in [
+        (placed(doc! { "x-request-id": "r-1" }), Some("r-1")),
+        (placed(doc! { "x-request-id": 42 }), Some("42")),
+        (placed(doc! { "x-request-id": &longest }), Some(&*longest)),
+        (placed(doc! { "x-request-id": null }), None),
+        (placed(doc! { "tenant": "t1" }), None),
+        (event("placed", 1), None),
+    ] {
+        expected.insert(fixture.insert(row).await, correlation_id);
+    }
+
+    let sidecar = fixture.start_with(&format!(
+        r#"{}
+[[sink]]
+name = "amqp"
+kind = "amqp"
+correlation_id = "{{headers[?'x-request-id']}}"
+"#,
+        fixture.config
+    ));
+    consumer.wait_for(expected.len(), TIMEOUT).await;
+
+    let messages = consumer.received();
+    let received: BTreeMap<_, _> = messages
+        .iter()
+        .map(|message| {
+            let id = message.properties.correlation_id().as_ref();
+            (message.message_id.clone(), id.map(|id| id.as_str()))
+        })
+        .collect();
+    assert_eq!(received, expected);
+
+    let dead = fixture.wait_dead(1).await;
+    let error = &dead[0].error;
+    assert_eq!(dead[0].row, too_long);
+    assert!(error.contains("correlation id is 256 bytes"), "{error}");
     assert!(sidecar.stop().await.success());
 }
 

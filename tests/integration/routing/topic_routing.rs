@@ -24,6 +24,7 @@ async fn route_by_country() -> (Library, BrokerAdmin, Amqp) {
         .unwrap()
         .exchange(Template::literal(&library.name))
         .exchange_type(ExchangeType::Topic)
+        .correlation_id("{headers.?traceparent}".parse().unwrap())
         .routing_key(Template::from_fn(|message| {
             let order: Order = message.payload()?;
             Ok(format!("orders.{}", order.country))
@@ -67,6 +68,8 @@ async fn queues_receive_matching_routing_keys() {
             let headers = message.properties.headers().as_ref().unwrap().inner();
             let traceparent = AMQPValue::LongString(TRACEPARENT.into());
             assert_eq!(headers["traceparent"], traceparent);
+            let correlation_id = message.properties.correlation_id();
+            assert_eq!(*correlation_id, Some(TRACEPARENT.into()));
             let order: Order = serde_json::from_slice(&message.data).unwrap();
             countries.push(order.country);
         }
