@@ -12,6 +12,7 @@ updates:
     directories:
       - /packages/js
       - /examples/express
+      - /examples/nestjs
       - /examples/typescript
       - /tests/consumers
       - /tests/consumers/brokers

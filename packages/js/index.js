@@ -3,7 +3,8 @@
 const { emitted, reset } = require('./lib/testing')
 const { MissingId } = require('./lib/identity')
 const { Inbox } = require('./lib/inbox')
+const { nestDeserializer } = require('./lib/nest')
 const { IdTaken, Outbox } = require('./lib/outbox')
 const { InvalidSignature, verify } = require('./lib/webhook')
 
-module.exports = { Outbox, IdTaken, Inbox, MissingId, verify, InvalidSignature, emitted, reset }
+module.exports = { Outbox, IdTaken, Inbox, MissingId, verify, InvalidSignature, nestDeserializer, emitted, reset }

@@ -1,6 +1,7 @@
 'use strict'
 
 const { MissingId } = require('./lib/identity')
+const { nestDeserializer } = require('./lib/nest')
 const { IdTaken } = require('./lib/outbox')
 const { guard } = require('./lib/sql/guard')
 const { Inbox } = require('./lib/sql/inbox')
@@ -8,4 +9,4 @@ const { cancel, emit } = require('./lib/sql/outbox')
 const { emitted, reset } = require('./lib/sql/testing')
 const { InvalidSignature, verify } = require('./lib/webhook')
 
-module.exports = { emit, cancel, IdTaken, Inbox, MissingId, guard, verify, InvalidSignature, emitted, reset }
+module.exports = { emit, cancel, IdTaken, Inbox, MissingId, guard, verify, InvalidSignature, nestDeserializer, emitted, reset }

@@ -63,3 +63,14 @@ export class InvalidSignature extends Error {
   readonly status: 401
   readonly statusCode: 401
 }
+
+/**
+ * The `deserializer` option for NestJS's RabbitMQ transport. Without it, Nest discards every message.
+ *
+ * The pattern is the event's full name, `<app_id>.<type>`, as in
+ * `@EventPattern('shop.orders.placed')`, and the data is the message body. The messages of Nest's
+ * own clients pass through unchanged.
+ */
+export const nestDeserializer: {
+  deserialize(body: unknown, properties?: { appId?: string; type?: string }): { pattern: unknown; data: unknown }
+}

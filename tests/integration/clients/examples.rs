@@ -4,7 +4,7 @@ use std::path::Path;
 
 use test_support::{Fixture, shared_rabbit, store_test};
 
-use crate::clients::assert_succeeds_with;
+use crate::clients::{assert_succeeds, assert_succeeds_with};
 
 /// Relative to `packages`.
 const TESTS: &str = "../tests/examples";
@@ -29,6 +29,11 @@ async fn migration_recipes_work() {
 #[store_test(sql, third_party)]
 async fn sql_file_recipes_work() {
     assert_tests_pass(&["migration_tools.sql_files"], &[]).await;
+}
+
+#[store_test(mongodb, nightly)]
+async fn nestjs_example_delivers_to_both_consumers() {
+    assert_succeeds(TESTS, &["node", "--test", "nestjs.test.js"]).await;
 }
 
 /// Needs `make packages`.

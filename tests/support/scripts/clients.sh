@@ -5,7 +5,8 @@
 #
 # `install.sh broker-clients` calls `clients.sh brokers`, which installs the Kafka and NATS clients
 # into .servers/node-brokers and .servers/python-brokers instead. The merge gate does not need them.
-# Nor does it need `clients.sh latest`, which installs the libraries that need Node.js 22 or later.
+# Nor does it need `clients.sh latest`, which installs the libraries that need Node.js 22 or later,
+# or `clients.sh nestjs`, which installs those of examples/nestjs for two major versions of Nest.
 set -euo pipefail
 # Resolve symlinks, in case `tests` is a link into the project.
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../../.."
@@ -17,6 +18,8 @@ requirements=(packages/python/tests/requirements.txt tests/consumers/requirement
 node_brokers=.servers/node-brokers python_brokers=.servers/python-brokers
 brokers=tests/consumers/brokers
 node_latest=.servers/node-latest latest=packages/js/test/latest/libraries.json
+nestjs=examples/nestjs/package.json
+previous_nestjs=(@nestjs/{common,core,microservices,platform-express}@11.2.16 mongoose@8.24.12)
 
 # Usage: install_into DIR STAMP COMMAND...
 # Recreates DIR with COMMAND, unless an earlier run completed with the same STAMP. The stamp
@@ -76,6 +79,13 @@ install_node_latest() {
     npm install --prefix "$node_latest" --no-package-lock --ignore-scripts --no-audit --no-fund --loglevel error >/dev/null
 }
 
+# The test adds the client package. Usage: install_nestjs DIR [PACKAGE@VERSION...]
+install_nestjs() {
+    cp "$nestjs" "$1"
+    npm pkg --prefix "$1" delete dependencies.toa-outbox
+    npm install --prefix "$1" --no-package-lock --ignore-scripts --no-audit --no-fund --loglevel error "${@:2}" >/dev/null
+}
+
 generate_prisma_clients() {
     local provider
     for provider in postgresql mysql sqlite; do
@@ -102,6 +112,11 @@ if [[ ${1-} == brokers ]]; then
     exit
 elif [[ ${1-} == latest ]]; then
     install_into "$node_latest" "$(<"$latest")" install_node_latest
+    exit
+elif [[ ${1-} == nestjs ]]; then
+    install_into .servers/nestjs "$(<"$nestjs")" install_nestjs .servers/nestjs
+    install_into .servers/nestjs-previous "$(<"$nestjs") ${previous_nestjs[*]}" \
+        install_nestjs .servers/nestjs-previous "${previous_nestjs[@]}"
     exit
 fi
 

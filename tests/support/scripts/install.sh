@@ -12,7 +12,7 @@
 # Node clients of both, and `kafka-tools` Kafka's command-line tools. `migration-tools` installs
 # those for Go and Java, and `latest-clients` a newer Node.js, with the libraries that need it.
 # `collector` builds an OpenTelemetry Collector with Go, and `mutants` cargo-mutants. `browser`
-# installs axe-core.
+# installs axe-core, and `nestjs` the libraries of the NestJS example.
 #
 # MONGODB_VERSION, RABBITMQ_VERSION, KAFKA_VERSION and NATS_VERSION select the versions. The links
 # .servers/current, .servers/kafka and .servers/nats point to the latest selection. Tests also read
@@ -159,6 +159,9 @@ fi
 if [[ " $* " == *" latest-clients "* ]]; then
     install_conda nodejs-24 nodejs=24
     tests/support/scripts/clients.sh latest
+fi
+if [[ " $* " == *" nestjs "* ]]; then
+    tests/support/scripts/clients.sh nestjs
 fi
 if [[ " $* " == *" browser "* && ! -d .servers/axe/node_modules/axe-core ]]; then
     npm install --prefix .servers/axe --no-package-lock --ignore-scripts --no-audit --no-fund --loglevel error \

@@ -4,7 +4,7 @@
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
 #                         [deny] [release] [promtool] [sql] [writers] [examples] [kafka] [nats]
 #                         [broker-clients] [kafka-tools] [latest-clients] [migration-tools]
-#                         [collector] [nextest] [mutants]
+#                         [collector] [nextest] [mutants] [nestjs]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../../.."
 
@@ -53,7 +53,7 @@ for group in "$@"; do
     python)
         has python3 || package 'Python 3' python3
         ;;
-    clients | broker-clients | latest-clients)
+    clients | broker-clients | latest-clients | nestjs)
         python3 -m pip --version >/dev/null 2>&1 || package 'Python 3 with pip' python3-pip
         { has_version node 20.19 && has npm; } ||
             missing+=('Node.js 20.19 or later, with npm: https://nodejs.org')
