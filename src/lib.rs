@@ -40,6 +40,43 @@
 //! # Ok(()) }
 //! ```
 //!
+//! # Testing
+//!
+//! To assert an event without a broker, add a handler that sends it to a channel. This works the
+//! same with [`Outbox::builder`] on MongoDB.
+//!
+//! ```
+//! # #[cfg(not(feature = "sqlite"))] fn main() {}
+//! # #[cfg(feature = "sqlite")]
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), toa_outbox::BoxError> {
+//! use toa_outbox::{Component, Event, Settings, SqlOutbox, serde_json::{Value, json}, sqlx};
+//!
+//! # let dir = tempfile::tempdir()?;
+//! # let url = format!("sqlite:{}/shop.db?mode=rwc", dir.path().display());
+//! let pool = sqlx::SqlitePool::connect(&url).await?;
+//! let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+//! let outbox = SqlOutbox::builder(&pool, Component::new("shop", "orders"), Settings::default())
+//!     .consume("test", "shop.orders.*", move |message| {
+//!         let sent = sender.send(message);
+//!         async move { Ok(sent?) }
+//!     })
+//!     .open()
+//!     .await?;
+//!
+//! // The code under test.
+//! let mut tx = pool.begin().await?;
+//! outbox.emit(&mut tx, Event::named("placed", json!({ "total": 12.5 })).key(7)).await?;
+//! tx.commit().await?;
+//!
+//! let event = events.recv().await.ok_or("no event")?;
+//! assert_eq!(event.label(), "placed");
+//! assert_eq!(event.key(), Some("7"));
+//! assert_eq!(event.payload::<Value>()?["total"], 12.5);
+//! outbox.shutdown().await;
+//! # Ok(()) }
+//! ```
+//!
 //! # Feature flags
 //!
 //! - `sidecar` (default): the `toa-outbox` binary. Enables `amqp`, `cel` and `http`. Set

@@ -1,5 +1,5 @@
 import type { ClientSession, Collection, Db, Document, UUID } from 'mongodb'
-import type { Cancellation, EventId, InboxMessage, MessageHeaders } from './lib/types.js'
+import type { Cancellation, EmittedEvent, EventId, InboxMessage, MessageHeaders } from './lib/types.js'
 
 export * from './lib/types.js'
 
@@ -156,14 +156,13 @@ export class Inbox<S = ClientSession> {
 }
 
 /**
- * Test helper that returns the events committed during `work`, in write order and in the format
- * that `emit` accepts. `id` is included only if the caller chose it.
+ * Test helper that returns the events committed during `work`, in write order.
  *
  * Events are read from MongoDB, so no broker is needed. Rolled-back events are excluded, and a
  * retried transaction counts once. Events from concurrent writers are included, so give parallel
  * tests separate databases.
  */
-export function emitted(outbox: Outbox, work: () => unknown): Promise<(Message | Change)[]>
+export function emitted<Payload = any>(outbox: Outbox, work: () => unknown): Promise<EmittedEvent<Payload>[]>
 
 /** Test helper that deletes an outbox's events, delivered or not, and its key counters, or an inbox's records. */
 export function reset(source: Outbox | Inbox<any>): Promise<void>

@@ -1,7 +1,7 @@
-import type { Cancellation, InboxMessage, MessageHeaders } from './lib/types.js'
+import type { Cancellation, EmittedEvent, InboxMessage, MessageHeaders } from './lib/types.js'
 
-export { IdTaken, InvalidSignature, MissingId, verify } from './lib/types.js'
-export type { Cancellation, InboxMessage, MessageHeaders }
+export { IdTaken, InvalidSignature, MissingId, nestDeserializer, verify } from './lib/types.js'
+export type { Cancellation, EmittedEvent, InboxMessage, MessageHeaders }
 
 // These types are structural, so that you need only the types of the library that you use.
 
@@ -162,16 +162,14 @@ export class Inbox {
 export function guard<Client extends Database>(db: Client): Client
 
 /**
- * Test helper that returns the events committed during `work`, in write order and in the format
- * that `emit` accepts. `id` is included only if the caller chose it. Keys are strings, and payloads
- * are parsed JSON, as consumers receive them.
+ * Test helper that returns the events committed during `work`, in write order.
  *
  * No broker is needed. Events from concurrent writers are included, so give parallel tests
  * separate databases.
  *
  * @param db A pool or root client. Pass a transaction to see its uncommitted events.
  */
-export function emitted(db: Database, work: () => unknown, options?: { table?: string }): Promise<Message[]>
+export function emitted<Payload = any>(db: Database, work: () => unknown, options?: { table?: string }): Promise<EmittedEvent<Payload>[]>
 
 /**
  * Test helper that deletes the outbox's events, delivered or not, its key counters, and the inbox's

@@ -1,12 +1,14 @@
 'use strict'
 
 const { isUuid } = require('./bson')
-const { validateBinary } = require('./event')
+const { describe, formatKey, validateBinary } = require('./event')
 const { uuid7 } = require('./uuid')
 
 const PRIMARY = { readPreference: 'primary' }
 
 async function emitted(outbox, work) {
+  if (!outbox?.rows) throw new TypeError(`emitted expects an Outbox, but its argument is ${describe(outbox)}`)
+
   const earlier = await outbox.rows.distinct('_id', {}, PRIMARY)
 
   const start = uuid7()
@@ -18,12 +20,12 @@ async function emitted(outbox, work) {
 
   const options = { ...PRIMARY, hint: { $natural: 1 } }
   const rows = await outbox.rows.find({ _id: { $nin: earlier } }, options).toArray()
-  return rows.map((row) => (isGenerated(row._id) ? toEvent(row) : { ...toEvent(row), id: row._id }))
+  return rows.map((row) => (isGenerated(row._id) ? toEvent(row) : { ...toEvent(row), id: toText(row._id) }))
 }
 
-/** Converts a row back to the argument of `emit`. */
-function toEvent({ event, headers, notBefore }) {
-  const result = 'name' in event ? toMessage(event) : { before: event.origin, after: event.state }
+/** Converts a row to an `EmittedEvent`. Only the rows of an ordered outbox have a `key`. */
+function toEvent({ event, key, headers, notBefore }) {
+  const result = 'name' in event ? toMessage(event) : toChange(event, key)
   if (headers) result.headers = headers
   if (notBefore) result.notBefore = notBefore
   return result
@@ -37,12 +39,29 @@ function toMessage({ name, payload, contentType, key }) {
     message.payload = validateBinary(payload, contentType)
     message.contentType = contentType
   }
-  if (key !== null) message.key = key
+  if (key !== null) message.key = toText(key)
   return message
 }
 
+/** Names the change as the relay's default labels do. */
+function toChange({ origin, state }, key) {
+  const isDeleted = state._deleted != null && state._deleted !== false
+  const nameIfExisted = isDeleted ? 'deleted' : 'updated'
+  const name = origin ? nameIfExisted : 'created'
+
+  return { ...toMessage({ name, payload: state, key: key ?? state._id ?? null }), before: origin }
+}
+
+/** An outbox that is not ordered accepts any value as a key. */
+function toText(value) {
+  return formatKey(value) ?? JSON.stringify(value)
+}
+
 async function reset(source) {
-  const collections = [source.rows ?? source.records, source.counters]
+  const main = source?.rows ?? source?.records
+  if (!main) throw new TypeError(`reset expects an Outbox or an Inbox, but its argument is ${describe(source)}`)
+
+  const collections = [main, source.counters]
   for (const collection of collections) await collection?.deleteMany({})
 }
 

@@ -14,6 +14,23 @@ export class IdTaken extends Error {
 /** Headers attached to every message published for the event. */
 export type MessageHeaders = Record<string, string | number | boolean>
 
+/** An event that `emitted` returns. It has only the fields that the event was emitted with. */
+export interface EmittedEvent<Payload = any> {
+  /** For an entity change, `created`, `updated` or `deleted`. */
+  name: string
+  /** As stored: JSON on SQL, and BSON values on MongoDB. For an entity change, the new state. */
+  payload: Payload
+  /** The string form of the key. For an entity change, that of the entity's id. */
+  key?: string
+  /** The string form of the id, if the caller chose it. */
+  id?: string
+  headers?: MessageHeaders
+  contentType?: string
+  notBefore?: Date
+  /** The state before an entity change, or null for an insert. */
+  before?: Payload | null
+}
+
 type KafkaHeaders = { [header: string]: string | Uint8Array | (string | Uint8Array)[] | undefined }
 type NatsHeaders = { last(header: string): string }
 

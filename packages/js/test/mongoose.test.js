@@ -56,7 +56,7 @@ test('save and emit commit together after a write conflict', async (t) => {
   const stored = await Order.findById(_id).lean()
   assert.equal(conflict.calls, 2)
   assert.equal(stored.status, 'paid')
-  assert.deepEqual(events, [{ name: 'paid', payload: stored, key: _id }])
+  assert.deepEqual(events, [{ name: 'paid', payload: stored, key: String(_id) }])
 })
 
 test('the README snippet saves the change when the commit is retried', async (t) => {
@@ -69,7 +69,7 @@ test('the README snippet saves the change when the commit is retried', async (t)
   t.mock.method(outbox, 'emit', (session, event) => Outbox.prototype.emit.call(outbox, session, event).then(() => conflict(session)))
   const events = await emitted(outbox, () => pay(_id))
   assert.equal(conflict.calls, 2)
-  assert.deepEqual(events, [{ name: 'paid', payload: await Order.findOne({ _id, status: 'paid' }).lean(), key: _id }])
+  assert.deepEqual(events, [{ name: 'paid', payload: await Order.findOne({ _id, status: 'paid' }).lean(), key: String(_id) }])
 })
 
 test('once applies a retried handler once with transactionAsyncLocalStorage', async (t) => {
@@ -101,7 +101,10 @@ test('documents are emitted as they are stored, and queries are rejected', async
     await emit({ name: 'placed', payload: { orders: [order], items: order.items } })
   })
   const after = { ...stored, items: [{ ...stored.items[0], tea: 'black' }] }
-  assert.deepEqual(events, [{ before: stored, after }, { name: 'placed', payload: { orders: [after], items: after.items } }])
+  assert.deepEqual(events, [
+    { name: 'updated', payload: after, key: order.id, before: stored },
+    { name: 'placed', payload: { orders: [after], items: after.items } },
+  ])
   assert.equal(await outbox.rows.countDocuments({ key: order.id }), 1)
 
   for (const query of [Order.findById(order._id), Order.aggregate([])]) {
@@ -160,7 +163,7 @@ test('Mongoose 8 and mongodb 7 work side by side', async (t) => {
 
     const id = await emit(event)
     assert.ok(id instanceof own.UUID)
-    assert.deepEqual(await toa.emitted(outbox, () => emit(event).then(() => emit({ ...event, id }))), [event])
+    assert.deepEqual(await toa.emitted(outbox, () => emit(event).then(() => emit({ ...event, id }))), [{ ...event, key: String(event.key) }])
     await assert.rejects(emit({ ...event, id, key: new own.ObjectId() }), toa.IdTaken)
     await assert.rejects(emit({ ...event, key: new other.ObjectId() }), /TypeError.*key.*another version/)
     assert.equal(await inbox.once(`versions-${index}`, { row: id, label: 'placed' }, (session) => outbox.cancel(session, id)), true)

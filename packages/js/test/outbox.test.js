@@ -7,7 +7,7 @@ const { AsyncLocalStorageContextManager } = require('@opentelemetry/context-asyn
 const { CompositePropagator, W3CBaggagePropagator, W3CTraceContextPropagator } = require('@opentelemetry/core')
 const { Decimal128, Double, Long, ObjectId } = require('mongodb')
 
-const { emitted, IdTaken, Outbox } = require('toa-outbox')
+const { emitted, IdTaken, Outbox, reset } = require('toa-outbox')
 const { database, transaction } = require('./support')
 
 const db = database()
@@ -146,20 +146,32 @@ test('a retried transaction leaves one event', async () => {
   assert.equal(await rows.countDocuments(), 1)
 })
 
-test('emitted returns the arguments of emit in order', async () => {
+test('emitted returns names, payloads, and keys and ids as strings, in order', async () => {
   await emit({ name: 'earlier' })
   const order = { _id: new ObjectId(), total: 12.5, at: new Date() }
-  const events = [
-    { name: 'placed', payload: order, key: order._id, headers: { tenant: 't1' } },
-    { before: null, after: order },
-    { before: order, after: { ...order, paid: true }, headers: { tenant: 't1' } },
-    { name: 'reminded', id: 'reminder', notBefore: new Date() },
-    { name: 'closed' },
+  const paid = { ...order, _deleted: false }
+  const deleted = { ...order, _deleted: new Date() }
+  const key = String(order._id)
+  const headers = { tenant: 't1' }
+  const cases = [
+    [{ name: 'placed', payload: order, key: order._id, headers }, { name: 'placed', payload: order, key, headers }],
+    [{ before: null, after: order }, { name: 'created', payload: order, key, before: null }],
+    [{ before: order, after: paid, headers }, { name: 'updated', payload: paid, key, before: order, headers }],
+    [{ before: paid, after: deleted }, { name: 'deleted', payload: deleted, key, before: paid }],
+    [{ name: 'reminded', id: order._id, notBefore: order.at }, { name: 'reminded', id: key, notBefore: order.at }],
+    [{ name: 'counted', key: 0, id: 'count' }, { name: 'counted', key: '0', id: 'count' }],
+    [{ name: 'moved', key: { shelf: 1 } }, { name: 'moved', key: '{"shelf":1}' }],
+    [{ name: 'closed' }, { name: 'closed' }],
   ]
   const committed = await emitted(outbox, async () => {
-    for (const event of events) await emit(event)
+    for (const [event] of cases) await emit(event)
   })
-  assert.deepEqual(committed, events)
+  assert.deepEqual(committed, cases.map(([, expected]) => expected))
+})
+
+test('the test helpers reject a database in place of the outbox', async () => {
+  await assert.rejects(emitted(db, () => {}), /TypeError.*expects an Outbox/)
+  await assert.rejects(reset(db), /TypeError.*expects an Outbox or an Inbox/)
 })
 
 test('emit propagates the active trace context', async (t) => {

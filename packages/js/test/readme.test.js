@@ -1,6 +1,6 @@
 'use strict'
 
-// Runs the README's service and consumer against the sidecar, replacing only addresses and names.
+// Runs the README's examples, replacing only addresses and names.
 
 const assert = require('node:assert/strict')
 const { execFileSync, spawn } = require('node:child_process')
@@ -11,9 +11,11 @@ const { test } = require('node:test')
 const { setTimeout } = require('node:timers/promises')
 const amqplib = require('amqplib')
 
+const { runTestingExample } = require('./readme/testing')
 const { amqp, database, skipWithoutBinary, spawnOptions, databaseUri } = require('./support')
 
 const root = join(__dirname, '..')
+const db = database()
 const read = (...path) => readFileSync(join(root, ...path), 'utf8')
 const [service, consumer] = read('README.md').match(/(?<=```js\n)import .*?(?=```)/gs).filter((snippet) => snippet.includes('MongoClient'))
 
@@ -24,7 +26,6 @@ test('the docs contain the README snippets', () => {
 })
 
 test('an order is billed once when its event is delivered twice', { skip: skipWithoutBinary }, async (t) => {
-  const db = database()
   const name = db.databaseName
   const localize = (snippet) =>
     snippet
@@ -65,4 +66,8 @@ test('an order is billed once when its event is delivered twice', { skip: skipWi
   const orders = await db.collection('orders').distinct('_id')
   const bills = await db.collection('bills').find().toArray()
   assert.deepEqual(bills.map(({ order }) => order).sort(), orders.map(String).sort())
+})
+
+test('the testing example compiles and passes with the driver and with Mongoose', (t) => {
+  runTestingExample(t, 'toa-outbox', ['driver', 'mongoose'], { MONGODB_URI: databaseUri(db) })
 })

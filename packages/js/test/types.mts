@@ -35,7 +35,10 @@ await client.withSession((session) =>
 // @ts-expect-error: no session
 await outbox.emit({ name: 'placed' })
 const events = await emitted(outbox, () => {})
-events.map((event) => ('name' in event ? event.payload : event.after))
+events.map((event): string => event.name + event.key + event.payload.total + event.before?.total)
+const [placed] = await emitted<Order>(outbox, () => {})
+// @ts-expect-error: not a field of the payload
+placed.payload.country
 
 const inbox = await Inbox.open(client.db(), { collection: 'seen', keepDays: 7 })
 const bills = client.db().collection<Order>('bills')

@@ -169,16 +169,33 @@ class Emit(Writer):
         self.assertEqual(events, [])
         self.assertEqual(await self.rows(), [])
 
-    async def test_emitted_returns_emit_arguments_in_order(self):
-        inputs = [case["input"] for case in CASES if "event" in case]
+    async def test_emitted_returns_named_events_in_order_with_string_keys_and_ids(self):
+        inputs = [case["input"] for case in CASES if "event" in case and "name" in case["input"]]
         inputs += [{"name": "placed", "id": row_id} for row_id in ("b", "a", ObjectId(), UUID(int=1))]
+        inputs += [{"name": "placed", "key": key} for key in (0, UUID(int=1))]
         inputs.append({"name": "due", "not_before": after(hours=1)})
         await self.emit("before", id=UUID(int=2**128 - 1))
         async with self.emitted() as events:
             for event in inputs:
                 await self.emit(**event)
         await self.emit("after")
-        self.assertEqual(events, inputs)
+
+        expected = [event | {field: str(event[field]) for field in ("key", "id") if field in event} for event in inputs]
+        self.assertEqual(events, expected)
+
+    async def test_emitted_names_entity_changes(self):
+        order = {"_id": 7, "total": 12.5}
+        changes = {
+            "created": (None, order),
+            "updated": (order, order | {"_deleted": False}),
+            "deleted": (order, order | {"_deleted": True}),
+        }
+        async with self.emitted() as events:
+            for old, new in changes.values():
+                await self.emit(before=old, after=new)
+
+        expected = [{"name": name, "payload": new, "key": "7", "before": old} for name, (old, new) in changes.items()]
+        self.assertEqual(events, expected)
 
     async def test_open_accepts_custom_name_and_is_idempotent(self):
         for _ in range(2):

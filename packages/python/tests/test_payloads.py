@@ -57,10 +57,8 @@ class Payloads(unittest.TestCase):
         self.open()
         customer = Customer(id=ObjectId(), credit="1.50")
         event = self.emit("placed", customer, key=UUID(ID))
-        self.assertEqual(
-            (event["payload"], event["key"]), ({"id": customer.id, "credit": Decimal128("1.50")}, UUID(ID))
-        )
-        after = self.emit(before=None, after=Line(UUID(ID), Decimal(2)))["after"]
+        self.assertEqual((event["payload"], event["key"]), ({"id": customer.id, "credit": Decimal128("1.50")}, ID))
+        after = self.emit(before=None, after=Line(UUID(ID), Decimal(2)))["payload"]
         self.assertEqual(after, {"product": Binary.from_uuid(UUID(ID)), "price": Decimal128("2"), "extra": None})
 
     def test_type_encoders_of_the_client_take_precedence(self):

@@ -18,13 +18,8 @@ except ImportError:
     pika = None
 
 ROOT = Path(__file__).parents[3]
-SERVICE, CONSUMER = [
-    snippet
-    for snippet in re.findall(
-        r"```python\n(.*?)```", (ROOT / "packages/python/README.md").read_text("utf-8"), re.DOTALL
-    )
-    if "MongoClient(" in snippet
-]
+SNIPPETS = re.findall(r"```python\n(.*?)```", (ROOT / "packages/python/README.md").read_text("utf-8"), re.DOTALL)
+SERVICE, CONSUMER = [snippet for snippet in SNIPPETS if "MongoClient(" in snippet]
 
 
 def delete_from_broker(exchange, queue):
@@ -43,6 +38,18 @@ class Readme(unittest.TestCase):
             ("docs/guides/consuming.md", CONSUMER),
         ):
             self.assertTrue(snippet in (ROOT / page).read_text("utf-8"), f"{page} differs from the package README")
+
+    def test_testing_example_passes_with_the_service(self):
+        name = unique_name()
+        client = MongoClient(database_uri(name))
+        self.addCleanup(client.close)
+        self.addCleanup(client.drop_database, name)
+        example = next(snippet for snippet in SNIPPETS if "emitted(outbox)" in snippet)
+
+        scope = {"order": {"total": 12.5}}
+        exec(re.sub('mongodb:[^"]+', database_uri(name), SERVICE), scope)
+        self.addCleanup(scope["client"].close)
+        exec(example, scope)
 
     @unittest.skipUnless(pika and AMQP and BINARY, "pika, RabbitMQ or toa-outbox is missing")
     def test_following_the_main_readme_in_order_bills_every_order(self):

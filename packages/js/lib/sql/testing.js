@@ -33,7 +33,7 @@ async function emitted(db, work, { table = 'outbox', ...rest } = {}) {
   })
 }
 
-/** Converts a row back to the argument of `emit`. */
+/** Converts a row to an `EmittedEvent`. */
 function toEvent([name, key, headers, notBefore, json, contentType, bytes]) {
   const event = { name: name.toString() }
 

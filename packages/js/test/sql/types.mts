@@ -10,7 +10,7 @@ import type * as pg from 'pg'
 import type postgres from 'postgres'
 import type { Prisma, PrismaClient } from 'prisma-postgresql'
 import type { DataSource } from 'typeorm'
-import { cancel, emit, emitted, guard, Inbox, reset, type Adapter, type Cancellation, type Message } from 'toa-outbox/sql'
+import { cancel, emit, emitted, guard, Inbox, reset, type Adapter, type Cancellation, type EmittedEvent } from 'toa-outbox/sql'
 
 declare const connection: pg.Client | pg.PoolClient | mysql.Connection | mysql.PoolConnection
 declare const pgPool: pg.Pool
@@ -57,7 +57,7 @@ drizzleSqlite.transaction((tx): [string, Cancellation, boolean] => [emit(tx, eve
 
 for (const db of [pgPool, mysqlPool, prisma, drizzlePg, drizzlePostgresJs, drizzleMysql, drizzleSqlite, knex, kysely, typeorm, sql, sqlite] as const) {
   const pruned: number = await (await Inbox.open(db)).prune(db, { keepDays: 7 })
-  const events: Message[] = await emitted(db, () => reset(db))
+  const events: EmittedEvent[] = await emitted(db, () => reset(db))
 }
 
 // None of these has a transaction.

@@ -1,9 +1,11 @@
 """Behaviour that is specific to one library. The rest is in `test_contract`."""
 
 import asyncio
+import re
 import sys
 import unittest
 from contextlib import AsyncExitStack, suppress
+from pathlib import Path
 
 import asyncpg
 import psycopg_pool
@@ -61,6 +63,18 @@ class Sync(Database, unittest.TestCase):
             emit(db, "placed")
         reset(engine)
         self.assertEqual((events, self.published()), ([{"name": "placed"}], []))
+
+    def test_testing_example_of_the_readme_passes(self):
+        readme = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
+        snippets = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
+        example = next(snippet for snippet in snippets if "emitted(engine)" in snippet)
+        engine = self.engine()
+
+        def place(order):
+            with engine.begin() as db:
+                emit(db, "placed", order, key=order["id"])
+
+        exec(example, {"engine": engine, "place": place, "order": {"id": 7, "total": 12.5}})
 
     def test_reset_leaves_other_tables_alone(self):
         with self.engine().begin() as db:

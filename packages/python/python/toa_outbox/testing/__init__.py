@@ -24,17 +24,20 @@ class _Store(Protocol):
 
 
 class emitted:
-    """Captures the events written in a block, in write order and in the format `emit` accepts.
+    """Captures the events written in a block, in write order, as dicts of the arguments of `emit`.
 
         with emitted(outbox) as events:
             place(order)
-        assert events == [{"name": "placed", "payload": order, "key": order["_id"]}]
+        assert events == [{"name": "placed", "payload": order, "key": str(order["_id"])}]
 
     `source` is a MongoDB `Outbox`, or a SQL connection, session, engine or pool. If it is async, use
     `async with`. `table` names a SQL outbox, by default `outbox`.
 
-    The list is filled from the database when the block exits, so values are as stored: on SQL, the
-    payload is JSON and the key is a string. Rolled-back events are excluded, and a retried
+    Keys and ids are strings. The payload is as stored: JSON on SQL, and BSON values on MongoDB. An
+    entity change is named `created`, `updated` or `deleted`, has the new state as its payload, and
+    also has `before`.
+
+    The list is filled when the block exits. Rolled-back events are excluded, and a retried
     transaction counts once. A SQL connection also sees the events of its open transaction, so tests
     that never commit work too. Events from concurrent writers are included, so give parallel tests
     separate databases.

@@ -45,16 +45,22 @@ class MongoStore:
 
 
 def _to_event(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Converts a row back to the arguments of `emit`."""
+    """Converts a row to an element of `emitted`."""
     event = row["event"]
     if "name" in event:
-        fields = {field: event[field] for field in ("name", "payload", "key") if event[field] is not None}
+        fields = {"name": event["name"]}
+        payload = event["payload"]
+        key = event["key"]
     else:
-        fields = {"before": event["origin"], "after": event["state"]}
+        fields = {"name": _name_change(event), "before": event["origin"]}
+        payload = event["state"]
+        # Only the rows of an ordered outbox have a key.
+        key = row.get("key", payload.get("_id"))
 
-    key = fields.get("key")
-    if isinstance(key, Binary) and key.subtype == UUID_SUBTYPE:
-        fields["key"] = key.as_uuid()
+    if payload is not None:
+        fields["payload"] = payload
+    if key is not None:
+        fields["key"] = _to_text(key)
     if "contentType" in event:
         fields["content_type"] = event["contentType"]
     if "headers" in row:
@@ -62,7 +68,7 @@ def _to_event(row: Mapping[str, Any]) -> dict[str, Any]:
 
     row_id = row["_id"].as_uuid() if isinstance(row["_id"], Binary) else row["_id"]
     if not isinstance(row_id, UUID) or row_id.version != 7:
-        fields["id"] = row_id
+        fields["id"] = str(row_id)
 
     if "notBefore" in row:
         # The client's options decide whether this is a naive datetime, an aware one or milliseconds.
@@ -70,3 +76,18 @@ def _to_event(row: Mapping[str, Any]) -> dict[str, Any]:
         fields["not_before"] = due.as_datetime().replace(tzinfo=timezone.utc)
 
     return fields
+
+
+def _name_change(event: Mapping[str, Any]) -> str:
+    """Names the change as the relay's default labels do."""
+    if event["origin"] is None:
+        return "created"
+
+    deleted = event["state"].get("_deleted")
+    return "updated" if deleted is None or deleted is False else "deleted"
+
+
+def _to_text(key: object) -> str:
+    if isinstance(key, Binary) and key.subtype == UUID_SUBTYPE:
+        return str(key.as_uuid())
+    return str(key)
