@@ -358,6 +358,7 @@ impl Relay {
                 completions: completions.clone(),
                 sequencer: worker.add_sequencer(store.name(), self.settings.interval),
                 rereads: Default::default(),
+                unrecorded: Default::default(),
             }));
         }
         sinks

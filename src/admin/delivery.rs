@@ -10,13 +10,14 @@ use serde::Serialize;
 use super::{
     Date,
     preview::Rendered,
-    timeline::{TimelineEntry, TimelineKind},
+    timeline::{self, TimelineEntry, TimelineKind},
 };
 use crate::{
     model::{
         failure::ABANDONED,
         route::RouteId,
-        transition::{PARKED, SkipCause, SkippedDelivery},
+        row::Row,
+        transition::{PARKED, SkipCause, SkippedDelivery, history::HistoryEntry},
     },
     store::{
         Attempt, DeadDelivery, PendingDelivery,
@@ -44,7 +45,7 @@ pub struct Delivery {
     pub(crate) is_parked: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_at: Option<Date>,
-    /// If it is delivered, when the row finished on its last sink. No time per sink is stored.
+    /// When it was delivered, at the latest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) finished_at: Option<Date>,
     /// A [`SkipCause`], or `filtered` if the route does not apply to the row.
@@ -116,12 +117,12 @@ impl Delivery {
         self.state
     }
 
-    /// Returns the failed attempts since the last replay, or 0 once it is delivered or skipped.
+    /// Returns how often it was attempted, including a success and the attempts before a replay.
     pub fn attempts(&self) -> u32 {
         self.attempt.attempts
     }
 
-    /// Returns the last error or, for a skipped delivery, an explanation.
+    /// Returns the last error, even after a success, or why it was skipped.
     pub fn error(&self) -> Option<&str> {
         self.error.as_deref()
     }
@@ -136,8 +137,8 @@ impl Delivery {
         self.next_attempt_at.map(Into::into)
     }
 
-    /// Returns when it was dead-lettered or skipped. If it was delivered, returns when the row
-    /// finished on its last sink.
+    /// Returns when it was dead-lettered, skipped or delivered. The time of a first-time success
+    /// may be [approximate](TimelineEntry::is_approximate).
     pub fn ended_at(&self) -> Option<SystemTime> {
         self.ended().map(Into::into)
     }
@@ -160,6 +161,7 @@ impl Delivery {
 
         let mut deliveries = Vec::<Self>::new();
         for mut delivery in outstanding.chain(dead).chain(skipped) {
+            delivery.count_attempts(&history(row, &delivery.route));
             delivery.route = row.display_route(&delivery.route);
             if deliveries.iter().all(|known| known.route != delivery.route) {
                 deliveries.push(delivery);
@@ -206,32 +208,15 @@ impl Delivery {
         }
     }
 
-    /// Describes a skipped delivery. Its `error` explains the cause to an operator.
     fn from_skipped(skipped: &SkippedDelivery) -> Self {
-        let details = match skipped.cause {
-            SkipCause::Discarded => "an operator discarded it",
-            SkipCause::Expired => "the dead letter outlived its retention",
-            SkipCause::Cancelled => "an operator removed or narrowed the sink",
-            // The sink is an in-process handler that no instance ran during its grace period.
-            SkipCause::Abandoned => ABANDONED,
-            SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
-            SkipCause::BeforeStart => "the row predates the sink or its current `events`",
-            SkipCause::Filtered => FILTER_UNMET,
-            SkipCause::Unconfirmed => "another pump or a person marked the row as finished",
-            SkipCause::ToaManaged => {
-                "the row records no deliveries; only commit and audit sinks get it, from their cursors"
-            }
-        };
-
-        let reason = skipped.cause.as_str();
         // A skipped entry stores how often it was replayed, but not its failed attempts.
         let attempt = Attempt {
             replays: skipped.replays,
             attempts: 0,
         };
-        let error = format!("{reason}: {details}");
+        let error = explain(skipped.cause);
         Self {
-            skip_reason: Some(reason),
+            skip_reason: Some(skipped.cause.as_str()),
             skipped_at: Some(skipped.at),
             ..Self::new(
                 &skipped.route,
@@ -239,6 +224,35 @@ impl Delivery {
                 attempt,
                 Some(&error),
             )
+        }
+    }
+
+    fn count_attempts(&mut self, history: &[HistoryEntry]) {
+        let recorded = history.last().map_or(0, |entry| entry.attempts);
+        self.attempt.attempts = self.attempt.attempts.max(recorded);
+    }
+
+    /// Adds the timeline, and what the state alone does not tell.
+    pub(super) fn add_history(&mut self, row: &RowSummary, route: &RouteId, written: &Row) {
+        let history = history(row, route);
+        self.count_attempts(&history);
+        self.timeline = timeline::build(written, &history);
+
+        let mut last_error = None;
+        for entry in &mut self.timeline {
+            if entry.kind == TimelineKind::Skipped {
+                // A cause that is never stored is the current one.
+                let is_cause = |cause: &SkipCause| entry.error.as_deref() == Some(cause.as_str());
+                let cause = SkipCause::ALL.into_iter().find(is_cause);
+                entry.error = cause.map(explain).or_else(|| self.error.clone());
+            } else {
+                last_error = entry.error.clone().or(last_error);
+            }
+        }
+
+        if self.state == DeliveryState::Delivered {
+            self.error = last_error;
+            self.finished_at = self.timeline.last().and_then(|entry| entry.at);
         }
     }
 
@@ -280,42 +294,60 @@ pub(super) fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rend
             }
         }
         RouteState::Skipped(skipped) => Delivery::from_skipped(skipped),
-        // A delivered route has no entry of its own, so its attempts and its time are unknown. Use
-        // the time at which the whole row finished.
         RouteState::Delivered => {
             let attempt = Attempt {
                 replays: row.replays(route).unwrap_or(0),
                 attempts: 0,
             };
-            Delivery {
-                finished_at: row.published_at,
-                ..Delivery::new(route, DeliveryState::Delivered, attempt, None)
-            }
+            Delivery::new(route, DeliveryState::Delivered, attempt, None)
         }
     }
 }
 
-/// Returns the timeline of `delivery`, in a row that was written at `created_at`.
-pub(super) fn timeline(
-    delivery: &Delivery,
-    created_at: Option<Date>,
-    not_before: Option<Date>,
-) -> Vec<TimelineEntry> {
-    let mut entries = vec![TimelineEntry::new(TimelineKind::Created, created_at)];
-    if not_before.is_some() {
-        entries.push(TimelineEntry::new(TimelineKind::Due, not_before));
-    }
-
-    let kind = match delivery.state {
-        DeliveryState::Delivered => TimelineKind::Delivered,
-        DeliveryState::Dead => TimelineKind::DeadLettered,
-        DeliveryState::Skipped => TimelineKind::Skipped,
-        _ if delivery.error.is_some() => TimelineKind::Failed,
-        _ => return entries,
+/// Explains to an operator why a delivery was skipped.
+fn explain(cause: SkipCause) -> String {
+    let details = match cause {
+        SkipCause::Discarded => "an operator discarded it",
+        SkipCause::Expired => "the dead letter outlived its retention",
+        SkipCause::Cancelled => "an operator removed or narrowed the sink",
+        // The sink is an in-process handler that no instance ran during its grace period.
+        SkipCause::Abandoned => ABANDONED,
+        SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
+        SkipCause::BeforeStart => "the row predates the sink or its current `events`",
+        SkipCause::Filtered => FILTER_UNMET,
+        SkipCause::Unconfirmed => "another pump or a person marked the row as finished",
+        SkipCause::ToaManaged => {
+            "the row records no deliveries; only commit and audit sinks get it, from their cursors"
+        }
     };
-    entries.push(TimelineEntry {
-        error: delivery.error.clone(),
-        ..TimelineEntry::new(kind, delivery.ended())
-    });
-    entries
+
+    format!("{}: {details}", cause.as_str())
+}
+
+/// Returns the stored history of `route`, followed by the step that only its state tells.
+fn history(row: &RowSummary, route: &RouteId) -> Vec<HistoryEntry> {
+    let mut history = row.history.get(route).cloned().unwrap_or_default();
+    let attempt = |kind, error, at| HistoryEntry::new(kind, error, at, true);
+
+    let current = match row.state(route) {
+        RouteState::Dead(dead) => attempt(
+            TimelineKind::DeadLettered,
+            Some(&*dead.error),
+            Some(dead.at),
+        ),
+        RouteState::Skipped(skipped) => HistoryEntry::skipped(skipped),
+        RouteState::Delivered => {
+            // A route that was reopened may have been delivered after the row first finished.
+            let first = row
+                .first_published_at
+                .filter(|_| row.replays(route).is_none());
+            attempt(TimelineKind::Delivered, None, first.or(row.published_at))
+        }
+        RouteState::Outstanding(PendingDelivery {
+            error: Some(error), ..
+        }) if history.is_empty() => attempt(TimelineKind::Failed, Some(&**error), None),
+        RouteState::Outstanding(_) | RouteState::Unattempted => return history,
+    };
+    current.append_to(&mut history);
+    history
 }

@@ -4,13 +4,13 @@
 //! sink, and has a pattern of event names or a label for changes, such as `created`. The *registry*
 //! stores the routes, and the *membership* lists the running relays.
 
-use std::collections::BTreeSet;
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use serde_json::{Value, json};
 
 use super::{
     Date, Operator, OutboxHandle,
-    delivery::{CONDITION_UNMET, Delivery, DeliveryState, FILTER_UNMET, delivery_status, timeline},
+    delivery::{CONDITION_UNMET, Delivery, DeliveryState, FILTER_UNMET, delivery_status},
     diff::{FieldChange, diff},
     load_registry,
     preview::{Rendered, body_json, render},
@@ -172,8 +172,10 @@ fn describe_row(
             summary.skip_unless_sent(&route, since);
 
             let mut delivery = delivery_status(&summary, &route, &rendered);
-            let created_at = row.id.timestamp_millis().map(Date);
-            delivery.timeline = timeline(&delivery, created_at, summary.not_before);
+            // Nothing happened on a route whose condition is unmet, although it reads as delivered.
+            if !matches!(rendered, Rendered::Unmatched) || delivery.state == DeliveryState::Dead {
+                delivery.add_history(&summary, &route, row);
+            }
             delivery.issue = find_issue(&delivery, &rendered, registry, membership, table);
             // An orphaned delivery waits on a registered route that no running relay serves.
             delivery.is_orphaned = delivery.state == DeliveryState::Outstanding
@@ -187,6 +189,8 @@ fn describe_row(
             add_delivery(&mut deliveries, (delivery, rendered));
         }
     }
+
+    confirm_sole_delivery(&mut deliveries);
 
     RowDetails {
         outbox: registry
@@ -205,6 +209,22 @@ fn describe_row(
     }
 }
 
+/// Marks the times as exact if the row had only one delivery, with which it therefore finished.
+fn confirm_sole_delivery(deliveries: &mut [(Delivery, Rendered)]) {
+    let mut concerned = deliveries
+        .iter_mut()
+        .map(|(delivery, _)| delivery)
+        .filter(|delivery| {
+            !delivery.timeline.is_empty()
+                && delivery.skip_reason != Some(SkipCause::BeforeStart.as_str())
+        });
+    if let (Some(delivery), None) = (concerned.next(), concerned.next()) {
+        for entry in &mut delivery.timeline {
+            entry.is_approximate = false;
+        }
+    }
+}
+
 /// Adds a delivery. Of the entries for a named event under several patterns of a sink, keeps the
 /// one that says most about it.
 fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rendered)) {
@@ -218,7 +238,12 @@ fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rend
             DeliveryState::Delivered => 3,
         };
         let is_unknown = matches!(rendered, Rendered::Unknown);
-        (state, delivery.is_orphaned, is_unknown)
+        (
+            state,
+            delivery.is_orphaned,
+            is_unknown,
+            Reverse(delivery.timeline.len()),
+        )
     };
 
     match deliveries
@@ -300,6 +325,7 @@ fn candidate_routes(
     let mut others = registered;
     others.extend(row.unfinished().map(|(_, route, _)| route));
     others.extend(row.skipped.iter().map(|skipped| &skipped.route));
+    others.extend(row.history.keys());
     let former = registry
         .sinks_for(outbox.name())
         .flat_map(|sink| &sink.former_patterns);

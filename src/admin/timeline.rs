@@ -2,9 +2,12 @@
 
 use std::time::SystemTime;
 
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use super::Date;
+use crate::model::{row::Row, transition::history::HistoryEntry};
+
+pub use crate::model::transition::history::TimelineKind;
 
 /// One step of a [`Delivery`](super::Delivery), or several repeats of it.
 #[derive(Clone, Debug, Serialize)]
@@ -17,49 +20,6 @@ pub struct TimelineEntry {
     pub(crate) error: Option<String>,
     #[serde(rename = "approximate")]
     pub(crate) is_approximate: bool,
-}
-
-/// What a [`TimelineEntry`] records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum TimelineKind {
-    /// The event was written.
-    Created,
-    /// The [scheduled](crate::Event::not_before) time, which may be in the future.
-    Due,
-    /// An attempt failed, or the sink was unavailable.
-    Failed,
-    /// The last attempt failed.
-    DeadLettered,
-    /// An operator sent it again.
-    Replayed,
-    /// It ended without reaching the sink, as by a discard.
-    Skipped,
-    /// The sink acknowledged it.
-    Delivered,
-    /// Steps were dropped here, to bound the size of the row.
-    Omitted,
-}
-
-impl TimelineKind {
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Created => "created",
-            Self::Due => "due",
-            Self::Failed => "failed",
-            Self::DeadLettered => "dead-lettered",
-            Self::Replayed => "replayed",
-            Self::Skipped => "skipped",
-            Self::Delivered => "delivered",
-            Self::Omitted => "omitted",
-        }
-    }
-}
-
-impl Serialize for TimelineKind {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.as_str())
-    }
 }
 
 impl TimelineEntry {
@@ -94,7 +54,7 @@ impl TimelineEntry {
         self.is_approximate
     }
 
-    pub(super) fn new(kind: TimelineKind, at: Option<Date>) -> Self {
+    fn new(kind: TimelineKind, at: Option<Date>) -> Self {
         Self {
             kind,
             at,
@@ -104,4 +64,39 @@ impl TimelineEntry {
             is_approximate: false,
         }
     }
+}
+
+/// Returns the timeline of a delivery of `row`. It shows where `history` has dropped entries.
+pub(super) fn build(row: &Row, history: &[HistoryEntry]) -> Vec<TimelineEntry> {
+    // Without a time in the id, use `pending`, which a writer may have set somewhat ahead.
+    let first_step = history.first().and_then(|entry| entry.at);
+    let estimate = Date(row.pending).min(first_step.map_or_else(Date::now, Date::from));
+    let estimate = row.not_before.is_none().then_some(estimate);
+    let created_at = row.id.timestamp_millis().map(Date).or(estimate);
+
+    let mut timeline = vec![TimelineEntry::new(TimelineKind::Created, created_at)];
+    if let Some(due) = row.not_before {
+        timeline.push(TimelineEntry::new(TimelineKind::Due, Some(Date(due))));
+    }
+
+    let mut total = 0;
+    for entry in history {
+        let omitted = entry.total.saturating_sub(total + entry.count);
+        total = entry.total;
+        if omitted > 0 {
+            timeline.push(TimelineEntry {
+                count: omitted,
+                ..TimelineEntry::new(TimelineKind::Omitted, None)
+            });
+        }
+
+        timeline.push(TimelineEntry {
+            last_at: entry.last_at.map(Date::from),
+            count: entry.count,
+            error: entry.detail.clone(),
+            is_approximate: entry.kind == TimelineKind::Delivered && entry.total == 1,
+            ..TimelineEntry::new(entry.kind, entry.at.map(Date::from))
+        });
+    }
+    timeline
 }

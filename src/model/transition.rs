@@ -18,6 +18,7 @@
 //! delivery that could be made due.
 
 pub(crate) mod apply;
+pub(crate) mod history;
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,6 +29,7 @@ use super::{
     route::RouteId,
     row::{Date, RowRef},
 };
+use history::HistoryEntry;
 
 /// How long a registry snapshot may be used to complete rows, by the server's clock.
 pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
@@ -254,11 +256,18 @@ pub(crate) enum DeliveryUpdate {
     Filtered {
         attempt: Attempt,
     },
-    /// Retry after `delay`, without counting a failed attempt.
+    /// Retry after `delay`, without using up an attempt of the retry policy.
     Postponed {
         attempt: Attempt,
         delay: Duration,
         error: Reason,
+        /// `false` if the message was held back, so that the history counts no attempt.
+        is_sent: bool,
+    },
+    /// Adds failures to the history that caused no update. It precedes the result of `attempt`.
+    FailedEarlier {
+        attempt: Attempt,
+        entry: HistoryEntry,
     },
     /// The row waits for an earlier row of its key. Does not apply to a delivery that has failed or
     /// is a replay, because those keep their own schedule.

@@ -88,6 +88,7 @@ async fn deliver_to(
                 DeliveryUpdate::Delivered
                 | DeliveryUpdate::Filtered { .. }
                 | DeliveryUpdate::Unroutable { .. }
+                | DeliveryUpdate::FailedEarlier { .. }
                 | DeliveryUpdate::Parked => continue,
                 // A stored row would become a dead letter. Here, the write fails instead.
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),
@@ -149,6 +150,7 @@ async fn send_once(
         // Key order and the count of repeated reads apply only to stored rows.
         sequencer: None,
         rereads: Default::default(),
+        unrecorded: Default::default(),
     };
     let sendable = Sendable {
         row: row.clone(),

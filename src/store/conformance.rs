@@ -10,6 +10,7 @@ mod cursors;
 #[cfg(feature = "postgres")]
 mod escaping;
 mod fixture;
+mod history;
 mod inspect;
 mod metadata;
 mod migrations;

@@ -18,7 +18,9 @@ use crate::{
         event::EventKind,
         route::{NAMED_PREFIX, RouteId},
         row::Date,
-        transition::{DeadDelivery, PARKED, PendingDelivery, SkipCause, SkippedDelivery},
+        transition::{
+            DeadDelivery, PARKED, PendingDelivery, SkipCause, SkippedDelivery, history::History,
+        },
     },
 };
 
@@ -94,6 +96,10 @@ pub(crate) struct RowSummary {
     pub(crate) skipped: Vec<SkippedDelivery>,
     #[serde(skip)]
     pub(super) reopened: Vec<(RouteId, u32)>,
+    #[serde(skip)]
+    pub(crate) history: History,
+    #[serde(skip)]
+    pub(crate) first_published_at: Option<Date>,
     #[serde(skip)]
     pub(super) evidence: Evidence,
     #[serde(skip_serializing_if = "Option::is_none")]

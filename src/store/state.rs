@@ -7,6 +7,8 @@
 //!   dead: [{ sink, label, replays, attempts, error, fault, at }],                   // dead letters
 //!   skipped: [{ sink, label, replays, reason, partition, at }],  // ended without being delivered
 //!   reopened: [{ sink, label, replays }],             // ever replayed, backfilled or reassigned
+//!   history: [{ sink, label, entries: [{ kind, detail, at, lastAt, count, total, attempts }] }],
+//!   firstPublishedAt,  // keeps the first `publishedAt` once an update changes that
 //!   routed,            // fingerprints of the routes that were registered when it was routed
 //!   finishedElsewhereAt,  // replaces the first `publishedAt` of a row that no relay routed
 //!   publishedAt }      // set once nothing is outstanding or dead; the TTL index uses it
@@ -32,7 +34,8 @@ use bson::{RawBsonRef, RawDocument};
 use crate::model::{
     failure::{Fault, Reason},
     route::RouteId,
-    transition::{DeadDelivery, SkipCause, SkippedDelivery},
+    row::Date,
+    transition::{DeadDelivery, SkipCause, SkippedDelivery, history::History},
 };
 
 pub(crate) use crate::model::transition::{
@@ -41,6 +44,8 @@ pub(crate) use crate::model::transition::{
 
 /// The arrays that have entries for routes.
 pub(super) const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
+
+pub(super) const FIRST_PUBLISHED_AT: &str = "firstPublishedAt";
 
 pub(super) const MAX_ERROR_LEN: usize = 256;
 
@@ -167,6 +172,19 @@ pub(super) fn parse_skipped(raw: &RawDocument) -> Vec<SkippedDelivery> {
 pub(super) fn parse_reopened(raw: &RawDocument) -> Vec<(RouteId, u32)> {
     let entry = |entry| Some((parse_route(entry)?, parse_attempt(entry).replays));
     entries(raw, "reopened").filter_map(entry).collect()
+}
+
+pub(super) fn parse_history(raw: &RawDocument) -> History {
+    let history = |route| {
+        let entries = entries(route, "entries")
+            .filter_map(|entry| bson::deserialize_from_slice(entry.as_bytes()).ok());
+        Some((parse_route(route)?, entries.collect()))
+    };
+    entries(raw, "history").filter_map(history).collect()
+}
+
+pub(super) fn parse_first_published_at(raw: &RawDocument) -> Option<Date> {
+    raw.get_datetime(FIRST_PUBLISHED_AT).ok().map(Date::from)
 }
 
 /// Reads a number of any type, because other writers choose their own.

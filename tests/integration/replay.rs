@@ -7,3 +7,4 @@ mod filters;
 mod keys;
 mod skipped;
 mod slow;
+mod timeline;

@@ -10,9 +10,15 @@
 use super::{
     Attempt, DeadDelivery, DeliveryUpdate, PARKED, PendingDelivery, REGISTRY_MAX_AGE,
     RegisteredRoutes, SkipCause, SkippedDelivery, Transition,
+    history::{History, HistoryEntry, TimelineKind},
 };
 use crate::{
-    model::{event::EventKind, failure::Reason, route::RouteId, row::Date},
+    model::{
+        event::EventKind,
+        failure::{Fault, Reason},
+        route::RouteId,
+        row::Date,
+    },
     util::clock::millis,
 };
 
@@ -39,6 +45,9 @@ pub(crate) struct RowState {
     /// The fingerprints of the routes that were registered when the row was routed.
     pub(crate) routed: Option<Vec<i32>>,
     pub(crate) published_at: Option<Date>,
+    /// The first `published_at`, once a later transition has changed that.
+    pub(crate) first_published_at: Option<Date>,
+    pub(crate) history: History,
 }
 
 impl Transition<'_> {
@@ -49,6 +58,9 @@ impl Transition<'_> {
         }
 
         let mut row = row.clone();
+        if row.is_published && row.deliveries.is_none() && !matches!(self, Self::DiscardRow(_)) {
+            row.first_published_at = row.first_published_at.or(row.published_at);
+        }
         if let Some(registry) = self.registry()
             && !row.is_routed()
         {
@@ -102,9 +114,13 @@ impl Transition<'_> {
 
             // An operator sends a delivery again: a dead letter (`Replay`), a delivered or skipped
             // one (`Reopen`), or an unconfirmed one.
-            Self::Replay(DeadDelivery { route, .. })
-            | Self::Reopen(route)
-            | Self::ReopenUnconfirmed(route) => row.reopen(route, now),
+            Self::Replay(DeadDelivery { route, .. }) | Self::ReopenUnconfirmed(route) => {
+                row.reopen(route, now)
+            }
+            Self::Reopen(route) => {
+                row.note_first_success(route, now);
+                row.reopen(route, now);
+            }
             // Retry a failed delivery now. `min` keeps the time of one that is due already.
             Self::ClearBackoff(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
@@ -124,6 +140,7 @@ impl Transition<'_> {
             // Replaces the skipped entry, so that health reports no longer count it as dropped.
             Self::DiscardDropped(route) => {
                 let replays = row.dropped(route).map_or(0, |entry| entry.replays);
+                row.note_skipped(route);
                 row.skip(route.clone(), replays, SkipCause::Discarded, now);
             }
             // Finishes the whole row, whatever its state, and lists `routes` as discarded.
@@ -234,9 +251,44 @@ impl Attempt {
     }
 }
 
+impl DeliveryUpdate {
+    /// Returns the attempt that has failed at `now`, and its entry for the history.
+    pub(crate) fn failure(&self, now: Date) -> Option<(Attempt, HistoryEntry)> {
+        let (kind, attempt, error, is_sent) = match self {
+            Self::FailedEarlier { attempt, entry } => return Some((*attempt, entry.clone())),
+            Self::Failed { attempt, error, .. } => (TimelineKind::Failed, attempt, error, true),
+            Self::Dead { attempt, error } => (TimelineKind::DeadLettered, attempt, error, true),
+            // Handing a delivery over to the pump is no failure.
+            Self::Postponed {
+                attempt,
+                error,
+                is_sent,
+                ..
+            } if error.fault != Some(Fault::PassedOver) => {
+                (TimelineKind::Failed, attempt, error, *is_sent)
+            }
+            _ => return None,
+        };
+        Some((
+            *attempt,
+            HistoryEntry::new(kind, Some(error), Some(now), is_sent),
+        ))
+    }
+
+    /// Returns `true` if it advances the delivery's [`Attempt`], and so cannot apply twice.
+    pub(crate) fn uses_attempt(&self) -> bool {
+        matches!(self, Self::Failed { .. } | Self::Dead { .. })
+    }
+}
+
 impl PendingDelivery {
     fn is_backing_off(&self) -> bool {
         self.error.is_some() && self.next_attempt_at.is_some()
+    }
+
+    /// Returns `true` until the backoff ends. A failure in that time was reported twice.
+    fn is_waiting(&self, now: Date) -> bool {
+        self.error.is_some() && self.next_attempt_at > Some(now.0)
     }
 
     fn back_off(&mut self, until: i64, error: &Reason) {
@@ -350,8 +402,10 @@ impl RowState {
     /// Records the result of a delivery on `route`. A result that names an attempt is ignored if
     /// the delivery has ended or moved on to a later attempt. A success always applies.
     fn record(&mut self, route: &RouteId, update: &DeliveryUpdate, now: Date) {
+        self.note_result(route, update, now);
         match update {
             DeliveryUpdate::Delivered => self.clear(route),
+            DeliveryUpdate::FailedEarlier { .. } => {}
             // The delivery waits for an earlier row of its key. `park` moves its next attempt far
             // into the future, so that polls do not read it.
             DeliveryUpdate::Parked => self.park(route),
@@ -372,6 +426,7 @@ impl RowState {
                 attempt,
                 delay,
                 error,
+                ..
             } => {
                 if let Some(entry) = self.delivery_at(route, *attempt) {
                     entry.back_off(now.0 + millis(*delay), error);
@@ -401,9 +456,61 @@ impl RowState {
         }
     }
 
+    fn note(&mut self, route: &RouteId, entry: HistoryEntry) {
+        entry.append_to(self.history.entry(route.clone()).or_default());
+    }
+
+    /// Adds a result to the history, before it changes the state.
+    fn note_result(&mut self, route: &RouteId, update: &DeliveryUpdate, now: Date) {
+        if *update == DeliveryUpdate::Delivered {
+            self.note_skipped(route);
+            if self.history.contains_key(route) {
+                let entry = HistoryEntry::new(TimelineKind::Delivered, None, Some(now), true);
+                self.note(route, entry);
+            }
+        } else if let Some((attempt, entry)) = update.failure(now)
+            && let Some(delivery) = self.delivery_at(route, attempt)
+            && (update.uses_attempt() || !delivery.is_waiting(now))
+        {
+            self.note(route, entry);
+        }
+    }
+
+    /// Adds the route's skipped entry to the history, before it is replaced.
+    fn note_skipped(&mut self, route: &RouteId) {
+        if let Some(skipped) = self.skipped.iter().find(|entry| entry.route == *route) {
+            self.note(route, HistoryEntry::skipped(skipped));
+        }
+    }
+
+    /// Adds a delivery that succeeded at once to the history, with the latest time it can have.
+    fn note_first_success(&mut self, route: &RouteId, now: Date) {
+        let is_skipped = self.skipped.iter().any(|entry| entry.route == *route);
+        if is_skipped || self.history.contains_key(route) {
+            return;
+        }
+
+        let routed = self.routed.as_deref().unwrap_or_default();
+        let at = if self.reopened.iter().any(|(other, _)| other == route) {
+            // It was backfilled, perhaps after the row first finished.
+            self.published_at
+        } else if routed.contains(&route.fingerprint()) {
+            self.first_published_at
+        } else {
+            return;
+        };
+        let entry = HistoryEntry::new(TimelineKind::Delivered, None, at.or(Some(now)), true);
+        self.note(route, entry);
+    }
+
     fn abandon(&mut self, route: &RouteId, now: Date) {
         if let Some(entry) = self.take_delivery(route) {
             let error = entry.error.unwrap_or_else(Reason::abandoned);
+            let kind = TimelineKind::DeadLettered;
+            self.note(
+                route,
+                HistoryEntry::new(kind, Some(&error), Some(now), false),
+            );
             self.dead_letter(route, entry.attempt, error, now);
         }
     }
@@ -496,6 +603,9 @@ impl RowState {
             if self.reopened.iter().all(|(other, _)| other != route) {
                 self.reopened.push((route.clone(), entry.attempt.replays));
             }
+            if let Some(entries) = self.history.get(from).cloned() {
+                self.history.entry(route.clone()).or_insert(entries);
+            }
         }
         if !to.contains(from) {
             self.take_delivery(from);
@@ -509,6 +619,11 @@ impl RowState {
     /// Makes the route due now, with one replay more than any of its entries has.
     fn reopen(&mut self, route: &RouteId, now: Date) {
         let replays = self.replays(route) + 1;
+        self.note_skipped(route);
+        self.note(
+            route,
+            HistoryEntry::new(TimelineKind::Replayed, None, Some(now), false),
+        );
 
         self.clear(route);
         self.push_delivery(route, Some(now.0), replays);

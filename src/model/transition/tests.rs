@@ -34,6 +34,8 @@ fn new_row() -> RowState {
         reopened: Vec::new(),
         routed: None,
         published_at: None,
+        first_published_at: None,
+        history: history::History::new(),
     }
 }
 

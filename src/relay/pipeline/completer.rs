@@ -480,11 +480,16 @@ impl Completer {
     /// Returns the updates of the routes in `outcome`. For a named event, adds those of the other
     /// routes that the outcome settles.
     fn route_updates(&self, outcome: &RowOutcome, registry: &RegisteredRoutes) -> RouteUpdates {
-        let mut updates: Vec<_> = outcome
+        // The earlier failures of a route precede its result.
+        let delivered = outcome
             .done
             .iter()
-            .map(|route| (route, DeliveryUpdate::Delivered))
-            .chain(outcome.failures.iter().cloned())
+            .map(|route| (route, DeliveryUpdate::Delivered));
+        let mut updates: Vec<_> = outcome
+            .failures
+            .iter()
+            .cloned()
+            .chain(delivered)
             .filter_map(|(route, update)| Some((self.routes.list.get(route)?.id.clone(), update)))
             .collect();
 
@@ -510,7 +515,7 @@ impl Completer {
             // through another pattern. Otherwise it shares the failure of that other pattern.
             if self.is_done(outcome, route) {
                 updates.push((route.clone(), DeliveryUpdate::Delivered));
-            } else if let Some((_, update)) = updates.iter().find(|(id, _)| is_sibling(id)) {
+            } else if let Some((_, update)) = updates.iter().rfind(|(id, _)| is_sibling(id)) {
                 updates.push((route.clone(), update.clone()));
             }
         }

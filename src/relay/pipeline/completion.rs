@@ -320,6 +320,7 @@ pub(super) mod tests {
             attempt: Attempt::default(),
             delay: Duration::ZERO,
             error: "HTTP 429".into(),
+            is_sent: true,
         };
         let mut completion = completion("a", &[(0, failed()), (1, postponed)]);
 

@@ -81,6 +81,7 @@ fn random_update(rng: &mut StdRng) -> DeliveryUpdate {
             attempt,
             delay,
             error,
+            is_sent: rng.random(),
         },
         3 | 4 => DeliveryUpdate::Dead { attempt, error },
         5 => DeliveryUpdate::Unroutable {
@@ -243,6 +244,8 @@ impl Model {
                     reopened: summary.reopened,
                     routed: summary.evidence.routed,
                     published_at: summary.published_at,
+                    first_published_at: summary.first_published_at,
+                    history: summary.history,
                 };
                 (Arc::unwrap_or_clone(row), normalize(state))
             })

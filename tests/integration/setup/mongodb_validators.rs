@@ -92,9 +92,11 @@ async fn check_reports_a_validator_that_obstructs_the_relay() {
         "deliveries",
         "skipped",
         "reopened",
+        "history",
+        "firstPublishedAt",
         "dead",
     ];
-    allow(&fields[..6]).await;
+    allow(&fields[..8]).await;
     assert_rejects("dead").await;
 
     allow(&fields).await;

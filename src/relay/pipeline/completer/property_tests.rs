@@ -338,6 +338,7 @@ impl Simulation {
                     attempt,
                     delay: after,
                     error,
+                    is_sent: true,
                 })
             }
             _ => Some(DeliveryUpdate::Dead { attempt, error }),

@@ -188,6 +188,7 @@ async fn stream_update_keeps_pump_claim() {
         attempt: Default::default(),
         delay: Duration::ZERO,
         error: "missed by the stream".into(),
+        is_sent: false,
     };
     postponed.record(0, Some(update));
     postponed.ack = Some(ack);

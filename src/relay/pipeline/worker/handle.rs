@@ -8,7 +8,7 @@ use std::sync::{Arc, atomic::AtomicUsize};
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::Worker;
+use super::{Worker, unrecorded::UnrecordedFailures};
 use crate::{
     error::BoxError,
     model::{
@@ -46,6 +46,7 @@ pub(crate) struct SinkHandle {
     pub(crate) sequencer: Option<Arc<Sequencer>>,
     /// How many waiting messages were read in vain since the sink's pump last paused for them.
     pub(crate) rereads: AtomicUsize,
+    pub(crate) unrecorded: UnrecordedFailures,
 }
 
 /// What a sink's routes make of a row.
@@ -262,6 +263,7 @@ fn to_update(
                 attempt,
                 delay,
                 error: sanitize_reason(reason),
+                is_sent: true,
             });
         }
         Outcome::Retry(reason) => (reason, policy.after_failure(attempt.attempts + 1)),

@@ -266,8 +266,15 @@ impl Jobs {
             .map(move |(routes, message)| (message, Reply { row: index, routes }))
     }
 
-    /// Records the outcome of a message on each of its routes.
-    pub(super) fn record(&mut self, reply: Reply, message: &Message, outcome: &Outcome) {
+    /// Records the outcome of a message on each of its routes. Unless it `was_sent`, the worker has
+    /// held it back.
+    pub(super) fn record(
+        &mut self,
+        reply: Reply,
+        message: &Message,
+        outcome: &Outcome,
+        was_sent: bool,
+    ) {
         let ActiveRow {
             job, completion, ..
         } = &mut self.rows[reply.row];
@@ -281,8 +288,22 @@ impl Jobs {
             if index == 0 {
                 sink.record_metrics(&row.id, name, route, attempt, outcome);
             }
-            let update = sink.resolve(&row.id, name, route, message.partition(), attempt, outcome);
-            completion.record(route, update);
+
+            let mut update =
+                sink.resolve(&row.id, name, route, message.partition(), attempt, outcome);
+            if let Some(DeliveryUpdate::Postponed { is_sent, .. }) = &mut update {
+                *is_sent = was_sent;
+            }
+
+            if update.is_some() {
+                completion.record(route, sink.unrecorded.take(&row.id, route, attempt));
+                completion.record(route, update);
+            } else if let Some(error) = outcome.error()
+                && was_sent
+                && message.deadline.is_valid()
+            {
+                sink.unrecorded.add(&row.id, route, error);
+            }
         }
 
         self.release(reply);

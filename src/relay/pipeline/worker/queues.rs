@@ -296,7 +296,7 @@ impl<'a> Queues<'a> {
                     self.jobs.release(reply);
                 } else {
                     has_failed = outcome.error().is_some();
-                    self.jobs.record(reply, &message, &outcome);
+                    self.jobs.record(reply, &message, &outcome, true);
                 }
             }
 
@@ -580,7 +580,7 @@ impl Queue {
         for entry in self.entries.drain(..) {
             match delay {
                 Some(delay) if entry.message.is_waiting => jobs.leave_waiting(entry.reply, delay),
-                _ => jobs.record(entry.reply, &entry.message, &outcome),
+                _ => jobs.record(entry.reply, &entry.message, &outcome, false),
             }
             jobs.release_run(entry.followers);
         }

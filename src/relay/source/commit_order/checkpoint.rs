@@ -219,6 +219,7 @@ impl Owner<'_> {
             attempt: Attempt::default(),
             delay: Duration::ZERO,
             error: Reason::passed_over(),
+            is_sent: false,
         };
         let completions = outstanding
             .iter()

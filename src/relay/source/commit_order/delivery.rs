@@ -479,6 +479,8 @@ impl<'a> DeliveryLoop<'a> {
             return Ok(false);
         };
 
+        let is_head = policy.step != Step::Neighbour;
+
         // Refusals use no attempts, so `on_refusal` starts a neighbour test once they have lasted
         // long enough. A pause or throttling says nothing about the head, and cancels a test.
         let decision = if is_refused && policy.on_refusal(has_neighbour, retry, since.elapsed()) {
@@ -499,6 +501,11 @@ impl<'a> DeliveryLoop<'a> {
             policy.on_head_failure(outcome, has_neighbour, retry, interval)
         };
 
+        let failures = policy.failures;
+        if is_head && decision != Decision::DeadLetter {
+            self.queue[0].note_failure(&stream.sink, outcome);
+        }
+
         // Carry out the decision.
         match (decision, outcome.error()) {
             // The neighbour is sent at once, even if the head's failure has opened a breaker.
@@ -512,7 +519,7 @@ impl<'a> DeliveryLoop<'a> {
                 // `failures` includes this attempt, but `Attempt` counts only the earlier ones.
                 let attempt = Attempt {
                     replays: 0,
-                    attempts: policy.failures.saturating_sub(1),
+                    attempts: failures.saturating_sub(1),
                 };
                 self.queue[0].finish(0, attempt, outcome);
                 self.end_stall();

@@ -91,6 +91,17 @@ impl Item {
         self.results.extend(results);
     }
 
+    /// Remembers for the row's history that its next message has failed, and will be retried.
+    pub(super) fn note_failure(&self, sink: &SinkHandle, outcome: &Outcome) {
+        if let (Some(row), Some((routes, _)), Some(error)) =
+            (&self.row, self.unsent.first(), outcome.error())
+        {
+            for route in routes.iter() {
+                sink.unrecorded.add(&row.id, route, error);
+            }
+        }
+    }
+
     /// Drops the messages for `routes`. Returns `true` if that changes what is left to send.
     pub(super) fn discard(&mut self, routes: RouteSet) -> bool {
         let before = self.unsent.len();
@@ -175,6 +186,7 @@ impl Item {
                 *attempt,
                 result,
             );
+            completion.record(*route, sink.unrecorded.take(&row.id, *route, *attempt));
             completion.record(*route, update);
         }
 

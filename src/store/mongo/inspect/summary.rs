@@ -80,6 +80,8 @@ pub(crate) fn summarize(raw: &RawDocument) -> RowSummary {
         dead: state::parse_dead(raw),
         skipped: state::parse_skipped(raw),
         reopened: state::parse_reopened(raw),
+        history: state::parse_history(raw),
+        first_published_at: state::parse_first_published_at(raw),
         evidence: codec::read_evidence(raw),
         name: event.and_then(|event| Some(event.get_str("name").ok()?.to_owned())),
         key: key.or_else(event_key),

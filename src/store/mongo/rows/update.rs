@@ -10,10 +10,11 @@
 //! would otherwise finish a new row. One with a snapshot requires that it `is_fresh` by the
 //! server's clock, so that a delayed request cannot act on outdated routes.
 
+mod history;
 #[cfg(test)]
 mod property_tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, iter::once, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
 use mongodb::options::UpdateModifications;
@@ -23,10 +24,10 @@ use crate::{
         event::EventKind,
         failure::{ABANDONED, Fault, Reason},
         route::RouteId,
-        row::{RowRef, Stamp},
+        row::{Date, RowRef, Stamp},
         transition::{
             Attempt, DeadDelivery, DeliveryUpdate, PARKED, REGISTRY_MAX_AGE, RegisteredRoute,
-            RegisteredRoutes, SkipCause, Transition, UpdateGroup,
+            RegisteredRoutes, SkipCause, Transition, UpdateGroup, history::TimelineKind,
         },
     },
     store::{
@@ -40,10 +41,11 @@ use crate::{
                 matches_sink,
             },
         },
-        state::LISTS,
+        state::{FIRST_PUBLISHED_AT, LISTS},
     },
     util::clock::millis,
 };
+use history::{NOTES_FIELD, note, note_skipped};
 
 /// A larger row may have no room for its delivery state within MongoDB's limit of 16 MiB.
 pub(crate) const MAX_ROW_BYTES: usize = (16 << 20) - (4 << 10);
@@ -371,10 +373,9 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
         }
         // Keeps a finished row from expiring while a new ordered sink is being backfilled.
         Transition::RenewTtl => {
-            // The TTL index counts from `publishedAt`. If another program finished the row, keep
-            // the original time before overwriting it.
-            let fields =
-                doc! { FINISHED_ELSEWHERE_AT: finished_elsewhere_at(), "publishedAt": "$$NOW" };
+            // The TTL index counts from `publishedAt`.
+            let mut fields = keep_published_at();
+            fields.insert("publishedAt", "$$NOW");
             vec![doc! { "$set": fields }].into()
         }
         // An operator gives up a whole row. This avoids `pipeline`, as the row may be malformed.
@@ -384,7 +385,7 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
         Transition::Complete { registry, updates } => pipeline(Some(registry), complete(updates)),
         // The route's handler is abandoned: no instance has run it for its grace period.
         Transition::DeadLetterAbandoned { registry, route } => {
-            pipeline(Some(registry), [dead_letter_abandoned(route)])
+            pipeline(Some(registry), dead_letter_abandoned(route))
         }
         // Backfills a new ordered sink, by making an existing row outstanding on its routes.
         Transition::AddRoutes { routes, registry } => {
@@ -424,12 +425,14 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             pipeline(None, [reschedule(route, due)])
         }
 
-        // An operator makes a delivery outstanding again. The three differ only in their
-        // precondition: it was dead (`Replay`), delivered or skipped (`Reopen`), or *unconfirmed*,
-        // which means that another program marked the row as published.
-        Transition::Replay(DeadDelivery { route, .. })
-        | Transition::Reopen(route)
-        | Transition::ReopenUnconfirmed(route) => pipeline(None, [reopen(route)]),
+        // An operator makes a delivery outstanding again. It was dead (`Replay`), delivered or
+        // skipped (`Reopen`), or *unconfirmed*: another program marked the row as published.
+        Transition::Replay(DeadDelivery { route, .. }) | Transition::ReopenUnconfirmed(route) => {
+            pipeline(None, reopen(route))
+        }
+        Transition::Reopen(route) => {
+            pipeline(None, once(note_first_success(route)).chain(reopen(route)))
+        }
         // An operator gives up a dead letter.
         Transition::Discard(DeadDelivery { route, .. }) => {
             pipeline(None, [skip_route("dead", route, SkipCause::Discarded)])
@@ -438,7 +441,8 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
         // because no queue received it or its handler was abandoned. The entry stays in `skipped`,
         // and its new cause takes it out of the health report.
         Transition::DiscardDropped(route) => {
-            pipeline(None, [skip_route("skipped", route, SkipCause::Discarded)])
+            let discard = skip_route("skipped", route, SkipCause::Discarded);
+            pipeline(None, [note_skipped(&matches_route(route)), discard])
         }
         // An operator gives up an unconfirmed delivery, which may have no entry to move.
         Transition::DiscardUnconfirmed(route) => pipeline(None, [discard_unconfirmed(route)]),
@@ -502,19 +506,25 @@ fn group_index(groups: &[UpdateGroup]) -> Document {
     doc! { "$arrayElemAt": [{ "$literal": indexes }, position] }
 }
 
-/// Returns a stage for each result, except that one last stage removes all delivered routes.
+/// Returns the stages of each result. All delivered routes share the last ones.
 fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
     let mut delivered = Vec::new();
     let mut changes = Vec::new();
     for (route, update) in updates {
-        match record_undelivered(route, update) {
-            Some(change) => changes.push(change),
-            None => delivered.push(route.clone()),
+        changes.extend(note_failure(route, update));
+        changes.extend(record_undelivered(route, update));
+        if *update == DeliveryUpdate::Delivered {
+            delivered.push(route.clone());
         }
     }
 
     if !delivered.is_empty() {
         let is_delivered = matches_any(&delivered);
+        // Only a route that has a history gets an entry for its delivery.
+        let histories = doc! { "$concatArrays": ["$history", format!("${NOTES_FIELD}")] };
+        let entry = history::entry(TimelineKind::Delivered, None, true);
+        changes.push(note_skipped(&is_delivered));
+        changes.push(note(histories, &is_delivered, entry));
         changes.push(doc! {
             "deliveries": without("$deliveries", &is_delivered),
             "dead": without("$dead", &is_delivered),
@@ -524,15 +534,48 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
     changes
 }
 
-/// Returns the fields to set for the result of an attempt on `route`, or `None` if it was
-/// delivered. [`complete`] removes all delivered routes in one stage.
+/// Notes the failure that `update` reports, unless it is late or was reported before.
+fn note_failure(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
+    let (attempt, entry) = update.failure(Date(0))?;
+    let entry = if matches!(update, DeliveryUpdate::FailedEarlier { .. }) {
+        doc! { "$literal": bson::serialize_to_bson(&entry).ok()? }
+    } else {
+        history::entry(entry.kind, entry.detail.as_deref(), entry.attempts > 0)
+    };
+
+    let is_new = doc! { "$or": [
+        update.uses_attempt(),
+        { "$not": [has_type("$$this.error", "string")] },
+        { "$lte": ["$$this.nextAttemptAt", server_now()] },
+    ] };
+    let condition = doc! { "$and": [matches_attempt(route, attempt), is_new] };
+    Some(note("$deliveries", &condition, entry))
+}
+
+/// Notes a delivery that succeeded at once, with the latest time it can have.
+fn note_first_success(route: &RouteId) -> Document {
+    let is_backfilled = is_in("$reopened", route);
+    let is_routed = doc! { "$in": [route.fingerprint(), array_or_empty("$routed")] };
+    let condition = doc! { "$and": [
+        { "$or": [&is_backfilled, is_routed] },
+        { "$not": [{ "$or": [is_in("$skipped", route), is_in("$history", route)] }] },
+    ] };
+
+    let at = doc! { "$cond": [is_backfilled, "$publishedAt", format!("${FIRST_PUBLISHED_AT}")] };
+    let mut entry = history::entry(TimelineKind::Delivered, None, true);
+    entry.insert("at", doc! { "$ifNull": [at, "$$NOW"] });
+    note(vec![route_entry(route, doc! {})], &condition, entry)
+}
+
+/// Returns the fields to set for the result of an attempt on `route`, if any. [`complete`] removes
+/// all delivered routes in one stage.
 fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
     // Matches the route's entry unless it was replayed or has advanced, to ignore a late result.
     let is_current = |attempt: &Attempt| matches_attempt(route, *attempt);
     let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;
 
     Some(match update {
-        DeliveryUpdate::Delivered => return None,
+        DeliveryUpdate::Delivered | DeliveryUpdate::FailedEarlier { .. } => return None,
 
         // The row waits for an earlier row of its key. `PARKED` is a time that never comes, so the
         // poll for due retries ignores it. A failed or replayed delivery keeps its own schedule.
@@ -549,6 +592,7 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
             attempt,
             delay,
             error,
+            ..
         } => {
             let fields = with_error(doc! { "nextAttemptAt": now_plus(*delay) }, error);
             update_deliveries(&is_current(attempt), fields)
@@ -593,13 +637,21 @@ fn with_error(mut fields: Document, error: &Reason) -> Document {
 }
 
 /// Dead-letters the delivery on `route`, and keeps its last error if it has one.
-fn dead_letter_abandoned(route: &RouteId) -> Document {
+fn dead_letter_abandoned(route: &RouteId) -> [Document; 2] {
+    let error = doc! { "$ifNull": ["$$this.error", ABANDONED] };
+    let mut entry = history::entry(TimelineKind::DeadLettered, None, false);
+    entry.insert("detail", &error);
+
     let fields = doc! {
         "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
-        "error": { "$ifNull": ["$$this.error", ABANDONED] },
+        "error": error,
         "fault": { "$cond": ["$$this.error", "$$this.fault", Fault::Abandoned.as_str()] },
     };
-    move_entries("deliveries", "dead", &matches_route(route), fields)
+    let is_route = matches_route(route);
+    [
+        note("$deliveries", &is_route, entry),
+        move_entries("deliveries", "dead", &is_route, fields),
+    ]
 }
 
 /// Lists `route` as discarded, whether or not it has an entry.
@@ -640,11 +692,16 @@ fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
         |list: &str, entry: Document| doc! { "$concatArrays": [list, map_array(&source, entry)] };
     let copy = |route: &RouteId| {
         let delivery = doc! { "$mergeObjects": ["$$this", route_entry(route, doc! {})] };
+        let history = map_array(filter_array("$history", &matches_route(from)), &delivery);
         let reopened = route_entry(route, doc! { "replays": "$$this.replays" });
 
         let is_outstanding = is_in("$deliveries", route);
         let is_recorded = doc! { "$or": [&is_outstanding, is_in("$reopened", route)] };
+        let has_history = doc! { "$or": [&is_outstanding, is_in("$history", route)] };
         doc! {
+            "history": {
+                "$cond": [has_history, "$history", { "$concatArrays": ["$history", history] }],
+            },
             "deliveries": {
                 "$cond": [is_outstanding, "$deliveries", append("$deliveries", delivery)],
             },
@@ -662,7 +719,7 @@ fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
 }
 
 /// Makes the route due now, with one replay more than any of its entries has.
-fn reopen(route: &RouteId) -> Document {
+fn reopen(route: &RouteId) -> [Document; 3] {
     let is_route = matches_route(route);
     let entries = doc! { "$concatArrays": LISTS.map(|list| format!("${list}")) };
     let counts = map_array(filter_array(entries, &is_route), "$$this.replays");
@@ -671,12 +728,19 @@ fn reopen(route: &RouteId) -> Document {
     let reopened = route_entry(route, doc! { "replays": { "$add": [count, 1_i64] } });
     let mut delivery = reopened.clone();
     delivery.insert("nextAttemptAt", server_now());
-    doc! {
+    let change = doc! {
         "deliveries": replace_entry("$deliveries", route, delivery),
         "dead": without("$dead", &is_route),
         "skipped": without("$skipped", &is_route),
         "reopened": replace_entry("$reopened", route, reopened),
-    }
+    };
+
+    let entry = history::entry(TimelineKind::Replayed, None, false);
+    [
+        note_skipped(&is_route),
+        change,
+        note("$reopened", &is_route, entry),
+    ]
 }
 
 fn skip_route(from: &str, route: &RouteId, cause: SkipCause) -> Document {
@@ -723,12 +787,11 @@ fn update_deliveries(condition: &Document, fields: Document) -> Document {
 /// routes for its event kind. Without a `registry`, the filter must exclude new rows.
 fn expand(registry: Option<&RegisteredRoutes>) -> Document {
     // Another writer may have stored a non-array such as `dead: false`. It must not fail the batch.
-    let mut fields = Document::new();
-    for list in LISTS {
+    let mut fields = keep_published_at();
+    for list in LISTS.into_iter().chain(["history"]) {
         fields.insert(list, array_or_empty(&format!("${list}")));
     }
-    // If another program finished the row, keep the time, as this update overwrites `publishedAt`.
-    fields.insert(FINISHED_ELSEWHERE_AT, finished_elsewhere_at());
+    fields.insert(NOTES_FIELD, history::no_notes());
 
     let Some(registry) = registry else {
         return fields;
@@ -765,6 +828,17 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
     fields
 }
 
+/// Keeps the time at which a row first finished, in an update that overwrites `publishedAt`.
+fn keep_published_at() -> Document {
+    let stored = format!("${FIRST_PUBLISHED_AT}");
+    let is_excluded = doc! { "$or": [&stored, { "$isArray": "$deliveries" }] };
+    let is_first = doc! { "$and": ["$published", { "$not": [is_excluded] }] };
+    doc! {
+        FIRST_PUBLISHED_AT: { "$cond": [is_first, "$publishedAt", stored] },
+        FINISHED_ELSEWHERE_AT: finished_elsewhere_at(),
+    }
+}
+
 /// Returns the value of [`FINISHED_ELSEWHERE_AT`], which is missing if a relay routed the row.
 fn finished_elsewhere_at() -> Document {
     let stored = format!("${FINISHED_ELSEWHERE_AT}");
@@ -775,8 +849,8 @@ fn finished_elsewhere_at() -> Document {
     doc! { "$cond": [is_foreign, { "$ifNull": [&stored, time] }, &stored] }
 }
 
-/// Recomputes `published` and `publishedAt`, and removes empty lists.
-fn finalize() -> [Document; 2] {
+/// Writes the history, recomputes `published` and `publishedAt`, and removes empty lists.
+fn finalize() -> [Document; 3] {
     let is_finished = doc! { "$eq": [["$deliveries", "$dead"], [[], []]] };
     let remove_if_empty = |list: &str| {
         let field = format!("${list}");
@@ -785,11 +859,16 @@ fn finalize() -> [Document; 2] {
     };
 
     [
+        history::append(),
         doc! {
             "published": { "$eq": ["$deliveries", []] },
             "publishedAt": { "$cond": [is_finished, "$$NOW", "$$REMOVE"] },
         },
-        LISTS.into_iter().map(remove_if_empty).collect(),
+        LISTS
+            .into_iter()
+            .chain(["history"])
+            .map(remove_if_empty)
+            .collect(),
     ]
 }
 

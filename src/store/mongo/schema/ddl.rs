@@ -16,7 +16,7 @@ use crate::{
     store::{
         evidence::FINISHED_ELSEWHERE_AT,
         mongo::{codec::REQUIRED_FIELDS, expr::has_type},
-        state::LISTS,
+        state::{FIRST_PUBLISHED_AT, LISTS},
     },
 };
 
@@ -239,7 +239,13 @@ fn is_not_due_early() -> Document {
 /// Returns the fields that the relay adds to a row.
 pub(super) fn relay_fields() -> Vec<&'static str> {
     [
-        &["publishedAt", "routed", FINISHED_ELSEWHERE_AT][..],
+        &[
+            "publishedAt",
+            "routed",
+            "history",
+            FIRST_PUBLISHED_AT,
+            FINISHED_ELSEWHERE_AT,
+        ][..],
         &LISTS,
     ]
     .concat()

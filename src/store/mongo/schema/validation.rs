@@ -13,6 +13,7 @@ use crate::{
     store::{
         evidence::FINISHED_ELSEWHERE_AT,
         mongo::{collection::MongoStore, connection::request::timed},
+        state::FIRST_PUBLISHED_AT,
     },
 };
 
@@ -172,10 +173,14 @@ fn states() -> [(&'static str, Document); 5] {
     );
     let dead = list(doc! { "attempts": 1_i64, "error": "failed", "fault": "row", "at": now });
     let skipped = list(doc! { "reason": SkipCause::Discarded.as_str(), "at": now });
+    let history = list(doc! { "entries": [{ "kind": "failed", "at": now }] });
 
     let mut states = [
         ("delivered", doc! { "published": true, "publishedAt": now }),
-        ("retrying", doc! { "deliveries": &retry }),
+        (
+            "retrying",
+            doc! { "deliveries": &retry, "history": history },
+        ),
         ("dead", doc! { "published": true, "dead": dead }),
         (
             "skipped",
@@ -183,7 +188,10 @@ fn states() -> [(&'static str, Document); 5] {
         ),
         (
             "replayed",
-            doc! { "deliveries": retry, "reopened": list(doc! {}), FINISHED_ELSEWHERE_AT: now },
+            doc! {
+                "deliveries": retry, "reopened": list(doc! {}),
+                FINISHED_ELSEWHERE_AT: now, FIRST_PUBLISHED_AT: now,
+            },
         ),
     ];
     // In every state, the relay has stored hashes of the registered routes. Any number will do.

@@ -38,6 +38,8 @@ pub(crate) fn summarize(record: &Record) -> RowSummary {
         dead: state.dead,
         skipped: state.skipped,
         reopened: state.reopened,
+        history: state.history,
+        first_published_at: state.first_published_at,
         evidence: codec::read_evidence(record),
         name: record.text(column::NAME).ok().map(str::to_owned),
         key: record.text(column::KEY).ok().map(str::to_owned),

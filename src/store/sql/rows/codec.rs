@@ -39,7 +39,7 @@ use crate::{
             },
             text::{self, parse_document},
         },
-        state::{self, LISTS},
+        state::{self, FIRST_PUBLISHED_AT, LISTS},
     },
 };
 
@@ -371,6 +371,8 @@ pub(crate) fn parse_state(record: &Record) -> RowState {
         reopened: state::parse_reopened(delivery),
         routed: state::parse_routed(delivery),
         published_at,
+        first_published_at: state::parse_first_published_at(delivery),
+        history: state::parse_history(delivery),
     }
 }
 
@@ -405,12 +407,12 @@ pub(super) fn encode_state(
     let mut delivery = encode_delivery(row);
     let known = encode_delivery(before);
 
-    // The lists and `routed` were just encoded from `row`. Any other field is copied as it is.
+    // Any field that was not just encoded from `row` is copied as it is.
     for (field, value) in stored.and_then(parse_document).unwrap_or_default() {
         let is_list = LISTS.contains(&field.as_str());
         if is_list && let Bson::Array(entries) = &value {
             keep_unknown(&mut delivery, &known, &field, entries);
-        } else if !is_list && field != "routed" {
+        } else if !is_list && field != "routed" && !delivery.contains_key(&field) {
             delivery.insert(field, value);
         }
     }
@@ -541,6 +543,16 @@ fn encode_delivery(row: &RowState) -> Document {
 
     if let Some(routed) = &row.routed {
         delivery.insert("routed", routed);
+    }
+    if let Some(at) = row.first_published_at {
+        delivery.insert(FIRST_PUBLISHED_AT, at);
+    }
+    if !row.history.is_empty() {
+        let history = row.history.iter().map(|(route, entries)| {
+            let entries = bson::serialize_to_bson(entries).ok();
+            entry(route, 0, doc! { "entries": entries })
+        });
+        delivery.insert("history", history.collect::<Vec<_>>());
     }
     delivery
 }

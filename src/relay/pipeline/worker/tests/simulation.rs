@@ -253,6 +253,7 @@ fn connect(worker: &Arc<Worker>, routes: &Arc<Routes>) -> (Arc<SinkHandle>, Comp
         completions,
         sequencer: None,
         rereads: Default::default(),
+        unrecorded: Default::default(),
     };
     (Arc::new(sink), receiver)
 }
@@ -478,6 +479,7 @@ impl Simulation {
         let (attempts, delay) = match update? {
             DeliveryUpdate::Parked
             | DeliveryUpdate::Delivered
+            | DeliveryUpdate::FailedEarlier { .. }
             | DeliveryUpdate::Filtered { .. }
             | DeliveryUpdate::Unroutable { .. } => {
                 row.delivered_at = Some(now);

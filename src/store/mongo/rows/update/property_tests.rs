@@ -15,7 +15,7 @@ use crate::{
     model::{
         failure::{Fault, Reason},
         row::{Date, now_millis},
-        transition::apply::RowState,
+        transition::{apply::RowState, history::HistoryEntry},
     },
     store::{
         Store, any_rows,
@@ -95,6 +95,19 @@ impl Generator {
         routes.map(entry).collect()
     }
 
+    /// Returns the entries of one route, which are often as many as it can have.
+    fn history(&mut self) -> Document {
+        use TimelineKind::{DeadLettered, Delivered, Failed, Replayed};
+
+        let mut entries = Vec::new();
+        for _ in 0..self.pick(&[1, 20]) {
+            let kind = self.pick(&[Failed, Failed, DeadLettered, Replayed, Delivered]);
+            let detail = self.pick(&[None, Some("503")]);
+            HistoryEntry::new(kind, detail, Some(self.past()), true).append_to(&mut entries);
+        }
+        doc! { "entries": bson::serialize_to_bson(&entries).unwrap() }
+    }
+
     /// Chooses each field independently, which also yields states that no transition produces.
     fn row(&mut self, id: usize) -> Document {
         let events = [
@@ -140,6 +153,10 @@ impl Generator {
             }
         }
 
+        let history = self.entries(0.4, Self::history);
+        if !history.is_empty() {
+            row.insert("history", history);
+        }
         if self.chance(0.5) {
             row.insert("routed", self.registry().fingerprints());
         }
@@ -181,7 +198,7 @@ impl Generator {
         let text = self.pick(&["503", "$error"]);
         let error = Reason::new(text, self.pick(&[None, Some(Fault::Configuration)]));
         let delay = Duration::from_secs(self.pick(&[0, 3600]));
-        match self.rng.random_range(0..7) {
+        match self.rng.random_range(0..8) {
             0 => DeliveryUpdate::Failed {
                 attempt,
                 delay,
@@ -191,6 +208,7 @@ impl Generator {
                 attempt,
                 delay,
                 error,
+                is_sent: self.chance(0.5),
             },
             2 => DeliveryUpdate::Dead { attempt, error },
             3 => DeliveryUpdate::Unroutable {
@@ -198,6 +216,10 @@ impl Generator {
                 partition: text.into(),
             },
             4 => DeliveryUpdate::Parked,
+            5 => DeliveryUpdate::FailedEarlier {
+                attempt,
+                entry: HistoryEntry::new(TimelineKind::Failed, Some(text), Some(self.past()), true),
+            },
             _ => DeliveryUpdate::Delivered,
         }
     }
@@ -238,6 +260,8 @@ fn parse(raw: &RawDocument) -> RowState {
         reopened: parse_reopened(raw),
         routed: parse_routed(raw),
         published_at: date("publishedAt"),
+        first_published_at: parse_first_published_at(raw),
+        history: parse_history(raw),
     };
 
     let parsed = [state.dead.len(), state.skipped.len(), state.reopened.len()];
@@ -264,7 +288,15 @@ fn normalize(mut row: RowState, now: i64) -> RowState {
         .chain(row.dead.iter_mut().map(|dead| &mut dead.at.0))
         .chain(row.skipped.iter_mut().map(|skipped| &mut skipped.at.0))
         .chain(row.published_at.iter_mut().map(|at| &mut at.0))
+        .chain(row.first_published_at.iter_mut().map(|at| &mut at.0))
         .for_each(round);
+    for entry in row.history.values_mut().flatten() {
+        for at in entry.at.iter_mut().chain(&mut entry.last_at) {
+            let mut millis = at.timestamp_millis();
+            round(&mut millis);
+            *at = DateTime::from_millis(millis);
+        }
+    }
 
     if let Some(deliveries) = &mut row.deliveries {
         deliveries.sort_by_key(|entry| entry.route.clone());
@@ -373,7 +405,8 @@ async fn transitions_match_their_definition() {
             let mut expected_matches = 0;
             for (id, (before, after)) in (0_i64..).zip(rows.iter().zip(&stored)) {
                 let context = format!("seed {seed}: {transition:?} on {before:?}");
-                let next = transition.apply(before, Date(now));
+                // A backoff that has just ended must read as such.
+                let next = transition.apply(before, Date(now_millis()));
                 let Some(next) = next.filter(|_| ids.contains(&id.into())) else {
                     assert_eq!(after, before, "{context}");
                     continue;

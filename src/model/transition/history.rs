@@ -1,0 +1,130 @@
+//! The bounded history of a row's deliveries, which transitions write along with the state.
+//!
+//! It holds only what the state does not tell. So a delivery that succeeds at once has none, and a
+//! skip enters it only when its entry in `skipped` is replaced.
+
+use std::collections::BTreeMap;
+
+use bson::DateTime;
+use serde::{Deserialize, Serialize};
+
+use super::{SkipCause, SkippedDelivery};
+use crate::model::{route::RouteId, row::Date};
+
+/// The most entries per route: enough for the first and the last of each of the five stored kinds.
+pub(crate) const MAX_ENTRIES: usize = 10;
+
+/// The entries of each route, oldest first.
+pub(crate) type History = BTreeMap<RouteId, Vec<HistoryEntry>>;
+
+/// What a [`TimelineEntry`](crate::admin::TimelineEntry) records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum TimelineKind {
+    /// The event was written.
+    Created,
+    /// The [scheduled](crate::Event::not_before) time, which may be in the future.
+    Due,
+    /// An attempt failed, or the sink was unavailable.
+    Failed,
+    /// The last attempt failed.
+    DeadLettered,
+    /// An operator sent it again.
+    Replayed,
+    /// It ended without reaching the sink, as by a discard.
+    Skipped,
+    /// The sink acknowledged it.
+    Delivered,
+    /// Steps were dropped here, to bound the size of the row.
+    Omitted,
+}
+
+impl TimelineKind {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Due => "due",
+            Self::Failed => "failed",
+            Self::DeadLettered => "dead-lettered",
+            Self::Replayed => "replayed",
+            Self::Skipped => "skipped",
+            Self::Delivered => "delivered",
+            Self::Omitted => "omitted",
+        }
+    }
+}
+
+/// One step of a delivery, or consecutive failures with one error, in its stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct HistoryEntry {
+    pub(crate) kind: TimelineKind,
+    /// The error, or the [`SkipCause`].
+    pub(crate) detail: Option<String>,
+    pub(crate) at: Option<DateTime>,
+    pub(crate) last_at: Option<DateTime>,
+    pub(crate) count: u32,
+    /// The steps up to and including these. A gap shows how many were dropped.
+    pub(crate) total: u32,
+    /// The attempts up to and including these.
+    pub(crate) attempts: u32,
+}
+
+impl HistoryEntry {
+    /// Returns a single step, which `is_attempt` if the message was sent.
+    pub(crate) fn new(
+        kind: TimelineKind,
+        detail: Option<&str>,
+        at: Option<Date>,
+        is_attempt: bool,
+    ) -> Self {
+        Self {
+            kind,
+            detail: detail.map(str::to_owned),
+            at: at.map(|at| DateTime::from_millis(at.0)),
+            last_at: None,
+            count: 1,
+            total: 1,
+            attempts: is_attempt.into(),
+        }
+    }
+
+    pub(crate) fn skipped(skipped: &SkippedDelivery) -> Self {
+        let cause = Some(skipped.cause.as_str());
+        let is_attempt = skipped.cause == SkipCause::Unroutable;
+        Self::new(TimelineKind::Skipped, cause, Some(skipped.at), is_attempt)
+    }
+
+    /// Appends the entry to those of a route, or merges it with the last one.
+    pub(crate) fn append_to(mut self, entries: &mut Vec<Self>) {
+        if let Some(last) = entries.last() {
+            // Only failures repeat. Anything else is a transition that was applied twice.
+            let is_repeat = last.kind == self.kind && last.detail == self.detail;
+            if is_repeat && self.kind != TimelineKind::Failed {
+                return;
+            }
+
+            self.total += last.total;
+            self.attempts += last.attempts;
+            if is_repeat {
+                self.count += last.count;
+                self.last_at = self.last_at.or(self.at);
+                self.at = last.at;
+                entries.pop();
+            }
+        }
+        entries.push(self);
+
+        // Drop the oldest entry that is neither the first nor the last of its kind.
+        let is_inner = |index: &usize| {
+            let is_same = |other: &Self| other.kind == entries[*index].kind;
+            entries[..*index].iter().any(is_same) && entries[index + 1..].iter().any(is_same)
+        };
+        if entries.len() > MAX_ENTRIES
+            && let Some(index) = (0..entries.len()).find(is_inner)
+        {
+            entries.remove(index);
+        }
+    }
+}

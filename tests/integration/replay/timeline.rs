@@ -1,0 +1,140 @@
+//! The timeline of each delivery, as `show --json` and the console's API return it.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use serde_json::Value;
+use test_support::{Fixture, OUTBOX, Reply, store_test};
+
+use crate::common::seeded::{due, keyed};
+
+const SECRET: &str = "no account for anna";
+
+async fn show(fixture: &Fixture, id: &str, sink: &str) -> Value {
+    let row = &fixture.run(&["show", id, "--json"]).await.json()[0];
+    let messages = row["messages"].as_array().unwrap().iter();
+    let mut deliveries = messages.map(|message| &message["delivery"]);
+    deliveries.find(|it| it["sink"] == sink).unwrap().clone()
+}
+
+fn kinds(delivery: &Value) -> Vec<&str> {
+    let timeline = delivery["timeline"].as_array().unwrap().iter();
+    timeline.map(|it| it["kind"].as_str().unwrap()).collect()
+}
+
+/// Has the webhook answer its first two requests with `status`.
+fn fail_twice(fixture: &Fixture, status: u16) {
+    let requests = AtomicUsize::new(0);
+    fixture
+        .hook
+        .respond_with(move |_| match requests.fetch_add(1, Relaxed) {
+            0 | 1 => Reply::body(status, SECRET),
+            _ => Reply::status(204),
+        });
+}
+
+/// A 503 counts as an outage of the whole sink, and a 500 as a failure of the message.
+#[store_test(mongodb, sql)]
+async fn success_keeps_the_failures_before_it() {
+    let cases = [
+        ("", 500),
+        ("", 503),
+        ("order = 'key'", 500),
+        ("order = 'commit'", 500),
+        ("order = 'commit'", 503),
+    ];
+    let run = async |(order, status)| {
+        let mut fixture = Fixture::empty().await;
+        fixture.run(&["init", OUTBOX, "--ordered"]).await;
+        fixture.add_sink("hook", &format!("capture_response = true\n{order}"));
+        fail_twice(&fixture, status);
+        let row = keyed(due("first", 0), "k");
+        fixture
+            .insert(test_support::with(
+                row,
+                bson::doc! { "key": "k", "seq": 1_i64 },
+            ))
+            .await;
+        let _sidecar = fixture.start();
+        fixture.wait_finished().await;
+
+        let delivery = show(&fixture, "first", "hook").await;
+        let context = format!("{order} {status}: {delivery}");
+        let failures = &delivery["timeline"][1];
+        assert_eq!(
+            kinds(&delivery),
+            ["created", "failed", "delivered"],
+            "{context}"
+        );
+        assert!(
+            failures["count"] == 2 && delivery["attempts"] == 3,
+            "{context}"
+        );
+        assert!(
+            failures["at"].as_str() < failures["lastAt"].as_str(),
+            "{context}"
+        );
+        assert!(
+            failures["error"]
+                .as_str()
+                .unwrap()
+                .contains(&status.to_string())
+        );
+        assert_eq!(delivery["error"], failures["error"]);
+        assert_eq!(delivery["finishedAt"], delivery["timeline"][2]["at"]);
+    };
+    futures::future::join_all(cases.map(run)).await;
+}
+
+#[store_test(mongodb, sql)]
+async fn replays_and_discards_keep_the_story_of_each_sink() {
+    let mut fixture = Fixture::new().await.with("CONSOLE_PAYLOADS", 0);
+    fixture.add_sink("good", "");
+    fixture.add_sink("bad", "capture_response = true");
+    fixture
+        .hook
+        .respond_with(|request| match request.request_line.split(' ').nth(1) {
+            Some("/bad") => Reply::body(422, SECRET),
+            _ => Reply::status(204),
+        });
+    let id = &fixture.write(1).await.remove(0);
+    let sidecar = fixture.start();
+    fixture.wait_published().await;
+
+    fixture.run(&["discard", id]).await;
+    let first = show(&fixture, id, "good").await;
+    assert_eq!(kinds(&first), ["created", "delivered"]);
+    assert_eq!(first["attempts"], 1);
+    assert_eq!(first["timeline"][1]["approximate"], true);
+
+    fixture.hook.respond_with(|_| Reply::status(204));
+    for (sink, state) in [("bad", "skipped"), ("good", "delivered")] {
+        fixture
+            .run(&["replay", id, "--sink", sink, "--state", state])
+            .await;
+        fixture.wait_finished().await;
+    }
+
+    let good = show(&fixture, id, "good").await;
+    assert_eq!(
+        kinds(&good),
+        ["created", "delivered", "replayed", "delivered"]
+    );
+    assert_eq!(good["timeline"][1], first["timeline"][1]);
+    let bad = show(&fixture, id, "bad").await;
+    assert_eq!(
+        kinds(&bad)[1..],
+        ["dead-lettered", "skipped", "replayed", "delivered"]
+    );
+    assert!(
+        bad["timeline"][1]["error"]
+            .as_str()
+            .unwrap()
+            .contains(SECRET)
+    );
+    assert_eq!(bad["attempts"], 2);
+
+    let page = sidecar
+        .wait_page(&format!("/api/row?id={id}"), 200, "dead-lettered")
+        .await;
+    assert!(!page.contains(SECRET), "{page}");
+}
