@@ -113,7 +113,8 @@ async fn show_reports_state_per_sink() {
     let filtered = library.run("list --state dead --sink gone --event created");
     filtered.await.line("no such account");
     let empty = library.run("list --state dead --event updated").await;
-    assert_eq!(empty.text(), "");
+    assert_eq!(empty.stdout, "");
+    assert!(empty.stderr.contains("no dead rows match"), "{empty:?}");
     for command in ["list", "replay", "discard"] {
         let output = library.try_run(&[command, "--sink", "goon"]);
         let output = output.await.assert_code(2);
