@@ -29,7 +29,7 @@ run_tier = ulimit -Sn "$$(ulimit -Hn)"; unset TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP
 
 # The groups of install.sh that each tier needs.
 gate_groups := rust python nextest clients browser promtool sql
-all_groups := $(gate_groups) kafka nats collector nestjs
+all_groups := $(gate_groups) kafka nats collector nestjs frameworks
 third_party_groups := $(all_groups) writers examples kafka-tools broker-clients debezium latest-clients \
 	migration-tools
 

@@ -12,6 +12,7 @@ updates:
     directories:
       - /packages/js
       - /examples/express
+      - /examples/frameworks
       - /examples/nestjs
       - /examples/typescript
       - /tests/consumers
@@ -33,6 +34,7 @@ updates:
     directories:
       - /packages/python/tests
       - /examples/django
+      - /examples/frameworks
       - /tests/consumers
       - /tests/consumers/brokers
       - /tests/examples
@@ -47,6 +49,7 @@ updates:
 
   - package-ecosystem: gomod
     directories:
+      - /examples/frameworks/watermill
       - /examples/go
       - /examples/writers/go
       - /tests/support/scripts/collector
@@ -57,6 +60,7 @@ updates:
   # Omits tests/support/scripts/kafka, whose version install.sh selects.
   - package-ecosystem: maven
     directories:
+      - /examples/frameworks/spring
       - /examples/spring-boot
       - /examples/writers/java
       - /tests/examples/migration_tools/java

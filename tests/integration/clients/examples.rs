@@ -1,4 +1,4 @@
-//! Runs `tests/examples`: the recipes for migration tools, and the example services.
+//! Runs `tests/examples`: the recipes for migration tools and frameworks, and the example services.
 
 use std::path::Path;
 
@@ -43,4 +43,12 @@ async fn services_run_from_the_packages() {
     let broker = shared_rabbit().await.create_vhost().await;
     let env = [("PACKAGES", packages), ("TOA_OUTBOX_AMQP", &broker)];
     assert_tests_pass(&["test_services"], &env).await;
+}
+
+/// Runs `examples/frameworks`. The messages are the same on every store.
+#[store_test(sqlite, nightly)]
+async fn rabbitmq_frameworks_receive_events() {
+    let broker = shared_rabbit().await.create_vhost().await;
+    let command = ["python3", "-m", "unittest", "frameworks.test_consumers"];
+    assert_succeeds_with(TESTS, &command, &[("TOA_OUTBOX_AMQP", &broker)]).await;
 }

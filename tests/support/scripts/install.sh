@@ -12,7 +12,8 @@
 # Node clients of both, and `kafka-tools` Kafka's command-line tools. `migration-tools` installs
 # those for Go and Java, and `latest-clients` a newer Node.js, with the libraries that need it.
 # `collector` builds an OpenTelemetry Collector with Go, and `mutants` cargo-mutants. `browser`
-# installs axe-core, and `nestjs` the libraries of the NestJS example.
+# installs axe-core, and `nestjs` the libraries of the NestJS example. `frameworks` builds the
+# consumers of examples/frameworks.
 #
 # MONGODB_VERSION, RABBITMQ_VERSION, KAFKA_VERSION and NATS_VERSION select the versions. The links
 # .servers/current, .servers/kafka and .servers/nats point to the latest selection. Tests also read
@@ -169,6 +170,9 @@ if [[ " $* " == *" browser "* && ! -d .servers/axe/node_modules/axe-core ]]; the
 fi
 if [[ " $* " == *" examples "* ]]; then
     tests/examples/install.sh
+fi
+if [[ " $* " == *" frameworks "* ]]; then
+    tests/examples/frameworks/install.sh
 fi
 if [[ " $* " == *" migration-tools "* ]]; then
     tests/examples/migration_tools/install.sh

@@ -4,7 +4,7 @@
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
 #                         [deny] [release] [promtool] [sql] [writers] [examples] [kafka] [nats]
 #                         [broker-clients] [kafka-tools] [latest-clients] [migration-tools]
-#                         [collector] [nextest] [mutants] [nestjs]
+#                         [collector] [nextest] [mutants] [nestjs] [frameworks]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../../.."
 
@@ -60,7 +60,7 @@ for group in "$@"; do
         # better-sqlite3 and Confluent's Kafka client are compiled.
         has c++ || package 'a C++ compiler' build-essential
         ;;
-    writers | migration-tools)
+    writers | migration-tools | frameworks)
         # Go and Maven download the libraries, for the example writers when the tests build them.
         [[ $(go env GOVERSION 2>/dev/null) =~ go1\.([0-9]+) && ${BASH_REMATCH[1]} -ge 26 ]] ||
             missing+=('Go 1.26 or later: https://go.dev/dl/')

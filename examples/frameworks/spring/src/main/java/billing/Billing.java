@@ -1,0 +1,40 @@
+package billing;
+
+import java.util.function.Consumer;
+import org.springframework.amqp.rabbit.annotation.Exchange;
+import org.springframework.amqp.rabbit.annotation.Queue;
+import org.springframework.amqp.rabbit.annotation.QueueBinding;
+import org.springframework.amqp.rabbit.annotation.RabbitListener;
+import org.springframework.amqp.support.converter.JacksonJsonMessageConverter;
+import org.springframework.boot.SpringApplication;
+import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.context.annotation.Bean;
+
+/** One consumer with Spring AMQP, and one with Spring Cloud Stream. Run `mvn spring-boot:run`. */
+@SpringBootApplication
+public class Billing {
+    record Order(long id) {}
+
+    public static void main(String[] args) {
+        SpringApplication.run(Billing.class, args);
+    }
+
+    /** Without it, a listener must take a String or bytes. Any other one discards every message. */
+    @Bean
+    JacksonJsonMessageConverter jsonConverter() {
+        return new JacksonJsonMessageConverter();
+    }
+
+    @RabbitListener(bindings = @QueueBinding(
+        value = @Queue("billing.spring"),
+        exchange = @Exchange(name = "shop.orders.placed", type = "fanout")))
+    void bill(Order order) {
+        System.out.println("billing order " + order.id());
+    }
+
+    /** Spring Cloud Stream binds this function as application.properties says. */
+    @Bean
+    Consumer<Order> ship() {
+        return order -> System.out.println("shipping order " + order.id());
+    }
+}
