@@ -43,7 +43,7 @@ groups:
           description: 'For the reason, run: toa-outbox status'
 
       - alert: ToaOutboxMetricsAbsent
-        expr: absent(toa_outbox_oldest_unpublished_seconds)
+        expr: absent(toa_outbox_backlog_age_seconds)
         for: 5m
         labels: { severity: critical }
         annotations:

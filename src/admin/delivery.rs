@@ -75,8 +75,10 @@ pub enum DeliveryState {
     Delivered,
     /// It is [scheduled](crate::Event::not_before) for later.
     Scheduled,
-    /// It waits for its first attempt, or for a retry.
-    Outstanding,
+    /// It is due, and has not failed yet.
+    Pending,
+    /// It has failed, and will be attempted again.
+    Retrying,
     /// It failed, and is kept but no longer retried.
     Dead,
     /// It ended without reaching the sink, for a [reason](Delivery::skip_reason).
@@ -84,11 +86,17 @@ pub enum DeliveryState {
 }
 
 impl DeliveryState {
+    /// Returns `true` if it is pending or retrying.
+    pub fn is_backlog(self) -> bool {
+        matches!(self, Self::Pending | Self::Retrying)
+    }
+
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Delivered => "delivered",
             Self::Scheduled => "scheduled",
-            Self::Outstanding => "outstanding",
+            Self::Pending => "pending",
+            Self::Retrying => "retrying",
             Self::Dead => "dead",
             Self::Skipped => "skipped",
         }
@@ -190,8 +198,8 @@ impl Delivery {
     }
 
     fn from_pending(pending: &PendingDelivery) -> Self {
-        let state = DeliveryState::Outstanding;
         let error = pending.error.as_deref();
+        let state = error.map_or(DeliveryState::Pending, |_| DeliveryState::Retrying);
         let next_attempt_at = pending.next_attempt_at;
         Self {
             next_attempt_at: next_attempt_at.filter(|&at| at != PARKED).map(Date),
@@ -286,7 +294,7 @@ pub(super) fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rend
             let state = if row.scheduled_for().is_some() {
                 DeliveryState::Scheduled
             } else {
-                DeliveryState::Outstanding
+                DeliveryState::Pending
             };
             Delivery {
                 next_attempt_at: row.pending,

@@ -178,7 +178,7 @@ fn describe_row(
             }
             delivery.issue = find_issue(&delivery, &rendered, registry, membership, table);
             // An orphaned delivery waits on a registered route that no running relay serves.
-            delivery.is_orphaned = delivery.state == DeliveryState::Outstanding
+            delivery.is_orphaned = delivery.state.is_backlog()
                 && registration.is_some()
                 && !membership.is_covered(table, &route);
 
@@ -231,7 +231,7 @@ fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rend
     // The lowest rank wins.
     let rank = |(delivery, rendered): &(Delivery, Rendered)| {
         let state = match delivery.state {
-            DeliveryState::Scheduled | DeliveryState::Outstanding => 0,
+            DeliveryState::Scheduled | DeliveryState::Pending | DeliveryState::Retrying => 0,
             DeliveryState::Dead => 1,
             _ if delivery.skip_reason == Some(SkipCause::BeforeStart.as_str()) => 4,
             DeliveryState::Skipped => 2,
@@ -266,7 +266,7 @@ fn find_issue(
     membership: &MembershipSnapshot,
     outbox: &str,
 ) -> Option<String> {
-    let is_outstanding = delivery.state == DeliveryState::Outstanding;
+    let is_outstanding = delivery.state.is_backlog();
     if is_outstanding && let Some(pause) = registry.paused.get(&*delivery.route.sink) {
         return Some(format!("sink is paused: {}", pause.reason));
     }

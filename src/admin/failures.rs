@@ -104,7 +104,7 @@ fn outbox_groups(
         if let Some((likely_cause, reason)) = blocker(sink, mask.is_some()) {
             groups.push(FailureSummary {
                 reason,
-                truncated: sink.outstanding_more,
+                truncated: sink.backlog_more,
                 components: components.clone(),
                 likely_cause,
                 is_blocked: true,
@@ -194,7 +194,7 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
         error,
         fault: None,
         is_dead: false,
-        deliveries: sink.outstanding,
+        deliveries: sink.backlog,
         was_attempted: false,
         labels: sink.events.clone(),
         since,

@@ -65,7 +65,7 @@ impl RowAction {
             Some(StateFilter::Delivered | StateFilter::All)
         );
         if self == Self::Discard && has_delivered {
-            let expected = "expected dead, outstanding, retrying, scheduled, skipped or unreadable";
+            let expected = "expected dead, backlog, retrying, scheduled, skipped or unreadable";
             return Err(invalid_arg(terms.state, "", expected));
         }
         Ok(())
@@ -221,7 +221,7 @@ impl<'a> Plan<'a> {
         let filter = &self.requested;
         let is_backlog = matches!(
             filter.state,
-            None | Some(StateFilter::Retrying | StateFilter::Outstanding)
+            None | Some(StateFilter::Retrying | StateFilter::Backlog)
         );
         if !is_backlog || !filter.ids.is_empty() {
             return;

@@ -64,7 +64,7 @@ impl ListedRow {
 #[non_exhaustive]
 pub struct OutboxStatus {
     /// The rows with an outstanding delivery, except for the `scheduled` ones.
-    pub outstanding: u64,
+    pub backlog: u64,
     /// The rows that are [scheduled](crate::Event::not_before) for later.
     pub scheduled: u64,
     /// How long the oldest outstanding row has been due, in whole seconds. `None` if none is due.
@@ -81,7 +81,7 @@ impl OutboxStatus {
             .oldest_seconds
             .and_then(|seconds| u64::try_from(seconds).ok());
         Self {
-            outstanding: backlog.unpublished,
+            backlog: backlog.backlog,
             scheduled: backlog.scheduled,
             lag: lag.map(Duration::from_secs),
             sinks: health.sinks.into_iter().map(SinkSummary::new).collect(),
@@ -104,7 +104,7 @@ pub struct SinkSummary {
     /// The worst state that any of its issues causes.
     pub state: SinkState,
     /// The rows that it has yet to receive, including all that no relay has handled yet.
-    pub outstanding: u64,
+    pub backlog: u64,
     /// Those of them that have failed before.
     pub retrying: u64,
     /// The rows with a dead letter for it.
@@ -118,7 +118,7 @@ impl SinkSummary {
         Self {
             name: status.sink,
             state,
-            outstanding: status.outstanding,
+            backlog: status.backlog,
             retrying: status.retrying,
             dead: status.dead,
             pause: status.paused,

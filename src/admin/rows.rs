@@ -104,7 +104,7 @@ fn scans_newest_first(filter: &RowQuery) -> bool {
     }
     !matches!(
         filter.state(),
-        StateFilter::Outstanding | StateFilter::Retrying | StateFilter::Scheduled
+        StateFilter::Backlog | StateFilter::Retrying | StateFilter::Scheduled
     )
 }
 

@@ -94,7 +94,7 @@ impl Status {
         // `assess`, which would take them to mean that the backlog is too large to count.
         for SinkHealth { status, .. } in &mut health.sinks {
             if unreadable.contains(&status.outbox) {
-                status.outstanding_more = true;
+                status.backlog_more = true;
                 status.retrying_more = true;
                 status.dead_more = true;
             }
@@ -121,10 +121,10 @@ pub(crate) struct OutboxBacklog {
     /// Whether the service that writes the outbox relays it, which excludes it from discovery.
     pub(crate) embedded: bool,
     /// Does not include `scheduled`.
-    pub(crate) unpublished: u64,
+    pub(crate) backlog: u64,
     /// Whether counting stopped at the limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) unpublished_more: bool,
+    pub(crate) backlog_more: bool,
     pub(crate) due: u64,
     /// Rows that are scheduled for later.
     pub(crate) scheduled: u64,
@@ -157,7 +157,7 @@ pub(crate) struct LaneOwner {
     pub(crate) instance: Option<String>,
     pub(crate) alive: bool,
     pub(crate) lanes: usize,
-    pub(crate) unpublished: u64,
+    pub(crate) backlog: u64,
 }
 
 /// Returns the backlog of each readable outbox, the observations for the health report, and the
@@ -414,8 +414,8 @@ impl OutboxBacklog {
             name: name.to_owned(),
             // An embedded outbox is relayed by the service that writes it, not by a sidecar.
             embedded: registry.outbox(name).is_some_and(|record| record.embedded),
-            unpublished: backlog.unpublished,
-            unpublished_more: backlog.is_truncated,
+            backlog: backlog.unpublished,
+            backlog_more: backlog.is_truncated,
             due: backlog.due,
             scheduled: backlog.scheduled,
             scheduled_more: backlog.scheduled_truncated,
@@ -440,7 +440,7 @@ pub(crate) struct InstanceStatus {
     pub(crate) alive: bool,
     /// The minimum and maximum lanes per outbox, which differ if their configurations do.
     lanes: (usize, usize),
-    pub(crate) unpublished: u64,
+    pub(crate) backlog: u64,
 }
 
 impl InstanceStatus {
@@ -467,11 +467,11 @@ pub(crate) fn instance_statuses(outboxes: &[OutboxBacklog]) -> Vec<InstanceStatu
                 name: owner.instance.clone(),
                 alive: owner.alive,
                 lanes: (owner.lanes, owner.lanes),
-                unpublished: 0,
+                backlog: 0,
             });
             let (min, max) = entry.lanes;
             entry.lanes = (min.min(owner.lanes), max.max(owner.lanes));
-            entry.unpublished += owner.unpublished;
+            entry.backlog += owner.backlog;
         }
     }
     instances.into_values().collect()
@@ -488,13 +488,13 @@ fn lane_owners(
     backlog: &LaneBacklog,
 ) -> Vec<LaneOwner> {
     let owner = |instance: Option<&str>, alive, lanes: &[u8]| {
-        let unpublished = lanes.iter().filter_map(|lane| backlog.by_lane.get(lane));
+        let counts = lanes.iter().filter_map(|lane| backlog.by_lane.get(lane));
         LaneOwner {
             sink: sink.to_owned(),
             instance: instance.map(str::to_owned),
             alive,
             lanes: lanes.len(),
-            unpublished: unpublished.sum(),
+            backlog: counts.sum(),
         }
     };
 

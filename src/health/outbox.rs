@@ -176,7 +176,7 @@ impl ObservedOutbox {
     /// A row is overdue, although none of the outbox's sinks has an outstanding one.
     fn unawaited_rows(&self, observed: &Observations) -> Option<Issue> {
         let table = &self.name.table;
-        let is_awaited = observed.sinks_of(table).any(|sink| sink.outstanding > 0);
+        let is_awaited = observed.sinks_of(table).any(|sink| sink.backlog > 0);
         if !observed.has_sink(table) || is_awaited || self.oldest_age <= LAG_AGE {
             return None;
         }

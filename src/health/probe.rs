@@ -432,7 +432,7 @@ impl OutboxProbe {
 
     fn unknown_route_issue(&self, route: &RouteId, count: u64) -> Issue {
         let rows = counted(count, "row is", "rows are");
-        let discard = CliCommand::new("discard --state outstanding")
+        let discard = CliCommand::new("discard --state backlog")
             .option("--sink", &route.sink)
             .option("--event", &route.label)
             .option("--outbox", self.name.selector())

@@ -90,7 +90,7 @@ impl SinkStatus {
         let has_backlog = observed
             .sinks
             .iter()
-            .any(|other| other.sink == self.sink && other.outstanding > 0);
+            .any(|other| other.sink == self.sink && other.backlog > 0);
         if matches!(entry.scope, IssueScope::Sink | IssueScope::Partition(_)) && !has_backlog {
             issue.remedy += "; no row is waiting, so if it is already fixed, this clears with the \
                              next delivery or within two minutes";
@@ -181,9 +181,9 @@ impl SinkStatus {
     /// Returns a "lagging" issue if the backlog is old or too large to count. Returns `None` if it
     /// has another explanation: the sink is down, or all its rows are retrying or unreadable.
     fn lag_issue(&self, observed: &Observations, report: &Report) -> Option<Issue> {
-        // `age` is that of the oldest outstanding row. `outstanding_more` means that counting
+        // `age` is that of the oldest outstanding row. `backlog_more` means that counting
         // stopped at its limit.
-        if self.age() <= LAG_AGE && !self.outstanding_more {
+        if self.age() <= LAG_AGE && !self.backlog_more {
             return None;
         }
 
@@ -195,13 +195,13 @@ impl SinkStatus {
             .sum();
         let stuck = self.retrying + unreadable;
         // There are outstanding rows, and the retrying and unreadable ones account for all of them.
-        let is_all_stuck = (1..=stuck).contains(&self.outstanding) && !self.outstanding_more;
+        let is_all_stuck = (1..=stuck).contains(&self.backlog) && !self.backlog_more;
         // The only state above `Down` is `Paused`.
         if state >= SinkState::Down || is_all_stuck {
             return None;
         }
 
-        let rows = plural(at_least(self.outstanding, self.outstanding_more), "row");
+        let rows = plural(at_least(self.backlog, self.backlog_more), "row");
         let age = format_secs(self.age().as_secs());
         let cause = format!("lagging: {rows} and {age} behind");
 
@@ -328,10 +328,10 @@ impl SinkStatus {
 
     /// Says what happens to the rows of a sink that no instance serves.
     fn describe_unserved_rows(&self) -> String {
-        let rows = match self.outstanding {
+        let rows = match self.backlog {
             0 => "new rows are".to_owned(),
             count => {
-                let count = at_least(count, self.outstanding_more);
+                let count = at_least(count, self.backlog_more);
                 counted(count, "outstanding row is", "outstanding rows are")
             }
         };

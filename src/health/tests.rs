@@ -38,8 +38,8 @@ fn idle_sink(outbox: &str) -> SinkStatus {
         grace: None,
         is_abandoned: false,
         paused: None,
-        outstanding: 0,
-        outstanding_more: false,
+        backlog: 0,
+        backlog_more: false,
         oldest: None,
         retrying: 0,
         retrying_more: false,
@@ -93,7 +93,7 @@ const CASES: [(Change, SinkState); 20] = [
         Healthy,
     ),
     (|sink| set_age(sink, 61), Lagging),
-    (|sink| sink.outstanding_more = true, Lagging),
+    (|sink| sink.backlog_more = true, Lagging),
     (|sink| sink.retrying = 1, Degraded),
     (|sink| sink.dead = 1, Degraded),
     (|sink| sink.abandoned = 1, Degraded),
@@ -160,7 +160,7 @@ fn greatest_applicable_state_wins() {
 fn concurrency_is_advised_only_for_unexplained_lag() {
     let advises_concurrency = |change: Change| {
         let mut sink = idle_sink("pots");
-        sink.outstanding = 3;
+        sink.backlog = 3;
         set_age(&mut sink, 61);
         change(&mut sink);
         let report = assess(Observations {

@@ -91,6 +91,7 @@ pub(crate) struct RowSummary {
     pub(crate) not_before: Option<Date>,
     pub(crate) published_at: Option<Date>,
     /// `None` if the row is outstanding on every registered route.
+    #[serde(rename = "backlog")]
     pub(crate) outstanding: Option<Vec<PendingDelivery>>,
     pub(crate) dead: Vec<DeadDelivery>,
     pub(crate) skipped: Vec<SkippedDelivery>,
@@ -155,7 +156,7 @@ impl RowSummary {
         };
 
         let mut row = json!(self);
-        for list in ["outstanding", "dead", "skipped"] {
+        for list in ["backlog", "dead", "skipped"] {
             for entry in row[list].as_array_mut().into_iter().flatten() {
                 let label = entry["label"].as_str().unwrap_or_default();
                 if label.starts_with(NAMED_PREFIX) {

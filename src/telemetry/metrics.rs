@@ -164,7 +164,7 @@ impl LabelMetrics {
     fn new(sink_tags: &[Tag], label: &str) -> Self {
         let tags = |extra: &[Tag]| [sink_tags, &[("event", label.to_owned())], extra].concat();
         Self {
-            published: counter!(PUBLISHED, &tags(&[])),
+            published: counter!(DELIVERED, &tags(&[])),
             failed: KINDS.map(|(_, kind)| counter!(FAILED, &tags(&[("kind", kind.to_owned())]))),
         }
     }
@@ -302,7 +302,7 @@ impl BacklogMetrics {
     pub(crate) fn new(component: &str) -> Self {
         let tags = [("component", component.to_owned())];
         Self {
-            unpublished: gauge!(UNPUBLISHED, &tags),
+            unpublished: gauge!(BACKLOG, &tags),
             oldest: gauge!(OLDEST, &tags),
         }
     }

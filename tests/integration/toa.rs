@@ -119,7 +119,7 @@ async fn wait_issue(fixture: &Fixture, sink: &str, kind: &str, text: &str) -> Va
 async fn wait_idle(fixture: &Fixture, sink: &str) {
     eventually(TIMEOUT, &format!("{sink} is idle"), async || {
         let status = sink_status(fixture, sink).await;
-        let is_idle = status["state"] == "healthy" && status["outstanding"] == 0;
+        let is_idle = status["state"] == "healthy" && status["backlog"] == 0;
         is_idle.then_some(()).ok_or(status.to_string())
     })
     .await;

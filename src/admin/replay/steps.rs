@@ -184,7 +184,7 @@ fn discards(filter: &RowQuery, stored: &RowMatch, state: StateFilter) -> bool {
         (Some(StateFilter::Unreadable), _) => state != StateFilter::Skipped,
         (Some(requested), _) => requested == state || requested == StateFilter::All,
         // An id alone never takes a message from a sink that may still deliver it.
-        (None, StateFilter::Outstanding) => filter.sink.is_some() || is_unreadable(stored),
+        (None, StateFilter::Backlog) => filter.sink.is_some() || is_unreadable(stored),
         // Nor does it discard more when the command is repeated.
         (None, StateFilter::Skipped) => {
             let has_discarded = stored
@@ -218,7 +218,7 @@ fn discard_step(
         RouteState::Outstanding(entry) => {
             let has_failed = entry.error.is_some();
             let is_retrying = filter.state == Some(StateFilter::Retrying) && has_failed;
-            let is_selected = (selects(StateFilter::Outstanding) || is_retrying)
+            let is_selected = (selects(StateFilter::Backlog) || is_retrying)
                 && filter.matches(row, route, entry.error.as_deref());
             // While a failed delivery backs off, no relay sends it, so the discard need not pause
             // its sink. `None` means that a relay may send it at any time.
@@ -232,7 +232,7 @@ fn discard_step(
             is_selected.then_some(Step::Skip(SkipReason::Scheduled(terms.sink)))
         }
         RouteState::Unattempted => {
-            let is_selected = selects(StateFilter::Outstanding) && filter.matches(row, route, None);
+            let is_selected = selects(StateFilter::Backlog) && filter.matches(row, route, None);
             is_selected.then_some(Step::DiscardOutstanding { retry_at: None })
         }
         // A skipped delivery has already ended, but is reported as a problem if nobody chose to
@@ -291,7 +291,7 @@ fn discard_whole_row(
             unfinished.extend(outbox.routes.list.iter().map(|route| &route.id));
         }
         // `steps` does not cover the assumed routes, so apply the filter to them here.
-        discards(filter, stored, StateFilter::Outstanding)
+        discards(filter, stored, StateFilter::Backlog)
             && unfinished
                 .iter()
                 .all(|route| filter.matches(row, route, None))
@@ -366,11 +366,11 @@ fn replays(filter: &RowQuery, stored: &RowMatch, route: &RouteId) -> bool {
         }
         RouteState::Outstanding(entry) => {
             let is_retrying = requested == StateFilter::Retrying && entry.error.is_some();
-            (selects(StateFilter::Outstanding) || is_retrying)
+            (selects(StateFilter::Backlog) || is_retrying)
                 && filter.matches(row, route, entry.error.as_deref())
         }
         RouteState::Unattempted => {
-            (selects(StateFilter::Outstanding) || requested == StateFilter::Scheduled)
+            (selects(StateFilter::Backlog) || requested == StateFilter::Scheduled)
                 && filter.matches(row, route, None)
         }
         RouteState::Skipped(skipped) => {

@@ -106,7 +106,7 @@ impl ValueEnum for StateFilter {
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
         let help = match self {
-            Self::Outstanding => "Not delivered yet, and not scheduled for later",
+            Self::Backlog => "Not delivered yet, and not scheduled for later",
             Self::Scheduled => "Scheduled for later",
             Self::Retrying => "Outstanding after a failed attempt, or postponed",
             Self::Dead => "Dead-lettered",
@@ -119,8 +119,6 @@ impl ValueEnum for StateFilter {
             Self::Unreadable => "Malformed, altered or too large, so it cannot be delivered",
             Self::All => "Outstanding, scheduled, dead-lettered, delivered or skipped",
         };
-        // `status` uses that word for the failures that cost no attempt.
-        let alias = (*self == Self::Retrying).then_some("postponed");
-        Some(PossibleValue::new(self.as_str()).aliases(alias).help(help))
+        Some(PossibleValue::new(self.as_str()).help(help))
     }
 }

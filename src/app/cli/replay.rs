@@ -28,7 +28,7 @@ use crate::{
     store::inspect::RowQuery,
 };
 
-const BLOCKED_KEY_HINT: &str = "without --state, --key selects only dead letters; to unblock a key, find its first row with `toa-outbox list --key KEY --state outstanding`, then pass that row's id and --sink";
+const BLOCKED_KEY_HINT: &str = "without --state, --key selects only dead letters; to unblock a key, find its first row with `toa-outbox list --key KEY --state backlog`, then pass that row's id and --sink";
 
 #[derive(Args)]
 pub(super) struct LimitArgs {

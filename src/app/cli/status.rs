@@ -140,8 +140,8 @@ const SINK_COLUMNS: [Column<SinkHealth>; 9] = [
     ("KIND", |sink| sink.status.kind.clone()),
     ("ORDER", |sink| sink.status.order.name().into()),
     ("STATE", |sink| sink.state.to_string()),
-    ("OUTSTANDING", |sink| {
-        format_count(sink.status.outstanding, sink.status.outstanding_more)
+    ("BACKLOG", |sink| {
+        format_count(sink.status.backlog, sink.status.backlog_more)
     }),
     ("OLDEST", |sink| {
         let Some(oldest) = &sink.status.oldest else {
@@ -172,9 +172,9 @@ const OUTBOX_COLUMNS: [Column<OutboxBacklog>; 6] = [
         let flag = if outbox.embedded { " (embedded)" } else { "" };
         format!("{}{flag}", outbox.title)
     }),
-    ("UNPUBLISHED", |outbox| match outbox.scheduled {
-        0 => outbox.unpublished.to_string(),
-        scheduled => format!("{} and {scheduled} scheduled", outbox.unpublished),
+    ("BACKLOG", |outbox| match outbox.scheduled {
+        0 => outbox.backlog.to_string(),
+        scheduled => format!("{} and {scheduled} scheduled", outbox.backlog),
     }),
     ("OLDEST", |outbox| or_dash(outbox.format_oldest())),
     ("DEAD", |outbox| format_count(outbox.dead, outbox.dead_more)),
@@ -201,7 +201,7 @@ const INSTANCE_COLUMNS: [Column<InstanceStatus>; 5] = [
         Some(_) => "no".into(),
     }),
     ("LANES", InstanceStatus::format_lanes),
-    ("UNPUBLISHED", |instance| instance.unpublished.to_string()),
+    ("BACKLOG", |instance| instance.backlog.to_string()),
 ];
 
 const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [

@@ -114,7 +114,7 @@ pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields)
     let states: &[&str] = match kind {
         ActionKind::Replay => &["dead", "skipped", "delivered"],
         ActionKind::Retry => &["retrying"],
-        ActionKind::Discard => &["dead", "outstanding", "retrying", "skipped", "unreadable"],
+        ActionKind::Discard => &["dead", "backlog", "retrying", "skipped", "unreadable"],
         // These select no rows, so the state is only a placeholder for `Search::parse`.
         ActionKind::Pause | ActionKind::Resume => &["dead"],
     };
@@ -148,7 +148,7 @@ pub(super) fn deliveries_name(search: &Search) -> [&'static str; 2] {
         StateFilter::Skipped => ["skipped delivery", "skipped deliveries"],
         StateFilter::Delivered => ["delivered message", "delivered messages"],
         StateFilter::Retrying => ["retrying delivery", "retrying deliveries"],
-        StateFilter::Outstanding => ["outstanding delivery", "outstanding deliveries"],
+        StateFilter::Backlog => ["outstanding delivery", "outstanding deliveries"],
         StateFilter::Unreadable => [
             "delivery of an unreadable row",
             "deliveries of unreadable rows",

@@ -180,7 +180,7 @@ pub(super) fn group_url(path: &str, group: &FailureSummary, action: Option<&str>
         "dead"
     } else if group.is_blocked {
         // A sink-wide failure is not recorded in the rows, so list the whole backlog.
-        "outstanding"
+        "backlog"
     } else {
         "retrying"
     };

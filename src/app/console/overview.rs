@@ -86,13 +86,13 @@ impl View for Overview {
             @if outboxes.is_empty() {
                 (empty_state("No outboxes yet. One appears when a service writes its first row."))
             } @else {
-                (table(&["Outbox", "Unpublished", "Oldest", "Dead", "Finished", "Instances"], outboxes.iter().map(outbox_cells)))
+                (table(&["Outbox", "Backlog", "Oldest", "Dead", "Finished", "Instances"], outboxes.iter().map(outbox_cells)))
             }
             @let instances = instance_statuses(outboxes);
             @if !instances.is_empty() {
                 details data-key="instances" {
                     summary { "Instances and their lanes" }
-                    (table(&["Sink", "Instance", "State", "Lanes (of 128)", "Unpublished"], instances.iter().map(instance_cells)))
+                    (table(&["Sink", "Instance", "State", "Lanes (of 128)", "Backlog"], instances.iter().map(instance_cells)))
                 }
             }
         }
@@ -108,9 +108,9 @@ fn stat_tiles(status: &Status) -> Markup {
 
     // Each count is paired with a flag that marks it as a lower bound, because counting stopped at
     // a limit. An outbox that cannot be observed also makes the total a lower bound.
-    let unpublished = outboxes
+    let backlog = outboxes
         .iter()
-        .map(|outbox| (outbox.unpublished, outbox.unpublished_more))
+        .map(|outbox| (outbox.backlog, outbox.backlog_more))
         .chain([(0, has_issue(IssueKind::Unobservable))]);
     let oldest = outboxes
         .iter()
@@ -136,9 +136,9 @@ fn stat_tiles(status: &Status) -> Markup {
 
     html! {
         div.stat-tiles {
-            // Unpublished rows are normal, so this tile is never highlighted.
-            (tile("/rows", "Unpublished rows", format_sum(unpublished), false))
-            (tile("/rows", "Oldest unpublished", oldest.map_or_else(|| "-".into(), format_secs), has_issue(IssueKind::Lagging)))
+            // A backlog is normal, so this tile is never highlighted.
+            (tile("/rows", "Backlog", format_sum(backlog), false))
+            (tile("/rows", "Oldest in backlog", oldest.map_or_else(|| "-".into(), format_secs), has_issue(IssueKind::Lagging)))
             (tile("/failures", "Retrying", format_sum(retrying), has_issue(IssueKind::Retrying)))
             (tile("/rows?state=dead", "Dead letters", format_sum(dead), has_issue(IssueKind::DeadLetters)))
         }
@@ -166,14 +166,14 @@ fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
                 @for (name, state) in states {
                     // `health.sinks` has one entry for each pair of a sink and an outbox.
                     @let sources: Vec<_> = health.sinks.iter().map(|sink| &sink.status).filter(|status| status.sink == name).collect();
-                    @let backlog = sources.iter().map(|source| (source.outstanding, source.outstanding_more));
+                    @let backlog = sources.iter().map(|source| (source.backlog, source.backlog_more));
                     li data-sink=(name) {
                         div.sources { (render_sources(&sources)) }
                         div.arrow {
                             @if let Some(hour) = hour {
                                 span.rate { strong { (format_count(hour.rate(name), false)) } " per min" }
                             }
-                            a.backlog href=(url("/rows", [("sink", name)])) { strong { (format_sum(backlog)) } " outstanding" }
+                            a.backlog href=(url("/rows", [("sink", name)])) { strong { (format_sum(backlog)) } " in backlog" }
                         }
                         a.node href=(sinks::sink_url(name)) {
                             strong { (name) }
@@ -194,15 +194,15 @@ const MAX_SOURCES: usize = 6;
 /// Renders the outboxes of a sink, with the largest backlog first.
 fn render_sources(sources: &[&SinkStatus]) -> Markup {
     let mut sources = sources.to_vec();
-    sources.sort_by_key(|source| std::cmp::Reverse(source.outstanding));
+    sources.sort_by_key(|source| std::cmp::Reverse(source.backlog));
 
     html! {
         @if sources.is_empty() { small { "no outbox" } }
         @for source in sources.iter().take(MAX_SOURCES) {
             a.node href=(url("/rows", [("outbox", &*source.outbox), ("sink", &source.sink)])) {
                 (source.title)
-                @if sources.len() > 1 && source.outstanding > 0 {
-                    (badge("plain", &format_count(source.outstanding, source.outstanding_more)))
+                @if sources.len() > 1 && source.backlog > 0 {
+                    (badge("plain", &format_count(source.backlog, source.backlog_more)))
                 }
             }
         }
@@ -219,7 +219,7 @@ fn outbox_cells(outbox: &OutboxBacklog) -> Vec<Markup> {
     vec![
         html! { (outbox.title) },
         html! {
-            a href=(rows_url("outstanding")) { (format_count(outbox.unpublished, outbox.unpublished_more)) }
+            a href=(rows_url("backlog")) { (format_count(outbox.backlog, outbox.backlog_more)) }
             @if outbox.scheduled > 0 { " and " a href=(rows_url("scheduled")) { (format_count(outbox.scheduled, outbox.scheduled_more)) " scheduled" } }
         },
         html! { (outbox.format_oldest().unwrap_or_else(|| "-".into())) },
@@ -256,6 +256,6 @@ fn instance_cells(instance: &InstanceStatus) -> Vec<Markup> {
             badge("bad", "unresponsive")
         },
         html! { (instance.format_lanes()) },
-        html! { (format_count(instance.unpublished, false)) },
+        html! { (format_count(instance.backlog, false)) },
     ]
 }

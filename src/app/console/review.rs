@@ -151,8 +151,8 @@ impl Review {
     fn count_backlog(&mut self, status: &Status) {
         for sink in status.health.sinks.iter().map(|sink| &sink.status) {
             if self.params.get("sink") == Some(&sink.sink) {
-                self.count += sink.outstanding;
-                self.truncated = self.truncated || sink.outstanding_more;
+                self.count += sink.backlog;
+                self.truncated = self.truncated || sink.backlog_more;
             }
         }
     }

@@ -128,7 +128,7 @@ impl RowPage {
                 // one accepts the loss, and clears it from the report.
                 @if SkipCause::DROPPED.iter().any(|cause| delivery.skip_reason == Some(cause.as_str())) { (discard("skipped")) }
             },
-            DeliveryState::Outstanding => discard("outstanding"),
+            DeliveryState::Pending | DeliveryState::Retrying => discard("backlog"),
             DeliveryState::Delivered => review("Resend …", "replay", "delivered"),
             DeliveryState::Skipped | DeliveryState::Scheduled => return html! {},
         };
@@ -169,7 +169,7 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
     let kind = match delivery.state {
         DeliveryState::Delivered => "good",
         DeliveryState::Scheduled | DeliveryState::Skipped => "plain",
-        DeliveryState::Outstanding => "warn",
+        DeliveryState::Pending | DeliveryState::Retrying => "warn",
         DeliveryState::Dead => "bad",
     };
 

@@ -126,7 +126,7 @@ fn list_filter(search: &Search, fields: &Fields) -> RowQuery {
     // Queues, and the rows of one key, are listed in the order of delivery.
     filter.newest = filter.key.is_none()
         && match filter.state() {
-            StateFilter::Outstanding | StateFilter::Retrying => filter.condition.is_some(),
+            StateFilter::Backlog | StateFilter::Retrying => filter.condition.is_some(),
             StateFilter::Scheduled => false,
             _ => true,
         };

@@ -139,13 +139,7 @@ fn running_forms(name: &str, session: &Session) -> Markup {
 }
 
 const COLUMNS: [&str; 7] = [
-    "Outbox",
-    "Events",
-    "State",
-    "Outstanding",
-    "Oldest",
-    "Retrying",
-    "Dead",
+    "Outbox", "Events", "State", "Backlog", "Oldest", "Retrying", "Dead",
 ];
 
 /// Renders the status of one sink in one outbox, in the order of [`COLUMNS`].
@@ -164,7 +158,7 @@ fn cells(health: &SinkHealth) -> Vec<Markup> {
         html! { (sink.title) },
         html! { (Vec::from_iter(sink.events.clone()).join(", ")) },
         state_badge(health.state),
-        html! { a href=(rows_url("outstanding")) { (format_count(sink.outstanding, sink.outstanding_more)) } },
+        html! { a href=(rows_url("backlog")) { (format_count(sink.backlog, sink.backlog_more)) } },
         html! {
             @match &sink.oldest {
                 Some(oldest) => a href=(url("/row", [("id", oldest.row.as_str())])) { (format_millis(oldest.age.max(0))) },

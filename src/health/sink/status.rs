@@ -87,8 +87,8 @@ pub(crate) struct SinkStatus {
     pub(crate) is_abandoned: bool,
     pub(crate) paused: Option<Pause>,
     /// Outstanding rows. New and partially delivered rows are each counted up to [`MAX_COUNT`].
-    pub(crate) outstanding: u64,
-    pub(crate) outstanding_more: bool,
+    pub(crate) backlog: u64,
+    pub(crate) backlog_more: bool,
     pub(crate) oldest: Option<OldestRow>,
     pub(crate) retrying: u64,
     pub(crate) retrying_more: bool,
@@ -486,9 +486,9 @@ impl SinkStatus {
             grace: sink.grace,
             is_abandoned: sink.is_abandoned,
             paused: snapshot.paused.get(&sink.sink).cloned(),
-            outstanding: outstanding.rows,
+            backlog: outstanding.rows,
             // Each `*_more` flag means that counting stopped at a limit.
-            outstanding_more: is_truncated(outstanding.rows),
+            backlog_more: is_truncated(outstanding.rows),
             oldest: outstanding.oldest,
             retrying: outstanding.failed,
             retrying_more: outstanding.failed_truncated,

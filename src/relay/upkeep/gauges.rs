@@ -378,7 +378,7 @@ impl Gauges {
                 .map_or(Duration::ZERO, OldestRow::due_for);
             self.stats.record_lag(&sink.sink, *age);
 
-            metrics.outstanding.set(status.outstanding as f64);
+            metrics.outstanding.set(status.backlog as f64);
             metrics.oldest.set(*age);
             metrics.retrying.set(status.retrying as f64);
             metrics.dead.set(status.dead as f64);

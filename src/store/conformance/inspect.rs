@@ -373,7 +373,7 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
     });
     fixture.insert(&Vec::from_iter(rows)).await;
 
-    let backlog = parse_filter("--state outstanding --key чай");
+    let backlog = parse_filter("--state backlog --key чай");
     assert_eq!(fixture.query(&backlog).await, expected);
 
     let (first, rest) = ids.split_at(2);

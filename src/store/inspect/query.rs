@@ -72,7 +72,7 @@ impl Progress {
 #[non_exhaustive]
 pub enum StateFilter {
     /// Not delivered yet, and not scheduled for later.
-    Outstanding,
+    Backlog,
     /// Scheduled for later.
     Scheduled,
     /// Outstanding after a failed attempt, or postponed.
@@ -93,7 +93,7 @@ pub enum StateFilter {
 
 impl StateFilter {
     pub(crate) const VALUES: [Self; 8] = [
-        Self::Outstanding,
+        Self::Backlog,
         Self::Scheduled,
         Self::Retrying,
         Self::Dead,
@@ -105,7 +105,7 @@ impl StateFilter {
 
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::Outstanding => "outstanding",
+            Self::Backlog => "backlog",
             Self::Scheduled => "scheduled",
             Self::Retrying => "retrying",
             Self::Dead => "dead",
@@ -258,7 +258,7 @@ impl RowQuery {
         self.state.unwrap_or(if is_lookup {
             StateFilter::All
         } else {
-            StateFilter::Outstanding
+            StateFilter::Backlog
         })
     }
 
@@ -339,10 +339,10 @@ impl RowQuery {
 
         match self.state() {
             // A new row, which has no list of outstanding deliveries.
-            StateFilter::Outstanding if row.outstanding.is_none() => {
+            StateFilter::Backlog if row.outstanding.is_none() => {
                 is_implied && row.scheduled_for().is_none()
             }
-            StateFilter::Outstanding => unfinished.any(|(is_dead, ..)| !is_dead),
+            StateFilter::Backlog => unfinished.any(|(is_dead, ..)| !is_dead),
             StateFilter::Scheduled => is_implied && row.scheduled_for().is_some(),
             StateFilter::Retrying => {
                 unfinished.any(|(is_dead, _, error)| !is_dead && error.is_some())
@@ -424,10 +424,8 @@ impl RowQuery {
 
     /// Returns `true` if rows are read with their events, so that they can be validated.
     pub(crate) fn needs_validation(&self) -> bool {
-        matches!(
-            self.state(),
-            StateFilter::Outstanding | StateFilter::Unreadable
-        ) || !self.ids.is_empty()
+        matches!(self.state(), StateFilter::Backlog | StateFilter::Unreadable)
+            || !self.ids.is_empty()
             || self.state.is_none()
     }
 }

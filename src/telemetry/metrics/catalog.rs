@@ -17,7 +17,7 @@ macro_rules! catalog {
 }
 
 catalog! {
-    describe_counter PUBLISHED = "toa_outbox_published_total",
+    describe_counter DELIVERED = "toa_outbox_delivered_total",
         "Messages delivered to the sink";
     describe_counter UNROUTABLE = "toa_outbox_unroutable_total",
         "Messages dropped because they had no consumer";
@@ -39,10 +39,10 @@ catalog! {
         "Rows received from the change stream";
     describe_counter REOPENED = "toa_outbox_change_stream_reconnects_total",
         "Reconnects of the change stream";
-    describe_gauge UNPUBLISHED = "toa_outbox_unpublished_rows",
-        "Unpublished rows, counted up to 100000";
-    describe_gauge OLDEST = "toa_outbox_oldest_unpublished_seconds",
-        "Time since the oldest unpublished row became due";
+    describe_gauge BACKLOG = "toa_outbox_backlog_rows",
+        "Pending and retrying rows, counted up to 100000";
+    describe_gauge OLDEST = "toa_outbox_backlog_age_seconds",
+        "Time since the oldest pending or retrying row became due";
     describe_gauge IN_FLIGHT = "toa_outbox_in_flight_rows",
         "Rows being delivered to the sink";
     describe_gauge LANES = "toa_outbox_owned_lanes",
@@ -50,7 +50,7 @@ catalog! {
     describe_gauge CURSOR_LAG = "toa_outbox_cursor_lag_seconds",
         "Age of an ordered sink's current row, or 0 if caught up";
     describe_gauge SINK_BACKLOG = "toa_outbox_sink_backlog_rows",
-        "Rows outstanding for the sink";
+        "Pending and retrying rows of the sink";
     describe_gauge SINK_OLDEST = "toa_outbox_sink_backlog_age_seconds",
         "Time since the sink's oldest row became due";
     describe_gauge RETRYING = "toa_outbox_sink_retrying_deliveries",

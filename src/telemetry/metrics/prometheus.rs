@@ -33,7 +33,7 @@ mod tests {
     use super::*;
     use crate::telemetry::metrics::{
         BacklogMetrics, ConnectionMetrics, FailureKind, KINDS, MAX_EVENT_NAMES, SinkMetrics,
-        catalog::PUBLISHED, record_reopen, set_failed_outboxes, set_members, streamed_counter,
+        catalog::DELIVERED, record_reopen, set_failed_outboxes, set_members, streamed_counter,
     };
 
     /// Records sample values and returns the Prometheus exposition text.
@@ -89,9 +89,9 @@ mod tests {
     fn metrics_have_expected_names_and_labels() {
         let text = render_all();
         for line in [
-            "toa_outbox_unpublished_rows{component=\"tea.pots\"} 3",
-            "toa_outbox_oldest_unpublished_seconds{component=\"tea.pots\"} 1.5",
-            "toa_outbox_published_total{component=\"tea.pots\",sink=\"amqp\",event=\"boiled\"} 1",
+            "toa_outbox_backlog_rows{component=\"tea.pots\"} 3",
+            "toa_outbox_backlog_age_seconds{component=\"tea.pots\"} 1.5",
+            "toa_outbox_delivered_total{component=\"tea.pots\",sink=\"amqp\",event=\"boiled\"} 1",
             "toa_outbox_failed_total{component=\"tea.pots\",sink=\"amqp\",event=\"boiled\",kind=\"rejected\"} 1",
             "toa_outbox_failed_total{component=\"tea.pots\",sink=\"amqp\",event=\"boiled\",kind=\"render\"} 0",
             "toa_outbox_completed_rows_total{component=\"tea.pots\",sink=\"amqp\"} 2",
@@ -128,7 +128,7 @@ mod tests {
         let text = recorder.handle().render();
         let series: Vec<_> = text
             .lines()
-            .filter(|line| line.starts_with(PUBLISHED))
+            .filter(|line| line.starts_with(DELIVERED))
             .collect();
         assert_eq!(series.len(), MAX_EVENT_NAMES + 1, "{text}");
         for end in ["event=\"event-0\"} 2", "event=\"*other\"} 5"] {

@@ -246,8 +246,8 @@ impl Oracle {
             let (event, route, key) = (&delivery.write.event, &delivery.route, &delivery.key);
             let row = rows.get(event.id.as_str()).copied();
             let is_in = |field| row.is_some_and(|row| has_entry(row, field, event, key));
-            let is_new = row.is_some_and(|row| row["outstanding"].is_null());
-            let is_visible = is_new || is_in("outstanding") || is_in("dead");
+            let is_new = row.is_some_and(|row| row["backlog"].is_null());
+            let is_visible = is_new || is_in("backlog") || is_in("dead");
             if delivery.is_expected {
                 self.cover("expected", subject(key));
                 if delivery.write.is_overtaken {
@@ -266,7 +266,7 @@ impl Oracle {
                 }
             }
             if self.is_missing(delivery, &accepted) {
-                let state = if is_in("dead") { "dead" } else { "outstanding" };
+                let state = if is_in("dead") { "dead" } else { "backlog" };
                 self.cover(state, subject(key));
                 if !is_visible {
                     let row = row.map_or("no row".into(), Value::to_string);
@@ -274,7 +274,7 @@ impl Oracle {
                     suspects.insert((LOST, subject(key)), details);
                 }
                 let line = find_sink(&sinks, route.component, route.sink);
-                let is_empty = |line: &Value| line["outstanding"] == 0 && line["dead"] == 0;
+                let is_empty = |line: &Value| line["backlog"] == 0 && line["dead"] == 0;
                 if is_visible && line.is_none_or(is_empty) {
                     let line = line.map_or("no such sink".into(), Value::to_string);
                     let details = format!("{}; `status` shows {line}", self.describe(delivery));
@@ -338,7 +338,7 @@ impl Oracle {
 
     fn check_row(&mut self, row: &Value) {
         let id = text(row, "id");
-        let unfinished = entries(row, "outstanding").chain(entries(row, "dead"));
+        let unfinished = entries(row, "backlog").chain(entries(row, "dead"));
         if !row["publishedAt"].is_null() && unfinished.count() > 0 {
             self.report(EXPIRING, format!("row {id}"), &row.to_string());
         }

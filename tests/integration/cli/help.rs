@@ -121,7 +121,7 @@ async fn invalid_arguments_are_reported() {
         (&["replay", "--where", "{}"], "--state"),
         (
             &["discard", "--state", "delivered"],
-            "expected dead, outstanding",
+            "expected dead, backlog",
         ),
         (&["status"], "TOA_OUTBOX_STORE"),
         (&["replay"], "--state dead"),

@@ -43,11 +43,11 @@ async fn console_cli_and_database_agree() {
     })
     .await;
     let cli = console.unconfigured().run("status --json").await.json();
-    for (field, count) in [("unpublished", 4), ("dead", 3), ("finished", 0)] {
+    for (field, count) in [("backlog", 4), ("dead", 3), ("finished", 0)] {
         assert_eq!(status["outboxes"][0][field], count, "{status}");
         assert_eq!(cli[0][field], count, "{cli:?}");
     }
-    for (field, count) in [("outstanding", 4), ("retrying", 4), ("dead", 3)] {
+    for (field, count) in [("backlog", 4), ("retrying", 4), ("dead", 3)] {
         assert_eq!(status["sinks"][0][field], count, "{status}");
         assert_eq!(cli[1][field], count, "{cli:?}");
     }
@@ -74,7 +74,7 @@ async fn console_cli_and_database_agree() {
     let counts: Vec<&Value> = failures.iter().map(|(count, ..)| count).collect();
     assert_eq!(counts, [4, 3], "{failures:?}");
     for (state, count) in [
-        ("outstanding", 4),
+        ("backlog", 4),
         ("retrying", 4),
         ("dead", 3),
         ("delivered", 0),

@@ -60,7 +60,7 @@ async fn no_issue_shows_the_verdict_and_the_flow() {
     for part in [
         &*console.component(),
         "per min",
-        "outstanding",
+        "in backlog",
         "shop",
         "http",
     ] {

@@ -48,7 +48,7 @@ fn canary_row(console: &Console) -> Document {
 
 /// Checks every page that links lead to, and its JSON. Returns the visited paths.
 async fn crawl(client: &Client) -> BTreeSet<String> {
-    let states = ["outstanding", "retrying", "dead", "delivered", "skipped"];
+    let states = ["backlog", "retrying", "dead", "delivered", "skipped"];
     let mut queue = Vec::from(states.map(|state| format!("/rows?state={state}")));
     let unlinked = [
         "/",

@@ -39,7 +39,7 @@ async fn search_finds_keys_and_scheduled_events() {
         .await;
 
     assert_eq!(search_keys(&console, "state=scheduled").await, ["pot-2"]);
-    assert!(search_keys(&console, "state=outstanding").await.is_empty());
+    assert!(search_keys(&console, "state=backlog").await.is_empty());
     for key in ["pot-1", "pot-2", "4711"] {
         let query = format!("state=all&key={key}");
         assert_eq!(search_keys(&console, &query).await, [key]);

@@ -6,7 +6,7 @@ tests:
   - name: each sink raises only its own alerts, once for all instances
     interval: 1m
     input_series:
-      - { series: 'toa_outbox_oldest_unpublished_seconds{component="tea"}', values: 90x70 }
+      - { series: 'toa_outbox_backlog_age_seconds{component="tea"}', values: 90x70 }
       - { series: 'toa_outbox_sink_state{component="tea", sink="fine", state="healthy"}', values: 1x70 }
       - { series: 'toa_outbox_sink_state{component="tea", sink="fine", state="down"}', values: 0x70 }
       - { series: 'toa_outbox_sink_state{component="tea", sink="gone", state="down", instance="a"}', values: 1x70 }

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::metric;
 
 const AMQP_READY: &str = "sink amqp: ok: ready";
-const BACKLOG: &str = "toa_outbox_unpublished_rows{";
-const AGE: &str = "toa_outbox_oldest_unpublished_seconds{";
+const BACKLOG: &str = "toa_outbox_backlog_rows{";
+const AGE: &str = "toa_outbox_backlog_age_seconds{";
 
 /// Waits until the first series that starts with `prefix` is as expected, and returns its value.
 async fn wait_metric(sidecar: &Sidecar, prefix: &str, is_expected: impl Fn(f64) -> bool) -> f64 {

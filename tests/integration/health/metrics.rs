@@ -39,7 +39,7 @@ async fn row_outcomes_are_counted() {
     let series =
         |name, labels| format!("{name}{{component=\"{component}\",sink=\"amqp\"{labels}}}");
     let expect = async |series: &str, value| wait_for(&metrics, series, |it| it == value).await;
-    let published = series("published_total", ",event=\"created\"");
+    let published = series("delivered_total", ",event=\"created\"");
     let [in_flight, malformed] =
         ["in_flight_rows", "malformed_rows_total"].map(|it| series(it, ""));
 

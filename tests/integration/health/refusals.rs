@@ -280,7 +280,7 @@ async fn results_that_a_trigger_ignores_are_retried() {
     let sidecar = fixture.start();
     wait_issue(&fixture, "recording_failing", "ignores").await;
     Writes::updates().allow(&fixture).await;
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
     wait_cleared(&fixture, &sidecar).await;
     assert_eq!(fixture.hook.requests().len(), 2, "one for each sink");
 }
@@ -315,7 +315,7 @@ async fn results_that_a_constraint_rejects_are_retried() {
         let sql = format!("ALTER TABLE {OUTBOX} DROP CONSTRAINT is_new");
         fixture.execute(&sql).await;
     }
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
     wait_cleared(&fixture, &sidecar).await;
     let requests = fixture.hook.requests();
     let messages: usize = requests.iter().map(|it| it.messages().len()).sum();

@@ -21,8 +21,8 @@ async fn commands_do_not_scan_published_rows() {
         "check",
         "status",
         "list",
-        r#"list --state outstanding --where {"event.state.material":"clay"}"#,
-        "replay --state outstanding --dry-run",
+        r#"list --state backlog --where {"event.state.material":"clay"}"#,
+        "replay --state backlog --dry-run",
     ] {
         fixture.try_run(args).await;
     }

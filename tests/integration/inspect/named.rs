@@ -73,7 +73,7 @@ async fn rows_show_key_sequence_and_schedule() {
     assert_eq!(listed["key"], "order-7");
     assert_eq!(listed["seq"], 2);
     let shown = json(&fixture, "show paid").await;
-    for delivery in [&listed["outstanding"][0], &shown["messages"][0]["delivery"]] {
+    for delivery in [&listed["backlog"][0], &shown["messages"][0]["delivery"]] {
         assert_eq!(delivery.get("nextAttemptAt"), Some(&Value::Null));
     }
     for command in ["list --key order-7", "show paid"] {

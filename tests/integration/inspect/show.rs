@@ -88,15 +88,15 @@ async fn show_reports_state_per_sink() {
     states.sort();
     let expected = [
         ["amqp", "delivered"],
-        ["archive", "outstanding"],
+        ["archive", "pending"],
         ["bad", "dead"],
         ["gone", "dead"],
         ["good", "delivered"],
-        ["stuck", "outstanding"],
+        ["stuck", "retrying"],
     ];
     assert_eq!(states, expected, "{row}");
     let output = library.run("show pot").await;
-    for text in ["outstanding", "printer jammed", " in 23h "] {
+    for text in ["retrying", "printer jammed", " in 23h "] {
         assert!(output.line("stuck  ").contains(text), "{output:?}");
     }
     let deleted = Vec::from_iter(output.stdout.lines().filter(|it| it.contains(" deleted ")));

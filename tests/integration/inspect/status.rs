@@ -37,7 +37,7 @@ async fn status_reports_backlog_and_owners() {
     let lines = fixture.run("status --json").await.json();
     let status = &lines[0];
     assert_eq!(status["component"], fixture.component());
-    let counts = ["unpublished", "due", "finished", "scheduled"].map(|field| &status[field]);
+    let counts = ["backlog", "due", "finished", "scheduled"].map(|field| &status[field]);
     assert_eq!(counts, [2 + reserved, 2, 1, 2]);
     for command in ["list later", "show later"] {
         let output = fixture.run(command).await;
@@ -47,9 +47,9 @@ async fn status_reports_backlog_and_owners() {
     assert!((100..130).contains(&age), "{status}");
     assert_eq!(
         status["owners"][0],
-        json!({ "sink": "amqp", "instance": "one", "alive": false, "lanes": 64, "unpublished": 1 })
+        json!({ "sink": "amqp", "instance": "one", "alive": false, "lanes": 64, "backlog": 1 })
     );
-    assert_eq!(status["owners"][1]["unpublished"], 1 + reserved);
+    assert_eq!(status["owners"][1]["backlog"], 1 + reserved);
     assert_eq!(lines[1]["state"], "up");
 
     let table = fixture.run("status").await;
@@ -115,7 +115,7 @@ async fn status_works_without_broker_or_index() {
     );
     assert!(line.contains("unreachable") && !output.stdout.contains("hunter2"));
     let status = &fixture.run("status --json").await.json()[0];
-    assert_eq!(status["unpublished"], 1);
+    assert_eq!(status["backlog"], 1);
 }
 
 #[store_test(mongodb, sql, core)]

@@ -21,7 +21,7 @@ async fn list_includes_rows_with_broken_delivery_lists() {
     fixture.insert_all(vec![empty, unparsable]).await;
 
     for (state, expected) in [
-        ("outstanding", "empty"),
+        ("backlog", "empty"),
         ("dead", "unparsable"),
         ("all", "empty unparsable"),
     ] {

@@ -97,14 +97,14 @@ async fn ordered_sink_supports_operator_commands() {
     eventually(TIMEOUT, "`status` counts three rows", async || {
         let sink = sink_status(&fixture).await;
         assert_eq!(sink["order"], "commit");
-        sink["isServed"] == true && sink["outstanding"] == 3
+        sink["isServed"] == true && sink["backlog"] == 3
     })
     .await;
     let state = async || {
         let shown = fixture.run(&["show", &ids[0], "--json"]).await.json();
         shown[0]["messages"][0]["delivery"]["state"].clone()
     };
-    assert_eq!(state().await, "outstanding");
+    assert_eq!(state().await, "pending");
     let check = fixture.try_run("check").await.stdout;
     assert!(check.contains("paused: by an operator"), "{check}");
     let circuit = paused[0]["circuit"].as_str().unwrap();

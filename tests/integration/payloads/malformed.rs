@@ -47,7 +47,7 @@ async fn assert_reported(
         let id = row["id"].as_str().unwrap();
         assert!(row["problem"].as_str().unwrap().contains(reason), "{row}");
         if row["published"] == false {
-            let listed = fixture.list("--state outstanding").await;
+            let listed = fixture.list("--state backlog").await;
             assert!(
                 listed.iter().any(|it| it["problem"] == row["problem"]),
                 "{id}: {listed:?}"
@@ -68,7 +68,7 @@ async fn discard_each(fixture: &Fixture, rows: &[Value], reason: &str) {
         .wait_listed("--state skipped --reason discarded", rows.len())
         .await;
     fixture.wait_listed("--state unreadable", 0).await;
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
 }
 
 /// Runs the mongosh command that ends the problem of `row`, and returns how many rows it deleted.
@@ -163,7 +163,7 @@ async fn row_without_room_for_its_result() {
     assert_eq!(run_printed_command(&fixture, &rows[0]).await, 1);
     fixture.insert(named_row("later")).await;
     fixture.wait_listed("--state delivered", 3).await;
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
 }
 
 /// MariaDB's `utf8mb4` admits encoded surrogates. MySQL and a UTF-8 database in PostgreSQL do not.
@@ -220,11 +220,9 @@ async fn outstanding_delivery_is_discarded_for_one_sink() {
     fixture.try_run("discard failing").await.assert_code(1);
     fixture.run("discard failing --sink hook").await;
     fixture
-        .run("discard --state outstanding --sink hook")
+        .run("discard --state backlog --sink hook")
         .await
         .line("discarded 2 rows");
     fixture.wait_listed("--state skipped --sink hook", 3).await;
-    fixture
-        .wait_listed("--state outstanding --sink log", 3)
-        .await;
+    fixture.wait_listed("--state backlog --sink log", 3).await;
 }

@@ -59,7 +59,7 @@ async fn resume_requires_matching_circuit() {
     library.wait_outstanding(20, &["till/*"]).await;
     assert_eq!(mock.delivered().len(), before);
     let sink = library.sink_status("till").await;
-    assert_eq!(sink["outstanding"], 20);
+    assert_eq!(sink["backlog"], 20);
     let table = library.run("status").await;
     for output in [&table, &library.try_run("check").await] {
         let line = output.line("sink till: paused: stocktaking");

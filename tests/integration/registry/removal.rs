@@ -92,7 +92,7 @@ async fn removing_orphaned_sink_releases_its_rows() {
     library.write(30).await;
     library.wait_outstanding(30, &["till/*"]).await;
     wait_orphaned(&library, "till").await;
-    assert_eq!(library.sink_status("till").await["outstanding"], 30);
+    assert_eq!(library.sink_status("till").await["backlog"], 30);
     let check = library.try_run("check").await;
     let line = check.line("no instance serves this sink; 30 outstanding rows");
     let hint = format!("sinks remove till --outbox {} --yes", library.component());
@@ -105,7 +105,7 @@ async fn removing_orphaned_sink_releases_its_rows() {
     dry_run.line("30 outstanding rows would be dropped");
     let unconfirmed = library.try_run("sinks remove till").await.assert_code(2);
     assert!(unconfirmed.stderr.contains("pass --yes"), "{unconfirmed:?}");
-    assert_eq!(library.sink_status("till").await["outstanding"], 30);
+    assert_eq!(library.sink_status("till").await["backlog"], 30);
     library.run("sinks remove till --yes").await.line("removed");
     assert_eq!(library.unpublished().await, 0);
     assert_eq!(library.rows().await.len(), 30);
@@ -156,7 +156,7 @@ async fn pause_longer_than_retention_loses_nothing() {
     .await;
     assert_eq!(library.unpublished().await, 10);
     let sink = library.sink_status("till").await;
-    assert_eq!(sink["outstanding"], 10);
+    assert_eq!(sink["backlog"], 10);
     assert!(sink["oldest"]["seconds"].as_i64().unwrap() >= 0, "{sink}");
     service.shutdown().await;
     wait_orphaned(&library, "till").await;

@@ -176,10 +176,7 @@ async fn dead_letters_are_listed_replayed_and_discarded() {
     let reasons = Vec::from_iter(shown.deliveries().map(|it| it.skip_reason()));
     assert_eq!(reasons, [Some("discarded")]);
     let status = admin.status().await.unwrap();
-    assert_eq!(
-        (status.outstanding, status.sink(SINK).unwrap().dead),
-        (0, 0)
-    );
+    assert_eq!((status.backlog, status.sink(SINK).unwrap().dead), (0, 0));
     assert_eq!(handler.handled(), ["a"]);
     service.shutdown().await;
 }
@@ -216,10 +213,10 @@ async fn outbox_without_sinks_pauses_and_resumes_a_handler() {
     service.run_once().await.unwrap();
     let status = admin.status().await.unwrap();
     let sink = status.sink(SINK).unwrap();
-    assert_eq!((status.outstanding, sink.outstanding), (2, 2));
+    assert_eq!((status.backlog, sink.backlog), (2, 2));
     assert_eq!(sink.state, SinkState::Paused);
     assert_eq!(sink.pause.as_ref().unwrap().reason, "migrating");
-    assert_eq!(state(&admin, "a").await, DeliveryState::Outstanding);
+    assert_eq!(state(&admin, "a").await, DeliveryState::Pending);
     assert!(handler.handled().is_empty());
 
     let stale = admin.resume(SINK, "stale", ActionLimits::new()).await;

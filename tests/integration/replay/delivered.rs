@@ -13,7 +13,7 @@ use crate::common::{
 async fn commands_inspect_and_replay_rows_in_every_state() {
     let (fixture, _sidecar) = rows_in_every_state().await;
     for (filter, id) in [
-        ("--state outstanding", "row-retrying"),
+        ("--state backlog", "row-retrying"),
         ("--state scheduled", "row-scheduled"),
         ("--state dead --sink hook --since 1h", "row-dead"),
         ("--state delivered --sink hook", "row-delivered"),
@@ -61,7 +61,7 @@ async fn commands_inspect_and_replay_rows_in_every_state() {
     for state in ["dead", "skipped", "retrying"] {
         replay(state).await;
     }
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
     let mut received = fixture.received("hook");
     received.sort();
     let expected = "row-dead row-delivered row-delivered row-retrying row-skipped";
@@ -83,7 +83,7 @@ async fn replay_resends_a_row_that_is_outstanding_for_another_sink() {
     let id = library.write(1).await.remove(0);
     library.wait_for_failed(1, 0).await;
     library.wait_outstanding(1, &["till/*"]).await;
-    let outstanding = async || library.list("").await[0]["outstanding"].clone();
+    let outstanding = async || library.list("").await[0]["backlog"].clone();
     let before = outstanding().await;
 
     for (args, messages) in [(&*format!("{id} --json"), 2), ("--state delivered", 3)] {
@@ -140,7 +140,7 @@ async fn replayed_row_lags_only_since_the_replay() {
     fixture.register("amqp/*").await;
     fixture.replay("old", "amqp/*").await;
     let lines = fixture.run("status --json").await.json();
-    let sink = lines.iter().find(|line| line["outstanding"] == 1).unwrap();
+    let sink = lines.iter().find(|line| line["backlog"] == 1).unwrap();
     let seconds = sink["oldest"]["seconds"].as_i64().unwrap();
     assert!((0..3600).contains(&seconds), "{sink}");
 }

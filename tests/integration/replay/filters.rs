@@ -57,7 +57,7 @@ async fn list_previews_replay_by_label_event_name_and_sink() {
         ("delivered --event nonsense --limit 1", "", 0),
         ("delivered --sink mail", "dead-shipped shipped", 2),
         ("delivered --sink mail --event placed", "", 0),
-        ("outstanding --event placed", "new-placed", 1),
+        ("backlog --event placed", "new-placed", 1),
         ("all --event placed placed shipped", "placed", 1),
         // The sink `gone` is no longer registered.
         ("dead --sink gone --event placed", "dead-placed", 1),
@@ -141,7 +141,7 @@ async fn interrupted_replay_reports_what_remains() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    fixture.wait_listed("--state outstanding", 1).await;
+    fixture.wait_listed("--state backlog", 1).await;
     let pid = Pid::from_raw(replay.id().unwrap().cast_signed()).unwrap();
     kill_process(pid, Signal::INT).unwrap();
     let output = CliOutput::from(replay.wait_with_output().await.unwrap()).assert_code(1);

@@ -29,7 +29,7 @@ async fn insert(fixture: &Fixture, numbers: Range<i64>) {
 
 /// Discards the backlog of `sink`, and returns the number of rows that the command reports.
 async fn discard(fixture: &Fixture, sink: &str) -> usize {
-    let command = format!("discard --state outstanding --sink {sink} --limit 0 --json");
+    let command = format!("discard --state backlog --sink {sink} --limit 0 --json");
     let summary = fixture.run(&command).await.json().pop().unwrap();
     summary["rows"].as_u64().unwrap() as usize
 }

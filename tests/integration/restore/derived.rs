@@ -65,7 +65,7 @@ async fn stale_entries_are_ignored() {
     assert_eq!(fixture.received("late"), new);
     let status = fixture.run("status --json").await.json();
     let late = status.iter().find(|it| it["sink"] == "late");
-    assert_eq!(late.unwrap()["outstanding"], 0, "{status:#?}");
+    assert_eq!(late.unwrap()["backlog"], 0, "{status:#?}");
 
     fixture.run("check").await.line(" gone, which are ignored");
     let fixture = fixture.init().await;

@@ -212,7 +212,7 @@ async fn outbox_is_shown_and_selected_by_its_name() {
 
     // A shared name must not widen a change, even if only one outbox was examined.
     fixture.run("init sales_outbox --name shop.sales").await;
-    for command in [remove, "discard --outbox shop.sales --state outstanding"] {
+    for command in [remove, "discard --outbox shop.sales --state backlog"] {
         let refused = fixture.try_run(command).await.assert_code(2);
         let tables = "orders_outbox, sales_outbox";
         assert!(refused.stderr.contains(tables), "{refused:?}");

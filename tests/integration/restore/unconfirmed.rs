@@ -63,7 +63,7 @@ async fn row_finished_before_it_is_read_is_an_issue() {
     finish(&fixture, true).await;
     let (delivered, sidecar) = (fixture.write(1).await, fixture.start());
     fixture.wait_received("placed", &delivered).await;
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
     assert!(sidecar.stop().await.success());
     assert_eq!(issue(&fixture, "all").await, None, "history is no issue");
 
@@ -92,7 +92,7 @@ async fn row_finished_before_it_is_read_is_an_issue() {
     fixture.run(&["replay", &history[0], "--sink", "all"]).await;
     resolve(&fixture, "all", 3, "replay").await;
     fixture.wait_received("all", &missed).await;
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
     resolve(&fixture, "placed", 3, "discard").await;
     assert_eq!(fixture.received("placed"), delivered);
     assert!(listed(&fixture, options).await.is_empty());
@@ -122,7 +122,7 @@ async fn row_finished_while_it_is_retried_is_an_issue() {
     let _sidecar = fixture.start();
     resolve(&fixture, "failing", 1, "replay").await;
     fixture.wait_received("failing", &ids).await;
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
     assert_eq!(listed(&fixture, "--state delivered").await, ids);
     assert_eq!(fixture.received("all"), ids);
 }
@@ -134,7 +134,7 @@ async fn health_report_reads_no_history() {
     finish(&fixture, true).await;
     let (ids, sidecar) = (fixture.write(200).await, fixture.start());
     fixture.wait_received("all", &ids).await;
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
     assert!(sidecar.stop().await.success());
 
     let database = fixture.mongo();

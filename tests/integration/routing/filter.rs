@@ -62,7 +62,7 @@ async fn filtered_event_is_skipped_until_it_is_replayed_under_a_wider_filter() {
     let sidecar = start(&mut fixture, "payload.total > 100");
     assert_received(&fixture, &["b", "d"]).await;
     assert_filtered(&fixture, &["a", "c"]).await;
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
     assert!(sidecar.stop().await.success());
 
     // The reason is stored, so commands need no filter to show it.
@@ -78,7 +78,7 @@ async fn filtered_event_is_skipped_until_it_is_replayed_under_a_wider_filter() {
         fixture.run(&replay).await;
     }
     assert_received(&fixture, &["b", "d", "c"]).await;
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
     assert_filtered(&fixture, &["a"]).await;
 }
 

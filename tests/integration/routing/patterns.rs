@@ -104,7 +104,7 @@ async fn narrowed_sink_receives_its_backlog_in_order() {
 
     // What the sinks no longer select stays visible, and is all that narrowing drops.
     sidecar.wait_for_log("registered for other events").await;
-    wait_status(&fixture, "key", |sink| sink["outstanding"] == 2).await;
+    wait_status(&fixture, "key", |sink| sink["backlog"] == 2).await;
     let status = fixture.try_run("status").await;
     let issue = status.line("sink key of shop.orders: no instance serves events");
     assert!(issue.contains("(other than placed)"), "{issue}");
@@ -124,7 +124,7 @@ async fn declared_sink_receives_the_backlog_of_an_overlapping_pattern() {
     let _sidecar = start(&fixture).await;
     placed.extend(emit(&fixture, "placed", 12..16).await);
     assert_received(&fixture, &ORDERS, &placed).await;
-    let only_paid = |sink: &Value| sink["dead"] == 0 && sink["outstanding"] == 2;
+    let only_paid = |sink: &Value| sink["dead"] == 0 && sink["backlog"] == 2;
     wait_status(&fixture, "none", only_paid).await;
 }
 
@@ -143,7 +143,7 @@ async fn instances_with_different_patterns_send_each_event_once() {
     }
     let mut placed = emit(&fixture, "placed", 0..10).await;
     for order in ORDERS {
-        wait_status(&fixture, order, |sink| sink["outstanding"] == 0).await;
+        wait_status(&fixture, order, |sink| sink["backlog"] == 0).await;
     }
     assert_received(&fixture, &ORDERS, &placed).await;
 
@@ -165,7 +165,7 @@ async fn dead_letters_are_replayed_to_the_current_pattern() {
         fixture.config += "max_attempts = 1\n";
         running = Some(start(&fixture).await);
         placed.extend(emit(&fixture, "placed", numbers).await);
-        let is_dead = |sink: &Value| sink["dead"] == placed.len() && sink["outstanding"] == 0;
+        let is_dead = |sink: &Value| sink["dead"] == placed.len() && sink["backlog"] == 0;
         wait_status(&fixture, "none", is_dead).await;
     }
     let shown = fixture.run(&["show", &placed[3], "--json"]).await.json();
@@ -178,7 +178,7 @@ async fn dead_letters_are_replayed_to_the_current_pattern() {
     fixture.narrow_sink("none --yes").await;
     fixture.run("replay --sink none").await;
     wait_status(&fixture, "none", |sink| {
-        sink["dead"] == 0 && sink["outstanding"] == 0
+        sink["dead"] == 0 && sink["backlog"] == 0
     })
     .await;
     assert_received(&fixture, &["none"], &placed).await;

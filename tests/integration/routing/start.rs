@@ -90,7 +90,7 @@ async fn pause_and_discard_drop_exactly_the_backlog() {
         fixture.try_run("status").await.line(circuit);
 
         let _sidecar = fixture.start().ready().await;
-        let discard = "discard --sink hook --state outstanding --limit 0";
+        let discard = "discard --sink hook --state backlog --limit 0";
         fixture.run(discard).await;
         let later = fixture.write(3).await;
 

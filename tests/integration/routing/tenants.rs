@@ -58,7 +58,7 @@ async fn requested_delay_applies_only_to_its_url() {
     ];
     let checks = replies.map(async |reply| {
         let fixture = assert_confined("none", reply).await;
-        fixture.wait_listed("--state outstanding", EVENTS).await;
+        fixture.wait_listed("--state backlog", EVENTS).await;
     });
     futures::future::join_all(checks).await;
 }

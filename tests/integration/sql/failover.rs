@@ -44,7 +44,7 @@ async fn demoted_server_is_not_written_to() {
     fixture.execute("SET GLOBAL read_only = 1").await;
     sidecar.wait_page("/readyz", 503, "read-only").await;
     fixture.insert_sql("waiting").await;
-    assert_eq!(fixture.list_ids("--state outstanding").await, ["waiting"]);
+    assert_eq!(fixture.list_ids("--state backlog").await, ["waiting"]);
     fixture.execute("SET GLOBAL read_only = 0").await;
     fixture.wait_finished().await;
 }

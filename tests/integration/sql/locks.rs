@@ -67,5 +67,5 @@ async fn frozen_relay_does_not_block_inserts() {
             .expect("an insert before the relay commits");
         sidecar.signal(Signal::CONT);
     }
-    fixture.wait_listed_ids("--state outstanding", &[]).await;
+    fixture.wait_listed_ids("--state backlog", &[]).await;
 }

@@ -77,7 +77,7 @@ async fn relay_delivers_in_every_order() {
           INSERT INTO outbox (event_id, name, payload) VALUES ('\''; --$0$', 'rejected', '1')"
     );
     client.execute(&insert).await.unwrap();
-    fixture.wait_listed("--state outstanding", 0).await;
+    fixture.wait_listed("--state backlog", 0).await;
     for sink in ["hook", "keyed", "commit"] {
         assert_eq!(fixture.distinct(sink), ROWS, "{sink}");
     }

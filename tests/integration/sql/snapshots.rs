@@ -121,7 +121,7 @@ async fn idle_polls_and_status_skip_dead_entries() {
 
     fixture.execute(RESET).await;
     let status = fixture.try_run("status --json").await.json();
-    assert_eq!(status[0]["unpublished"], 1);
+    assert_eq!(status[0]["backlog"], 1);
     assert_cheap(&fixture).await;
 }
 

@@ -102,7 +102,7 @@ async fn sink_that_starts_now_skips_retained_rows() {
     let fixture = fixture.with_sink("hook", "order = 'commit'\nstart = 'now'");
     create(&fixture, &["published"]).await;
     settle(&fixture).await;
-    create(&fixture, &["unpublished"]).await;
+    create(&fixture, &["backlog"]).await;
     let _sidecar = fixture.start().ready().await;
     wait_idle(&fixture, "hook").await;
     let ids = create(&fixture, &["new"]).await;
@@ -123,7 +123,7 @@ async fn rejected_row_is_retried_after_toa_has_published_it() {
     let attempts = || fixture.hook.requests_with_status(422).len();
     let before = attempts();
     eventually(TIMEOUT, "it is retried", async || attempts() > before).await;
-    assert_eq!(sink_status(&fixture, "hook").await["outstanding"], 2);
+    assert_eq!(sink_status(&fixture, "hook").await["backlog"], 2);
     let discard = fixture
         .try_run(&["discard", &ids[0], "--sink", "hook"])
         .await;
@@ -292,7 +292,7 @@ async fn other_sinks_are_errors_and_change_nothing() {
     assert_eq!(check.matches("Toa manages rows").count(), 2, "{check}");
 
     let _sidecar = fixture.start().ready().await;
-    ids.extend(create(&fixture, &["unpublished"]).await);
+    ids.extend(create(&fixture, &["backlog"]).await);
     let before = fixture.rows().await;
     fixture.wait_received("ordered", &ids).await;
     for sink in ["plain", "keyed"] {

@@ -255,7 +255,7 @@ impl RowQuery {
         let now = now_millis();
         let is_scheduled = doc! { "notBefore": { "$gt": DateTime::from_millis(now) } };
         let residual = match self.state() {
-            StateFilter::Outstanding => doc! { "$and": [implied], "$nor": [is_scheduled] },
+            StateFilter::Backlog => doc! { "$and": [implied], "$nor": [is_scheduled] },
             StateFilter::Scheduled => {
                 // `pending` is indexed, and is never earlier than `notBefore`.
                 base.insert("pending", doc! { "$gt": now });
@@ -333,7 +333,7 @@ impl RowQuery {
     /// Returns the scans that cover the selected state and time range.
     fn state_scans(&self, routes: &[KnownRoute]) -> Vec<Scan> {
         let mut scans = match self.state() {
-            StateFilter::Outstanding => self
+            StateFilter::Backlog => self
                 .scan_new(routes)
                 .into_iter()
                 .chain([self.scan_partial()])
@@ -426,7 +426,7 @@ impl RowQuery {
         };
 
         match self.state() {
-            StateFilter::Outstanding | StateFilter::Retrying => deliveries(),
+            StateFilter::Backlog | StateFilter::Retrying => deliveries(),
             StateFilter::Dead => dead(),
             StateFilter::Skipped => skipped(),
             StateFilter::All => deliveries() || dead() || skipped(),

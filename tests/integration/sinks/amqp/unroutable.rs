@@ -132,12 +132,12 @@ async fn advice_for_a_mandatory_sink_discards_only_the_named_row() {
     let (fixture, _admin) = with_sink("mandatory = true").await;
     let _sidecar = fixture.start();
     let ids = fixture.write(3).await;
-    fixture.wait_listed("--state postponed", 3).await;
+    fixture.wait_listed("--state retrying", 3).await;
 
     let command = advice(&fixture, "gone for good").await;
     let discard = fixture.run(&*command.replace("ID", &ids[0])).await;
     discard.line("discarded 1 row");
-    fixture.wait_listed("--state postponed", 2).await;
+    fixture.wait_listed("--state retrying", 2).await;
 }
 
 #[store_test(mongodb, sql)]
@@ -207,7 +207,7 @@ async fn unroutable_messages_are_an_issue_until_replayed_or_discarded() {
     let queue = admin.queue(&exchange).await;
     fixture.write(1).await;
     fixture.wait_listed("--state delivered", 1).await;
-    assert_eq!(metric(&sidecar, "toa_outbox_published_total").await, 1.0);
+    assert_eq!(metric(&sidecar, "toa_outbox_delivered_total").await, 1.0);
     assert_eq!(metric(&sidecar, "toa_outbox_unroutable_total").await, 3.0);
     wait_issue(&fixture, 3).await;
 
