@@ -56,6 +56,8 @@ pub struct Message {
     pub(crate) is_waiting: bool,
     /// Whether a message of its partition is known to have been delivered. Set by the driver.
     pub(crate) has_had_consumer: bool,
+    /// The name of the sink, for the commands that its errors suggest.
+    pub(crate) sink: Arc<str>,
     pub(crate) position: Option<Arc<str>>,
     /// The lease deadline. Check it immediately before sending, after any wait.
     pub(crate) deadline: LeaseDeadline,

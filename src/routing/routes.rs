@@ -184,6 +184,7 @@ impl Route {
         // migrated from it, keep the envelope that its consumers expect.
         let is_from_toa = row.is_toa_managed || self.message_type.was_taken_over;
         Ok(Message {
+            sink: self.id.sink.clone(),
             row_id: row.id.to_string(),
             row: row.clone(),
             payload: payload.map(Arc::new),

@@ -75,6 +75,7 @@ pub(super) fn encoded_message(row: &str, body: &[u8], encoding: Encoding) -> Mes
         is_in_run: false,
         is_waiting: false,
         has_had_consumer: false,
+        sink: "test".into(),
         position: None,
         deadline: LeaseDeadline::Never,
     }

@@ -191,9 +191,8 @@ impl Shared {
             PublishError::Missing(mut reason) => {
                 lock(&self.exchanges).remove(exchange);
                 // The relay does not create such an exchange again, because its bindings are lost.
-                // The sink's name is unknown here, so the hint has a placeholder.
                 if batch[0].has_had_consumer {
-                    reason += &format!("; {}", restoration_hint("SINK", exchange));
+                    reason += &format!("; {}", restoration_hint(&batch[0].sink, exchange));
                 }
                 Err(BatchError::Unavailable(reason.into()))
             }

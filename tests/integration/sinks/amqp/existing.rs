@@ -90,7 +90,7 @@ async fn auto_delete_exchange_is_not_created_again() {
     let check = fixture.try_run("check").await.assert_code(1);
     assert!(check.line("has had a consumer").contains(&exchange));
     let sidecar = fixture.start();
-    sidecar.wait_for_log("sinks forget").await;
+    sidecar.wait_for_log("sinks forget amqp ").await;
 
     // The declaration would fail if the relay had created a durable exchange.
     let queue = start_consumer().await;
