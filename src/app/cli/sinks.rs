@@ -19,14 +19,14 @@ use crate::admin::{limits::ActionLimits, sinks};
 
 /// Pause, resume, narrow or remove a sink, or forget its consumers.
 ///
-/// Changes are stored in the database. Every instance applies them within TOA_OUTBOX_INTERVAL.
+/// Changes are stored in the database. Every instance applies them within one poll interval.
 #[derive(Subcommand)]
 #[command(after_help = "Example:
   toa-outbox sinks pause billing --reason 'the ledger is being migrated'")]
 pub(super) enum SinksCommand {
     /// Pause delivery to a sink.
     ///
-    /// Instances stop within TOA_OUTBOX_INTERVAL. Outstanding rows are kept until the sink is
+    /// Instances stop within one poll interval. Outstanding rows are kept until the sink is
     /// resumed. Pausing an already paused sink has no effect. A sink of the configuration can be
     /// paused before its first start.
     #[command(after_help = "Example:
@@ -43,7 +43,7 @@ pub(super) enum SinksCommand {
     },
     /// Resume delivery to a paused sink.
     ///
-    /// Delivery restarts within TOA_OUTBOX_INTERVAL. The circuit id ensures that you lift only the
+    /// Delivery restarts within one poll interval. The circuit id ensures that you lift only the
     /// pause you reviewed. --max-rows and --max-bytes are preconditions, and a backlog of 10,000
     /// rows or more always fails them. With --canary or --max-time, the command waits, and restores
     /// the pause if no message is delivered or the backlog does not drain in time. Ctrl-C during
@@ -109,6 +109,9 @@ impl SinksCommand {
     }
 }
 
+/// The relays may have another `interval` than this process.
+const SOON: &str = "within their poll interval (5s by default)";
+
 async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) -> CliResult {
     let config = options.load_config()?;
     let may_be_new = may_be_new || config.selectors().any(|(sink, _)| sink == name);
@@ -119,7 +122,7 @@ async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) ->
     let reason = &pause.reason;
     let document = json!({ "sink": name, "circuit": circuit, "reason": reason, "done": is_new });
     let status = if is_new {
-        "paused, instances stop within TOA_OUTBOX_INTERVAL".to_owned()
+        format!("paused, instances stop {SOON}")
     } else {
         format!("already paused: {reason}")
     };
@@ -135,7 +138,7 @@ async fn resume(name: &str, circuit: &str, limits: &ActionLimits, options: &Opti
     let is_resumed = sinks::resume(operator, name, circuit, limits, Some(&actor()), &stop).await?;
 
     let status = if is_resumed {
-        "resumed, delivery restarts within TOA_OUTBOX_INTERVAL"
+        &format!("resumed, delivery restarts {SOON}")
     } else {
         "not paused, nothing to do"
     };
@@ -150,7 +153,7 @@ async fn forget(name: &str, partitions: &[String], options: &Options) -> CliResu
 
     let document = json!({ "sink": name, "forgotten": partitions, "done": true });
     let text = format!(
-        "{name}: forgot the consumers of {}; instances apply this within TOA_OUTBOX_INTERVAL",
+        "{name}: forgot the consumers of {}; instances apply this {SOON}",
         partitions.join(", ")
     );
     Ok(Output::best_effort(options.json).print(&document, text)?)
