@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use config::Map;
 
 use super::{
-    keys::{EVENTS_PREFIX, PREFIX, accepted_keys, key_for_var, var_name},
+    keys::{EVENTS_PREFIX, PREFIX, accepted_keys, key_for_var, library_hint, var_name},
     layer::{Layer, unknown_name},
 };
 use crate::error::{Error, Result};
@@ -39,7 +39,8 @@ pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<L
             layer.insert(key, format!("{value}{unit}"), &name, "environment");
         } else if name.starts_with(PREFIX) && !is_service_link(&name, value) {
             let known: Vec<_> = accepted_keys().map(var_name).collect();
-            let problem = unknown_name(&name, &known);
+            let key = name[PREFIX.len()..].to_lowercase();
+            let problem = library_hint(&key).unwrap_or_else(|| unknown_name(&name, &known));
             // The value may be a secret, so the error omits it.
             return Err(Error::setting(name, "environment", "…", problem));
         } else if name.starts_with(EVENTS_PREFIX) {

@@ -41,6 +41,26 @@ pub(super) const ALIASES: [(&str, &str); 2] =
 /// The keys whose value can be read from a file, each with the key that names the file.
 pub(super) const FILE_KEYS: [(&str, &str); 2] = [("store", "store_file"), ("amqp", "amqp_file")];
 
+/// Says where `backlog_limit` belongs. A relay cannot enforce it, because it sees no writes.
+pub(crate) const BACKLOG_LIMIT_HINT: &str = "only a service that writes with the Rust library \
+    enforces it, not the sidecar or the Python and Node.js clients; set TOA_OUTBOX_BACKLOG_LIMIT \
+    for such a service";
+
+/// Says where a setting belongs, if `key` is one that only the Rust library has.
+pub(crate) fn library_hint(key: &str) -> Option<String> {
+    match key {
+        "backlog_limit" => Some(BACKLOG_LIMIT_HINT.into()),
+        "transaction_timeout"
+        | "confirm_timeout"
+        | "sink_timeout"
+        | "consumer_grace"
+        | "shutdown_timeout" => Some(format!(
+            "only the Rust library has this setting; assign `Settings::{key}` in code"
+        )),
+        _ => None,
+    }
+}
+
 /// Returns every key and alias.
 pub(crate) fn accepted_keys() -> impl Iterator<Item = &'static str> {
     KEYS.into_iter().chain(ALIASES.map(|(alias, _)| alias))

@@ -9,6 +9,8 @@ use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 
+use super::keys::BACKLOG_LIMIT_HINT;
+
 /// An unknown parameter is refused if its name contains one of these.
 const SECURITY_WORDS: &str = "ssl tls cert cafile capath cadata crl ocsp key pfx trust verif \
     identity crypt cipher secure security auth pass secret token role gss krb kerberos sasl \
@@ -225,6 +227,10 @@ fn check_unknown(name: &str, value: &str, rules: &Rules) -> Option<String> {
     }
 
     let name = normalize(name);
+    if name == "backloglimit" {
+        return Some(format!("has no effect in a URL; {BACKLOG_LIMIT_HINT}"));
+    }
+
     let is_sensitive = name == "ca" || SECURITY_WORDS.split(' ').any(|word| name.contains(word));
     let is_typo_of = |known: &str| {
         let known = normalize(known);

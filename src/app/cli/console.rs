@@ -8,7 +8,7 @@ use super::{
     failure::{CliResult, print_stderr},
     log,
     options::Options,
-    run::bind,
+    run::{bind, describe_console},
     signals::{SighupListener, Signals},
 };
 use crate::{
@@ -32,8 +32,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
         .listen
         .unwrap_or_else(|| DEFAULT_ADDRESS.into());
     let listener = bind(&config, address).await?;
-    let local_addr = listener.local_addr()?;
-    print_stderr(&format!("console listening on http://{local_addr}/"));
+    print_stderr(&describe_console(&config, listener.local_addr()?));
 
     let router = Console::new(&database, config.into(), address).router();
     tokio::select! {

@@ -4,13 +4,7 @@ mod incident;
 mod shop;
 mod warehouse;
 
-use std::{
-    error, fs,
-    net::{Ipv4Addr, SocketAddr},
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{error, fs, path::Path, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, TryFutureExt, try_join};
 use tokio::sync::watch;
@@ -71,7 +65,7 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
 
     let shop = Shop::create(&path).await?;
     let listener = run::listen(&config).await?.ok_or("no console address")?;
-    let console = console_url(listener.local_addr()?);
+    let console = run::console_url(listener.local_addr()?);
     print(&format!(
         "Store:   sqlite:{}\nConsole: {console}\n",
         path.display()
@@ -187,14 +181,6 @@ fn configure(database: &Path, url: &str, token: &str, options: &Options) -> Resu
         secret: token.into(),
     }];
     Ok(config.into())
-}
-
-fn console_url(mut address: SocketAddr) -> String {
-    // Browsers refuse to open the unspecified address.
-    if address.ip().is_unspecified() {
-        address.set_ip(Ipv4Addr::LOCALHOST.into());
-    }
-    format!("http://{address}/")
 }
 
 fn print(text: &str) -> CliResult {

@@ -1,6 +1,10 @@
 //! The `run` command: runs the sidecar.
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
 
 use axum::Router;
 use futures::{FutureExt, future::OptionFuture, join, try_join};
@@ -24,6 +28,7 @@ use crate::{
     },
     error::Result,
     relay::pipeline::worker::Workers,
+    settings::keys::BACKLOG_LIMIT_HINT,
     store::{connect::url_kind, database::Purpose},
     telemetry::{metrics::prometheus, trace::export},
     util::task::spawn,
@@ -48,6 +53,10 @@ pub(super) async fn run(options: &Options) -> CliResult {
     config.process.may_create = config.settings.auto_migrate && !config.components.is_empty();
     let config = Arc::new(config);
     log::init(&config.process);
+    // This is not an error, because a service may share its environment with its sidecar.
+    if config.settings.backlog_limit.is_some() {
+        tracing::warn!("ignoring the backlog limit: {BACKLOG_LIMIT_HINT}");
+    }
 
     let result = async {
         config.require_sink()?;
@@ -219,6 +228,7 @@ async fn prepare_http(
     listener: Option<TcpListener>,
 ) -> Result<Option<Http>, CliError> {
     let Some((listener, address)) = listener.zip(config.process.listen) else {
+        tracing::info!("for the console, pass --listen 9464, or run `toa-outbox console`");
         return Ok(None);
     };
 
@@ -232,6 +242,7 @@ async fn prepare_http(
 
     if let Ok(address) = listener.local_addr() {
         tracing::info!(%address, "serving /livez, /readyz and /metrics");
+        tracing::info!("{}", describe_console(config, address));
     }
 
     // A `mongodb+srv` URL is resolved here.
@@ -242,6 +253,24 @@ async fn prepare_http(
         metrics,
         console,
     }))
+}
+
+/// Says where to open the console that listens on `address`.
+pub(super) fn describe_console(config: &Config, address: SocketAddr) -> String {
+    let url = console_url(address);
+    if address.ip().is_loopback() || !config.process.console_tokens.is_empty() {
+        format!("console listening on {url}")
+    } else {
+        format!("console listening on {url} (set --console-tokens to sign in)")
+    }
+}
+
+pub(super) fn console_url(mut address: SocketAddr) -> String {
+    // Browsers refuse to open the unspecified address.
+    if address.ip().is_unspecified() {
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    format!("http://{address}/")
 }
 
 /// Binds `address`. Errors that may be transient exit with 1, not as configuration errors.

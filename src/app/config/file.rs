@@ -14,7 +14,7 @@ use toml::{
 use crate::{
     error::{Error, Result},
     settings::{
-        keys::accepted_keys,
+        keys::{accepted_keys, library_hint},
         layer::{Layer, Origin, join, unknown_name},
     },
 };
@@ -68,7 +68,7 @@ fn parse(file: &str, text: &str) -> Result<Layer> {
         let key: &str = key.get_ref();
         if !known.contains(&key) {
             let origin = location(value.span().start);
-            let problem = unknown_name(key, &known);
+            let problem = library_hint(key).unwrap_or_else(|| unknown_name(key, &known));
             return Err(Error::setting(mask_key(key), origin, "…", problem));
         }
 

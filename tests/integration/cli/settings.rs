@@ -43,6 +43,8 @@ TOA_OUTBOX_RETENTION=0 => TOA_OUTBOX_RETENTION | from 1s | `forever`
 TOA_OUTBOX_MAX_IN_FLIGHT=1e3 => TOA_OUTBOX_MAX_IN_FLIGHT | positive integer
 TOA_OUTBOX_DEFER=hunter2 => TOA_OUTBOX_DEFER | expected a boolean
 TOA_OUTBOX_AUTO_MIGRATE= => TOA_OUTBOX_AUTO_MIGRATE | expected a value
+TOA_OUTBOX_CONSUMER_GRACE=1h => `TOA_OUTBOX_CONSUMER_GRACE` (environment) | `Settings::consumer_grace`
+TOA_OUTBOX_STORE=postgres://db/shop?backlog_limit=5 => `backlog_limit` has no effect in a URL | Rust library
 TOA_OUTBOX_BACKLOG_LIMIT=64XB => `TOA_OUTBOX_BACKLOG_LIMIT` (environment) | such as 100000 | 64MiB
 TOA_ATOMICITY_INTERVAL=2m => TOA_ATOMICITY_INTERVAL | from 10ms to 1m
 TOA_OUTBOX_DATABASE= => TOA_OUTBOX_DATABASE | omit it
@@ -150,7 +152,8 @@ interval = 5000 => `interval` (toa-outbox.toml line 1) | a duration such as "5s"
 interval = "-5s" => interval | a duration
 batch = 1.5 => batch | positive integer
 defer = "hunter2" => defer | a boolean
-backlog_limit = "64MiB" => `backlog_limit` (toa-outbox.toml line 1) | unknown setting
+backlog_limit = "64MiB" => `backlog_limit` (toa-outbox.toml line 1) | Rust library | TOA_OUTBOX_BACKLOG_LIMIT
+sink_timeout = "5s" => `sink_timeout` (toa-outbox.toml line 1) | `Settings::sink_timeout`
 retention = 3600 => retention | `forever`, or a duration
 mongodb = ["mongodb://me:hunter2@db"] => mongodb | expected a string
 mongodb = "mongodb://me:hunter2@" => `mongodb` (toa-outbox.toml line 1) | connection string
