@@ -31,6 +31,7 @@
 //! ```
 
 pub(crate) mod audit_log;
+pub(crate) mod causes;
 pub(crate) mod delivery;
 pub(crate) mod details;
 pub(crate) mod diff;

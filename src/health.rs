@@ -157,6 +157,18 @@ impl Observations {
         }
     }
 
+    /// Returns `true` if the service that writes and relays the outbox in `table` has shut down,
+    /// and left no backlog. Nothing needs a relay until that service starts again.
+    fn is_at_rest(&self, table: &str) -> bool {
+        let is_drained = self.outboxes.iter().any(|outbox| {
+            outbox.name.table == table
+                && outbox.is_embedded
+                && outbox.unpublished == 0
+                && outbox.error.is_none()
+        });
+        is_drained && self.membership.instance_counts(table) == (0, 0)
+    }
+
     /// Returns `true` if any live instance serves a route.
     fn is_serving(&self) -> bool {
         self.membership
@@ -185,6 +197,13 @@ impl Report {
         self.issues
             .iter()
             .any(|issue| issue.severity == Severity::Error)
+    }
+
+    /// Returns the issues that need no action.
+    pub(crate) fn notes(&self) -> impl Iterator<Item = &Issue> {
+        self.issues
+            .iter()
+            .filter(|issue| issue.severity == Severity::Note)
     }
 
     fn has_error_in(&self, outbox: &str) -> bool {

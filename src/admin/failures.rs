@@ -14,6 +14,7 @@ use crate::{
     },
     registry::ReportedIssue,
     store::inspect::{FailureStats, cause, merge_by_cause},
+    util::text::plural,
 };
 
 /// Deliveries with the same sink, cause and state, across all outboxes. At most [`MAX_COUNT`]
@@ -250,6 +251,14 @@ impl FailureSummary {
             "retrying"
         } else {
             "postponed"
+        }
+    }
+
+    /// Returns the name of the outbox, or the number of outboxes if there are several.
+    pub(crate) fn source(&self) -> String {
+        match self.components.first() {
+            Some(name) if self.components.len() == 1 => name.clone(),
+            _ => plural(self.components.len(), "outbox"),
         }
     }
 

@@ -13,7 +13,9 @@ use super::{
 };
 use crate::{
     admin::{
-        OutboxHandle, load_registry,
+        OutboxHandle,
+        failures::{FailureSummary, failure_groups},
+        load_registry,
         status::{observe, unreadable_probe},
     },
     error::{Error, Result},
@@ -28,6 +30,7 @@ use crate::{
     relay::attach::check::{CheckedOutbox, DryRun},
     routing::outbox_name::OutboxNames,
     sink::{
+        DEFAULT_SINK,
         config::Check,
         findings::{Finding, NodeStatus},
     },
@@ -102,12 +105,19 @@ pub(crate) async fn inspect(
         probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
     }
 
-    // Without a RabbitMQ sink in the configuration, report whether the outboxes need one.
-    probes.extend(
-        config
-            .probe_missing_broker(&inspection.outboxes, &inspection.registry)
-            .await?,
-    );
+    // An operator need not repeat the broker's URL to check a relay that is running. Otherwise,
+    // without a RabbitMQ sink in the configuration, report whether the outboxes need one.
+    let is_relayed = inspection
+        .observed
+        .sinks
+        .iter()
+        .any(|sink| sink.sink == DEFAULT_SINK && sink.is_served);
+    if config.sinks.is_empty() && is_relayed {
+        probes.push(Probe::NoLocalSink);
+    } else {
+        let missing = config.probe_missing_broker(&inspection.outboxes, &inspection.registry);
+        probes.extend(missing.await?);
+    }
 
     inspection.observed.probes.append(&mut probes);
     Ok(inspection)
@@ -164,6 +174,21 @@ impl Inspection {
             .outboxes
             .iter()
             .find(|observed| observed.name.table == outbox.name())
+    }
+
+    /// Groups the failed deliveries of the readable outboxes.
+    pub(super) async fn failed_deliveries(&self) -> Vec<FailureSummary> {
+        let readable: Vec<_> = self
+            .outboxes
+            .iter()
+            .filter(|outbox| {
+                self.observation(outbox)
+                    .is_some_and(|seen| seen.error.is_none())
+            })
+            .collect();
+        // Without the groups, each issue is still reported, as a cause of its own.
+        let groups = failure_groups(&readable, &self.observed.sinks, None).await;
+        groups.unwrap_or_default()
     }
 
     /// Probes one outbox. After an error, the probe holds that error and what was found before it.
@@ -228,7 +253,7 @@ impl Inspection {
             return Ok(());
         }
         // If the schema validator is intact, the scan need not look for rows that it rejects.
-        let has_validator = !has_drift(DriftKind::Validator);
+        let has_validator = !has_drift(DriftKind::Validator) && !has_drift(DriftKind::NoValidator);
 
         // The accounts that may write to the outbox, if the database can tell.
         probe.writers = store.writers().await?;

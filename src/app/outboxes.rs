@@ -149,6 +149,10 @@ impl Outboxes {
             });
         }
 
+        if config.settings.backlog_limit.is_some() {
+            observed.probes.push(Probe::BacklogLimit);
+        }
+
         // If `--outbox` selected only some outboxes, a setting that looks unused may apply to one
         // that was left out.
         if self.is_filtered {

@@ -80,7 +80,11 @@ fn lacks_relay(outbox: &ObservedOutbox, observed: &Observations) -> bool {
     let has_idle_member = membership
         .live_members()
         .any(|member| member.routes.is_empty());
-    if is_served || has_idle_member || !membership.parse_errors.is_empty() {
+    if is_served
+        || has_idle_member
+        || observed.is_at_rest(table)
+        || !membership.parse_errors.is_empty()
+    {
         return false;
     }
 

@@ -27,6 +27,8 @@ pub(crate) use observer::{Observation, OutboxObserver};
 #[derive(Default)]
 pub(crate) struct ObservedOutbox {
     pub(crate) name: OutboxName,
+    /// Whether the service that writes it also relays it.
+    pub(crate) is_embedded: bool,
     /// Why this release has stopped serving it.
     pub(crate) newer_format: Option<String>,
     pub(crate) unpublished: u64,

@@ -11,6 +11,7 @@ use crate::{
     },
     registry::discovery::Exclusion,
     routing::outbox_name::OutboxName,
+    settings::keys::BACKLOG_LIMIT_HINT,
     sink::findings::{Finding, NodeState, NodeStatus},
     store::{
         check::{Drift, DriftKind, ServerReport, Wording, Writers},
@@ -49,6 +50,8 @@ pub(crate) enum Probe {
     },
     /// A `TOA_EVENTS_*` variable that names no component.
     UnusedVariable(String),
+    /// The environment sets a backlog limit, which may be meant for a service that shares it.
+    BacklogLimit,
     Outbox(Box<OutboxProbe>),
     /// A sample of an outbox, for commands that cannot afford an [`OutboxProbe`].
     Unreadable(Box<UnreadableProbe>),
@@ -150,6 +153,7 @@ impl Probe {
 
             // A `TOA_EVENTS_*` environment variable names no component.
             Self::UnusedVariable(name) => report.add(unused_variable(name)),
+            Self::BacklogLimit => report.add(ignored_backlog_limit()),
             // `failures` would keep `toa-outbox run` from starting with this many `outboxes`.
             Self::Startup { outboxes, failures } => assess_startup(*outboxes, failures, report),
 
@@ -209,6 +213,16 @@ fn unused_variable(name: &str) -> Issue {
         name,
         "the variable matches no component and is ignored",
         "rename it to TOA_EVENTS_<NAMESPACE>_<NAME>, or unset it",
+    )
+}
+
+fn ignored_backlog_limit() -> Issue {
+    Issue::new(
+        IssueKind::Unmatched,
+        Severity::Note,
+        "backlog limit",
+        "it has no effect here",
+        BACKLOG_LIMIT_HINT,
     )
 }
 
@@ -299,30 +313,30 @@ fn assess_broker(sink: &str, nodes: &[NodeStatus], report: &mut Report) {
     };
 
     for NodeStatus { address, state } in nodes {
-        match state {
-            NodeState::Up => report.pass(address, format!("connected (sink {sink})")),
-            NodeState::Blocked => report.add(warning(
-                IssueKind::Broker,
-                address,
-                "the broker is blocking publishers",
+        let (severity, cause, remedy) = match state {
+            NodeState::Up => {
+                report.pass(address, format!("connected (sink {sink})"));
+                continue;
+            }
+            NodeState::Blocked => (
+                Severity::Warning,
+                "the broker is blocking publishers".into(),
                 "free memory or disk space on the broker; delivery then resumes automatically",
-            )),
-            NodeState::Unreachable { cause, remedy } => report.add(Issue::new(
-                IssueKind::Broker,
-                severity,
-                address,
-                format!("{cause} (sink {sink})"),
-                *remedy,
-            )),
+            ),
+            NodeState::Unreachable { cause, remedy } => {
+                (severity, format!("{cause} (sink {sink})"), *remedy)
+            }
             // This process could not get credentials to log in with, though a relay may have some.
-            NodeState::Unchecked(cause) => report.add(Issue::new(
-                IssueKind::Broker,
+            NodeState::Unchecked(cause) => (
                 severity,
-                address,
                 format!("not checked (sink {sink}): {cause}"),
                 "a running relay goes on while its own credentials are valid",
-            )),
-        }
+            ),
+        };
+        report.add(Issue {
+            probed_sink: Some(sink.to_owned()),
+            ..Issue::new(IssueKind::Broker, severity, address, cause, remedy)
+        });
     }
 }
 
@@ -394,6 +408,8 @@ impl OutboxProbe {
     fn drift_issue(&self, drift: &Drift) -> Issue {
         let severity = match drift.kind {
             DriftKind::Broken => Severity::Error,
+            // A malformed row that gets in is an error of its own.
+            DriftKind::NoValidator => Severity::Note,
             _ => Severity::Warning,
         };
         Issue::new(

@@ -119,7 +119,9 @@ impl SinkStatus {
         } else {
             self.unserved_issue(observed)
         };
-        if self.age() >= ORPHAN_ERROR_AGE {
+        if self.backlog == 0 && observed.is_at_rest(&self.outbox) {
+            issue.severity = Severity::Note;
+        } else if self.age() >= ORPHAN_ERROR_AGE {
             let age = format_secs(self.age().as_secs());
             issue.severity = Severity::Error;
             issue.cause += &format!("; the oldest row has waited for {age}");
@@ -553,7 +555,7 @@ fn paused(sink: &str, pause: &Pause) -> Issue {
 }
 
 /// Returns the first step of a remedy.
-fn fix(fault: Option<Fault>) -> &'static str {
+pub(crate) fn fix(fault: Option<Fault>) -> &'static str {
     match fault {
         None | Some(Fault::Abandoned | Fault::PassedOver) => "fix the cause",
         Some(Fault::Configuration) => {
@@ -692,7 +694,7 @@ fn reported_remedy(sink: &str, scope: &IssueScope, fault: Option<Fault>) -> Stri
 }
 
 /// Adds the approval that a command needs to replay this many `rows`, if any.
-fn with_approval(replay: CliCommand, rows: u64) -> CliCommand {
+pub(crate) fn with_approval(replay: CliCommand, rows: u64) -> CliCommand {
     if rows > APPROVAL_THRESHOLD {
         replay.flags("--approval TICKET")
     } else {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::Report;
 use crate::{
     model::issue::{IssueKind, Severity, SinkState},
-    util::text::{counted, plural},
+    util::text::counted,
 };
 
 /// Whether events are being delivered and, if not, what is worst.
@@ -55,22 +55,6 @@ impl Report {
             .iter()
             .any(|issue| issue.kind == IssueKind::NoRelay)
             && self.sinks.iter().all(|sink| !sink.status.is_served)
-    }
-
-    /// Counts the errors and warnings: `1 error and 2 warnings`. Empty if there are none.
-    pub(crate) fn tally(&self) -> String {
-        let mut counts = Vec::new();
-        for severity in [Severity::Error, Severity::Warning] {
-            let count = self
-                .issues
-                .iter()
-                .filter(|issue| issue.severity == severity)
-                .count();
-            if count > 0 {
-                counts.push(plural(count, &severity.to_string()));
-            }
-        }
-        counts.join(" and ")
     }
 
     /// Summarizes a report that has a warning or an error.

@@ -19,6 +19,10 @@ pub struct Issue {
     pub(crate) subject: String,
     /// The affected sink. Without an `outbox`, it is affected in every outbox.
     pub(crate) sink: Option<String>,
+    /// The sink whose destination this process has probed. Its state is unaffected, because a relay
+    /// may have other credentials or another network.
+    #[serde(skip)]
+    pub(crate) probed_sink: Option<String>,
     /// The affected outbox. Without a `sink`, all of its sinks are affected.
     pub(crate) outbox: Option<String>,
     /// The affected part of the sink, such as an exchange, if the remedy applies only to that.
@@ -199,6 +203,7 @@ impl Issue {
             severity,
             subject: subject.into(),
             sink: None,
+            probed_sink: None,
             outbox: None,
             partition: None,
             cause: cause.into(),

@@ -75,6 +75,8 @@ pub(crate) enum DriftKind {
     Broken,
     /// Malformed rows may be accepted.
     Validator,
+    /// The validator is optional, and the clients create an outbox without it.
+    NoValidator,
     /// The retention differs from the configured one.
     Retention,
     /// Derived data is outdated without affecting delivery. `init` rebuilds it.

@@ -84,6 +84,15 @@ class Readme(unittest.TestCase):
         self.assertEqual(db.orders.count_documents({}), 1)
         wait_for(lambda: db.bills.count_documents({}) == 1, "the bill")
 
+        def report(*arguments):
+            env = {key: value for key, value in sidecar_env(name).items() if key != "TOA_OUTBOX_AMQP"}
+            return subprocess.run(["toa-outbox", *arguments], capture_output=True, text=True, env=env).stdout
+
+        # The relay records the delivery, and withdraws its report of the missing queue.
+        wait_for(lambda: report("status").startswith("No issues found."), "the end of the issues")
+        for broker in ([], ["--amqp", AMQP]):
+            self.assertIn("The check passed.", report("check", *broker))
+
     @unittest.skipUnless(pika and AMQP and BINARY, "pika, RabbitMQ or toa-outbox is missing")
     def test_order_is_billed_once_when_event_is_delivered_twice(self):
         name = unique_name()

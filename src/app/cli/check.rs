@@ -10,10 +10,11 @@ use super::{
     options::Options,
     output::Output,
     run::listen,
-    status::severity_label,
+    status::{print_cause, severity_label, tally},
     target::Target,
 };
 use crate::{
+    admin::causes::find_causes,
     app::{check::inspect, config::Config, health::is_served_at, outboxes::check_patterns},
     health::{
         Passed, Report, assess,
@@ -22,7 +23,7 @@ use crate::{
     model::issue::IssueKind,
 };
 
-/// Prints each check that passed and each issue. Fails if an issue is an error.
+/// Prints each check that passed, each cause and each note. Fails if an issue is an error.
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let config = options.load_relay_config()?;
     let database = config.connect_fail_fast().await?;
@@ -40,7 +41,9 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         outboxes: inspection.outboxes.len(),
         failures,
     });
+    let failed_deliveries = inspection.failed_deliveries().await;
     let report = assess(inspection.observed);
+    let causes = find_causes(&report, &failed_deliveries);
 
     // Ignore a closed pipe, so that the exit code still reflects the check.
     let mut output = Output::best_effort(options.json);
@@ -49,12 +52,15 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         let text = format!("{subject}: {message}");
         output.labeled(&document, (AnsiColor::Green, "ok"), text)?;
     }
-    for issue in &report.issues {
-        output.labeled(issue, severity_label(issue), issue)?;
+    for cause in &causes {
+        print_cause(&mut output, cause)?;
+    }
+    for note in report.notes() {
+        output.labeled(note, severity_label(note), note)?;
     }
 
     if !output.is_json {
-        output.line(conclusion(&report))?;
+        output.line(conclusion(&report, &tally(&causes)))?;
     }
 
     if report.has_errors() {
@@ -64,8 +70,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     Ok(())
 }
 
-fn conclusion(report: &Report) -> String {
-    let tally = report.tally();
+fn conclusion(report: &Report, tally: &str) -> String {
     if report.has_errors() {
         format!("The check failed, with {tally}.")
     } else if tally.is_empty() {

@@ -15,17 +15,22 @@ use super::{
 };
 use crate::{
     admin::{
+        causes::{Cause, find_causes},
         failures::FailureSummary,
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
     app::outboxes::Outboxes,
     health::{Report, SinkHealth, UnboundSink, probe::Probe, sink::LAG_AGE},
     model::{
-        issue::{Issue, Severity, SinkState},
-        row::{Date, now_millis},
+        issue::{Issue, IssueKind, Severity, SinkState},
+        row::now_millis,
     },
     sink::findings::{NodeState, NodeStatus},
-    util::{clock::format_millis, text::counted},
+    store::inspect::cause::brief,
+    util::{
+        clock::format_millis,
+        text::{counted, plural},
+    },
 };
 
 // How much each section lists that needs no attention, so that a good report fits one screen.
@@ -98,7 +103,7 @@ pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliRes
     Ok(())
 }
 
-/// Prints one document for each outbox, sink, broker node, group of failures and issue.
+/// Prints one document for each outbox, sink, broker node, group of failures, issue and cause.
 fn print_json(
     output: &mut Output,
     status: &Status,
@@ -122,7 +127,74 @@ fn print_json(
     for issue in &health.issues {
         output.json(&json!({ "issue": issue }))?;
     }
+    for cause in find_causes(health, &status.failures) {
+        output.json(&json!({ "cause": cause.summarize() }))?;
+    }
     Ok(())
+}
+
+/// Prints `cause` and its remedy as one line, and indents its details below.
+pub(super) fn print_cause(output: &mut Output, cause: &Cause<'_>) -> io::Result<()> {
+    let summary = cause.summarize();
+    let headline = &summary.headline;
+    output.labeled(&summary, severity_label(headline), headline)?;
+    if output.is_json {
+        return Ok(());
+    }
+
+    if let Some(failure) = cause.failure.filter(|failure| !failure.is_blocked) {
+        output.line(format_args!("  {}", describe_deliveries(failure)))?;
+    }
+
+    // A remedy that several details share follows the last of them.
+    for run in summary.details.chunk_by(|a, b| a.remedy == b.remedy) {
+        for (number, issue) in (1..).zip(run) {
+            let mut line = format!("  {}: {}", issue.subject, describe_detail(issue, cause));
+            if number == run.len() && issue.remedy != headline.remedy {
+                line += &format!("; {}", issue.remedy);
+            }
+            output.line(line)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the text of `issue`. That of a blocked key need not repeat the error of its `cause`.
+fn describe_detail(issue: &Issue, cause: &Cause<'_>) -> String {
+    match cause.failure {
+        Some(failure) if issue.kind == IssueKind::KeyBlocked => {
+            let error = format!(": {}", brief(&failure.reason.error));
+            brief(&issue.cause).replace(&error, "")
+        }
+        _ => issue.cause.clone(),
+    }
+}
+
+/// Returns `events: placed; likely cause: message; retry in 5m`.
+fn describe_deliveries(failure: &FailureSummary) -> String {
+    let events = format_plain(&json!(failure.reason.labels));
+    let likely_cause = format_plain(&json!(failure.likely_cause));
+    let wait = failure.reason.next_attempt.map(|at| at.0 - now_millis());
+    let retry = match wait {
+        Some(millis @ 1000..) => &format!("; retry in {}", format_millis(millis)),
+        Some(_) => "; retry due",
+        None => "",
+    };
+    format!("events: {events}; likely cause: {likely_cause}{retry}")
+}
+
+/// Counts the `causes` by severity: `1 error and 2 warnings`. Empty if there are none.
+pub(super) fn tally(causes: &[Cause<'_>]) -> String {
+    let errors = causes
+        .iter()
+        .filter(|cause| cause.severity() == Severity::Error)
+        .count();
+    let counts: Vec<_> = [(errors, "error"), (causes.len() - errors, "warning")]
+        .into_iter()
+        .filter(|&(count, _)| count > 0)
+        .map(|(count, noun)| plural(count, noun))
+        .collect();
+    counts.join(" and ")
 }
 
 pub(super) fn severity_label(issue: &Issue) -> (AnsiColor, Severity) {
@@ -204,31 +276,7 @@ const INSTANCE_COLUMNS: [Column<InstanceStatus>; 5] = [
     ("BACKLOG", |instance| instance.backlog.to_string()),
 ];
 
-const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
-    ("DELIVERIES", |failure| {
-        format_count(failure.reason.deliveries, failure.truncated)
-    }),
-    ("STATE", |failure| failure.state().into()),
-    ("SINK", |failure| failure.reason.sink.clone()),
-    ("EVENTS", |failure| {
-        Vec::from_iter(failure.reason.labels.clone()).join(",")
-    }),
-    ("WHEN", |failure| {
-        match (failure.reason.next_attempt, failure.reason.since) {
-            (Some(Date(at)), _) if at < now_millis() + 1000 => "retry due".into(),
-            (Some(Date(at)), _) => format!("retry in {}", format_millis(at - now_millis())),
-            (None, since) => {
-                or_dash(since.map(|Date(at)| format!("for {}", format_millis(now_millis() - at))))
-            }
-        }
-    }),
-    ("LIKELY CAUSE", |failure| {
-        format_plain(&json!(failure.likely_cause))
-    }),
-    ("ERROR", |failure| failure.reason.error.clone()),
-];
-
-/// Prints the verdict, then the tables, then the issues.
+/// Prints the verdict, then the tables, then the causes and the notes.
 ///
 /// The verdict sums up the health in a sentence. Unless `all` is set, a section lists what needs
 /// attention and only the first few other entries.
@@ -241,8 +289,8 @@ fn print_report(
 ) -> io::Result<()> {
     let health = &status.health;
     let verdict = health.verdict().text;
-    // The number of issues by severity, as text.
-    let tally = health.tally();
+    let causes = find_causes(health, &status.failures);
+    let tally = tally(&causes);
     if tally.is_empty() {
         output.line(verdict)?;
     } else {
@@ -264,7 +312,6 @@ fn print_report(
     if all || instances.iter().any(|instance| !instance.alive) {
         print_table(output, &INSTANCE_COLUMNS, &instances)?;
     }
-    print_table(output, &FAILURE_COLUMNS, &status.failures)?;
     output.line("")?;
 
     for BrokerNode {
@@ -279,8 +326,12 @@ fn print_report(
         output.line(note)?;
     }
 
-    for issue in limiter.select(&health.issues, MAX_LINES, is_problem) {
-        output.labeled(issue, severity_label(issue), issue)?;
+    for cause in &causes {
+        print_cause(output, cause)?;
+    }
+    let notes: Vec<_> = health.notes().collect();
+    for note in limiter.select(&notes, MAX_LINES, |_| false) {
+        output.labeled(note, severity_label(note), note)?;
     }
 
     if limiter.omitted > 0 {
@@ -296,20 +347,15 @@ fn is_unwell(sink: &SinkHealth) -> bool {
     sink.state != SinkState::Healthy
 }
 
-fn is_problem(issue: &Issue) -> bool {
-    issue.severity > Severity::Note
-}
-
 /// Returns `true` if `outbox` has dead letters, lags, or has an issue or a sink that is unwell.
 fn needs_attention(outbox: &OutboxBacklog, health: &Report) -> bool {
     outbox.dead > 0
         || outbox
             .oldest_seconds
             .is_some_and(|age| age > LAG_AGE.as_secs().cast_signed())
-        || health
-            .issues
-            .iter()
-            .any(|issue| is_problem(issue) && issue.outbox.as_ref() == Some(&outbox.name))
+        || health.issues.iter().any(|issue| {
+            issue.severity > Severity::Note && issue.outbox.as_ref() == Some(&outbox.name)
+        })
         || health
             .sinks
             .iter()

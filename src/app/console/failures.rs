@@ -22,7 +22,6 @@ use crate::{
     error::Result,
     health::Report,
     model::issue::IssueKind,
-    util::text::plural,
 };
 
 pub(super) struct Failures(Arc<Status>);
@@ -138,11 +137,7 @@ pub(super) fn describe_count(group: &FailureSummary) -> String {
 
 /// Returns `shop.orders → billing`.
 pub(super) fn describe_route(group: &FailureSummary) -> String {
-    let source = match group.components.first() {
-        Some(name) if group.components.len() == 1 => name.clone(),
-        _ => plural(group.components.len(), "outbox"),
-    };
-    format!("{source} → {}", group.reason.sink)
+    format!("{} → {}", group.source(), group.reason.sink)
 }
 
 /// Renders the button for the safest remedy. None of them drops a delivery.

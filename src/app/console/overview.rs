@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     admin::{
+        causes::{Cause, find_causes},
         format_secs,
         stats::LastHour,
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
@@ -53,7 +54,11 @@ impl View for Overview {
             Err(error) => json!({ "error": error.to_string() }),
         };
 
+        let causes = find_causes(&self.status.health, &self.status.failures);
+        let causes: Vec<_> = causes.iter().map(Cause::summarize).collect();
+
         json!({
+            "causes": causes,
             "issues": self.status.health.issues,
             "outboxes": self.status.outboxes,
             "sinks": self.status.health.sinks,

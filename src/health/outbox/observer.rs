@@ -57,6 +57,10 @@ impl OutboxObserver<'_> {
         let mut observation = Observation {
             outbox: ObservedOutbox {
                 name: self.name.clone(),
+                is_embedded: self
+                    .registry
+                    .outbox(table)
+                    .is_some_and(|record| record.embedded),
                 // Set if a newer release has upgraded the outbox, so that this one cannot serve it.
                 newer_format: self.registry.newer_format(table),
                 ..ObservedOutbox::default()

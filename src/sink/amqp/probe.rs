@@ -196,7 +196,11 @@ impl Survey<'_> {
     fn add_issue(&mut self, severity: Severity, name: &str, cause: &str, remedy: &str) {
         let subject = format!("{} {name}", self.noun);
         let cause = format!("{cause} (sink {})", self.check.sink);
-        let issue = Issue::new(IssueKind::Destination, severity, subject, cause, remedy);
+        let issue = Issue {
+            probed_sink: Some(self.check.sink.to_owned()),
+            partition: Some(name.to_owned()),
+            ..Issue::new(IssueKind::Destination, severity, subject, cause, remedy)
+        };
         self.findings.push(Finding::Issue(issue));
     }
 

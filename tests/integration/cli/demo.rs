@@ -3,8 +3,9 @@
 use std::{fs, process::Stdio, time::Duration};
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use tempfile::TempDir;
-use test_support::{eventually, http_get, ports};
+use test_support::{CliOutput, eventually, http_get, ports};
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines},
     process::{Child, ChildStdout, Command},
@@ -101,4 +102,60 @@ async fn serves_console_until_interrupted() {
     let pid = Pid::from_raw(demo.child.id().unwrap().cast_signed()).unwrap();
     kill_process(pid, Signal::INT).unwrap();
     demo.finish("Stopped with 15 events undelivered").await;
+}
+
+/// Runs a command line, as an operator would paste it.
+async fn paste(store: &str, line: &str) -> CliOutput {
+    let binary = env!("CARGO_BIN_EXE_toa-outbox");
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-c", &line.replacen("toa-outbox", binary, 1)])
+        .env_clear()
+        .env("TOA_OUTBOX_STORE", store);
+    CliOutput::of(shell).await.assert_code(0)
+}
+
+#[tokio::test]
+async fn cli_lists_the_causes_of_the_overview_with_remedies_that_work() {
+    let mut demo = Demo::start(&[]);
+    let store = demo.read("Store:   ").await;
+    let address = demo.read("Console: http://").await.replace('/', "");
+    demo.read("Sign in: ").await;
+
+    // The console caches its status, and the relay reports blocked keys after a delay.
+    let causes = eventually(TIMEOUT, "the causes agree", async || {
+        let (_, overview) = http_get(&address, "/api/status").await.unwrap();
+        let overview: Value = serde_json::from_str(&overview).unwrap();
+        let status = paste(&store, "toa-outbox status --json").await.json();
+        let status: Vec<_> = status
+            .iter()
+            .filter_map(|line| line.get("cause"))
+            .cloned()
+            .collect();
+        let mut check = paste(&store, "toa-outbox check --json").await.json();
+        check.retain(|line| line["severity"] == "warning");
+
+        let has_keys = status
+            .iter()
+            .any(|cause| cause["details"][0]["kind"] == "key_blocked");
+        if has_keys && overview["causes"].as_array() == Some(&status) && status == check {
+            Ok(status)
+        } else {
+            Err(format!("{overview}\n{status:?}\n{check:?}"))
+        }
+    })
+    .await;
+
+    assert_eq!(causes.len(), 3, "{causes:#?}");
+    for command in ["toa-outbox status", "toa-outbox check"] {
+        let text = paste(&store, command).await.stdout;
+        assert_eq!(text.matches("\nwarning: ").count(), 3, "{text}");
+        assert!(text.contains(" 3 warnings."), "{text}");
+    }
+
+    for cause in &causes {
+        let remedy = cause["remedy"].as_str().unwrap();
+        paste(&store, remedy.split('`').nth(1).expect(remedy)).await;
+    }
+    demo.read("Resolved: 60 events were delivered").await;
 }

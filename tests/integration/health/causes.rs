@@ -112,6 +112,50 @@ async fn outage_is_one_failure_group() {
     wait_groups(&fixture, "log", &[(3, "destination")]).await;
 }
 
+/// Waits until `status` and `check` each print one line for each of `causes`, and no other.
+async fn wait_causes(fixture: &Fixture, causes: &[&str]) {
+    for command in ["status", "check"] {
+        eventually(TIMEOUT, &format!("{command} has {causes:?}"), async || {
+            let text = fixture.try_run(command).await.stdout;
+            let lines: Vec<_> = text
+                .lines()
+                .filter(|line| line.starts_with("error: ") || line.starts_with("warning: "))
+                .collect();
+            let is_match = lines.len() == causes.len()
+                && lines
+                    .iter()
+                    .zip(causes)
+                    .all(|(line, cause)| line.contains(cause));
+            is_match.then_some(()).ok_or(text)
+        })
+        .await;
+    }
+}
+
+/// The relay, each outbox and the command's own probe all notice that the broker is down.
+#[store_test(mongodb, sql)]
+async fn each_cause_is_printed_once_for_all_outboxes() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    let mut fixture = fixture.with("AMQP", "amqp://127.0.0.1:1");
+    fixture.config += "\n[[sink]]\nname = 'amqp'\nkind = 'amqp'\n";
+    fixture.write(2).await;
+    fixture.sibling("cups_outbox").init().await.write(1).await;
+    let sidecar = fixture.start();
+    fixture.wait_distinct("hook", 3).await;
+
+    let outage = "error: sink amqp of 2 outboxes: 3 ";
+    wait_causes(&fixture, &[outage]).await;
+    fixture.try_run("check").await.assert_code(1);
+    fixture.run("status").await.line("check host and port");
+
+    fixture.pause("hook").await;
+    let pause = "`toa-outbox sinks resume hook --circuit ";
+    wait_causes(&fixture, &[outage, pause]).await;
+
+    assert!(sidecar.stop().await.success());
+    wait_causes(&fixture, &["no relay is running", "127.0.0.1:1", pause]).await;
+}
+
 #[store_test(mongodb, sql)]
 async fn killed_instance_does_not_keep_its_sink_down() {
     let fixture = Fixture::new().await.with_short_lease();

@@ -47,11 +47,8 @@ async fn deliveries_of_named_event_are_displayed_by_name() {
         assert_eq!(delivery["routeLabel"], "*:pla*");
     }
     let status = fixture.try_run("status").await;
-    let mut lines = status.stdout.lines();
-    assert!(
-        lines.any(|line| line.contains("no such account") && line.contains("placed")),
-        "{status:?}"
-    );
+    status.line("no such account");
+    status.line("  events: placed;");
 }
 
 #[store_test(mongodb, sql, core)]

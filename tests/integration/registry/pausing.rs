@@ -62,7 +62,7 @@ async fn resume_requires_matching_circuit() {
     assert_eq!(sink["backlog"], 20);
     let table = library.run("status").await;
     for output in [&table, &library.try_run("check").await] {
-        let line = output.line("sink till: paused: stocktaking");
+        let line = output.line("sink is paused: stocktaking");
         assert!(line.contains(circuit), "{line}");
     }
     let is_default_sink = |line: &str| line.contains("amqp ") && line.contains(" sink ");

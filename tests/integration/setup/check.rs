@@ -97,7 +97,7 @@ async fn reports_missing_and_mismatched_indexes() {
     assert_finding(&output, "error", missing, remedy);
     let text = "retention of published rows is forever";
     assert_finding(&output, "warning", text, remedy);
-    assert_finding(&output, "warning", "validator is missing", remedy);
+    assert_finding(&output, "note", "validator is missing", remedy);
 
     let index = mongodb::IndexModel::builder().keys(state::due_index());
     let rows = fixture.collection();

@@ -1,10 +1,14 @@
-//! Follows `docs/start/quickstart.md` verbatim, except for the installation and the servers.
+//! Follows `docs/start/quickstart.md` verbatim, except for the installation and the servers, and
+//! the README's Rust example.
 
 use std::{fs, path::Path, process::Stdio};
 
 use serde_json::Value;
 use test_support::{CliOutput, Fixture, shared_rabbit, store_test};
+use toa_outbox::{Event, Settings};
 use tokio::process::Command;
+
+use crate::common::Library;
 
 const PAGE: &str = include_str!("../../../docs/start/quickstart.md");
 
@@ -34,7 +38,10 @@ fn script() -> String {
          export PATH={dir}:$PATH\n\
          python3() {{ timeout 100 python3 \"$@\"; }}\n\
          trap 'kill %1; wait; cat relay.log >&2' EXIT\n\
-         {steps}"
+         {steps}\
+         for _ in $(seq 50); do toa-outbox status | grep -q '^No issues' && break; sleep 0.2; done\n\
+         toa-outbox status >&2\n\
+         toa-outbox check >&2"
     )
 }
 
@@ -60,6 +67,8 @@ async fn quickstart_delivers_an_event_to_the_consumer() {
         .stdin(Stdio::null());
     let output = CliOutput::of(bash).await;
     assert_eq!(output.code, Some(0), "{output:#?}");
+    assert!(output.stderr.contains("No issues found."), "{output:#?}");
+    assert!(output.stderr.contains("The check passed."), "{output:#?}");
 
     let order = |output: &str| {
         let body = output.lines().last().unwrap().strip_prefix("placed ");
@@ -68,4 +77,28 @@ async fn quickstart_delivers_an_event_to_the_consumer() {
         order
     };
     assert_eq!(order(&output.stdout), order(blocks("text")[0]));
+}
+
+/// The README's service publishes one event, for which no queue is bound, and exits.
+#[store_test(mongodb, sql)]
+async fn stopped_service_is_no_issue_without_a_backlog() {
+    let mut library = Library::new().await;
+    library.settings = Settings::default();
+    let library = library.with_broker().await;
+    let service = library.open().await;
+    service
+        .commit(vec![Event::named("placed", 1)])
+        .await
+        .unwrap();
+    // Only MongoDB sends on commit, so that the shutdown waits for the event.
+    if !library.store.is_mongo() {
+        library.wait_published().await;
+    }
+    service.shutdown().await;
+
+    library.run("status").await.line("No issues found.");
+    library.run("check").await.line("The check passed.");
+
+    library.write(1).await;
+    library.run("status").await.line("no relay is running");
 }

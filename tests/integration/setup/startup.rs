@@ -121,3 +121,23 @@ async fn unusable_replica_identity_fails_check() {
     })
     .await;
 }
+
+#[store_test(sqlite)]
+async fn log_links_the_console_and_names_ignored_settings() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    let fixture = fixture
+        .with("LISTEN", "0.0.0.0:0")
+        .with("BACKLOG_LIMIT", "10");
+    let sidecar = fixture.start();
+
+    let link = sidecar
+        .wait_for_log("console listening on http://127.0.0.1:")
+        .await;
+    assert!(link.contains("--console-tokens"), "{link}");
+    let warning = sidecar.wait_for_log("TOA_OUTBOX_BACKLOG_LIMIT").await;
+    assert!(
+        warning.contains("WARN") && warning.contains("Rust library"),
+        "{warning}"
+    );
+    fixture.try_run("check").await.line("note: backlog limit: ");
+}

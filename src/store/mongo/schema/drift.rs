@@ -89,7 +89,9 @@ impl SchemaDrift {
             Self::IndexConflict(name) => format!("run {target}.dropIndex({name:?}), then: {init}"),
             Self::HiddenIndex(name) => format!("run {target}.unhideIndex({name:?})"),
             // The collection has no validator.
-            Self::Validator => format!("run, with the collMod privilege: {init}"),
+            Self::Validator => {
+                format!("it is optional; to add it, run with the collMod privilege: {init}")
+            }
             // Validation is disabled, or only warns.
             Self::ValidationOff => format!(
                 "unless that is intended, run db.runCommand({{ collMod: {collection:?}, \
@@ -126,9 +128,8 @@ impl SchemaDrift {
                 | Self::Obstruction(_) => DriftKind::Broken,
                 Self::Retention { .. } => DriftKind::Retention,
                 Self::ForeignTtl { .. } | Self::Collation => DriftKind::Unmanaged,
-                Self::Validator | Self::ValidationOff | Self::ForeignValidator { .. } => {
-                    DriftKind::Validator
-                }
+                Self::Validator => DriftKind::NoValidator,
+                Self::ValidationOff | Self::ForeignValidator { .. } => DriftKind::Validator,
             },
             message: self.to_string(),
             remedy: self.remedy(collection),

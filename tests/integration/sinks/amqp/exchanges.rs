@@ -110,13 +110,13 @@ async fn full_queue_is_reported_as_destination_failure() {
     healthy.wait_for(5, TIMEOUT).await;
     let failure = eventually(TIMEOUT, "status lists the failure", async || {
         let output = fixture.try_run("status").await.stdout;
-        let mut lines = output
-            .lines()
-            .skip_while(|it| !it.starts_with("DELIVERIES"));
-        lines.find(|it| it.contains("nack")).map(str::to_owned)
+        let (_, details) = output.split_once("nack")?;
+        details
+            .contains("likely cause: ")
+            .then(|| details.to_owned())
     })
     .await;
-    assert!(failure.contains("destination"), "{failure}");
+    assert!(failure.contains("likely cause: destination"), "{failure}");
     admin.delete_queue(&full).await;
     fixture.wait_published().await;
     assert!(sidecar.stop().await.success());
