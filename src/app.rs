@@ -10,5 +10,6 @@ mod parse;
 mod privacy;
 mod server;
 mod sidecar;
+mod timeline;
 
 pub use cli::main;

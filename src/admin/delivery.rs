@@ -264,12 +264,9 @@ impl Delivery {
         }
     }
 
-    /// Returns the last error, followed by what else keeps it from being delivered.
-    pub(crate) fn reasons(&self) -> impl Iterator<Item = &str> {
-        let error = self.error.as_deref();
-        let issue = self.issue.as_deref().filter(|&issue| Some(issue) != error);
-        let orphaned = self.is_orphaned.then_some("no instance serves this event");
-        [error, issue, orphaned].into_iter().flatten()
+    /// Returns `true` if the event does not meet the label's condition, so there is no message.
+    pub(crate) fn is_unmatched(&self) -> bool {
+        self.state == DeliveryState::Skipped && self.skipped_at.is_none()
     }
 }
 

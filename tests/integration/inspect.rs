@@ -9,6 +9,7 @@ mod search;
 mod show;
 mod status;
 mod tail;
+mod timeline;
 mod unreadable;
 
 use test_support::Fixture;

@@ -16,12 +16,12 @@ use super::{
 use crate::{
     admin::{
         Date,
-        delivery::{Delivery, WAITING_FOR_KEY},
+        delivery::WAITING_FOR_KEY,
         details::{RowDetails, row_details},
         preview::{Rendered, body_json},
         rows::{Listing, NO_MATCH_HINT},
     },
-    app::{config::mask_uris, outboxes::Outboxes},
+    app::{config::mask_uris, outboxes::Outboxes, timeline},
     error::Result,
     model::{row::now_millis, transition::PARKED},
     store::inspect::{RowMatch, RowQuery, RowSummary, StateFilter, query::FinalState},
@@ -56,26 +56,6 @@ const ROW_COLUMNS: [Column<RowMatch>; 7] = [
 
 /// Rows are streamed, so the column widths are fixed.
 const WIDTHS: [usize; 7] = [36, 20, 4, 34, 16, 24, 0];
-
-const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
-    ("SINK", |delivery| delivery.route.sink.to_string()),
-    ("EVENT", |delivery| delivery.route.label.to_string()),
-    ("STATE", |delivery| delivery.state.as_str().into()),
-    ("ATTEMPTS", |delivery| delivery.attempt.attempts.to_string()),
-    ("WHEN", |delivery| {
-        match (delivery.ended(), delivery.next_attempt_at) {
-            (None, Some(Date(due))) if due > now_millis() => {
-                format!("in {}", format_millis(due - now_millis()))
-            }
-            (Some(at), _) | (None, Some(at)) => format!("since {at}"),
-            (None, None) if delivery.is_parked => WAITING_FOR_KEY.into(),
-            (None, None) => "-".into(),
-        }
-    }),
-    ("REASON", |delivery| {
-        delivery.reasons().collect::<Vec<_>>().join("; ")
-    }),
-];
 
 /// Opens the selected outboxes, and names those whose rows will be missing from the output.
 async fn open(target: &Target, options: &Options) -> Result<Outboxes> {
@@ -221,17 +201,34 @@ pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliRes
     Ok(())
 }
 
-/// Prints the stored row, a table of its deliveries, and the message that each of them sends.
+/// Prints the timeline of each delivery, then the messages, and the stored row last.
 fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
     output.line(format_args!("outbox {}", row.outbox))?;
-    output.pretty(&row.row, "")?;
-    output.line("")?;
-
     if let Some(problem) = &row.problem {
         output.line(format_args!("unreadable: {problem}"))?;
     }
-    output.table(&DELIVERY_COLUMNS, row.deliveries())?;
 
+    for delivery in row.deliveries() {
+        let state = delivery.state.as_str();
+        let remark = timeline::remark(delivery);
+        output.line("")?;
+        output.line(format_args!("{}: {state}{remark}", delivery.route))?;
+
+        for line in timeline::lines(delivery) {
+            let at = or_dash(line.at);
+            let text = format!("  {at:<24}  {:<16}  {}", line.title, line.details);
+            output.line(text.trim_end())?;
+        }
+    }
+
+    print_messages(row, output)?;
+
+    output.line("")?;
+    output.line("stored row")?;
+    output.pretty(&row.row, "")
+}
+
+fn print_messages(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
     for (delivery, rendered) in &row.routes {
         let text = match rendered {
             // The label's condition or the sink's filter is false, so there is no message.
@@ -239,7 +236,7 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
             Rendered::Failed(problem) => format!(": cannot be rendered: {problem}"),
             // `Hidden` occurs only in the console, which can withhold payloads.
             Rendered::Unknown | Rendered::Hidden => {
-                ": this configuration does not route the event".into()
+                ": this configuration does not send the event".into()
             }
             Rendered::Message(rendered) => rendered
                 .destination()
@@ -247,7 +244,7 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
         };
 
         output.line("")?;
-        output.line(format_args!("{}{text}", delivery.route))?;
+        output.line(format_args!("message {}{text}", delivery.route))?;
         if let Rendered::Message(rendered) = rendered {
             let message = &rendered.message;
             let suffix = if message.is_binary() { " (base64)" } else { "" };

@@ -113,8 +113,15 @@ pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields)
     // The states that the action accepts. The first one is the default.
     let states: &[&str] = match kind {
         ActionKind::Replay => &["dead", "skipped", "delivered"],
-        ActionKind::Retry => &["retrying"],
-        ActionKind::Discard => &["dead", "backlog", "retrying", "skipped", "unreadable"],
+        ActionKind::Retry => &["retrying", "backlog"],
+        ActionKind::Discard => &[
+            "dead",
+            "backlog",
+            "retrying",
+            "scheduled",
+            "skipped",
+            "unreadable",
+        ],
         // These select no rows, so the state is only a placeholder for `Search::parse`.
         ActionKind::Pause | ActionKind::Resume => &["dead"],
     };
@@ -149,6 +156,7 @@ pub(super) fn deliveries_name(search: &Search) -> [&'static str; 2] {
         StateFilter::Delivered => ["delivered message", "delivered messages"],
         StateFilter::Retrying => ["retrying delivery", "retrying deliveries"],
         StateFilter::Backlog => ["outstanding delivery", "outstanding deliveries"],
+        StateFilter::Scheduled => ["scheduled delivery", "scheduled deliveries"],
         StateFilter::Unreadable => [
             "delivery of an unreadable row",
             "deliveries of unreadable rows",

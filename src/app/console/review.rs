@@ -44,8 +44,11 @@ impl View for Review {
         let kind = ActionKind::from_fields(fields)?;
         let mut search = parse_search(console, kind, fields)?;
 
-        // An unreadable row may have no valid time.
-        let has_time = search.filter().state() != StateFilter::Unreadable;
+        // An unreadable row may have no valid time, and that of a scheduled one is in the future.
+        let has_time = !matches!(
+            search.filter().state(),
+            StateFilter::Unreadable | StateFilter::Scheduled
+        );
         if matches!(kind, ActionKind::Replay | ActionKind::Discard) && has_time {
             // Exclude deliveries that are dead-lettered after this preview.
             let now = Registry::new(&console.database).load().await?.now();

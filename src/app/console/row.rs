@@ -1,4 +1,4 @@
-//! The row detail page: the event, its deliveries and its rendered messages.
+//! The row detail page: the timeline of each delivery, the event and its messages.
 //!
 //! A *delivery* is the row's event on its way to one sink. A named event has one delivery per sink.
 //! An entity change has one per sink and *label*, such as `created`.
@@ -14,15 +14,16 @@ use super::{
 };
 use crate::{
     admin::{
-        delivery::{Delivery, DeliveryState, WAITING_FOR_KEY},
+        TimelineKind,
+        delivery::{Delivery, DeliveryState},
         details::{RowDetails, row_details},
         diff::FieldChange,
         invalid_arg,
         preview::{Rendered, body_json},
     },
+    app::timeline::{self, Line},
     error::Result,
     model::transition::SkipCause,
-    util::text::plural,
 };
 
 /// The rows that match an id. There is usually one.
@@ -64,13 +65,14 @@ impl View for RowPage {
             }
             @for row in &self.rows {
                 (render_summary(row))
-                @if row.problem.is_some() && session.can_write {
-                    @let fields = [("action", "discard"), ("state", "unreadable"), ("id", &self.id), ("outbox", row.outbox.selector())];
+                @if session.can_write && let Some(state) = whole_row_state(row) {
+                    @let fields = [("action", "discard"), ("state", state), ("id", &self.id), ("outbox", row.outbox.selector())];
                     div.actions { (button(&url("/review", fields), "Discard row …")) }
                 }
-                h2 { "Deliveries" }
-                @let columns = ["Sink", if row.name.is_some() { "Event" } else { "Label" }, "State", "Time", "Details", ""];
-                (table(&columns, row.routes.iter().map(|(delivery, _)| delivery_cells(delivery, self.actions(row, delivery, session)))))
+                h2 { "Timeline" }
+                @for delivery in row.deliveries() {
+                    (render_delivery(delivery, &self.actions(row, delivery, session)))
+                }
                 @if self.show_payloads {
                     (render_event(row))
                 } @else {
@@ -82,10 +84,10 @@ impl View for RowPage {
 }
 
 impl RowPage {
-    /// Renders the buttons for a delivery. Each leads to the confirmation page, except for the
-    /// replay of a row without a key, which cannot break any order and so is posted directly.
+    /// Renders the buttons for a delivery. Each leads to the confirmation page, except for those
+    /// that can neither drop an event nor break an order, which are posted directly.
     fn actions(&self, row: &RowDetails, delivery: &Delivery, session: &Session) -> Markup {
-        if !session.can_write {
+        if !session.can_write || delivery.is_unmatched() {
             return html! {};
         }
 
@@ -104,36 +106,55 @@ impl RowPage {
         };
 
         let review = |text, action, state| button(&url("/review", fields(action, state)), text);
-        let replay = |state| {
+        let post = |text: &str, action, state| {
             html! {
-                @if row.is_keyed {
-                    (review("Replay …", "replay", state))
-                } @else {
-                    form method="post" action="/actions" {
-                        (session.action_inputs(fields("replay", state)))
-                        button { "Replay" }
-                    }
+                form method="post" action="/actions" {
+                    (session.action_inputs(fields(action, state)))
+                    button { (text) }
                 }
+            }
+        };
+        let replay = |state| {
+            if row.is_keyed {
+                review("Replay …", "replay", state)
+            } else {
+                post("Replay", "replay", state)
             }
         };
         let discard = |state| review("Discard …", "discard", state);
 
+        // The health report counts the deliveries that nobody chose to skip. Discarding one accepts
+        // the loss, and clears it from the report.
+        let is_lost = SkipCause::DROPPED
+            .iter()
+            .chain([&SkipCause::Unconfirmed])
+            .any(|cause| delivery.skip_reason == Some(cause.as_str()));
+
         let buttons = match delivery.state {
             DeliveryState::Dead => html! { (replay("dead")) (discard("dead")) },
-            // Without `skipped_at`, the event does not meet the label's condition, so there is no
-            // message to replay.
-            DeliveryState::Skipped if delivery.skipped_at.is_some() => html! {
-                (replay("skipped"))
-                // The health report counts dropped (unroutable or abandoned) deliveries. Discarding
-                // one accepts the loss, and clears it from the report.
-                @if SkipCause::DROPPED.iter().any(|cause| delivery.skip_reason == Some(cause.as_str())) { (discard("skipped")) }
+            DeliveryState::Skipped => {
+                html! { (replay("skipped")) @if is_lost { (discard("skipped")) } }
+            }
+            // A pending delivery may be waiting for the backoff of its sink, which a retry ends.
+            DeliveryState::Pending | DeliveryState::Retrying => html! {
+                @if !delivery.is_parked { (post("Retry now", "retry", "backlog")) }
+                (discard("backlog"))
             },
-            DeliveryState::Pending | DeliveryState::Retrying => discard("backlog"),
             DeliveryState::Delivered => review("Resend …", "replay", "delivered"),
-            DeliveryState::Skipped | DeliveryState::Scheduled => return html! {},
+            DeliveryState::Scheduled => return html! {},
         };
         html! { div.inline-form { (buttons) } }
     }
+}
+
+/// Returns the state of a row that can only be discarded for all sinks at once.
+fn whole_row_state(row: &RowDetails) -> Option<&'static str> {
+    if row.problem.is_some() {
+        return Some("unreadable");
+    }
+    row.deliveries()
+        .any(|delivery| delivery.state == DeliveryState::Scheduled)
+        .then_some("scheduled")
 }
 
 fn render_summary(row: &RowDetails) -> Markup {
@@ -164,8 +185,7 @@ fn render_summary(row: &RowDetails) -> Markup {
     }
 }
 
-/// Renders the table cells of a delivery: sink, label, state, time, reasons and `actions`.
-fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
+fn render_delivery(delivery: &Delivery, actions: &Markup) -> Markup {
     let kind = match delivery.state {
         DeliveryState::Delivered => "good",
         DeliveryState::Scheduled | DeliveryState::Skipped => "plain",
@@ -173,28 +193,26 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
         DeliveryState::Dead => "bad",
     };
 
-    vec![
-        html! { (delivery.route.sink) },
-        html! { (delivery.route.label) },
-        html! {
-            (badge(kind, delivery.state.as_str()))
-            @if delivery.attempt.attempts > 0 { " after " (plural(delivery.attempt.attempts, "attempt")) }
-        },
-        html! {
-            @match (delivery.ended(), delivery.next_attempt_at) {
-                (Some(at), _) => (relative_time(at)),
-                (None, Some(due)) => { "due " (relative_time(due)) },
-                (None, None) => {
-                    // A parked delivery waits for an earlier row of its key.
-                    @if delivery.is_parked { (WAITING_FOR_KEY) } @else { "-" }
-                },
+    html! {
+        section.card.delivery {
+            header {
+                h3 { (delivery.route) }
+                span { (badge(kind, delivery.state.as_str())) (timeline::remark(delivery)) }
+                (actions)
             }
-        },
-        html! {
-            @for reason in delivery.reasons() { p { (reason) } }
-        },
-        actions,
-    ]
+            ol.timeline { @for line in timeline::lines(delivery) { (render_line(&line)) } }
+        }
+    }
+}
+
+fn render_line(line: &Line) -> Markup {
+    html! {
+        li class=(line.kind.map_or("future", TimelineKind::as_str)) {
+            strong { (line.title) }
+            small { @if let Some(at) = line.at { time datetime=(at) { (at) } } }
+            span { (line.details) }
+        }
+    }
 }
 
 fn render_event(row: &RowDetails) -> Markup {

@@ -16,7 +16,7 @@ use super::{
     demo::Demo,
 };
 
-const DOCS_PAGES: [&str; 2] = ["overview", "failures"];
+const DOCS_PAGES: [&str; 3] = ["overview", "failures", "row"];
 
 #[store_test(sqlite, nightly)]
 async fn every_page_is_usable() {
@@ -41,6 +41,10 @@ async fn every_page_is_usable() {
         ("error", "rows?state=unknown"),
         ("login", "login"),
     ] {
+        // The earlier pages show the incident before anything is repaired.
+        if name == "row" {
+            replay(&browser, &format!("{console}{path}")).await;
+        }
         browser.open(&format!("{console}{path}")).await;
         for screen in SCREENS {
             if let Some(dir) = &dir {
@@ -49,6 +53,14 @@ async fn every_page_is_usable() {
             browser.assert_usable(screen).await;
         }
     }
+}
+
+/// Replays the dead letter on the row's `page`, so that its timeline has a story to tell.
+async fn replay(browser: &Browser, page: &str) {
+    browser.open(page).await;
+    browser.click("Replay …").await;
+    browser.click("Replay 1").await;
+    browser.wait_for("1 delivered").await;
 }
 
 async fn capture(browser: &Browser, screen: Screen, dir: &Path, name: &str) {

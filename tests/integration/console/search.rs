@@ -47,7 +47,7 @@ async fn search_finds_keys_and_scheduled_events() {
     let browser = Browser::start().await;
     for (path, text) in [
         ("/search?q=pot-1".to_owned(), "brewed"),
-        (format!("/search?q={dead_id}"), "Deliveries"),
+        (format!("/search?q={dead_id}"), "Timeline"),
         ("/rows?state=dead".to_owned(), "4711"),
         ("/review?action=replay&sink=shop".to_owned(), "4711"),
     ] {

@@ -45,7 +45,7 @@ async fn published_row_is_shown_as_delivered() {
     assert_eq!(delivery["state"], "delivered", "{entry}");
     assert_eq!(entry["outbox"], fixture.outbox);
     let output = fixture.run("show done").await;
-    assert!(output.line(" created ").contains("delivered"), "{output:?}");
+    output.line("/created: delivered");
 }
 
 #[store_test(mongodb, sql, core, workers = 2)]
@@ -96,10 +96,12 @@ async fn show_reports_state_per_sink() {
     ];
     assert_eq!(states, expected, "{row}");
     let output = library.run("show pot").await;
-    for text in ["retrying", "printer jammed", " in 23h "] {
-        assert!(output.line("stuck  ").contains(text), "{output:?}");
+    let mut timelines = output.stdout.split("\n\n");
+    let stuck = timelines.find(|it| it.starts_with("stuck/created: retrying"));
+    for text in ["printer jammed", " in 23h "] {
+        assert!(stuck.is_some_and(|it| it.contains(text)), "{output:?}");
     }
-    let deleted = Vec::from_iter(output.stdout.lines().filter(|it| it.contains(" deleted ")));
+    let deleted = Vec::from_iter(output.stdout.lines().filter(|it| it.contains("/deleted: ")));
     assert_eq!(!deleted.is_empty(), library.store.is_mongo(), "{output:?}");
     for text in ["skipped", "condition does not match"] {
         assert!(deleted.iter().all(|line| line.contains(text)), "{output:?}");

@@ -93,12 +93,7 @@ async fn assert_only_unselected_events_are_dropped(scope: Scope, events: &str) {
     assert_listed(&fixture, "--state delivered --sink hook", &delivered).await;
     assert_listed(&fixture, "--state skipped", &paid).await;
     let shown = fixture.run(&["show", &delivered[0]]).await.stdout;
-    let is_delivered = |line: &str| {
-        line.split_whitespace()
-            .take(3)
-            .eq(["hook", "paid", "delivered"])
-    };
-    assert!(shown.lines().any(is_delivered), "{shown}");
+    assert!(shown.contains("hook/paid: delivered"), "{shown}");
 
     let later = fixture.emit("paid", 3).await;
     fixture.wait_published().await;

@@ -130,8 +130,10 @@ async fn orphaned_label_is_reported() {
     let line = check.line("no instance serves events sync");
     assert!(line.contains("`toa-outbox sinks narrow amqp`"), "{line}");
     let shown = fixture.run(&["show", &ids[0]]).await;
-    let line = shown.line("no instance serves this event");
-    assert!(line.contains("sync"), "{line}");
+    let note = shown.line("no instance serves this event");
+    let mut timelines = shown.stdout.split("\n\n");
+    let timeline = timelines.find(|it| it.contains(note)).unwrap();
+    assert!(timeline.contains("/sync: "), "{timeline}");
     stop(old).await;
 }
 

@@ -57,10 +57,10 @@ async fn replay_after_retention_targets_only_its_sink() {
     library.expire_rows().await;
     let output = library.run("show a").await;
     assert!(
-        output.line("bad ").contains("no such account"),
+        output.line("  dead-lettered  ").contains("no such account"),
         "{output:?}"
     );
-    for text in ["\"material\": \"clay\"", "dead"] {
+    for text in ["\"material\": \"clay\"", "bad/created: dead"] {
         assert!(output.stdout.contains(text), "{output:?}");
     }
 

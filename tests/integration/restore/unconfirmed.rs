@@ -78,7 +78,7 @@ async fn row_finished_before_it_is_read_is_an_issue() {
         for args in [["show", id], ["list", id]] {
             let output = fixture.run(&args).await;
             assert!(output.stdout.contains("skipped"), "{output:?}");
-            assert!(!output.stdout.contains("  delivered "), "{output:?}");
+            assert!(!output.stdout.contains(" delivered"), "{output:?}");
         }
     }
     let mut missed = [dated, undated].concat();

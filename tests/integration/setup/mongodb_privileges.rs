@@ -283,6 +283,30 @@ async fn missing_statistics_privilege_does_not_affect_delivery() {
     assert_eq!(fixture.store.rows("outbox_stats").await, []);
 }
 
+#[store_test(mongodb)]
+async fn missing_audit_privilege_only_prevents_dropping_events() {
+    let admin = with_role(admin().await).await.init().await;
+    admin.register("hook/*").await;
+    let fixture = user_without(&admin, "operator", "insert", "outbox_actions").await;
+    let id = fixture.write(1).await.remove(0);
+
+    let paused = fixture.run("sinks pause hook").await;
+    assert!(
+        paused.stderr.contains("pause is not recorded"),
+        "{paused:?}"
+    );
+    assert!(admin.pause_state("hook").await.is_some());
+
+    for command in [
+        &format!("discard {id} --sink hook"),
+        "sinks remove hook --yes",
+    ] {
+        let refused = fixture.try_run(command).await.assert_code(1);
+        assert!(refused.stderr.contains("audit log"), "{refused:?}");
+    }
+    assert_eq!(admin.unpublished().await, 1);
+}
+
 /// Without `update`, deliveries cannot be recorded, so every poll would resend the rows.
 #[store_test(mongodb)]
 async fn outbox_without_update_privilege_is_skipped() {
