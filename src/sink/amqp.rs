@@ -200,8 +200,8 @@ impl Amqp {
         self
     }
 
-    /// Sets the `correlation_id` property: text of at most 255 bytes, or null for none. A message
-    /// with a longer one is dead-lettered.
+    /// Sets the `correlation_id` property: text of at most 255 bytes, or null for none. A longer
+    /// one fails only its message.
     ///
     /// The template `{headers.?request_id}` yields null for an event without that header.
     #[must_use]

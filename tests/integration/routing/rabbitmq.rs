@@ -161,10 +161,9 @@ correlation_id = "{{headers[?'x-request-id']}}"
         .collect();
     assert_eq!(received, expected);
 
-    let dead = fixture.wait_dead(1).await;
-    let error = &dead[0].error;
-    assert_eq!(dead[0].row, too_long);
-    assert!(error.contains("correlation id is 256 bytes"), "{error}");
+    let line = sidecar.wait_for_log(&format!("row={too_long}")).await;
+    assert!(line.contains("correlation id is 256 bytes"), "{line}");
+    fixture.wait_unpublished(1).await;
     assert!(sidecar.stop().await.success());
 }
 
