@@ -61,7 +61,7 @@ use crate::{
 };
 
 pub use self::{
-    delivery::{Delivery, DeliveryState},
+    delivery::Delivery,
     details::RowDetails,
     filter::Filter,
     handle::{Action, Admin},
@@ -72,7 +72,7 @@ pub use self::{
 };
 pub use crate::{
     model::{issue::SinkState, pause::Pause},
-    store::inspect::StateFilter,
+    store::inspect::{DeliveryState, StateFilter},
 };
 
 pub(crate) use crate::{model::row::Date, util::clock::format_secs};

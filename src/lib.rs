@@ -105,7 +105,7 @@
 //!
 //! - **Write** events with [`Outbox::transaction`] and [`Event`], or with entity helpers such as
 //!   [`Outbox::create`].
-//! - **Route** them with a [`Component`], which names the outbox, and its [`Label`]s, which turn
+//! - **Address** them with a [`Component`], which names the outbox, and its [`Label`]s, which turn
 //!   entity changes into messages. [`Redact`] keeps sensitive fields out of rows.
 //! - **Deliver** to RabbitMQ, webhooks, [`JsonLines`], [`Stdout`] or your own [`Sink`]. Tune each
 //!   with [`SinkOptions`], [`RetryPolicy`] and [`RateLimit`].

@@ -107,7 +107,7 @@ pub struct Settings {
     /// Backlog size at which writes fail with [`Error::BacklogFull`]. Unlimited by default.
     /// Set by `TOA_OUTBOX_BACKLOG_LIMIT` as a row count (`100000`) or a size (`64MiB`).
     ///
-    /// The backlog consists of unpublished and dead-lettered rows. The limit is approximate: each
+    /// It counts pending, retrying and dead rows. The limit is approximate: each
     /// instance counts periodically, so concurrent writers can exceed it, and a failed count
     /// rejects nothing. It has no effect where no rows are written, such as on a standalone server.
     ///

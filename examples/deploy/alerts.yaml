@@ -78,7 +78,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: 'No instance serves sink {{ $labels.sink }} or one of its routes'
+          summary: 'No instance serves sink {{ $labels.sink }} or some of its events'
           description: 'Start an instance with this sink, or narrow or remove the sink. For the command, run: toa-outbox status'
 
       - alert: ToaOutboxMalformedRows

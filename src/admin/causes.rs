@@ -282,7 +282,7 @@ fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>) -> Issu
     };
     let subject = format!("sink {} of {}", stats.sink, failure.source());
     let count = at_least(stats.deliveries, failure.truncated);
-    let text = format!("{count} {}: {error}", failure.state());
+    let text = format!("{}: {error}", failure.describe_count(&count));
     Issue {
         sink: Some(stats.sink.clone()),
         ..Issue::new(kind, Severity::Warning, subject, text, remedy)

@@ -21,7 +21,7 @@ use crate::{
     },
     store::{
         Attempt, DeadDelivery, PendingDelivery,
-        inspect::{RouteState, RowSummary},
+        inspect::{DeliveryState, RouteState, RowSummary},
     },
 };
 
@@ -33,7 +33,7 @@ pub struct Delivery {
     #[serde(flatten)]
     pub(crate) route: RouteId,
     /// The stored label of a named event's route: `*` or `*:<pattern>`.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "pattern", skip_serializing_if = "Option::is_none")]
     pub(super) route_label: Option<String>,
     pub(crate) state: DeliveryState,
     #[serde(flatten)]
@@ -66,45 +66,11 @@ pub struct Delivery {
     pub(crate) timeline: Vec<TimelineEntry>,
 }
 
-/// How far a [`Delivery`] has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum DeliveryState {
-    /// The sink has acknowledged it.
-    Delivered,
-    /// It is [scheduled](crate::Event::not_before) for later.
-    Scheduled,
-    /// It is due, and has not failed yet.
-    Pending,
-    /// It has failed, and will be attempted again.
-    Retrying,
-    /// It failed, and is kept but no longer retried.
-    Dead,
-    /// It ended without reaching the sink, for a [reason](Delivery::skip_reason).
-    Skipped,
-}
-
-impl DeliveryState {
-    /// Returns `true` if it is pending or retrying.
-    pub fn is_backlog(self) -> bool {
-        matches!(self, Self::Pending | Self::Retrying)
-    }
-
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Delivered => "delivered",
-            Self::Scheduled => "scheduled",
-            Self::Pending => "pending",
-            Self::Retrying => "retrying",
-            Self::Dead => "dead",
-            Self::Skipped => "skipped",
-        }
-    }
-}
-
 pub(super) const CONDITION_UNMET: &str = "the label's condition does not match";
 pub(super) const FILTER_UNMET: &str = "the sink's filter does not match";
+
+/// Describes a row that is skipped without listing a delivery.
+pub(crate) const NO_SINK: &str = "no sink selects this event";
 
 /// Describes a parked delivery.
 pub(crate) const WAITING_FOR_KEY: &str = "waiting for an earlier row of its key";
@@ -199,7 +165,7 @@ impl Delivery {
 
     fn from_pending(pending: &PendingDelivery) -> Self {
         let error = pending.error.as_deref();
-        let state = error.map_or(DeliveryState::Pending, |_| DeliveryState::Retrying);
+        let state = DeliveryState::in_backlog(error);
         let next_attempt_at = pending.next_attempt_at;
         Self {
             next_attempt_at: next_attempt_at.filter(|&at| at != PARKED).map(Date),

@@ -9,8 +9,8 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use serde_json::{Value, json};
 
 use super::{
-    Date, Operator, OutboxHandle,
-    delivery::{CONDITION_UNMET, Delivery, DeliveryState, FILTER_UNMET, delivery_status},
+    Date, DeliveryState, Operator, OutboxHandle,
+    delivery::{CONDITION_UNMET, Delivery, FILTER_UNMET, delivery_status},
     diff::{FieldChange, diff},
     load_registry,
     preview::{Rendered, body_json, render},
@@ -98,7 +98,6 @@ impl RowDetails {
 /// Returns a delivery with its message, or with the reason why it has none.
 fn message_json((delivery, rendered): &(Delivery, Rendered)) -> Value {
     let mut value = json!({
-        "route": delivery.route.to_string(),
         "delivery": delivery,
     });
     if delivery.is_parked {
@@ -232,7 +231,7 @@ fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rend
     let rank = |(delivery, rendered): &(Delivery, Rendered)| {
         let state = match delivery.state {
             DeliveryState::Scheduled | DeliveryState::Pending | DeliveryState::Retrying => 0,
-            DeliveryState::Dead => 1,
+            DeliveryState::Dead | DeliveryState::Unreadable => 1,
             _ if delivery.skip_reason == Some(SkipCause::BeforeStart.as_str()) => 4,
             DeliveryState::Skipped => 2,
             DeliveryState::Delivered => 3,

@@ -13,7 +13,7 @@ use crate::{
         sink::IssueScope,
     },
     registry::ReportedIssue,
-    store::inspect::{FailureStats, cause, merge_by_cause},
+    store::inspect::{FailureStats, StateFilter, cause, merge_by_cause},
     util::text::plural,
 };
 
@@ -24,6 +24,8 @@ use crate::{
 pub(crate) struct FailureSummary {
     #[serde(flatten)]
     pub(crate) reason: FailureStats,
+    /// What selects the deliveries. A blocked sink holds up its whole backlog.
+    pub(crate) state: StateFilter,
     /// Whether counting stopped at the limit.
     pub(crate) truncated: bool,
     pub(crate) components: BTreeSet<String>,
@@ -105,6 +107,7 @@ fn outbox_groups(
         if let Some((likely_cause, reason)) = blocker(sink, mask.is_some()) {
             groups.push(FailureSummary {
                 reason,
+                state: StateFilter::Backlog,
                 truncated: sink.backlog_more,
                 components: components.clone(),
                 likely_cause,
@@ -137,12 +140,14 @@ fn outbox_groups(
         };
         // A sink-wide group counts only outstanding rows, so dead letters always get their own.
         if reason.is_dead || !groups.iter().any(covers_reason) {
+            let (state, truncated) = if reason.is_dead {
+                (StateFilter::Dead, is_dead_capped)
+            } else {
+                (StateFilter::Retrying, is_retrying_capped)
+            };
             groups.push(FailureSummary {
-                truncated: if reason.is_dead {
-                    is_dead_capped
-                } else {
-                    is_retrying_capped
-                },
+                state,
+                truncated,
                 components: components.clone(),
                 reason,
                 likely_cause,
@@ -241,16 +246,11 @@ impl From<Fault> for LikelyCause {
 }
 
 impl FailureSummary {
-    /// Returns the word for the state of the deliveries.
-    pub(crate) fn state(&self) -> &'static str {
-        if self.reason.is_dead {
-            "dead"
-        } else if self.is_blocked {
-            "outstanding"
-        } else if self.reason.was_attempted {
-            "retrying"
-        } else {
-            "postponed"
+    /// Returns `6 dead`, `3 retrying` or `9 in the backlog`, for the formatted `count`.
+    pub(crate) fn describe_count(&self, count: &str) -> String {
+        match self.state {
+            StateFilter::Backlog => format!("{count} in the backlog"),
+            state => format!("{count} {}", state.as_str()),
         }
     }
 
@@ -352,6 +352,7 @@ mod tests {
     fn groups_are_merged_and_sorted_by_size() {
         let group = |component: &str, deliveries, at| FailureSummary {
             reason: reason(deliveries, at),
+            state: StateFilter::Dead,
             truncated: false,
             components: [component.to_owned()].into(),
             likely_cause: LikelyCause::Unknown,

@@ -97,7 +97,7 @@ impl Admin {
         self
     }
 
-    /// Returns the rows that match `filter`. Without a state, it lists outstanding rows, or those
+    /// Returns the rows that match `filter`. Without a state, it lists the backlog, or those
     /// in any state if the filter has ids or a key.
     ///
     /// A filter that few rows match can scan every row in its state. This method is cancel safe.
@@ -151,7 +151,7 @@ impl Admin {
         Ok(row_details(self.operator(), &id).await?.into_iter().next())
     }
 
-    /// Makes the selected deliveries outstanding again. It does not wait for them to be sent.
+    /// Makes the selected deliveries pending again. It does not wait for them to be sent.
     ///
     /// - A filter with a sink, but without ids or a state, selects that sink's dead letters.
     /// - An id alone selects the row's unfinished deliveries, or else its skipped ones, or else all
@@ -160,7 +160,7 @@ impl Admin {
     /// - An id with a sink or an event selects those deliveries in any state, also delivered ones.
     /// - Delivered rows match again once they are resent. To replay them in several calls, set
     ///   [`Filter::until`] to a time before the first.
-    /// - An outstanding delivery only has its backoff cleared, and so has its sink.
+    /// - A retrying delivery only has its backoff cleared, and so has its sink.
     ///
     /// A replayed event can arrive after later events of its key, even on an ordered sink.
     /// [`Summary::warnings`] says so. See [`Action`] for errors and cancel safety.
@@ -171,7 +171,7 @@ impl Admin {
     /// Marks the selected deliveries as skipped. They can be replayed until their rows expire.
     ///
     /// Without a state, it selects dead letters. An id also selects a row that is unreadable,
-    /// scheduled or unroutable and, with a sink, its outstanding deliveries to that sink.
+    /// scheduled or unroutable and, with a sink, its backlog for that sink.
     /// If a delivery is due and a relay is running, the call first holds the sink for six seconds,
     /// so that the relay does not send what it has queued. It does not recall a message that is
     /// being sent. A key that the delivery blocked continues within 12 poll intervals.
@@ -184,7 +184,7 @@ impl Admin {
     /// Pauses a sink or handler, and returns the pause in effect. An existing one is kept.
     ///
     /// The pause applies to **every outbox of the database** that has a sink of this name, and
-    /// lasts across restarts. Instances stop sending within a few seconds, and keep the outstanding
+    /// lasts across restarts. Instances stop sending within a few seconds, and keep the undelivered
     /// rows. `reason` is cut to 256 characters. If this method is cancelled, the sink may be
     /// paused.
     ///
@@ -230,7 +230,7 @@ impl Admin {
     /// Counts the backlog and the dead letters, and assesses each sink.
     ///
     /// It takes several queries per sink, so prefer `health` for a frequent probe. It sees a relay
-    /// only once that has joined its groups, so directly after `open` it can report that none is
+    /// only once that has taken its lanes, so directly after `open` it can report that none is
     /// running. This method is cancel safe.
     ///
     /// # Errors

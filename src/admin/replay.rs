@@ -65,7 +65,8 @@ impl RowAction {
             Some(StateFilter::Delivered | StateFilter::All)
         );
         if self == Self::Discard && has_delivered {
-            let expected = "expected dead, backlog, retrying, scheduled, skipped or unreadable";
+            let expected =
+                "expected dead, backlog, pending, retrying, scheduled, skipped or unreadable";
             return Err(invalid_arg(terms.state, "", expected));
         }
         Ok(())
@@ -219,10 +220,7 @@ impl<'a> Plan<'a> {
     /// leaves no trace in its rows, so the filter may match none of them.
     fn select_sinks(&mut self, membership: &MembershipSnapshot) {
         let filter = &self.requested;
-        let is_backlog = matches!(
-            filter.state,
-            None | Some(StateFilter::Retrying | StateFilter::Backlog)
-        );
+        let is_backlog = filter.state.is_none_or(StateFilter::is_backlog);
         if !is_backlog || !filter.ids.is_empty() {
             return;
         }
@@ -390,7 +388,7 @@ impl<'a> Plan<'a> {
         let mismatch = match self.operation {
             RowAction::Replay => "none of its deliveries matches".to_owned(),
             RowAction::Discard => format!(
-                "it is not a dead letter that matches the filter; an outstanding delivery needs \
+                "it is not a dead letter that matches the filter; one in the backlog needs \
                  {sink} or {state}"
             ),
         };

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::{Delivery, Pause, SinkState, status::OutboxBacklog};
+use super::{Delivery, DeliveryState, Pause, SinkState, status::OutboxBacklog};
 use crate::{
     health::{Report, SinkHealth},
     model::issue::Issue,
@@ -25,6 +25,8 @@ pub struct RowList {
 pub struct ListedRow {
     /// The row id, as in [`Message::row_id`](crate::Message::row_id).
     pub id: String,
+    /// The state of its least advanced delivery.
+    pub state: DeliveryState,
     /// The name of a named event, or `None` for an entity change.
     pub name: Option<String>,
     /// The ordering key, or else the key of a named event or the id of the changed entity.
@@ -34,18 +36,25 @@ pub struct ListedRow {
     /// On MongoDB, a service that sends its own rows sets this three poll intervals after the
     /// write. Such a row can be attempted, or even finish, before it is due.
     pub due_at: Option<SystemTime>,
-    /// When the row finished on its last sink. `None` while a delivery is outstanding or dead.
+    /// When the row finished on its last sink. `None` while it is in the backlog or dead.
     pub finished_at: Option<SystemTime>,
-    /// Why the row is unreadable. Checked only when listing ids, outstanding or unreadable rows.
+    /// Why the row is unreadable. Checked only when listing ids, `Backlog`, `Pending` or `Unreadable`.
     pub problem: Option<String>,
-    /// The outstanding, dead and skipped deliveries that the row records, to any sink. Empty if no
-    /// relay has handled the row yet, in which case it is outstanding on every sink.
+    /// The deliveries that the row records, to any sink, except the delivered ones. Empty if no
+    /// relay has handled the row yet, in which case every sink has the row's `state`.
     pub undelivered: Vec<Delivery>,
 }
 
 impl ListedRow {
-    pub(super) fn new(RowMatch { row, problem, .. }: RowMatch) -> Self {
+    pub(super) fn new(matched: RowMatch) -> Self {
+        let RowMatch {
+            row,
+            state,
+            problem,
+            ..
+        } = matched;
         Self {
+            state,
             undelivered: Delivery::undelivered(&row),
             due_at: row.pending.map(Into::into),
             finished_at: row.published_at.map(Into::into),
@@ -63,11 +72,11 @@ impl ListedRow {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct OutboxStatus {
-    /// The rows with an outstanding delivery, except for the `scheduled` ones.
+    /// The rows with a pending or retrying delivery.
     pub backlog: u64,
     /// The rows that are [scheduled](crate::Event::not_before) for later.
     pub scheduled: u64,
-    /// How long the oldest outstanding row has been due, in whole seconds. `None` if none is due.
+    /// How long the oldest row of the backlog has been due, in whole seconds. `None` if none is due.
     pub lag: Option<Duration>,
     /// The sinks that are registered for the outbox.
     pub sinks: Vec<SinkSummary>,
@@ -103,9 +112,9 @@ pub struct SinkSummary {
     pub name: String,
     /// The worst state that any of its issues causes.
     pub state: SinkState,
-    /// The rows that it has yet to receive, including all that no relay has handled yet.
+    /// The rows that are pending or retrying for it.
     pub backlog: u64,
-    /// Those of them that have failed before.
+    /// The retrying deliveries among them.
     pub retrying: u64,
     /// The rows with a dead letter for it.
     pub dead: u64,

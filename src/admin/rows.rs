@@ -102,10 +102,7 @@ fn scans_newest_first(filter: &RowQuery) -> bool {
     if filter.key.is_none() {
         return filter.newest;
     }
-    !matches!(
-        filter.state(),
-        StateFilter::Backlog | StateFilter::Retrying | StateFilter::Scheduled
-    )
+    !filter.state().is_backlog() && filter.state() != StateFilter::Scheduled
 }
 
 /// Each outbox numbers a key on its own. Rows without a number follow, in the order they were due.

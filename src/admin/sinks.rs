@@ -352,7 +352,7 @@ impl Resumption<'_> {
             && (backlog.rows > max || truncated)
         {
             let expected = format!(
-                "the sink stays paused because at least {} outstanding",
+                "the sink stays paused because at least {} in its backlog",
                 counted(backlog.rows, "row is", "rows are")
             );
             return Err(invalid_arg(terms.max_rows, &max.to_string(), expected));
@@ -367,8 +367,9 @@ impl Resumption<'_> {
                 }
             }
             if bytes > max || truncated {
-                let expected =
-                    format!("the sink stays paused because at least {bytes} bytes are outstanding");
+                let expected = format!(
+                    "the sink stays paused because at least {bytes} bytes are in its backlog"
+                );
                 return Err(invalid_arg(terms.max_bytes, &max.to_string(), expected));
             }
         }

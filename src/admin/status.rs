@@ -138,6 +138,7 @@ pub(crate) struct OutboxBacklog {
     pub(crate) dead_more: bool,
     /// Retained rows that every sink has received or skipped, which includes discarded ones. An
     /// estimate, or `None` if a count was truncated.
+    #[serde(rename = "deliveredOrSkipped")]
     pub(crate) finished: Option<u64>,
     /// The instances that serve the outbox, for any sink.
     pub(crate) instances: usize,

@@ -78,9 +78,8 @@ enum Command {
     Check(Target),
     /// Show the backlog, the running relays, the sinks and why deliveries fail.
     ///
-    /// Counts every unpublished row, which takes a few seconds per million. The finished count is
-    /// an estimate. Instances with different routes can own the same lane. Also probes the broker,
-    /// if one is configured.
+    /// Counts the whole backlog, which takes a few seconds per million rows. The count of delivered
+    /// and skipped rows is an estimate. Also probes the broker, if one is configured.
     #[command(after_help = "Example:
   toa-outbox status --json | jq 'select(.oldestSeconds > 60)'")]
     Status {
@@ -90,7 +89,7 @@ enum Command {
         #[arg(long)]
         all: bool,
     },
-    /// List rows, oldest first; by default the outstanding ones, or any by id, --key or --where.
+    /// List rows, oldest first; by default the backlog, or any by id, --key or --where.
     #[command(after_help = "Examples:
   toa-outbox list --outbox tea.pots --older-than 5m
   toa-outbox list --where payload.orderId=42
@@ -107,7 +106,7 @@ enum Command {
     },
     /// Replay the deliveries selected by row ids, --sink or --state.
     ///
-    /// Dead and delivered deliveries become outstanding. An outstanding delivery only has its
+    /// Dead and delivered deliveries become pending. A retrying delivery only has its
     /// backoff cleared, and keeps its order and schedule. An id without --sink, --event or --state
     /// replays the row's unfinished deliveries, or else its skipped ones, or else all of them.
     /// Without ids or --state, selects the dead letters of --sink. Exits with 1 if a row given by
@@ -127,10 +126,10 @@ enum Command {
     /// Discard deliveries, marking them as skipped.
     ///
     /// Selects dead letters by default. A row id also selects a row that is unreadable, scheduled
-    /// or unroutable and, with --sink, its outstanding deliveries. --state selects those in bulk.
-    /// Discarding an outstanding delivery holds its sink for some seconds.
+    /// or unroutable and, with --sink, its backlog. --state selects those in bulk.
+    /// Discarding from the backlog holds the sink for some seconds.
     ///
-    /// A row with no outstanding or dead deliveries left expires after the retention period.
+    /// A row that is delivered or skipped on every sink expires after the retention period.
     /// Exits with 1 if a row given by id was not changed.
     #[command(after_help = "Example:
   toa-outbox discard --sink billing --until 90d --dry-run")]

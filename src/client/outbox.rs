@@ -220,7 +220,7 @@ impl Outbox {
     /// Subscribes to messages that any writer commits from now on.
     ///
     /// `pattern` matches `<component>.<label or event name>`, with `*` as a wildcard, as in
-    /// `tea.pots.*`. Only messages that this outbox routes to a sink are received.
+    /// `tea.pots.*`. Only messages that this outbox sends to a sink are received.
     /// [Scheduled](crate::Event::not_before) events are not.
     ///
     /// Delivery is best effort, which suits live views, and does not wait for the sinks. A slow

@@ -143,7 +143,7 @@ pub(super) fn check_pattern(component: &Component, routes: &Routes, pattern: &st
         return Err(invalid(&problem));
     }
     if routes.list.is_empty() {
-        return Err(invalid("this outbox routes no events to any sink"));
+        return Err(invalid("no sink selects any event of this outbox"));
     }
     Ok(())
 }

@@ -20,8 +20,8 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
     let membership = &observed.membership;
     for (sink, parse_error) in &membership.parse_errors {
         report.add(warning(
-            IssueKind::IncompatibleGroup,
-            format!("group {sink}"),
+            IssueKind::IncompatibleInstances,
+            format!("instances of {sink}"),
             parse_error,
             "use the same toa-outbox version as the running instances",
         ));
@@ -126,7 +126,7 @@ fn idle_instances(sink: &str, observed: &Observations) -> Option<Issue> {
 /// Warns about each member of the group of `sink` that is unresponsive or has not acknowledged the
 /// current assignment of lanes, and reports how many are alive.
 fn assess_group(sink: &str, group: &Group, report: &mut Report) {
-    let subject = format!("group {sink}");
+    let subject = format!("instances of {sink}");
 
     for member in &group.state.members {
         let id = &member.id;

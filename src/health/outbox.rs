@@ -185,7 +185,7 @@ impl ObservedOutbox {
 
         let age = format_secs(self.oldest_age.as_secs());
         Some(warning(
-            IssueKind::UnknownRoute,
+            IssueKind::UnknownSink,
             self.name.to_string(),
             format!("a row has been due for {age}, but for no registered sink"),
             "run `toa-outbox check`, which names the sink",

@@ -454,10 +454,10 @@ impl OutboxProbe {
             .option("--outbox", self.name.selector())
             .flags("--limit 0");
         error(
-            IssueKind::UnknownRoute,
+            IssueKind::UnknownSink,
             self.name.to_string(),
-            format!("{rows} outstanding for unknown route {route}"),
-            format!("run a relay that serves this route, or drop the deliveries with `{discard}`"),
+            format!("{rows} in the backlog of {route}, which is not registered"),
+            format!("run a relay that serves it, or drop the deliveries with `{discard}`"),
         )
     }
 }

@@ -334,7 +334,7 @@ impl SinkStatus {
             0 => "new rows are".to_owned(),
             count => {
                 let count = at_least(count, self.backlog_more);
-                counted(count, "outstanding row is", "outstanding rows are")
+                counted(count, "backlog row is", "backlog rows are")
             }
         };
 

@@ -74,11 +74,11 @@ pub(crate) enum IssueKind {
     /// Rows were skipped for a handler that no instance ran, and can still be replayed.
     Abandoned,
     Lagging,
-    /// No instance serves any route of a registered sink.
+    /// No instance serves a registered sink.
     Unserved,
-    /// No instance serves some routes of a registered sink.
+    /// No instance serves some events of a registered sink.
     Orphaned,
-    /// A configured sink or route that no instance has registered.
+    /// A configured sink or event that no instance has registered.
     Unregistered,
     /// A sink, pattern or variable that selects no event.
     Unmatched,
@@ -96,7 +96,7 @@ pub(crate) enum IssueKind {
     OperationFailing,
     /// One of this instance's own tasks has died.
     Crashed,
-    IncompatibleGroup,
+    IncompatibleInstances,
     Starting,
     Draining,
 
@@ -119,7 +119,7 @@ pub(crate) enum IssueKind {
     Sharding,
     UnreadableRows,
     PostdatedRows,
-    UnknownRoute,
+    UnknownSink,
 
     // Servers and the host.
     Database,

@@ -62,7 +62,7 @@ pub(crate) use watermarks::Watermarks;
 const REPORT_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 const PAUSE_REASON: &str = "commit order was lost with the change stream history; resuming \
-                            delivers the outstanding rows in id order, then returns to commit order";
+                            delivers the backlog in id order, then returns to commit order";
 
 /// The cursor of one sink in one outbox, and the rows that it has to deliver.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{error::Result, model::route::RouteId, store::feed::ordered::cursor_id};
 
-const OPERATION: &str = "removing routes from a sink";
+const OPERATION: &str = "removing events from a sink";
 
 impl Registry {
     /// Removes `routes` from one outbox. A relay cancels their remaining deliveries about a minute

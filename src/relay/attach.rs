@@ -133,7 +133,7 @@ impl Attacher {
         if outbox.routes.list.is_empty() {
             tracing::warn!(
                 outbox = component.id(),
-                "component has no routes, its rows will not be delivered"
+                "no sink selects the outbox, its rows will not be delivered"
             );
             return Ok(None);
         }

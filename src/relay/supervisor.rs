@@ -146,7 +146,7 @@ impl Supervisor {
 
         if joined.await.is_err() {
             tracing::warn!(
-                "leaving the group timed out, lanes will be reassigned when the lease expires"
+                "releasing the lanes timed out, they will be reassigned when the lease expires"
             );
             self.membership.shutdown().await;
         }

@@ -174,7 +174,7 @@ impl SinkOptions {
     /// every 5 s, or continuously while there are more. A row that fails or is rejected blocks the
     /// sink until it is accepted, or until an operator deletes or discards it.
     ///
-    /// If the oplog rolls over while rows are outstanding, the sink is paused. Resuming it delivers
+    /// If the oplog rolls over while the sink has a backlog, the sink is paused. Resuming it delivers
     /// those rows in id order.
     pub fn audit() -> Self {
         Self {

@@ -5,6 +5,7 @@ mod failures;
 mod malformed;
 mod merge;
 pub(crate) mod query;
+mod states;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -30,8 +31,8 @@ pub(crate) use failures::{FailureStats, group_by_cause, merge_by_cause};
 pub(super) use malformed::{Diagnosis, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, SAMPLE_ROWS, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;
-pub use query::StateFilter;
 pub(crate) use query::{Coverage, KnownRoute, RowMatch, RowQuery, SCAN_WINDOW};
+pub use states::{DeliveryState, StateFilter};
 
 /// The read-only queries that operators run on one outbox.
 #[async_trait]
@@ -149,7 +150,7 @@ impl RowSummary {
     }
 
     /// Serializes the row with each delivery's `label` as in [`Self::display_route`]. A replaced
-    /// pattern moves to `routeLabel`.
+    /// pattern moves to `pattern`.
     fn serialize_with_name<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Some(name) = &self.name else {
             return self.serialize(serializer);
@@ -162,18 +163,28 @@ impl RowSummary {
                 if label.starts_with(NAMED_PREFIX) {
                     let pattern = entry["label"].take();
                     entry["label"] = Value::from(name.as_str());
-                    entry["routeLabel"] = pattern;
+                    entry["pattern"] = pattern;
                 }
             }
         }
         row.serialize(serializer)
     }
 
-    /// Returns the time of the next attempt, which is [`PARKED`] if all wait for an earlier row.
+    /// Returns the time of the next attempt, or `None` if all deliveries wait for an earlier row.
     pub(crate) fn due(&self) -> Option<Date> {
         let outstanding = self.outstanding.iter().flatten();
         let next_attempt = outstanding.filter_map(|entry| entry.next_attempt_at).min();
-        next_attempt.map(Date).or(self.pending)
+        let due = next_attempt.map(Date).or(self.pending);
+        due.filter(|due| due.0 != PARKED)
+    }
+
+    /// Returns when the row ended or, until then, when it is due.
+    pub(crate) fn state_time(&self) -> Option<Date> {
+        if self.is_published {
+            self.published_at.or(self.dead.last().map(|dead| dead.at))
+        } else {
+            self.scheduled_for().or(self.due())
+        }
     }
 
     /// Returns `true` if the delivery on `route` waits for an earlier row of its key.

@@ -14,6 +14,7 @@ mod pause;
 mod privacy;
 mod screenshots;
 mod search;
+mod states;
 mod timeline;
 
 use std::{fs, ops::Deref, process::Stdio, time::Duration};

@@ -1,7 +1,7 @@
 //! Waits for what becomes of replayed deliveries.
 //!
 //! A plan has an *item* for each row, whose `changed` lists the routes (to sinks) that were
-//! replayed. Such a delivery counts as `outstanding` until its first attempt, and as `retrying` if
+//! replayed. Such a delivery counts as `pending` until its first attempt, and as `retrying` if
 //! that failed.
 
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ pub(crate) struct Outcomes {
     pub(crate) dead: u64,
     pub(crate) skipped: u64,
     /// Not attempted yet.
-    pub(crate) outstanding: u64,
+    pub(crate) pending: u64,
     /// What happened to a delivery that is dead or skipped.
     problem: Option<String>,
 }
@@ -70,7 +70,7 @@ impl Plan<'_> {
                 let row = rows.iter().find(|row| row.id == item.id);
                 // Count the row on its own first. It joins the total only once all of its
                 // deliveries were attempted. A row that is gone was delivered and has expired.
-                if Outcomes::default().add(item, row).outstanding > 0 {
+                if Outcomes::default().add(item, row).pending > 0 {
                     pending.push(item);
                 } else {
                     total = total.add(item, row);
@@ -79,8 +79,8 @@ impl Plan<'_> {
             }
         }
 
-        // The wait ended early for these rows, so count all of their deliveries as outstanding.
-        total.outstanding = pending.iter().map(|item| item.changed.len() as u64).sum();
+        // The wait ended early for these rows, so count all of their deliveries as pending.
+        total.pending = pending.iter().map(|item| item.changed.len() as u64).sum();
         Ok(total)
     }
 }
@@ -99,8 +99,8 @@ impl Outcomes {
                     self.skipped += 1;
                     self.problem = Some(format!("was skipped: {}", skipped.cause.as_str()));
                 }
-                RouteState::Outstanding(entry) if entry.attempt.attempts > 0 => self.retrying += 1,
-                RouteState::Unattempted | RouteState::Outstanding(_) => self.outstanding += 1,
+                RouteState::Outstanding(entry) if entry.error.is_some() => self.retrying += 1,
+                RouteState::Unattempted | RouteState::Outstanding(_) => self.pending += 1,
             }
         }
         self
@@ -128,7 +128,7 @@ pub(super) async fn await_canary(
         if let Some(problem) = outcomes.problem {
             return Err(failed(problem));
         }
-        if outcomes.retrying + outcomes.outstanding == 0 {
+        if outcomes.retrying + outcomes.pending == 0 {
             break;
         }
 

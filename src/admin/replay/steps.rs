@@ -19,7 +19,7 @@ use crate::{
     registry::RegistrySnapshot,
     store::{
         DeadDelivery,
-        inspect::{RouteState, RowMatch, RowQuery, StateFilter},
+        inspect::{DeliveryState, RouteState, RowMatch, RowQuery, StateFilter},
     },
 };
 
@@ -75,10 +75,10 @@ impl Step {
 /// Why a selected delivery is left unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SkipReason {
-    #[error("already outstanding; it is not due yet, or its sink is paused or has no relay")]
+    #[error("already in the backlog; it is not due yet, or its sink is paused or has no relay")]
     Outstanding,
     #[error(
-        "the sink no longer has this route; start a relay whose `events` select the event, and replay again"
+        "the sink no longer selects this event; start a relay whose `events` select it, and replay again"
     )]
     Orphaned,
     #[error("the row is unreadable: {0}")]
@@ -182,9 +182,12 @@ fn is_unreadable(stored: &RowMatch) -> bool {
 fn discards(filter: &RowQuery, stored: &RowMatch, state: StateFilter) -> bool {
     match (filter.state, state) {
         (Some(StateFilter::Unreadable), _) => state != StateFilter::Skipped,
+        (Some(StateFilter::Backlog), _) => state.is_backlog(),
         (Some(requested), _) => requested == state || requested == StateFilter::All,
         // An id alone never takes a message from a sink that may still deliver it.
-        (None, StateFilter::Backlog) => filter.sink.is_some() || is_unreadable(stored),
+        (None, StateFilter::Pending | StateFilter::Retrying) => {
+            filter.sink.is_some() || is_unreadable(stored)
+        }
         // Nor does it discard more when the command is repeated.
         (None, StateFilter::Skipped) => {
             let has_discarded = stored
@@ -216,13 +219,12 @@ fn discard_step(
             is_selected.then(|| Step::Dead(dead.clone()))
         }
         RouteState::Outstanding(entry) => {
-            let has_failed = entry.error.is_some();
-            let is_retrying = filter.state == Some(StateFilter::Retrying) && has_failed;
-            let is_selected = (selects(StateFilter::Backlog) || is_retrying)
-                && filter.matches(row, route, entry.error.as_deref());
+            let error = entry.error.as_deref();
+            let is_selected = selects(DeliveryState::in_backlog(error).into())
+                && filter.matches(row, route, error);
             // While a failed delivery backs off, no relay sends it, so the discard need not pause
             // its sink. `None` means that a relay may send it at any time.
-            let retry_at = entry.next_attempt_at.filter(|_| has_failed);
+            let retry_at = entry.next_attempt_at.filter(|_| error.is_some());
             is_selected.then_some(Step::DiscardOutstanding { retry_at })
         }
         // A scheduled row cannot be discarded for one sink. `discard_whole_row` replaces this step
@@ -232,7 +234,7 @@ fn discard_step(
             is_selected.then_some(Step::Skip(SkipReason::Scheduled(terms.sink)))
         }
         RouteState::Unattempted => {
-            let is_selected = selects(StateFilter::Backlog) && filter.matches(row, route, None);
+            let is_selected = selects(StateFilter::Pending) && filter.matches(row, route, None);
             is_selected.then_some(Step::DiscardOutstanding { retry_at: None })
         }
         // A skipped delivery has already ended, but is reported as a problem if nobody chose to
@@ -291,7 +293,7 @@ fn discard_whole_row(
             unfinished.extend(outbox.routes.list.iter().map(|route| &route.id));
         }
         // `steps` does not cover the assumed routes, so apply the filter to them here.
-        discards(filter, stored, StateFilter::Backlog)
+        discards(filter, stored, StateFilter::Pending)
             && unfinished
                 .iter()
                 .all(|route| filter.matches(row, route, None))
@@ -365,13 +367,13 @@ fn replays(filter: &RowQuery, stored: &RowMatch, route: &RouteId) -> bool {
             selects(StateFilter::Dead) && filter.dead_deliveries(stored).any(|other| other == dead)
         }
         RouteState::Outstanding(entry) => {
-            let is_retrying = requested == StateFilter::Retrying && entry.error.is_some();
-            (selects(StateFilter::Backlog) || is_retrying)
-                && filter.matches(row, route, entry.error.as_deref())
+            let error = entry.error.as_deref();
+            (selects(StateFilter::Backlog) || requested == DeliveryState::in_backlog(error).into())
+                && filter.matches(row, route, error)
         }
         RouteState::Unattempted => {
-            (selects(StateFilter::Backlog) || requested == StateFilter::Scheduled)
-                && filter.matches(row, route, None)
+            let is_new = matches!(requested, StateFilter::Pending | StateFilter::Scheduled);
+            (selects(StateFilter::Backlog) || is_new) && filter.matches(row, route, None)
         }
         RouteState::Skipped(skipped) => {
             selects(StateFilter::Skipped) && may_reopen && filter.matches_skipped(row, skipped)

@@ -106,18 +106,15 @@ impl ValueEnum for StateFilter {
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
         let help = match self {
-            Self::Backlog => "Not delivered yet, and not scheduled for later",
+            Self::Backlog => "Pending or retrying",
             Self::Scheduled => "Scheduled for later",
-            Self::Retrying => "Outstanding after a failed attempt, or postponed",
+            Self::Pending => "Due, and not failed yet",
+            Self::Retrying => "Failed, and to be attempted again",
             Self::Dead => "Dead-lettered",
-            Self::Delivered => {
-                "Finished on every sink and neither unroutable nor abandoned, or delivered to the one given with --sink"
-            }
-            Self::Skipped => {
-                "Discarded, expired, cancelled, unroutable, abandoned, unconfirmed, or from before the sink's start"
-            }
-            Self::Unreadable => "Malformed, altered or too large, so it cannot be delivered",
-            Self::All => "Outstanding, scheduled, dead-lettered, delivered or skipped",
+            Self::Delivered => "Delivered to every sink that wants it, or to --sink",
+            Self::Skipped => "Ended without reaching the sink, such as discarded or unroutable",
+            Self::Unreadable => "Malformed, altered or too large",
+            Self::All => "Any state",
         };
         Some(PossibleValue::new(self.as_str()).help(help))
     }

@@ -76,7 +76,7 @@ pub(super) struct Options {
     /// Memory budget per sink for rows in flight; default 16MiB [TOA_OUTBOX_MAX_IN_FLIGHT_BYTES]
     #[arg(long, value_name = "SIZE", help_heading = RELAY, hide_short_help = true)]
     max_in_flight_bytes: Option<String>,
-    /// Retention of published rows, or `forever`; default 1d if not yet set [TOA_OUTBOX_RETENTION]
+    /// Retention of delivered rows, or `forever`; default 1d if not yet set [TOA_OUTBOX_RETENTION]
     #[arg(long, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     retention: Option<String>,
     /// Deliver only by polling, not on commit; default false [TOA_OUTBOX_DEFER]

@@ -155,7 +155,7 @@ async fn execute(
             // A real run lists only the deliveries that it left unchanged. A dry run lists all.
             None => return,
         };
-        let line = json!({ "id": id, "route": route, "skipped": skipped });
+        let line = json!({ "id": id, "delivery": route, "skipped": skipped });
         // A failed write must not interrupt the operation. Printing the summary reports it.
         let _ = bar.suspend(|| output.print(&line, text));
     };

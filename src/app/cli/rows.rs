@@ -15,16 +15,15 @@ use super::{
 };
 use crate::{
     admin::{
-        Date,
-        delivery::WAITING_FOR_KEY,
+        delivery::{NO_SINK, WAITING_FOR_KEY},
         details::{RowDetails, row_details},
         preview::{Rendered, body_json},
         rows::{Listing, NO_MATCH_HINT},
     },
     app::{config::mask_uris, outboxes::Outboxes, timeline},
     error::Result,
-    model::{row::now_millis, transition::PARKED},
-    store::inspect::{RowMatch, RowQuery, RowSummary, StateFilter, query::FinalState},
+    model::row::now_millis,
+    store::inspect::{RowMatch, RowQuery, StateFilter},
     util::clock::format_millis,
 };
 
@@ -41,16 +40,13 @@ const ROW_COLUMNS: [Column<RowMatch>; 7] = [
     ("ID", |item| item.row.id.clone()),
     ("OUTBOX", |item| item.component.clone()),
     ("LANE", |item| or_dash(item.row.lane)),
-    ("STATE", |item| match item.problem {
-        Some(_) if !item.row.is_published => "unreadable".into(),
-        _ => format_state(item),
-    }),
+    ("STATE", format_state),
     ("EVENT", |item| or_dash(item.row.name.as_ref())),
     ("KEY", |item| or_dash(item.row.key.as_ref())),
     ("UNDELIVERED", |item| {
         item.problem
             .clone()
-            .unwrap_or_else(|| format_undelivered(&item.row))
+            .unwrap_or_else(|| format_undelivered(item))
     }),
 ];
 
@@ -106,42 +102,21 @@ pub(super) async fn list(Selector { filter, target }: Selector, options: &Option
 
 /// Formats the state of a row as a whole, with the time at which it ended or is due.
 fn format_state(item: &RowMatch) -> String {
-    let row = &item.row;
-    if let Some(at) = row.published_at {
-        let state = match item.final_state() {
-            FinalState::Delivered => "delivered",
-            FinalState::Skipped => "skipped",
-            // No registered sink selects the event, so nothing shows that it was ever sent.
-            FinalState::Finished => "finished",
-        };
-        return format!("{state} {at}");
-    }
+    let state = item.state.as_str();
+    let Some(at) = item.row.state_time() else {
+        return state.into();
+    };
 
-    // A row that is published but has no `published_at` is kept for its dead or skipped deliveries.
-    if row.is_published
-        && let Some(dead) = row.dead.last()
-    {
-        return format!("dead {}", dead.at);
-    }
-    if row.is_published && !row.skipped.is_empty() {
-        return "skipped".into();
-    }
-    if let Some(due) = row.scheduled_for() {
-        return format!("scheduled {due}");
-    }
-
-    match row.due().map(|Date(due)| due) {
-        // `PARKED` is not a real time. It marks a row whose deliveries are all parked.
-        Some(PARKED) => "waiting".into(),
-        Some(due) if due > now_millis() => format!("due in {}", format_millis(due - now_millis())),
-        Some(due) => format!("due for {}", format_millis(now_millis() - due)),
-        // Every valid row has a due time.
-        None => "unreadable".into(),
+    match at.0 - now_millis() {
+        _ if !item.state.is_backlog() => format!("{state} {at}"),
+        wait @ 1.. => format!("{state} (due in {})", format_millis(wait)),
+        wait => format!("{state} (due for {})", format_millis(-wait)),
     }
 }
 
 /// Formats the outstanding, dead and skipped routes of a row, each with its last error or reason.
-fn format_undelivered(row: &RowSummary) -> String {
+fn format_undelivered(item: &RowMatch) -> String {
+    let row = &item.row;
     // A new row lists no routes, and is outstanding on all of them.
     if row.outstanding.is_none() {
         return "all".into();
@@ -171,6 +146,8 @@ fn format_undelivered(row: &RowSummary) -> String {
 
     if !routes.is_empty() {
         routes.join(",")
+    } else if !item.has_sink && row.published_at.is_some() {
+        NO_SINK.into()
     } else if row.was_relayed() {
         "none".into()
     } else {

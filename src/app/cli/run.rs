@@ -199,7 +199,7 @@ async fn run_until_signal(sidecar: &Sidecar, health: &Health, signals: &mut Sign
     let result = tokio::select! {
         () = sidecar.run() => Ok(()),
         () = sidecar.report_health() => Err(CliError::Failed(
-            "a relay task stopped unexpectedly (see the log); outstanding rows will be delivered by another instance or after a restart".into(),
+            "a relay task stopped unexpectedly (see the log); the backlog will be delivered by another instance or after a restart".into(),
         )),
         () = signals.next() => {
             tracing::info!("shutting down; send a second signal to exit immediately");

@@ -26,7 +26,7 @@ use crate::admin::{limits::ActionLimits, sinks};
 pub(super) enum SinksCommand {
     /// Pause delivery to a sink.
     ///
-    /// Instances stop within one poll interval. Outstanding rows are kept until the sink is
+    /// Instances stop within one poll interval. The backlog is kept until the sink is
     /// resumed. Pausing an already paused sink has no effect. A sink of the configuration can be
     /// paused before its first start.
     #[command(after_help = "Example:
@@ -84,9 +84,9 @@ pub(super) enum SinksCommand {
     #[command(after_help = "Example:
   toa-outbox sinks narrow billing --yes")]
     Narrow(narrow::NarrowArgs),
-    /// Remove an unused sink, and drop its outstanding deliveries.
+    /// Remove an unused sink, and drop its backlog.
     ///
-    /// Rows with no other outstanding delivery are marked as published. Dead letters are kept. A
+    /// Its pending and retrying deliveries become skipped. Dead letters are kept. A
     /// relay that is still configured with the sink registers it again.
     #[command(after_help = "Example:
   toa-outbox sinks remove billing --dry-run")]

@@ -250,7 +250,7 @@ const OUTBOX_COLUMNS: [Column<OutboxBacklog>; 6] = [
     }),
     ("OLDEST", |outbox| or_dash(outbox.format_oldest())),
     ("DEAD", |outbox| format_count(outbox.dead, outbox.dead_more)),
-    ("FINISHED", |outbox| or_dash(outbox.finished)),
+    ("DELIVERED/SKIPPED", |outbox| or_dash(outbox.finished)),
     ("INSTANCES", |outbox| {
         if outbox.is_incompatible {
             "incompatible version".into()

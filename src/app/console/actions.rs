@@ -113,10 +113,11 @@ pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields)
     // The states that the action accepts. The first one is the default.
     let states: &[&str] = match kind {
         ActionKind::Replay => &["dead", "skipped", "delivered"],
-        ActionKind::Retry => &["retrying", "backlog"],
+        ActionKind::Retry => &["retrying", "pending", "backlog"],
         ActionKind::Discard => &[
             "dead",
             "backlog",
+            "pending",
             "retrying",
             "scheduled",
             "skipped",
@@ -155,7 +156,8 @@ pub(super) fn deliveries_name(search: &Search) -> [&'static str; 2] {
         StateFilter::Skipped => ["skipped delivery", "skipped deliveries"],
         StateFilter::Delivered => ["delivered message", "delivered messages"],
         StateFilter::Retrying => ["retrying delivery", "retrying deliveries"],
-        StateFilter::Backlog => ["outstanding delivery", "outstanding deliveries"],
+        StateFilter::Pending => ["pending delivery", "pending deliveries"],
+        StateFilter::Backlog => ["delivery in the backlog", "deliveries in the backlog"],
         StateFilter::Scheduled => ["scheduled delivery", "scheduled deliveries"],
         StateFilter::Unreadable => [
             "delivery of an unreadable row",
@@ -403,7 +405,7 @@ async fn count_results(
                 (outcomes.retrying, "failed and will be retried"),
                 (outcomes.dead, "dead-lettered again"),
                 (outcomes.skipped, "skipped again"),
-                (outcomes.outstanding, "still outstanding"),
+                (outcomes.pending, "still pending"),
             ]
         }
     })

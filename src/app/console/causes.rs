@@ -153,7 +153,7 @@ fn remedy(issue: &Issue, alike: &[&Issue], session: &Session) -> Markup {
         Unconfirmed => skipped("unconfirmed"),
         UnreadableRows => rows("unreadable"),
         DeadLetters => rows("dead"),
-        Lagging | NoRelay | NoSink | UnknownRoute => rows("backlog"),
+        Lagging | NoRelay | NoSink | UnknownSink => rows("backlog"),
         _ => match &issue.sink {
             Some(sink) => button(&sinks::sink_url(sink), "View sink"),
             None => html! {},

@@ -83,7 +83,7 @@ fn cells(group: &FailureSummary, health: &Report, session: &Session) -> Vec<Mark
     vec![
         html! {
             a.count href=(group_url("/rows", group, None)) { (format_count(stats.deliveries, group.truncated)) } " "
-            (badge(tone(group), group.state()))
+            (badge(tone(group), group.state.as_str()))
         },
         html! { span title=(components) { (describe_route(group)) } },
         html! { span title=(events) { (events) } },
@@ -132,7 +132,7 @@ pub(super) fn describe_likely_cause(cause: LikelyCause) -> (&'static str, &'stat
 /// Returns `6 dead` or `3 retrying`.
 pub(super) fn describe_count(group: &FailureSummary) -> String {
     let count = format_count(group.reason.deliveries, group.truncated);
-    format!("{count} {}", group.state())
+    group.describe_count(&count)
 }
 
 /// Returns `shop.orders → billing`.
@@ -171,15 +171,7 @@ pub(super) fn remedy(group: &FailureSummary, health: &Report, session: &Session)
 /// Links to the deliveries of `group`, so that its list and its action use the same filter.
 pub(super) fn group_url(path: &str, group: &FailureSummary, action: Option<&str>) -> String {
     let stats = &group.reason;
-    let state = if stats.is_dead {
-        "dead"
-    } else if group.is_blocked {
-        // A sink-wide failure is not recorded in the rows, so list the whole backlog.
-        "backlog"
-    } else {
-        "retrying"
-    };
-
+    let state = group.state.as_str();
     let mut fields = vec![("sink", stats.sink.as_str()), ("state", state)];
     if stats.is_dead || !group.is_blocked {
         fields.push(("reason", &stats.cause));

@@ -91,7 +91,7 @@ impl View for Overview {
             @if outboxes.is_empty() {
                 (empty_state("No outboxes yet. One appears when a service writes its first row."))
             } @else {
-                (table(&["Outbox", "Backlog", "Oldest", "Dead", "Finished", "Instances"], outboxes.iter().map(outbox_cells)))
+                (table(&["Outbox", "Backlog", "Oldest", "Dead", "Delivered or skipped", "Instances"], outboxes.iter().map(outbox_cells)))
             }
             @let instances = instance_statuses(outboxes);
             @if !instances.is_empty() {

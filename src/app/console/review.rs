@@ -166,7 +166,7 @@ impl Review {
         let [delivery, deliveries] = deliveries_name(&self.search);
         let subject = describe_subject(&self.search);
         let selected = counted(&number, delivery, deliveries);
-        let rows = plural(&number, "outstanding row");
+        let rows = plural(&number, "backlog row");
         // Replaying what was already delivered sends duplicates, so it has its own wording.
         let is_resend = self.search.filter().state() == StateFilter::Delivered;
 

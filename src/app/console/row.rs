@@ -10,12 +10,11 @@ use super::{
     Console,
     auth::Session,
     form::{Fields, url},
-    view::{View, badge, button, empty_state, relative_time, row_key, table},
+    view::{View, button, empty_state, relative_time, row_key, state_badge, table},
 };
 use crate::{
     admin::{
-        TimelineKind,
-        delivery::{Delivery, DeliveryState},
+        Delivery, DeliveryState, TimelineKind,
         details::{RowDetails, row_details},
         diff::FieldChange,
         invalid_arg,
@@ -140,6 +139,7 @@ impl RowPage {
                 @if !delivery.is_parked { (post("Retry now", "retry", "backlog")) }
                 (discard("backlog"))
             },
+            DeliveryState::Unreadable => discard("unreadable"),
             DeliveryState::Delivered => review("Resend …", "replay", "delivered"),
             DeliveryState::Scheduled => return html! {},
         };
@@ -186,18 +186,11 @@ fn render_summary(row: &RowDetails) -> Markup {
 }
 
 fn render_delivery(delivery: &Delivery, actions: &Markup) -> Markup {
-    let kind = match delivery.state {
-        DeliveryState::Delivered => "good",
-        DeliveryState::Scheduled | DeliveryState::Skipped => "plain",
-        DeliveryState::Pending | DeliveryState::Retrying => "warn",
-        DeliveryState::Dead => "bad",
-    };
-
     html! {
         section.card.delivery {
             header {
                 h3 { (delivery.route) }
-                span { (badge(kind, delivery.state.as_str())) (timeline::remark(delivery)) }
+                span { (state_badge(delivery.state)) (timeline::remark(delivery)) }
                 (actions)
             }
             ol.timeline { @for line in timeline::lines(delivery) { (render_line(&line)) } }

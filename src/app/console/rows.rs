@@ -11,25 +11,21 @@ use super::{
     form::{Fields, hidden_inputs},
     search::Search,
     view::{
-        View, badge, button, empty_state, error_cell, event_name, format_count, list,
-        relative_time, row_key, row_link,
+        View, button, empty_state, error_cell, event_name, format_count, list, relative_time,
+        row_key, row_link, state_badge,
     },
 };
 use crate::{
     admin::{
-        Date,
-        delivery::WAITING_FOR_KEY,
+        delivery::{NO_SINK, WAITING_FOR_KEY},
         load_registry,
         rows::{MAX_PAGES, NO_MATCH_HINT, Page, load_page},
     },
     app::outboxes::Outboxes,
     error::Result,
-    model::transition::PARKED,
     store::{
         DeadDelivery,
-        inspect::{
-            RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter, cause, query::FinalState,
-        },
+        inspect::{RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter, cause},
     },
     util::text::plural,
 };
@@ -126,7 +122,7 @@ fn list_filter(search: &Search, fields: &Fields) -> RowQuery {
     // Queues, and the rows of one key, are listed in the order of delivery.
     filter.newest = filter.key.is_none()
         && match filter.state() {
-            StateFilter::Backlog | StateFilter::Retrying => filter.condition.is_some(),
+            state if state.is_backlog() => filter.condition.is_some(),
             StateFilter::Scheduled => false,
             _ => true,
         };
@@ -355,41 +351,13 @@ fn key_cell(row: &RowSummary) -> Markup {
 
 /// Renders the state of a row as a whole, with the time at which it ended or is due.
 fn state_cell(item: &RowMatch) -> Markup {
-    let row = &item.row;
-    // `published_at` is set once no delivery is outstanding or dead.
-    if let Some(at) = row.published_at {
-        let state = match item.final_state() {
-            FinalState::Delivered => badge("good", "delivered"),
-            FinalState::Skipped => badge("plain", "skipped"),
-            // No registered sink selects the event, so nothing shows that it was ever sent.
-            FinalState::Finished => badge("plain", "finished"),
-        };
-        return html! { (state) " " (relative_time(at)) };
-    }
-
-    // `problem` says why the row cannot be decoded. If it has dead letters, show those instead.
-    if item.problem.is_some() && row.dead.is_empty() {
-        return badge("bad", "unreadable");
-    }
-    // No delivery is outstanding, yet `published_at` is missing. Either a dead letter remains, or
-    // something other than a relay has marked the row as published.
-    if row.is_published {
-        return if row.dead.is_empty() {
-            badge("plain", "skipped")
-        } else {
-            badge("bad", "dead")
-        };
-    }
-
-    match row.due() {
-        Some(due) if row.scheduled_for().is_some() => {
-            html! { (badge("plain", "scheduled")) " " (relative_time(due)) }
+    let state = item.state;
+    html! {
+        (state_badge(state))
+        @if let Some(at) = item.row.state_time() {
+            @if state.is_backlog() { " due" }
+            " " (relative_time(at))
         }
-        // `PARKED` is a sentinel time: the row waits for an earlier row of its key.
-        Some(Date(PARKED)) => html! { "waiting" },
-        Some(due) => html! { "due " (relative_time(due)) },
-        // Every valid row has a due time.
-        None => badge("bad", "unreadable"),
     }
 }
 
@@ -416,6 +384,8 @@ fn describe_undelivered(item: &RowMatch, format: fn(&str) -> String) -> String {
     let mut parts: Vec<_> = item.problem.iter().cloned().collect();
     if row.outstanding.is_none() {
         parts.push("all sinks".into());
+    } else if !item.has_sink && row.published_at.is_some() {
+        parts.push(NO_SINK.into());
     }
 
     for (is_dead, route, error) in row.unfinished() {

@@ -13,7 +13,10 @@ use super::{
     response::{HttpError, json_response, layout},
 };
 use crate::{
-    admin::Date, error::Result, model::row::now_millis, store::inspect::cause,
+    admin::{Date, DeliveryState},
+    error::Result,
+    model::row::now_millis,
+    store::inspect::cause,
     util::clock::format_millis,
 };
 
@@ -195,6 +198,16 @@ pub(super) fn relative_time(date: Date) -> Markup {
 
 pub(super) fn badge(kind: &str, text: &str) -> Markup {
     html! { span class={ "badge " (kind) } { (text) } }
+}
+
+pub(super) fn state_badge(state: DeliveryState) -> Markup {
+    let kind = match state {
+        DeliveryState::Delivered => "good",
+        DeliveryState::Scheduled | DeliveryState::Pending | DeliveryState::Skipped => "plain",
+        DeliveryState::Retrying => "warn",
+        DeliveryState::Dead | DeliveryState::Unreadable => "bad",
+    };
+    badge(kind, state.as_str())
 }
 
 pub(super) fn empty_state(text: &str) -> Markup {

@@ -80,7 +80,7 @@ impl Outbox {
 
     /// Opens the outbox without a relay, because a sidecar or another process delivers its rows.
     ///
-    /// A writer stores every event, even before a relay has started. It joins no group, runs no
+    /// A writer stores every event, even before a relay has started. It takes no lanes, runs no
     /// background task, and ignores the RabbitMQ settings. Labels and sinks are the relay's to
     /// configure.
     ///

@@ -215,7 +215,7 @@ pub(super) fn get_u64(document: &Document, field: &str) -> Result<u64, String> {
 }
 
 pub(crate) fn decode_error(error: bson::error::Error) -> String {
-    format!("malformed group document: {error}")
+    format!("malformed membership document: {error}")
 }
 
 #[cfg(all(test, feature = "sql"))]

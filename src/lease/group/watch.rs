@@ -87,7 +87,7 @@ impl GroupWatcher {
                 group,
                 reason,
                 count,
-                "failed to poll the group, changes will be noticed at the next heartbeat"
+                "failed to poll the membership, changes will be noticed at the next heartbeat"
             );
         });
     }

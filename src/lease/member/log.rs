@@ -120,7 +120,7 @@ impl MembershipLog {
         tracing::debug!(sink, member_id, now, slots, "lane assignment changed");
 
         match assignment {
-            Ok(ownership) => {
+            Ok(_) => {
                 // Mark the first lanes that this member ever acquires.
                 let prefix = if self.startup == Startup::Begun {
                     ""
@@ -128,15 +128,7 @@ impl MembershipLog {
                     "delivery has begun: "
                 };
                 self.startup = Startup::Begun;
-                let epoch = ownership.epoch.number;
-                tracing::info!(
-                    sink,
-                    member_id,
-                    slots,
-                    epoch,
-                    members,
-                    "{prefix}acquired lanes"
-                );
+                tracing::info!(sink, member_id, members, "{prefix}acquired lanes");
             }
             // Until the first lanes are acquired, these are normal steps of starting up, so only
             // announce once when delivery will begin.
@@ -186,8 +178,8 @@ impl MembershipLog {
     fn on_unassigned(&self, reason: IdleReason, member_id: &str) {
         let sink = &*self.sink;
         let explanation = match reason {
-            IdleReason::Joining => "joining the group",
-            IdleReason::Waiting => "created the group, waiting for earlier leases to expire",
+            IdleReason::Joining => "registering",
+            IdleReason::Waiting => "waiting for earlier leases to expire",
             IdleReason::Rebalancing => "rebalancing, waiting for all members to acknowledge",
             IdleReason::Draining => "draining in-flight deliveries",
             IdleReason::LeaseExpired => {
@@ -198,10 +190,10 @@ impl MembershipLog {
             }
             IdleReason::Spare => "128 other members own them all, delivering only local writes",
             IdleReason::Incompatible(_) => {
-                "the group uses another protocol version; stop its members and delete its \
+                "other instances use another protocol version; stop them and delete the sink's \
                  document from outbox_members"
             }
-            IdleReason::Left => "left the group",
+            IdleReason::Left => "stopped",
         };
 
         match reason {
@@ -220,7 +212,7 @@ impl MembershipLog {
         let members = group.map_or(&[][..], |group| &group.members);
         let is_new_group = members.iter().any(|member| member.acked_epoch.is_none());
         let reason = match self.last_state {
-            None | Some(Err(IdleReason::Joining)) => Some("waiting to join the group"),
+            None | Some(Err(IdleReason::Joining)) => Some("waiting to register"),
             Some(Err(IdleReason::Rebalancing | IdleReason::Draining)) => Some("rebalancing"),
             Some(Err(IdleReason::LeaseExpired)) => Some("heartbeats are failing"),
             Some(_) => None,
@@ -295,7 +287,7 @@ impl MembershipLog {
     pub(super) fn on_clock_jump(&self) {
         tracing::warn!(
             sink = &*self.sink,
-            "wall clock jumped ahead (host suspended?), releasing lanes until the group rebalances"
+            "wall clock jumped ahead (host suspended?), releasing lanes until they are reassigned"
         );
     }
 

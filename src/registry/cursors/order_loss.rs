@@ -38,7 +38,7 @@ impl OrderLoss {
     /// Returns the text for operators, or `None` once the loss is no longer reported.
     pub(super) fn describe(&self, now: Date) -> Option<String> {
         let state = match self.recovered_at {
-            None => "the outstanding rows follow in id order".to_owned(),
+            None => "the backlog follows in id order".to_owned(),
             Some(at) if now.duration_since(at) < REPORT_PERIOD => {
                 format!("rows were delivered in id order until {at}")
             }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::store::{
-    inspect::{Coverage, RowMatch, SCAN_WINDOW, StateFilter, query::FinalState},
+    inspect::{Coverage, DeliveryState, RowMatch, SCAN_WINDOW, StateFilter},
     state::sanitize_error,
 };
 
@@ -421,7 +421,11 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
 
 /// Returns the rows that `options` select, if the sink `a` has the routes `labels`. A leading `-`
 /// marks a pattern that was removed.
-async fn list_for(fixture: &Fixture, labels: &[&str], options: &str) -> Vec<(String, FinalState)> {
+async fn list_for(
+    fixture: &Fixture,
+    labels: &[&str],
+    options: &str,
+) -> Vec<(String, DeliveryState)> {
     let filter = parse_filter(options);
     let to_route = |label: &&str| KnownRoute {
         route: RouteId::new("a", label.trim_start_matches('-')),
@@ -436,7 +440,7 @@ async fn list_for(fixture: &Fixture, labels: &[&str], options: &str) -> Vec<(Str
         rows.extend(
             matches
                 .iter()
-                .map(|matched| (matched.row.id.clone(), matched.final_state())),
+                .map(|matched| (matched.row.id.clone(), matched.state)),
         );
     }
     rows
@@ -451,20 +455,26 @@ async fn row_that_a_former_pattern_delivered_is_not_skipped() {
 
     for labels in [["*:boiled", "*"], ["*:boiled", "-*"], ["*:poured", "-*"]] {
         let delivered = list_for(&fixture, &labels, "--state delivered --sink a").await;
-        assert_eq!(delivered, [("done".to_owned(), FinalState::Delivered)]);
+        assert_eq!(delivered, [("done".to_owned(), DeliveryState::Delivered)]);
         let skipped = list_for(&fixture, &labels, "--state skipped --sink a").await;
         assert!(skipped.is_empty(), "{skipped:?}");
     }
 }
 
 #[store_test(mongodb, sql, quick, core, every_store)]
-async fn row_that_no_sink_selects_is_only_finished() {
+async fn row_that_no_sink_selects_is_skipped() {
     let fixture = Fixture::new().await;
     fixture.insert(&[row("done")]).await;
     fixture.publish(&["done"]).await;
 
     let all = list_for(&fixture, &["*:poured"], "--state all").await;
-    assert_eq!(all, [("done".to_owned(), FinalState::Finished)]);
-    let delivered = list_for(&fixture, &["*:poured"], "--state delivered --sink a").await;
-    assert!(delivered.is_empty(), "{delivered:?}");
+    assert_eq!(all, [("done".to_owned(), DeliveryState::Skipped)]);
+    assert_eq!(
+        list_for(&fixture, &["*:poured"], "--state skipped").await,
+        all
+    );
+    for options in ["--state delivered", "--state delivered --sink a"] {
+        let delivered = list_for(&fixture, &["*:poured"], options).await;
+        assert!(delivered.is_empty(), "{delivered:?}");
+    }
 }

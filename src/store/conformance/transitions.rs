@@ -433,7 +433,7 @@ impl Model {
             stats.rows,
             self.count(|state| has_delivery(state, is_for_sink))
         );
-        let has_failed = |entry: &PendingDelivery| is_for_sink(entry) && entry.attempt.attempts > 0;
+        let has_failed = |entry: &PendingDelivery| is_for_sink(entry) && entry.error.is_some();
         assert_eq!(
             stats.failed,
             self.count(|state| has_delivery(state, has_failed))

@@ -2,13 +2,10 @@
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use super::cause;
-use crate::{
-    error::Result,
-    model::{failure::Fault, row::Date},
-};
+use crate::model::{failure::Fault, row::Date};
 
 /// The maximum number of groups per outbox and state.
 const MAX_GROUPS: usize = 100;
@@ -16,7 +13,7 @@ const MAX_GROUPS: usize = 100;
 /// The maximum number of labels listed per group. Writers can use any number of event names.
 pub(crate) const MAX_LABELS: usize = 50;
 
-/// The failed or postponed deliveries to one sink that have the same cause.
+/// The failed deliveries to one sink that have the same cause.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct FailureStats {
     pub(crate) sink: String,
@@ -27,10 +24,10 @@ pub(crate) struct FailureStats {
     pub(crate) cause: String,
     #[serde(skip)]
     pub(crate) fault: Option<Fault>,
-    #[serde(rename = "state", serialize_with = "serialize_state")]
+    #[serde(skip)]
     pub(crate) is_dead: bool,
     pub(crate) deliveries: u64,
-    /// `false` if the deliveries were only postponed, without a failed attempt.
+    /// `false` if the deliveries were only throttled or held up, which uses no attempt.
     #[serde(skip)]
     pub(crate) was_attempted: bool,
     /// Labels and event names.
@@ -108,8 +105,4 @@ pub(crate) fn group_by_cause(mut failures: Vec<FailureStats>) -> Vec<FailureStat
     outstanding.truncate(MAX_GROUPS);
     dead.extend(outstanding);
     dead
-}
-
-fn serialize_state<S: Serializer>(is_dead: &bool, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(if *is_dead { "dead" } else { "outstanding" })
 }

@@ -15,7 +15,7 @@ use std::{
 use bson::Document;
 use serde::Serialize;
 
-use super::{RouteState, RowSummary, cause};
+use super::{DeliveryState, RouteState, RowSummary, StateFilter, cause};
 use crate::{
     model::{
         event::EventKind,
@@ -67,56 +67,6 @@ impl Progress {
     }
 }
 
-/// The delivery state that a [`Filter`](crate::admin::Filter) selects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum StateFilter {
-    /// Not delivered yet, and not scheduled for later.
-    Backlog,
-    /// Scheduled for later.
-    Scheduled,
-    /// Outstanding after a failed attempt, or postponed.
-    Retrying,
-    /// Dead-lettered.
-    Dead,
-    /// Finished on every sink and neither unroutable nor abandoned, or delivered to the sink that
-    /// the filter names.
-    Delivered,
-    /// Discarded, expired, cancelled, unroutable, abandoned, unconfirmed, or from before the sink's
-    /// start.
-    Skipped,
-    /// Malformed, altered or too large, so it cannot be delivered.
-    Unreadable,
-    /// Outstanding, scheduled, dead-lettered, delivered or skipped.
-    All,
-}
-
-impl StateFilter {
-    pub(crate) const VALUES: [Self; 8] = [
-        Self::Backlog,
-        Self::Scheduled,
-        Self::Retrying,
-        Self::Dead,
-        Self::Delivered,
-        Self::Skipped,
-        Self::Unreadable,
-        Self::All,
-    ];
-
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Backlog => "backlog",
-            Self::Scheduled => "scheduled",
-            Self::Retrying => "retrying",
-            Self::Dead => "dead",
-            Self::Delivered => "delivered",
-            Self::Skipped => "skipped",
-            Self::Unreadable => "unreadable",
-            Self::All => "all",
-        }
-    }
-}
-
 /// Selects rows, and deliveries within them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RowQuery {
@@ -164,6 +114,8 @@ pub(crate) struct RowMatch {
     pub(crate) outbox: String,
     #[serde(flatten, serialize_with = "RowSummary::serialize_with_name")]
     pub(crate) row: RowSummary,
+    /// Set by [`with_routes`](Self::with_routes).
+    pub(crate) state: DeliveryState,
     /// Why the row is unreadable. Checked only if the filter
     /// [asks for it](RowQuery::needs_validation).
     pub(crate) problem: Option<String>,
@@ -187,21 +139,12 @@ pub(crate) struct KnownRoute {
     pub(crate) since: Option<Date>,
 }
 
-/// How a finished row is shown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FinalState {
-    Delivered,
-    /// Skipped on some route, or finished by someone else.
-    Skipped,
-    /// No registered sink selects the event, so nothing shows that it was ever sent.
-    Finished,
-}
-
 impl RowMatch {
     /// Shows the row as skipped on those of `routes` that never had it. They are as for
     /// [`Inspector::query`](super::Inspector::query).
     pub(crate) fn with_routes(mut self, routes: &[KnownRoute]) -> Self {
-        self.has_sink = routes.iter().any(|known| self.had_route(known));
+        // Without any route, the sinks that had the row were removed.
+        self.has_sink = routes.is_empty() || routes.iter().any(|known| self.had_route(known));
 
         let carriers: Vec<_> = routes
             .iter()
@@ -221,6 +164,8 @@ impl RowMatch {
                 self.row.skip_unless_sent(route, since);
             }
         }
+
+        self.state = self.derive_state();
         self
     }
 
@@ -230,14 +175,31 @@ impl RowMatch {
             && (known.since.is_some() || self.row.is_delivered_on(&known.route))
     }
 
-    /// Returns how the row ended, given that it has a `publishedAt`.
-    pub(crate) fn final_state(&self) -> FinalState {
-        if !self.row.was_relayed() || !self.row.skipped.is_empty() {
-            FinalState::Skipped
-        } else if self.has_sink {
-            FinalState::Delivered
+    /// Returns the state of the row as a whole, which is that of its least advanced delivery.
+    fn derive_state(&self) -> DeliveryState {
+        let row = &self.row;
+        let has_failed = row
+            .outstanding
+            .iter()
+            .flatten()
+            .any(|entry| entry.error.is_some());
+
+        if row.is_stuck() && self.problem.is_some() {
+            DeliveryState::Unreadable
+        } else if row.scheduled_for().is_some() {
+            DeliveryState::Scheduled
+        } else if has_failed {
+            DeliveryState::Retrying
+        } else if !row.is_published {
+            // Every valid row has a due time.
+            row.pending
+                .map_or(DeliveryState::Unreadable, |_| DeliveryState::Pending)
+        } else if !row.dead.is_empty() {
+            DeliveryState::Dead
+        } else if row.was_relayed() && row.skipped.is_empty() && self.has_sink {
+            DeliveryState::Delivered
         } else {
-            FinalState::Finished
+            DeliveryState::Skipped
         }
     }
 
@@ -337,12 +299,21 @@ impl RowQuery {
             .iter()
             .filter(|skipped| self.matches_skipped(row, skipped));
 
+        // A route that was registered after the row was routed does not count against it.
+        let counts = |skipped: &SkippedDelivery| skipped.cause != SkipCause::BeforeStart;
+
         match self.state() {
+            StateFilter::Pending if matched.problem.is_some() => false,
             // A new row, which has no list of outstanding deliveries.
-            StateFilter::Backlog if row.outstanding.is_none() => {
+            StateFilter::Backlog | StateFilter::Pending if row.outstanding.is_none() => {
                 is_implied && row.scheduled_for().is_none()
             }
             StateFilter::Backlog => unfinished.any(|(is_dead, ..)| !is_dead),
+            // A row is retrying once any of the selected deliveries has failed.
+            StateFilter::Pending => {
+                let mut backlog = unfinished.filter(|(is_dead, ..)| !is_dead).peekable();
+                backlog.peek().is_some() && backlog.all(|(.., error)| error.is_none())
+            }
             StateFilter::Scheduled => is_implied && row.scheduled_for().is_some(),
             StateFilter::Retrying => {
                 unfinished.any(|(is_dead, _, error)| !is_dead && error.is_some())
@@ -351,21 +322,27 @@ impl RowQuery {
 
             // Delivered on a selected route, with none of them unfinished or, by default, skipped.
             StateFilter::Delivered if self.restricts_routes() => {
-                // A route that was registered after the row was routed does not count against it.
-                let counts = |skipped: &SkippedDelivery| skipped.cause != SkipCause::BeforeStart;
                 implied.any(|route| matches!(row.state(route), RouteState::Delivered))
                     && unfinished.next().is_none()
                     && (self.allows_skipped || !skipped.any(counts))
             }
             // The whole row was finished by a relay, rather than by another program, and by default
-            // none of its deliveries was dropped or is unconfirmed.
+            // it has reached a sink, and none of its deliveries was dropped or is unconfirmed.
             StateFilter::Delivered => {
+                let is_skipped = |route: &RouteId| {
+                    let mut entries = row.skipped.iter();
+                    entries.any(|entry| entry.route.sink == route.sink && counts(entry))
+                };
+                let has_arrived = routes.is_empty() || !implied.all(is_skipped);
                 row.published_at.is_some()
                     && row.was_relayed()
-                    && (self.allows_skipped || !row.has_lost_delivery())
+                    && (self.allows_skipped || (has_arrived && !row.has_lost_delivery()))
             }
 
-            StateFilter::Skipped => skipped.next().is_some(),
+            StateFilter::Skipped => {
+                let is_unwanted = row.published_at.is_some() && !matched.has_sink;
+                skipped.next().is_some() || (is_unwanted && !self.restricts_routes())
+            }
             // `problem` says why the row is malformed, altered or too large. That matters only
             // while the row `is_stuck`: it is not finished, and has more left than dead letters.
             StateFilter::Unreadable => row.is_stuck() && matched.problem.is_some(),
@@ -424,8 +401,10 @@ impl RowQuery {
 
     /// Returns `true` if rows are read with their events, so that they can be validated.
     pub(crate) fn needs_validation(&self) -> bool {
-        matches!(self.state(), StateFilter::Backlog | StateFilter::Unreadable)
-            || !self.ids.is_empty()
+        matches!(
+            self.state(),
+            StateFilter::Backlog | StateFilter::Pending | StateFilter::Unreadable
+        ) || !self.ids.is_empty()
             || self.state.is_none()
     }
 }

@@ -289,7 +289,7 @@ impl GroupStore for MongoDatabase {
             .find_one(doc! { "_id": group })
             .projection(doc! { "protocol": 1, "epoch": 1, "members.ackedEpoch": 1 })
             .max_time(timeout);
-        timed(&groups, "polling a group", query).await
+        timed(&groups, "polling the membership", query).await
     }
 
     async fn read_groups(&self) -> Result<(Vec<Document>, i64)> {
@@ -298,7 +298,7 @@ impl GroupStore for MongoDatabase {
             .aggregate([doc! { "$addFields": { "now": "$$NOW" } }])
             .read_concern(ReadConcern::majority())
             .selection_criteria(primary());
-        let documents = fetch_all(&groups, "reading group membership", query).await?;
+        let documents = fetch_all(&groups, "reading the membership", query).await?;
         let now = documents.last().and_then(query_time).unwrap_or(0);
         Ok((documents, now))
     }

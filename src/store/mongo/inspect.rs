@@ -118,7 +118,7 @@ impl Inspector for MongoStore {
         ];
 
         let query = self.run_pipeline(RowFilter::Partial, &stages, Some(SCAN_TIMEOUT));
-        let operation = "scanning for unregistered routes";
+        let operation = "scanning for unregistered sinks";
         let groups = match timed(&self.rows(), operation, query).await {
             // Best effort: report nothing if the scan times out.
             Err(error) if error.is_timeout() => Vec::new(),

@@ -439,7 +439,7 @@ impl GroupStore for SqlHandle {
             Ok::<_, String>(response)
         };
 
-        let modify = self.modify("updating the group", (MEMBERS, group), edit);
+        let modify = self.modify("updating the membership", (MEMBERS, group), edit);
         self.replicated(modify)
             .await
             .unwrap_or_else(|error| Err(error.to_string()))
@@ -447,11 +447,14 @@ impl GroupStore for SqlHandle {
     }
 
     async fn poll_group(&self, group: &str, _: Duration) -> Result<Option<Document>> {
-        Ok(self.get("reading the group", (MEMBERS, group)).await?.0)
+        Ok(self
+            .get("reading the membership", (MEMBERS, group))
+            .await?
+            .0)
     }
 
     async fn read_groups(&self) -> Result<(Vec<Document>, i64)> {
-        self.read_all("reading group membership", MEMBERS, "", NO_PARAMS)
+        self.read_all("reading the membership", MEMBERS, "", NO_PARAMS)
             .await
     }
 }

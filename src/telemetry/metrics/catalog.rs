@@ -54,7 +54,7 @@ catalog! {
     describe_gauge SINK_OLDEST = "toa_outbox_sink_backlog_age_seconds",
         "Time since the sink's oldest row became due";
     describe_gauge RETRYING = "toa_outbox_sink_retrying_deliveries",
-        "Deliveries waiting for a retry";
+        "Deliveries that have failed, and will be attempted again";
     describe_gauge DEAD = "toa_outbox_sink_dead_deliveries",
         "Dead letters stored for the sink";
     describe_gauge SINK_STATE = "toa_outbox_sink_state",
@@ -62,11 +62,11 @@ catalog! {
     describe_gauge ISSUES = "toa_outbox_issues",
         "Issues in the health report";
     describe_gauge ORPHANED = "toa_outbox_sink_orphaned",
-        "1 if the sink has a route that no instance serves";
+        "1 if the sink selects events that no instance serves";
     describe_gauge FAILED_OUTBOXES = "toa_outbox_failed_outboxes",
         "Outboxes that the sidecar cannot relay";
     describe_gauge MEMBERS = "toa_outbox_members",
-        "Instances in the sink's group";
+        "Instances that share the sink";
     describe_gauge CONNECTED = "toa_outbox_connected",
         "Open RabbitMQ connections";
     describe_gauge BLOCKED = "toa_outbox_blocked",

@@ -34,7 +34,7 @@ pub(crate) fn render(started_at: SystemTime) -> String {
         (
             "process_start_time_seconds",
             "gauge",
-            "Start time of the process since the Unix epoch",
+            "Start time of the process, in Unix seconds",
             since_epoch.map(|start| start.as_secs_f64()),
         ),
         (

@@ -474,7 +474,7 @@ fn find_sink<'a>(sinks: &'a [Value], component: &str, sink: &str) -> Option<&'a 
 
 /// Returns the label of a delivery's route. For a named event, `label` is the name instead.
 fn route_label(entry: &Value) -> &str {
-    entry["routeLabel"].as_str().unwrap_or(text(entry, "label"))
+    entry["pattern"].as_str().unwrap_or(text(entry, "label"))
 }
 
 /// Returns `true` if a list of deliveries in a row has an entry that carries the message.

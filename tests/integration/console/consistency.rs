@@ -43,7 +43,7 @@ async fn console_cli_and_database_agree() {
     })
     .await;
     let cli = console.unconfigured().run("status --json").await.json();
-    for (field, count) in [("backlog", 4), ("dead", 3), ("finished", 0)] {
+    for (field, count) in [("backlog", 4), ("dead", 3), ("deliveredOrSkipped", 0)] {
         assert_eq!(status["outboxes"][0][field], count, "{status}");
         assert_eq!(cli[0][field], count, "{cli:?}");
     }

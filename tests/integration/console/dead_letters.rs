@@ -218,7 +218,9 @@ async fn failed_replay_shows_reason() {
         .open(&console.page("/review?action=replay&sink=shop"))
         .await;
     browser.click("Replay 1").await;
-    browser.wait_for("the sink no longer has this route").await;
+    browser
+        .wait_for("the sink no longer selects this event")
+        .await;
 }
 
 #[store_test(mongodb, nightly)]

@@ -48,7 +48,7 @@ async fn commands_use_labels_registered_by_instances() {
     assert!(!table.lines().any(has_no_instances), "{table}");
 
     let check = fixture.run("check").await;
-    for false_alarm in ["no instance serves", "unknown route", "error:"] {
+    for false_alarm in ["no instance serves", "which is not registered", "error:"] {
         assert!(!check.stdout.contains(false_alarm), "{check:?}");
     }
 

@@ -49,7 +49,7 @@ async fn list_sorts_oldest_first_across_components() {
     assert!(plain.stderr.contains("more rows may match"), "{plain:?}");
     let columns: Vec<&str> = plain.line("a").split('\t').collect();
     assert_eq!(columns[..3], ["a", "tea.cups", "3"]);
-    assert!(columns[3].starts_with("due for 3"), "{columns:?}");
+    assert!(columns[3].starts_with("pending (due for 3"), "{columns:?}");
     let name = if is_mongo { "-" } else { "created" };
     assert_eq!(columns[4..], [name, "-", "all"]);
 }

@@ -44,7 +44,7 @@ async fn deliveries_of_named_event_are_displayed_by_name() {
     assert_eq!(shown["messages"].as_array().unwrap().len(), 1, "{shown}");
     for delivery in [&listed["dead"][0], &shown["messages"][0]["delivery"]] {
         assert_eq!(delivery["label"], "placed");
-        assert_eq!(delivery["routeLabel"], "*:pla*");
+        assert_eq!(delivery["pattern"], "*:pla*");
     }
     let status = fixture.try_run("status").await;
     status.line("no such account");

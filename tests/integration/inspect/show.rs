@@ -125,7 +125,7 @@ async fn show_reports_state_per_sink() {
     }
     let paused = library.try_run("replay pot --sink archive");
     let paused = paused.await.assert_code(1);
-    paused.line("archive/created: unchanged: already outstanding");
+    paused.line("archive/created: unchanged: already in the backlog");
     assert!(
         paused.stderr.contains("sink archive is paused"),
         "{paused:?}"

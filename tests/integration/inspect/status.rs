@@ -37,7 +37,7 @@ async fn status_reports_backlog_and_owners() {
     let lines = fixture.run("status --json").await.json();
     let status = &lines[0];
     assert_eq!(status["component"], fixture.component());
-    let counts = ["backlog", "due", "finished", "scheduled"].map(|field| &status[field]);
+    let counts = ["backlog", "due", "deliveredOrSkipped", "scheduled"].map(|field| &status[field]);
     assert_eq!(counts, [2 + reserved, 2, 1, 2]);
     for command in ["list later", "show later"] {
         let output = fixture.run(command).await;

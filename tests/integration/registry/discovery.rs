@@ -155,7 +155,7 @@ async fn start_now_delivers_first_rows_of_emptied_outbox() {
     let fixture = new_fixture().await.with_sink("hook", START_NOW);
     fixture.write(1).await;
     let mistyped = fixture.start_with(&format!("{}events = ['typo.*']", fixture.config));
-    mistyped.wait_for_log("component has no routes").await;
+    mistyped.wait_for_log("no sink selects the outbox").await;
     mistyped.stop().await;
     if fixture.store.is_mongo() {
         fixture.collection().drop().await.unwrap();

@@ -74,14 +74,14 @@ async fn assert_only_unselected_events_are_dropped(scope: Scope, events: &str) {
     let unconfirmed = fixture.try_run("sinks narrow hook").await.assert_code(2);
     assert!(unconfirmed.stderr.contains("pass --yes"), "{unconfirmed:?}");
     for preview in [dry_run, unconfirmed] {
-        preview.line("deliveries of 3 outstanding rows would be dropped");
+        preview.line("deliveries of 3 backlog rows would be dropped");
     }
     assert_eq!(fixture.store.records(&id).await, before);
     assert_eq!(fixture.unpublished().await, 5);
     assert!(fixture.list("--state skipped").await.is_empty());
 
     let narrowed = fixture.narrow_sink("hook --yes").await;
-    narrowed.line("deliveries of 3 outstanding rows will be dropped");
+    narrowed.line("deliveries of 3 backlog rows will be dropped");
     fixture.resume("hook").await;
     fixture.wait_published().await;
     assert_eq!(count_received(&fixture, "hook", &placed), 2);
@@ -133,7 +133,7 @@ async fn discovering_sink_drops_an_outbox() {
     assert_narrowing_is_suggested(&fixture, "hook", "unserved").await;
 
     let narrowed = fixture.narrow_sink("hook --yes").await;
-    let line = narrowed.line("deliveries of 3 outstanding rows will be dropped");
+    let line = narrowed.line("deliveries of 3 backlog rows will be dropped");
     assert!(line.contains(&cups.component()), "{line}");
     cups.wait_published().await;
     wait_no_issue(&fixture, "hook", "unserved").await;
@@ -158,7 +158,7 @@ async fn narrowing_cancels_the_rows_of_an_outbox_that_loses_its_only_sink() {
     cups.insert(with(event("paid", 1), schedule)).await;
 
     let narrowed = fixture.narrow_sink("hook --yes").await;
-    narrowed.line("deliveries of 3 outstanding rows and 1 scheduled row will be dropped");
+    narrowed.line("deliveries of 3 backlog rows and 1 scheduled row will be dropped");
     assert_listed(&fixture, "--state skipped --reason cancelled", &dropped).await;
 }
 
@@ -230,7 +230,7 @@ async fn narrowing_a_handler_leaves_a_stopped_service_alone() {
     library.wait_outstanding(3, &["billing/*"]).await;
     wait_issue(&library, "billing", "orphaned").await;
     let narrowed = library.narrow_sink("billing --yes").await;
-    let line = narrowed.line("deliveries of 3 outstanding rows will be dropped");
+    let line = narrowed.line("deliveries of 3 backlog rows will be dropped");
     assert!(line.contains(&library.component()), "{line}");
     library.wait_published().await;
     assert_listed(&library, "--state delivered --sink billing", &placed).await;
@@ -262,7 +262,7 @@ async fn narrowing_drops_labels() {
     assert!(status.stdout.contains("degraded"), "{status:?}");
 
     let narrowed = library.narrow_sink("amqp --yes").await;
-    narrowed.line("deliveries of 5 outstanding rows will be dropped");
+    narrowed.line("deliveries of 5 backlog rows will be dropped");
     library.wait_published().await;
     assert_eq!(library.rows().await.len(), 5);
     let sink = library.sink_status("amqp").await;

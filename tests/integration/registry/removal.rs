@@ -94,7 +94,7 @@ async fn removing_orphaned_sink_releases_its_rows() {
     wait_orphaned(&library, "till").await;
     assert_eq!(library.sink_status("till").await["backlog"], 30);
     let check = library.try_run("check").await;
-    let line = check.line("no instance serves this sink; 30 outstanding rows");
+    let line = check.line("no instance serves this sink; 30 backlog rows");
     let hint = format!("sinks remove till --outbox {} --yes", library.component());
     assert!(line.contains(&hint), "{check:?}");
     assert!(line.contains("rows are kept for it"), "{line}");
@@ -102,7 +102,7 @@ async fn removing_orphaned_sink_releases_its_rows() {
     let served = library.try_run("sinks remove ledger --yes").await;
     assert!(served.assert_code(1).stderr.contains("is served by"));
     let dry_run = library.run("sinks remove till --dry-run").await;
-    dry_run.line("30 outstanding rows would be dropped");
+    dry_run.line("30 backlog rows would be dropped");
     let unconfirmed = library.try_run("sinks remove till").await.assert_code(2);
     assert!(unconfirmed.stderr.contains("pass --yes"), "{unconfirmed:?}");
     assert_eq!(library.sink_status("till").await["backlog"], 30);
@@ -129,7 +129,7 @@ async fn suggested_discard_affects_only_that_collection() {
     }
     cups.register("hook/boiled").await;
     let check = fixture.try_run("check").await;
-    let line = check.line("1 row is outstanding for unknown route hook/boiled");
+    let line = check.line("1 row is in the backlog of hook/boiled, which is not registered");
     assert!(line.contains("`toa-outbox discard "), "{line}");
     run_remedy(&fixture, line).await;
     fixture.wait_published().await;
@@ -161,7 +161,7 @@ async fn pause_longer_than_retention_loses_nothing() {
     service.shutdown().await;
     wait_orphaned(&library, "till").await;
     let removed = library.run("sinks remove till --yes").await;
-    removed.line("10 outstanding rows will be dropped");
+    removed.line("10 backlog rows will be dropped");
     library.wait_published().await;
     assert!(!library.is_registered("till").await);
     let paused = library.pause_state("till").await;

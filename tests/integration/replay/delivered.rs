@@ -117,7 +117,7 @@ async fn replay_reports_unchanged_ids_and_missing_relays() {
     for id in ["scheduled", "partial"] {
         let before = fixture.row(id).await;
         let output = fixture.try_run(&["replay", id]).await.assert_code(1);
-        output.line("unchanged: already outstanding");
+        output.line("unchanged: already in the backlog");
         assert_eq!(fixture.row(id).await, before);
     }
     let output = fixture.try_run("replay done missing").await.assert_code(1);

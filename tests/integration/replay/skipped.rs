@@ -33,7 +33,9 @@ async fn wait_shown(fixture: &Fixture, sink: &str, state: &str, replays: u32) ->
     eventually(TIMEOUT, &description, async || {
         let row = fixture.run(&["show", ID, "--json"]).await.json().remove(0);
         let mut messages = row["messages"].as_array().unwrap().iter();
-        let message = messages.find(|message| message["route"] == format!("{sink}/created"));
+        let message = messages.find(|message| {
+            message["delivery"]["sink"] == sink && message["delivery"]["label"] == "created"
+        });
         let delivery = &message.unwrap()["delivery"];
         let is_expected = delivery["state"] == state && delivery["replays"] == replays;
         is_expected.then(|| delivery.clone()).ok_or(row.to_string())

@@ -110,7 +110,7 @@ async fn narrowed_sink_receives_its_backlog_in_order() {
     assert!(issue.contains("(other than placed)"), "{issue}");
     status.line("`toa-outbox sinks narrow key`");
     let removed = fixture.narrow_sink("key --yes").await;
-    removed.line("2 outstanding rows will be dropped");
+    removed.line("2 backlog rows will be dropped");
     wait_status(&fixture, "key", |sink| sink["state"] == "healthy").await;
 }
 

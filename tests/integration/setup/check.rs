@@ -124,8 +124,8 @@ async fn reports_unreadable_rows_and_unknown_routes() {
     }
     fixture.insert_all(rows).await;
     let output = check(&fixture, 1).await;
-    let text = "1 row is outstanding for unknown route hook/boiled";
-    assert_finding(&output, "error", text, "serves this route");
+    let text = "1 row is in the backlog of hook/boiled, which is not registered";
+    assert_finding(&output, "error", text, "a relay that serves it");
     if fixture.store.is_mongo() {
         for hint in ["list --state unreadable", "row stray: lane"] {
             assert_finding(&output, "error", "2 rows are malformed", hint);

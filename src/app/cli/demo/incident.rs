@@ -108,8 +108,8 @@ The warehouse is fixed now, and nothing is lost.\n"
             "Sign in: {link}
 
   1. The overview lists three causes. Unfold one to see its error and its rows.
-  2. Replay both groups of dead letters.
-  3. Choose Retry now for the retrying group. The events behind it then follow.
+  2. Replay the dead letters of both causes.
+  3. Choose Retry now for the retrying deliveries. The events behind it then follow.
 
 Waiting for you. Press Ctrl-C to stop.\n"
         ))?;

@@ -49,7 +49,9 @@ pub(super) struct Removal {
     outbox: String,
     component: String,
     /// The rows with a delivery that is dropped.
+    #[serde(rename = "backlog")]
     pub(super) outstanding: u64,
+    #[serde(rename = "backlogMore")]
     outstanding_more: bool,
     /// The rows that are scheduled for later, and will not be sent to the sink.
     pub(super) scheduled: u64,
@@ -110,7 +112,7 @@ impl Removal {
     /// Describes the removal in one line. `change` and `dead_action` end in a participle.
     pub(super) fn describe(&self, change: &str, dead_action: &str) -> String {
         let outstanding = format_count(self.outstanding, self.outstanding_more);
-        let mut outstanding = plural(outstanding, "outstanding row");
+        let mut outstanding = plural(outstanding, "backlog row");
         if self.scheduled > 0 {
             let scheduled = format_count(self.scheduled, is_truncated(self.scheduled));
             outstanding += &format!(" and {}", plural(scheduled, "scheduled row"));

@@ -44,7 +44,7 @@ pub(in crate::app::cli) struct RemoveArgs {
     /// Remove the sink even if a relay serves it. One that is still running registers it again
     #[arg(long)]
     force: bool,
-    /// Confirm that the sink's outstanding deliveries are cancelled
+    /// Confirm that the sink's backlog is cancelled
     #[arg(long)]
     yes: bool,
 }

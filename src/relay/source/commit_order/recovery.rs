@@ -11,7 +11,7 @@ use crate::{
 };
 
 impl Owner<'_> {
-    /// Resets the cursor to deliver the outstanding rows in id order, then stream from now. If
+    /// Resets the cursor to deliver the backlog in id order, then stream from now. If
     /// there are any, also records `reason` as the cause of the lost order, and pauses a sink that
     /// must not continue out of order without an operator's approval (an audit sink).
     ///
@@ -40,7 +40,7 @@ impl Owner<'_> {
                 outbox,
                 sink,
                 reason,
-                "commit order was lost, delivering the outstanding rows in id order"
+                "commit order was lost, delivering the backlog in id order"
             ),
             Recovery::Paused => tracing::error!(
                 outbox,

@@ -219,7 +219,7 @@ fn parse_create(reply: &Document, state: &GroupState) -> Result<Response, String
 
     // The other fields can quote a validator.
     let message = error.get_str("errmsg").unwrap_or_default();
-    Err(format!("failed to create the group: {message}"))
+    Err(format!("failed to create the membership: {message}"))
 }
 
 fn parse_find_and_modify(reply: &Document) -> Result<Response, String> {

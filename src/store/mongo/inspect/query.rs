@@ -35,7 +35,7 @@ use crate::{
         backlog::RowFilter,
         evidence::FINISHED_ELSEWHERE_AT,
         id::value_candidates,
-        inspect::{Coverage, KnownRoute, RowMatch, RowQuery, StateFilter, cause},
+        inspect::{Coverage, DeliveryState, KnownRoute, RowMatch, RowQuery, StateFilter, cause},
         mongo::{
             codec,
             collection::MongoStore,
@@ -188,6 +188,7 @@ impl RowQuery {
     fn has_error(&self) -> Document {
         let Some(reason) = &self.reason else {
             return match self.state() {
+                StateFilter::Pending => doc! { "error": { "$exists": false } },
                 StateFilter::Retrying => doc! { "error": { "$exists": true } },
                 _ => doc! {},
             };
@@ -200,7 +201,8 @@ impl RowQuery {
         }
     }
 
-    /// Matches the rows that list a selected skip, or lack the evidence for a selected route.
+    /// Matches the rows that list a selected skip, lack the evidence for a selected route, or that
+    /// no route carries.
     fn may_be_skipped(&self, routes: &[KnownRoute]) -> Document {
         let reason = self.reason.as_ref();
         let entry = reason
@@ -209,6 +211,7 @@ impl RowQuery {
         let is_array = doc! { "skipped": { "$type": "array" } };
         let mut branches = vec![doc! { "$and": [is_array, self.lists("skipped", entry)] }];
 
+        let mut carried = Vec::new();
         for known in routes.iter().filter(|known| known.since.is_some()) {
             let Some(is_carried) = self.carries(&known.route) else {
                 continue;
@@ -218,6 +221,11 @@ impl RowQuery {
                     branches.push(doc! { "$and": [&is_carried, condition] });
                 }
             }
+            carried.push(is_carried);
+        }
+
+        if !self.restricts_routes() && !carried.is_empty() {
+            branches.push(doc! { "$nor": carried });
         }
         doc! { "$or": branches }
     }
@@ -255,7 +263,9 @@ impl RowQuery {
         let now = now_millis();
         let is_scheduled = doc! { "notBefore": { "$gt": DateTime::from_millis(now) } };
         let residual = match self.state() {
-            StateFilter::Backlog => doc! { "$and": [implied], "$nor": [is_scheduled] },
+            StateFilter::Backlog | StateFilter::Pending => {
+                doc! { "$and": [implied], "$nor": [is_scheduled] }
+            }
             StateFilter::Scheduled => {
                 // `pending` is indexed, and is never earlier than `notBefore`.
                 base.insert("pending", doc! { "$gt": now });
@@ -333,7 +343,7 @@ impl RowQuery {
     /// Returns the scans that cover the selected state and time range.
     fn state_scans(&self, routes: &[KnownRoute]) -> Vec<Scan> {
         let mut scans = match self.state() {
-            StateFilter::Backlog => self
+            StateFilter::Backlog | StateFilter::Pending => self
                 .scan_new(routes)
                 .into_iter()
                 .chain([self.scan_partial()])
@@ -430,7 +440,7 @@ impl RowQuery {
             StateFilter::Dead => dead(),
             StateFilter::Skipped => skipped(),
             StateFilter::All => deliveries() || dead() || skipped(),
-            StateFilter::Scheduled | StateFilter::Delivered | StateFilter::Unreadable => false,
+            _ => false,
         }
     }
 
@@ -625,6 +635,7 @@ impl MongoStore {
             },
             is_toa_managed: self.is_toa_managed(raw),
             has_sink: false,
+            state: DeliveryState::Pending,
             kind: if row.name.is_some() && !has_state {
                 EventKind::Named
             } else {

@@ -162,7 +162,7 @@ impl Backlog for MongoStore {
         // No timeout: an exact count of a large backlog can take arbitrarily long.
         self.count_by_state(max, has_dead_index)
             .await
-            .map_err(|error| self.error("counting unpublished rows", error))
+            .map_err(|error| self.error("counting the backlog", error))
     }
 
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
@@ -544,7 +544,7 @@ fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
         let earliest = doc! { "$min": map_array(&entries, entry_due_at) };
         due_at = doc! { "$max": [earliest, due_at] };
 
-        let failed = filter_array(entries, &doc! { "$gt": ["$$this.attempts", 0] });
+        let failed = filter_array(entries, &doc! { "$gt": ["$$this.error", null] });
         let failure = doc! { "error": "$$this.error", "fault": "$$this.fault" };
         group.extend(doc! {
             "failed": { "$sum": { "$size": distinct_deliveries(failed.clone()) } },

@@ -35,7 +35,7 @@ impl SqlHandle {
     /// Stores the renewals of earlier relays, and forgets their members. The caller must hold the
     /// file lock.
     pub(crate) async fn take_over(&self, file: &DatabaseFile) -> Result<()> {
-        let mut session = self.session("resetting group membership", META).await?;
+        let mut session = self.session("resetting the membership", META).await?;
         session.begin().await?;
 
         for Renewal { stored, renewed } in self.renewals.load(file)?.into_values() {

@@ -49,7 +49,7 @@ impl Table {
     /// Returns the disjoint searches that cover the selected state and time range.
     pub(super) async fn searches(&self, filter: &RowQuery) -> Result<Vec<Search<'_>>> {
         let states: &[_] = match (filter.state(), &filter.sink) {
-            (StateFilter::Backlog, _) => &[New, Partial],
+            (StateFilter::Backlog | StateFilter::Pending, _) => &[New, Partial],
             // Malformed rows are also looked for among those with only dead letters.
             (StateFilter::Unreadable, _) => &[New, Partial, Dead],
             (StateFilter::Scheduled, _) => &[New],

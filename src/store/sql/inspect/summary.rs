@@ -7,7 +7,7 @@ use crate::{
     model::{event::EventKind, extended_json, row::Date},
     store::{
         Fetched,
-        inspect::{Diagnosis, RowDescription, RowMatch, RowSummary, state_problem},
+        inspect::{DeliveryState, Diagnosis, RowDescription, RowMatch, RowSummary, state_problem},
         sql::{
             connection::record::Record,
             rows::{
@@ -79,6 +79,7 @@ impl Table {
             is_toa_managed: false,
             kind: EventKind::Named,
             has_sink: false,
+            state: DeliveryState::Pending,
             problem: None,
         };
 

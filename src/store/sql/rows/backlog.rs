@@ -47,7 +47,7 @@ struct Outstanding {
     row_id: i64,
     /// `None` if the row's time is unreadable.
     since: Option<i64>,
-    /// Set if an attempt has failed.
+    /// Set if it is retrying.
     error: Option<Reason>,
     label: String,
 }
@@ -146,11 +146,10 @@ impl Table {
         // The table of deliveries, to be read through its index `due`.
         let source = self.marked_deliveries("due").await?;
         // The second column is the time since which the delivery has waited. An operator's replay
-        // has waited only since it was requested, however old its row is. The third column omits
-        // the error of a delivery that was only postponed, without an attempt.
+        // has waited only since it was requested, however old its row is.
         let sql = format!(
             "SELECT row_id, CASE WHEN replays > 0 AND attempts = 0 THEN due ELSE {} END, \
-             CASE WHEN attempts > 0 THEN error END, label, fault FROM {source} \
+             error, label, fault FROM {source} \
              WHERE due IS NOT NULL AND sink = {} AND label {operator} {} AND {} \
              ORDER BY label, due, row_id LIMIT {}",
             self.lookup("pending"),
@@ -269,9 +268,7 @@ impl Table {
             self.dialect().now(),
             scan.select("lane, pending", max),
         );
-        let groups = self
-            .fetch("counting unpublished rows", &sql, NO_PARAMS)
-            .await?;
+        let groups = self.fetch("counting the backlog", &sql, NO_PARAMS).await?;
 
         // An unreadable row counts, but may have no lane or no age.
         let mut total = 0;

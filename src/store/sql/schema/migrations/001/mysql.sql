@@ -62,7 +62,7 @@ CREATE TABLE IF NOT EXISTS {schema}`{table}` (
     KEY {table}_unconfirmed (unconfirmed_at, id)
 ) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;
 
--- Indexes the outstanding, dead and unroutable entries of the delivery column.
+-- Indexes the pending, retrying, dead and unroutable entries of the delivery column.
 CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
     row_id   bigint NOT NULL,
     sink     varchar(128) NOT NULL,

@@ -95,7 +95,7 @@ BEGIN
     END IF;
 END $do$;
 
--- Indexes the outstanding, dead and unroutable entries of the delivery column.
+-- Indexes the pending, retrying, dead and unroutable entries of the delivery column.
 CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
     row_id   bigint NOT NULL REFERENCES {schema}"{table}" ON DELETE CASCADE,
     sink     text COLLATE "C" NOT NULL,

@@ -50,7 +50,7 @@ CREATE INDEX IF NOT EXISTS {table}_done ON "{table}" (done_at, id) WHERE state =
 CREATE INDEX IF NOT EXISTS {table}_unconfirmed ON "{table}" (done_at, id)
     WHERE state = 3 AND (instr(delivery, '"routed":') = 0 OR instr(delivery, '"deliveries":') > 0);
 
--- Indexes the outstanding, dead and unroutable entries of the delivery column.
+-- Indexes the pending, retrying, dead and unroutable entries of the delivery column.
 CREATE TABLE IF NOT EXISTS {table}_deliveries (
     row_id   integer NOT NULL,
     sink     text NOT NULL,

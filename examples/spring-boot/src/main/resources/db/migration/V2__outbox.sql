@@ -101,7 +101,7 @@ BEGIN
     END IF;
 END $do$;
 -- --> statement-breakpoint
--- Indexes the outstanding, dead and unroutable entries of the delivery column.
+-- Indexes the pending, retrying, dead and unroutable entries of the delivery column.
 CREATE TABLE IF NOT EXISTS outbox_deliveries (
     row_id   bigint NOT NULL REFERENCES "outbox" ON DELETE CASCADE,
     sink     text COLLATE "C" NOT NULL,
