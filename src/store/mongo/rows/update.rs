@@ -45,7 +45,7 @@ use crate::{
     },
     util::clock::millis,
 };
-use history::{NOTES_FIELD, note, note_skipped};
+use history::{NOTES_FIELD, add_notes, note, note_skipped};
 
 /// A larger row may have no room for its delivery state within MongoDB's limit of 16 MiB.
 pub(crate) const MAX_ROW_BYTES: usize = (16 << 20) - (4 << 10);
@@ -442,7 +442,10 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
         // and its new cause takes it out of the health report.
         Transition::DiscardDropped(route) => {
             let discard = skip_route("skipped", route, SkipCause::Discarded);
-            pipeline(None, [note_skipped(&matches_route(route)), discard])
+            pipeline(
+                None,
+                [add_notes([note_skipped(&matches_route(route))]), discard],
+            )
         }
         // An operator gives up an unconfirmed delivery, which may have no entry to move.
         Transition::DiscardUnconfirmed(route) => pipeline(None, [discard_unconfirmed(route)]),
@@ -506,12 +509,13 @@ fn group_index(groups: &[UpdateGroup]) -> Document {
     doc! { "$arrayElemAt": [{ "$literal": indexes }, position] }
 }
 
-/// Returns the stages of each result. All delivered routes share the last ones.
+/// Returns a stage that notes the history, one for each result, and one for all delivered routes.
 fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
+    let mut notes = Vec::new();
     let mut delivered = Vec::new();
     let mut changes = Vec::new();
     for (route, update) in updates {
-        changes.extend(note_failure(route, update));
+        notes.extend(note_failure(route, update));
         changes.extend(record_undelivered(route, update));
         if *update == DeliveryUpdate::Delivered {
             delivered.push(route.clone());
@@ -520,21 +524,25 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
 
     if !delivered.is_empty() {
         let is_delivered = matches_any(&delivered);
+        notes.push(note_skipped(&is_delivered));
+
         // Only a route that has a history gets an entry for its delivery.
         let histories = doc! { "$concatArrays": ["$history", format!("${NOTES_FIELD}")] };
         let entry = history::entry(TimelineKind::Delivered, None, true);
-        changes.push(note_skipped(&is_delivered));
-        changes.push(note(histories, &is_delivered, entry));
-        changes.push(doc! {
+        let mut change = add_notes([note(histories, &is_delivered, entry)]);
+        change.extend(doc! {
             "deliveries": without("$deliveries", &is_delivered),
             "dead": without("$dead", &is_delivered),
             "skipped": without("$skipped", &is_delivered),
         });
+        changes.push(change);
     }
+
+    changes.insert(0, add_notes(notes));
     changes
 }
 
-/// Notes the failure that `update` reports, unless it is late or was reported before.
+/// Returns a note of the failure that `update` reports, unless it is late or was reported before.
 fn note_failure(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
     let (attempt, entry) = update.failure(Date(0))?;
     let entry = if matches!(update, DeliveryUpdate::FailedEarlier { .. }) {
@@ -564,7 +572,7 @@ fn note_first_success(route: &RouteId) -> Document {
     let at = doc! { "$cond": [is_backfilled, "$publishedAt", format!("${FIRST_PUBLISHED_AT}")] };
     let mut entry = history::entry(TimelineKind::Delivered, None, true);
     entry.insert("at", doc! { "$ifNull": [at, "$$NOW"] });
-    note(vec![route_entry(route, doc! {})], &condition, entry)
+    add_notes([note(vec![route_entry(route, doc! {})], &condition, entry)])
 }
 
 /// Returns the fields to set for the result of an attempt on `route`, if any. [`complete`] removes
@@ -649,7 +657,7 @@ fn dead_letter_abandoned(route: &RouteId) -> [Document; 2] {
     };
     let is_route = matches_route(route);
     [
-        note("$deliveries", &is_route, entry),
+        add_notes([note("$deliveries", &is_route, entry)]),
         move_entries("deliveries", "dead", &is_route, fields),
     ]
 }
@@ -737,9 +745,9 @@ fn reopen(route: &RouteId) -> [Document; 3] {
 
     let entry = history::entry(TimelineKind::Replayed, None, false);
     [
-        note_skipped(&is_route),
+        add_notes([note_skipped(&is_route)]),
         change,
-        note("$reopened", &is_route, entry),
+        add_notes([note("$reopened", &is_route, entry)]),
     ]
 }
 

@@ -1,6 +1,6 @@
 //! Writes a row's [history](crate::model::transition::history) within its update.
 //!
-//! Stages [`note`] new entries in a temporary field, and [`append`] moves them to `history`.
+//! Stages [collect](add_notes) new entries in a temporary field, and [`append`] moves them to `history`.
 
 use bson::{Bson, Document, doc};
 
@@ -32,14 +32,21 @@ pub(super) fn entry(kind: TimelineKind, detail: Option<&str>, is_attempt: bool) 
     }
 }
 
-/// Notes `entry` for the route of each element of `list` that meets `condition`.
+/// Returns a note of `entry` for the route of each element of `list` that meets `condition`.
 pub(super) fn note(list: impl Into<Bson>, condition: &Document, entry: Document) -> Document {
     let note = doc! { "sink": "$$this.sink", "label": "$$this.label", "entry": entry };
-    let notes = map_array(filter_array(list, condition), note);
-    doc! { NOTES_FIELD: { "$concatArrays": [format!("${NOTES_FIELD}"), notes] } }
+    map_array(filter_array(list, condition), note)
 }
 
-/// Notes the entries of `skipped` that meet `condition`, before they are replaced.
+/// Returns the fields of the stage that adds the arrays `notes`. A pipeline can have only 200
+/// stages, so an update cannot afford one more per route.
+pub(super) fn add_notes(notes: impl IntoIterator<Item = Document>) -> Document {
+    let mut arrays = vec![Bson::from(format!("${NOTES_FIELD}"))];
+    arrays.extend(notes.into_iter().map(Bson::from));
+    doc! { NOTES_FIELD: { "$concatArrays": arrays } }
+}
+
+/// Returns notes of the entries of `skipped` that meet `condition`, and are about to be replaced.
 pub(super) fn note_skipped(condition: &Document) -> Document {
     let is_attempt = doc! { "$eq": ["$$this.reason", SkipCause::Unroutable.as_str()] };
     let mut entry = entry(TimelineKind::Skipped, None, false);
