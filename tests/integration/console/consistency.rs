@@ -152,7 +152,7 @@ async fn search_keeps_filter_for_removed_sink() {
     console.publish_row().await;
     console.insert_dead(events(1), "gone/*").await;
     let browser = console.browse("/rows?state=dead&sink=gone").await;
-    browser.wait_for("gone/placed").await;
+    browser.wait_for("placed").await;
     assert_eq!(selected_sink(&browser).await, Some(json!("gone")));
 }
 

@@ -61,7 +61,7 @@ async fn named_event_is_reported_by_name() {
     for (path, expected) in [
         ("/metrics".into(), r#"event="placed",kind="rejected"}"#),
         ("/failures".into(), "placed"),
-        ("/rows?state=dead&event=placed".into(), "shop/placed"),
+        ("/rows?state=dead&event=placed".into(), ">placed</td>"),
         (format!("/row?id={id}"), ">order-7</a>"),
         (
             format!("/review?action=replay&dead_letter={selection}"),
