@@ -184,7 +184,7 @@ fn quotes(issue: &Issue, failure: &FailureSummary) -> bool {
 /// Returns `true` if two issues differ only in values, such as counts and ids.
 fn is_alike(a: &Issue, b: &Issue) -> bool {
     (a.kind, &a.sink, &a.partition) == (b.kind, &b.sink, &b.partition)
-        && (a.sink.is_some() || a.subject == b.subject)
+        && (a.sink.is_some() || a.kind == IssueKind::NoRelay || a.subject == b.subject)
         && cause::of(&a.cause) == cause::of(&b.cause)
 }
 

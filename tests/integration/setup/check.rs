@@ -300,7 +300,8 @@ async fn reports_live_instance() {
     let service = builder.open().await.unwrap();
     eventually(TIMEOUT, "the service has joined the group", async || {
         let report = library.try_run("check").await.stdout;
-        let is_alive = report.contains("ok: group") && report.contains("1 of 1 instance alive");
+        let is_alive =
+            report.contains("ok: instances of") && report.contains("1 of 1 instance alive");
         is_alive.then_some(()).ok_or(report)
     })
     .await;
@@ -356,17 +357,19 @@ async fn warns_about_orphaned_routes() {
     let cups = fixture.sibling("cups_outbox").init().await;
     insert_group(&fixture, &["alive"], &["hook/created", "hook/updated"]).await;
     // Entity labels are listed only for an outbox that has entity events.
-    let mut unserved = "hook/*;";
+    let mut unserved = "hook/*";
     if fixture.store.is_mongo() {
         fixture.insert(change("pot", 0)).await;
-        unserved = "hook/deleted, hook/*;";
+        unserved = "hook/deleted, hook/*";
     }
     let output = check(&fixture, 0).await;
     for (outbox, routes) in [
         (fixture.component(), unserved),
-        (cups.component(), "hook/*;"),
+        (cups.component(), "hook/*"),
     ] {
-        let text = format!("{outbox}: no instance serves {routes}");
-        assert_finding(&output, "warning", &text, "start a relay");
+        output.line(&format!("  {outbox}: no instance serves {routes}"));
     }
+    // They are the details of one cause.
+    assert_finding(&output, "warning", "warning: ", "no relay is running");
+    output.line("; start a relay with this configuration");
 }
