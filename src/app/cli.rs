@@ -95,7 +95,7 @@ enum Command {
   toa-outbox list --where payload.orderId=42
   toa-outbox list --state dead --sink billing --newest")]
     List(rows::Selector),
-    /// Show what happened to an event on each sink, then its messages and its stored row.
+    /// Show what happened to an event on each sink, then its messages and its payload.
     #[command(after_help = "Example:
   toa-outbox show 0190163d-8694-739b-8f0c-1d3a9d2b6c11")]
     Show {

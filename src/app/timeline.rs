@@ -26,10 +26,12 @@ impl Line {
             (_, count) => format!("{word} {count} times"),
         };
 
+        let precision = match entry.at {
+            Some(_) => "at this time or earlier",
+            None => "on the first attempt, which stores no time",
+        };
         let details = [
-            entry
-                .is_approximate
-                .then(|| "at this time or earlier".to_owned()),
+            entry.is_approximate.then(|| precision.to_owned()),
             entry.last_at.map(|at| format!("last at {at}")),
             entry.error.clone(),
         ];

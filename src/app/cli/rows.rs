@@ -172,15 +172,16 @@ pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliRes
         if output.is_json {
             output.json(&row.to_json())?;
         } else {
-            print_row(row, &mut output)?;
+            print_row(id, row, &mut output)?;
         }
     }
     Ok(())
 }
 
-/// Prints the timeline of each delivery, then the messages, and the stored row last.
-fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
-    output.line(format_args!("outbox {}", row.outbox))?;
+/// Prints the timeline of each delivery, then the messages, and the event last. An unreadable row
+/// is printed whole.
+fn print_row(id: &str, row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
+    output.line(format_args!("row {id} in {}", row.outbox))?;
     if let Some(problem) = &row.problem {
         output.line(format_args!("unreadable: {problem}"))?;
     }
@@ -201,8 +202,13 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
     print_messages(row, output)?;
 
     output.line("")?;
-    output.line("stored row")?;
-    output.pretty(&row.row, "")
+    match row.row.get("event").filter(|_| row.problem.is_none()) {
+        Some(event) => {
+            output.line("stored event; --json prints the whole row")?;
+            output.pretty(event, "")
+        }
+        None => output.pretty(&row.row, ""),
+    }
 }
 
 fn print_messages(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {

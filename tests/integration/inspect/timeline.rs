@@ -56,9 +56,8 @@ async fn show_keeps_the_error_of_an_event_that_arrived_later() {
     assert!(lines[1].contains("out of tea"), "{lines:?}");
 
     let shown = fixture.run(&["show", &id]).await.stdout;
-    let (story, _) = shown.split_once("\nstored row\n{").unwrap();
     for word in ["route", "outstanding", "postponed"] {
-        assert!(!story.contains(word), "{shown}");
+        assert!(!shown.contains(word), "{shown}");
     }
 }
 

@@ -60,7 +60,7 @@ async fn replay_after_retention_targets_only_its_sink() {
         output.line("  dead-lettered  ").contains("no such account"),
         "{output:?}"
     );
-    for text in ["\"material\": \"clay\"", "bad/created: dead"] {
+    for text in ["\"material\": \"clay\"", "bad/placed: dead"] {
         assert!(output.stdout.contains(text), "{output:?}");
     }
 
