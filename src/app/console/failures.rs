@@ -64,7 +64,7 @@ impl View for Failures {
         html! {
             @if !gaps.is_empty() { div.error { (render_issues(&gaps)) } }
             @if !failures.is_empty() {
-                p.lead { "Failed deliveries are grouped by cause. Select a count to see each row and its error." }
+                p.lead { "Failed deliveries are counted by cause. Select a count to see each row and its error." }
                 (list(&COLUMNS, failures.iter().map(|group| cells(group, health, session))))
             } @else if gaps.is_empty() {
                 (empty_state("No failed deliveries or paused sinks."))

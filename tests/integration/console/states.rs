@@ -2,6 +2,7 @@
 
 use bson::{DateTime, Document};
 use rustix::process::Signal;
+use serde_json::json;
 use test_support::{Fixture, Reply, event, eventually, store_test};
 
 use super::{Console, TIMEOUT};
@@ -29,14 +30,17 @@ fn assert_plain(source: &str, text: &str) {
 /// Leaves one row in each of the returned states, and returns their ids.
 async fn stage_states(console: &Console) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
-    for (state, reply) in [
-        ("delivered", Reply::status(204)),
-        ("skipped", Reply::status(400)),
-        ("dead", Reply::status(400)),
-        // Throttling uses no attempt.
-        ("retrying", Reply::with_header(429, "retry-after", "600")),
-    ] {
-        console.hook.respond_with(move |_| reply.clone());
+    for state in ["delivered", "skipped", "dead", "retrying"] {
+        console.hook.respond_with(move |request| match state {
+            "delivered" => Reply::status(204),
+            // Delays only this message, and uses no attempt.
+            "retrying" => {
+                let id = request.header("webhook-id");
+                let delay = json!({ "id": id, "disposition": "retry", "retry_after": 600 });
+                Reply::body(200, json!({ "dispositions": [delay] }).to_string())
+            }
+            _ => Reply::status(400),
+        });
         let id = console.insert(event("placed", Document::new())).await;
         if state == "skipped" {
             console.wait_listed("--state dead", 1).await;
