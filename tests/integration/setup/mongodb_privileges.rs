@@ -251,7 +251,7 @@ async fn read_write_role_is_sufficient() {
     for retention in ["1h", "forever", "2h", "3h"] {
         let init = format!("init {OUTBOX} {options} --retention {retention}");
         let output = fixture.run(&init).await;
-        assert_finding(&output, "note", "validator is missing", "collMod");
+        assert_finding(&output, "warning", "validator is missing", "collMod");
         assert_eq!(output.stdout.matches("warning").count(), 1, "{output:?}");
         assert!(!output.text().contains("bsonType"), "{output:?}");
     }
