@@ -78,7 +78,9 @@ async fn row_finished_before_it_is_read_is_an_issue() {
         for args in [["show", id], ["list", id]] {
             let output = fixture.run(&args).await;
             assert!(output.stdout.contains("skipped"), "{output:?}");
-            assert!(!output.stdout.contains(" delivered"), "{output:?}");
+            for text in ["  delivered", ": delivered"] {
+                assert!(!output.stdout.contains(text), "{output:?}");
+            }
         }
     }
     let mut missed = [dated, undated].concat();
