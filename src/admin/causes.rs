@@ -233,7 +233,7 @@ impl<'a> Cause<'a> {
         let mut details = self.issues.clone();
         let mut headline = match self.failure {
             Some(failure) => {
-                details.retain(|issue| !self.only_counts(issue));
+                details.retain(|issue| !self.only_counts(issue) || is_example(issue, failure));
                 describe_failure(failure, &mut details)
             }
             None => details.remove(0).clone(),
@@ -252,13 +252,22 @@ impl<'a> Cause<'a> {
     }
 }
 
+/// Returns `true` if `issue` has the values, such as a topic, that the error of `failure` masks.
+fn is_example(issue: &Issue, failure: &FailureSummary) -> bool {
+    let error = cause::brief(&failure.reason.error);
+    quotes(issue, failure) && !cause::brief(&issue.cause).ends_with(&error)
+}
+
 /// Describes `failure` as an issue, and removes the `details` that this repeats.
 fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>) -> Issue {
     let stats = &failure.reason;
     // An issue that is more than a consequence, such as a pause, knows the better remedy.
-    let origin = details
-        .iter()
-        .find(|issue| !matches!(issue.kind, IssueKind::KeyBlocked | IssueKind::Lagging));
+    let origin = details.iter().find(|issue| {
+        !matches!(
+            issue.kind,
+            IssueKind::Retrying | IssueKind::KeyBlocked | IssueKind::Lagging
+        )
+    });
     let has_origin = origin.is_some();
     let (kind, remedy) = match origin {
         Some(issue) => (issue.kind, issue.remedy.clone()),
