@@ -167,7 +167,7 @@ impl Default for Settings {
             transaction_timeout: Duration::from_secs(10),
             confirm_timeout: Duration::from_secs(60),
             sink_timeout: Duration::from_secs(30),
-            consumer_grace: Duration::from_secs(15 * 60),
+            consumer_grace: Duration::from_mins(15),
             shutdown_timeout: Duration::from_secs(10),
         }
     }

@@ -21,7 +21,7 @@ use crate::{
 const DEFAULT_COLLECTION: &str = "inbox";
 
 /// Long enough to cover most manual replays.
-const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const RETENTION: Duration = Duration::from_hours(30 * 24);
 
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);

@@ -32,7 +32,7 @@ pub(crate) use status::{MAX_COUNT, OutboxCounts, SinkCounts, SinkStatus, is_trun
 pub(crate) const LAG_AGE: Duration = Duration::from_secs(60);
 
 /// Rows that no instance serves are an error once the oldest has been due for this long.
-const ORPHAN_ERROR_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+const ORPHAN_ERROR_AGE: Duration = Duration::from_hours(24);
 
 impl SinkStatus {
     /// Runs the checks of a sink in one outbox. Those that may find nothing return an `Option`.

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-pub(crate) const MAX_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const MAX_WINDOW: Duration = Duration::from_hours(24);
 
 /// Limits how fast each instance sends to a sink, within any window of the given length.
 ///

@@ -9,11 +9,11 @@ const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(300);
 const DEFAULT_MAX_ATTEMPTS: u32 = 300;
 
-const MAX_SCHEDULED_DELAY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const MAX_SCHEDULED_DELAY: Duration = Duration::from_hours(365 * 24);
 const MAX_FOREVER_DELAY: Duration = Duration::from_secs(30);
 
 const WEBHOOK_DELAY_MINUTES: [u64; 7] = [1, 5, 30, 2 * 60, 6 * 60, 12 * 60, 24 * 60];
-const WEBHOOK_RETENTION: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+const WEBHOOK_RETENTION: Duration = Duration::from_hours(90 * 24);
 
 /// When a failed message is retried, and when it becomes a dead letter.
 ///

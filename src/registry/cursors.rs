@@ -59,7 +59,7 @@ use order_loss::OrderLoss;
 pub(crate) use watermarks::Watermarks;
 
 /// How long lost order and lost rows are still reported once the sink has recovered.
-const REPORT_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+const REPORT_PERIOD: Duration = Duration::from_hours(24);
 
 const PAUSE_REASON: &str = "commit order was lost with the change stream history; resuming \
                             delivers the backlog in id order, then returns to commit order";

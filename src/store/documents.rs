@@ -12,10 +12,10 @@ pub(crate) const REGISTRY_COLLECTION: &str = "outbox_sinks";
 
 pub(crate) const AUDIT_COLLECTION: &str = "outbox_actions";
 
-pub(super) const AUDIT_RETENTION: Duration = Duration::from_secs(90 * 86_400);
+pub(super) const AUDIT_RETENTION: Duration = Duration::from_hours(90 * 24);
 
 /// Twice the window that the console shows, to allow for clock skew.
-pub(super) const STATS_RETENTION: Duration = Duration::from_secs(2 * 3600);
+pub(super) const STATS_RETENTION: Duration = Duration::from_hours(2);
 
 /// The deadline of a swap that may take any time.
 pub(crate) const NO_DEADLINE: i64 = i64::MAX;

@@ -32,7 +32,7 @@ use warehouse::Warehouse;
 const DEFAULT_EVENTS: usize = 60;
 
 /// Long enough that a blocked key waits for the visitor.
-const RETRY_DELAY: Duration = Duration::from_secs(6 * 3600);
+const RETRY_DELAY: Duration = Duration::from_hours(6);
 
 type Result<T> = std::result::Result<T, Box<dyn error::Error>>;
 

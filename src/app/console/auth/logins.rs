@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::secret::Secret;
 use crate::{app::config::Token, util::lock::lock};
 
-pub(super) const LIFETIME: Duration = Duration::from_secs(12 * 3600);
+pub(super) const LIFETIME: Duration = Duration::from_hours(12);
 
 /// A further login with the same token ends that token's oldest login.
 const MAX_PER_TOKEN: usize = 100;

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Upper bound for a delay that a sink requests.
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+const MAX_RETRY_AFTER: Duration = Duration::from_hours(24);
 
 /// What [`Sink::send`](crate::Sink::send) returns.
 pub(super) type SendResult = Result<Vec<Outcome>, BatchError>;

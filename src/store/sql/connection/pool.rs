@@ -40,7 +40,7 @@ const PING_AFTER: Duration = Duration::from_secs(1);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Bounds the time until a change in DNS or in a load balancer takes effect.
-const MAX_AGE: Duration = Duration::from_secs(5 * 60);
+const MAX_AGE: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
