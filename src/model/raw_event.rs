@@ -204,7 +204,12 @@ impl RawEvent {
     }
 
     /// Returns the name of a named event, or `None` for an entity change.
-    pub(crate) fn name(&self) -> Option<&Arc<str>> {
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.name.as_deref()
+    }
+
+    /// Like [`name`](Self::name), for a caller that keeps it.
+    pub(crate) fn shared_name(&self) -> Option<&Arc<str>> {
         self.name.as_ref()
     }
 

@@ -100,7 +100,7 @@ impl Encoding {
         };
 
         // Splice in the stored JSON, so that the payload keeps its exact text.
-        let name = serde_json::to_vec(&event.name().map(|name| &**name))?;
+        let name = serde_json::to_vec(&event.name())?;
         let key = self.encode_raw(event.key())?;
         let parts: [&[u8]; 7] = [
             b"{\"name\":",

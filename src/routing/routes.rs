@@ -192,7 +192,7 @@ impl Route {
             is_full_event: renderer.full_event,
             encoding,
             has_toa_envelope: renderer.format.envelope.is_toa(is_from_toa),
-            message_type: match event.name() {
+            message_type: match event.shared_name() {
                 // A named event uses its own name as the label.
                 None => self.message_type.clone(),
                 Some(name) => Arc::new(self.message_type.with_label(name)),

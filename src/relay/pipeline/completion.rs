@@ -25,7 +25,10 @@ pub(crate) enum EventKey {
 
 impl EventKey {
     pub(crate) fn new(event: &RawEvent) -> Self {
-        event.name().cloned().map_or(Self::Change, Self::Named)
+        event
+            .shared_name()
+            .cloned()
+            .map_or(Self::Change, Self::Named)
     }
 
     pub(crate) fn name(&self) -> Option<&str> {

@@ -73,9 +73,7 @@ pub(super) async fn abandon_route(
         for fetched in batch.rows() {
             let rows = match &fetched {
                 // The route does not carry this event, so there is nothing to deliver.
-                Ok((row, _)) if !carries(route, row.event.name().map(|name| &**name)) => {
-                    &mut unselected
-                }
+                Ok((row, _)) if !carries(route, row.event.name()) => &mut unselected,
                 // A skipped row expires. One that an operator has replayed must not, so it becomes
                 // a dead letter again, as does a malformed row.
                 Ok((_, remaining)) if handler.is_abandoned && !remaining.is_replayed(route) => {

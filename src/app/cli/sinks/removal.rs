@@ -199,7 +199,7 @@ async fn count_dropped(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]) 
             for fetched in batch.rows() {
                 // An unreadable row counts, since its routes are unknown.
                 let is_dropped = fetched.as_ref().map_or(true, |(row, remaining)| {
-                    let name = row.event.name().map(|name| &**name);
+                    let name = row.event.name();
                     removed
                         .iter()
                         .any(|route| remaining.contains(route) && is_lost(name, route, kept))

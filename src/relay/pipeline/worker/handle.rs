@@ -76,7 +76,7 @@ impl SinkHandle {
     ) -> RenderedRow {
         // Makes the labels share one decoded copy of the event, if any of them needs it.
         let _decoded = row.event.decoded();
-        let name = row.event.name().map(|name| &**name);
+        let name = row.event.name();
         let mut rendered = RenderedRow::default();
         for route in attempts.routes.iter() {
             match self.render_route(row, route, attempts, deadline) {

@@ -280,7 +280,7 @@ impl Jobs {
         } = &mut self.rows[reply.row];
         let sink = &self.jobs[*job].job.sink;
         let row = &message.row;
-        let name = row.event.name().map(|name| &**name);
+        let name = row.event.name();
 
         for (index, route) in reply.routes.iter().enumerate() {
             let attempt = completion.attempts.get(route);
@@ -385,7 +385,7 @@ fn record_unsent(
     }
 
     for (route, error) in rendered.failed {
-        let name = row.event.name().map(|name| &**name);
+        let name = row.event.name();
         let attempt = attempts.get(route);
         let outcome = Outcome::unrenderable(row, error.to_string());
         let update = sink.resolve(&row.id, name, route, "", attempt, &outcome);
