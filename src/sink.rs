@@ -309,7 +309,7 @@ impl Outcome {
     }
 
     /// Returns the outcome of a message whose address or headers the protocol does not allow.
-    pub(crate) fn unsendable(reason: String) -> Self {
+    fn unsendable(reason: String) -> Self {
         Self::Reject(Reason::unbuildable(reason))
     }
 

@@ -52,7 +52,7 @@ pub struct Delivery {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) skip_reason: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) skipped_at: Option<Date>,
+    skipped_at: Option<Date>,
     /// The last error, or the reason why the delivery was skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
@@ -122,7 +122,7 @@ impl Delivery {
         &self.timeline
     }
 
-    pub(crate) fn ended(&self) -> Option<Date> {
+    fn ended(&self) -> Option<Date> {
         self.dead_at.or(self.skipped_at).or(self.finished_at)
     }
 

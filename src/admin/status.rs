@@ -148,7 +148,7 @@ pub(crate) struct OutboxBacklog {
     pub(crate) is_incompatible: bool,
     /// Sorted by sink and instance, unowned lanes last. Instances with different labels can share
     /// lanes.
-    pub(crate) owners: Vec<LaneOwner>,
+    owners: Vec<LaneOwner>,
 }
 
 /// An instance's lanes for one sink, and their backlog. `instance` is `None` for unowned lanes.

@@ -52,7 +52,7 @@ pub(crate) struct Outboxes {
     /// service relays itself also appear in `handles`.
     pub(crate) skipped: Vec<(String, Exclusion)>,
     /// Whether the command named some components, so that there may be other outboxes.
-    pub(crate) is_filtered: bool,
+    is_filtered: bool,
 }
 
 impl Outboxes {

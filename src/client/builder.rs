@@ -388,7 +388,7 @@ impl<D> Builder<D> {
     }
 
     /// Creates a worker for each sink, and checks that the sink's options suit it.
-    pub(super) fn build_workers(&mut self, routes: &Routes) -> Result<Workers> {
+    fn build_workers(&mut self, routes: &Routes) -> Result<Workers> {
         let mut workers = Workers::default();
         if !routes.for_sink(DEFAULT_SINK).is_empty() {
             let (amqp, options) = self.default_sink()?;

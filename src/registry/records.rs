@@ -100,7 +100,6 @@ pub(super) struct StoredRoute {
 
 /// Records that a route was removed. Only registering the route again deletes it.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
 pub(super) struct Tombstone {
     #[serde(deserialize_with = "parse_route")]
     pub(super) route: RouteId,

@@ -37,7 +37,7 @@ impl Identifier {
     /// Parses the name at the start of `text`, and returns what follows it.
     ///
     /// As in SQL, a quote within a quoted name is doubled. Both kinds work on every database.
-    pub(crate) fn parse_prefix(text: &str) -> Result<(Self, &str), &'static str> {
+    fn parse_prefix(text: &str) -> Result<(Self, &str), &'static str> {
         let Some(quote) = text.chars().next().filter(|c| matches!(c, '"' | '`')) else {
             let end = text.find(|c| !is_plain(c)).unwrap_or(text.len());
             let (name, rest) = text.split_at(end);

@@ -83,7 +83,7 @@ pub(crate) fn millis(duration: Duration) -> i64 {
 pub(crate) struct ClockSample {
     pub(crate) now: BootInstant,
     /// Wall clock minus monotonic clock, in milliseconds. Only changes in it are meaningful.
-    pub(crate) wall_offset: i64,
+    wall_offset: i64,
 }
 
 impl ClockSample {

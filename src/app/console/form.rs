@@ -22,9 +22,7 @@ impl Fields {
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        self.iter()
-            .find(|(key, _)| *key == name)
-            .map(|(_, value)| value)
+        self.get_all(name).next()
     }
 
     pub(super) fn get_owned(&self, name: &str) -> Option<String> {
@@ -41,7 +39,7 @@ impl Fields {
         self.get(name).map(parse).transpose()
     }
 
-    pub(super) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    pub(super) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.iter()
             .filter(move |(key, _)| *key == name)
             .map(|(_, value)| value)
