@@ -81,13 +81,13 @@ pub(crate) struct Actor {
 ///
 /// Without an actor, nothing is written. That is for the console, which needs the id of its entry
 /// before the action starts, and so makes its own.
-pub(crate) struct Audit<'a>(Option<(AuditLog, &'a Actor, AuditEntry)>);
+pub(crate) struct Audit(Option<(AuditLog, Actor, AuditEntry)>);
 
-impl<'a> Audit<'a> {
+impl Audit {
     /// Records the start of an action that drops events, and so must not run without a record.
     pub(crate) async fn require(
         database: &DatabaseRef,
-        actor: Option<&'a Actor>,
+        actor: Option<&Actor>,
         action: &str,
         subject: &str,
     ) -> Result<Self> {
@@ -98,14 +98,14 @@ impl<'a> Audit<'a> {
         let log = AuditLog::new(database);
         let entry = AuditEntry::new(&actor.name, action, subject);
         log.begin(&entry).await?;
-        Ok(Self(Some((log, actor, entry))))
+        Ok(Self(Some((log, actor.clone(), entry))))
     }
 
     /// Like [`require`](Self::require), but only warns if that fails. A missing privilege must not
     /// prevent a repair.
     pub(crate) async fn begin(
         database: &DatabaseRef,
-        actor: Option<&'a Actor>,
+        actor: Option<&Actor>,
         action: &str,
         subject: &str,
     ) -> Self {

@@ -114,16 +114,13 @@ impl Delivery {
     /// Returns when it was dead-lettered, skipped or delivered. The time of a first-time success
     /// may be [approximate](TimelineEntry::is_approximate).
     pub fn ended_at(&self) -> Option<SystemTime> {
-        self.ended().map(Into::into)
+        let ended = self.dead_at.or(self.skipped_at).or(self.finished_at);
+        ended.map(Into::into)
     }
 
     /// Returns what happened so far, oldest first. Only [`Admin::show`](super::Admin::show) loads it.
     pub fn timeline(&self) -> &[TimelineEntry] {
         &self.timeline
-    }
-
-    fn ended(&self) -> Option<Date> {
-        self.dead_at.or(self.skipped_at).or(self.finished_at)
     }
 
     /// Returns the deliveries that `row` lists. A named event is listed under each pattern of a

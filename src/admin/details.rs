@@ -97,9 +97,7 @@ impl RowDetails {
 
 /// Returns a delivery with its message, or with the reason why it has none.
 fn message_json((delivery, rendered): &(Delivery, Rendered)) -> Value {
-    let mut value = json!({
-        "delivery": delivery,
-    });
+    let mut value = json!({ "delivery": delivery });
     if delivery.is_parked {
         value["delivery"]["nextAttemptAt"] = Value::Null;
     }

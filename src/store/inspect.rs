@@ -171,7 +171,7 @@ impl RowSummary {
     }
 
     /// Returns the time of the next attempt, or `None` if all deliveries wait for an earlier row.
-    pub(crate) fn due(&self) -> Option<Date> {
+    fn due(&self) -> Option<Date> {
         let outstanding = self.outstanding.iter().flatten();
         let next_attempt = outstanding.filter_map(|entry| entry.next_attempt_at).min();
         let due = next_attempt.map(Date).or(self.pending);

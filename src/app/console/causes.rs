@@ -4,11 +4,11 @@ use maud::{Markup, html};
 
 use super::{
     auth::Session,
-    failures::{self, describe_count},
+    failures,
     form::url,
     issues::{fold_issues, render_issues},
     sinks,
-    view::{badge, button, relative_time},
+    view::{badge, button, format_count, relative_time},
 };
 use crate::{
     admin::{
@@ -24,7 +24,8 @@ use crate::{
 impl Cause<'_> {
     fn badge(&self) -> Markup {
         if let Some(failure) = self.failure {
-            return badge(failures::tone(failure), &describe_count(failure));
+            let count = format_count(failure.reason.deliveries, failure.truncated);
+            return badge(failures::tone(failure), &failure.describe_count(&count));
         }
 
         match self.urgency() {

@@ -129,12 +129,6 @@ pub(super) fn describe_likely_cause(cause: LikelyCause) -> (&'static str, &'stat
     }
 }
 
-/// Returns `6 dead` or `3 retrying`.
-pub(super) fn describe_count(group: &FailureSummary) -> String {
-    let count = format_count(group.reason.deliveries, group.truncated);
-    group.describe_count(&count)
-}
-
 /// Returns `shop.orders → billing`.
 pub(super) fn describe_route(group: &FailureSummary) -> String {
     format!("{} → {}", group.source(), group.reason.sink)
@@ -173,7 +167,7 @@ pub(super) fn group_url(path: &str, group: &FailureSummary, action: Option<&str>
     let stats = &group.reason;
     let state = group.state.as_str();
     let mut fields = vec![("sink", stats.sink.as_str()), ("state", state)];
-    if stats.is_dead || !group.is_blocked {
+    if !group.is_blocked {
         fields.push(("reason", &stats.cause));
     }
     fields.extend(action.map(|action| ("action", action)));

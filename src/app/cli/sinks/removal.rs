@@ -173,7 +173,7 @@ pub(super) async fn apply(
 
 /// Completes the audit log entry of `removals`. The texts are as for [`Removal::describe`].
 pub(super) async fn record(
-    audit: Audit<'_>,
+    audit: Audit,
     removals: &[Removal],
     change: &str,
     dead_action: &str,

@@ -70,9 +70,8 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
         args.check_unserved(&removals, &snapshot, &membership)?;
         args.check_confirmed(&removals)?;
 
-        let actor = actor();
         let subject = format!("sink {}", args.name);
-        let audit = Audit::require(&outboxes.database, Some(&actor), "remove", &subject).await?;
+        let audit = Audit::require(&outboxes.database, Some(&actor()), "remove", &subject).await?;
         let result = args.apply(&outboxes, &mut removals, &selectors).await;
         removal::record(audit, &removals, "removed", dead_action, &result).await;
         result?;
