@@ -9,10 +9,8 @@ use crate::{
     store::id::value_candidates,
 };
 
-/// The fields of a row's `event`. A path that starts with one need not start with `event.`.
-const EVENT_FIELDS: [&str; 7] = [
-    "name", "key", "payload", "origin", "state", "trailers", "input",
-];
+/// The fields of a row's `event` that may omit `event.`, as the row itself has none of that name.
+const EVENT_FIELDS: [&str; 6] = ["name", "payload", "origin", "state", "trailers", "input"];
 
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text)
@@ -42,29 +40,34 @@ pub(crate) fn field_equals(path: &str, text: &str) -> Result<Document, String> {
     if path.is_empty() || path.starts_with('$') {
         return Err("expected a path such as payload.orderId".into());
     }
+
+    // Only the rows of an ordered outbox have a `key` of their own.
+    let path = if path == "key" { "event.key" } else { path };
     let mut condition = doc! { path: { "$in": value_candidates(text) } };
-    qualify_paths(&mut condition);
+    qualify_paths(&mut condition)?;
     Ok(condition)
 }
 
-/// Adds `event.` to the paths that omit it.
-fn qualify_paths(filter: &mut Document) {
-    for (path, mut value) in std::mem::take(filter) {
+/// Adds `event.` to the paths that omit it. Fails if one condition would replace another.
+fn qualify_paths(filter: &mut Document) -> Result<(), String> {
+    for (mut path, mut value) in std::mem::take(filter) {
         // The operands of `$and`, `$or` and `$nor` are filters too.
         if path.starts_with('$')
             && let Bson::Array(operands) = &mut value
         {
-            let filters = operands.iter_mut().filter_map(Bson::as_document_mut);
-            filters.for_each(qualify_paths);
+            let mut filters = operands.iter_mut().filter_map(Bson::as_document_mut);
+            filters.try_for_each(qualify_paths)?;
         }
 
         let root = path.split('.').next().unwrap_or_default();
         if EVENT_FIELDS.contains(&root) {
-            filter.insert(format!("event.{path}"), value);
-        } else {
-            filter.insert(path, value);
+            path = format!("event.{path}");
+        }
+        if filter.insert(&path, value).is_some() {
+            return Err(format!("expected only one condition for {path}"));
         }
     }
+    Ok(())
 }
 
 /// Parses `PATH=VALUE`, or a MongoDB filter in Extended JSON.
@@ -84,7 +87,7 @@ pub(crate) fn filter(text: &str) -> Result<Document, String> {
         Ok(serde_json::Value::Object(map)) => {
             let mut filter =
                 Document::try_from(map).map_err(|error| expected(error.to_string()))?;
-            qualify_paths(&mut filter);
+            qualify_paths(&mut filter)?;
             Ok(filter)
         }
         Ok(_) => Err(expected("not a JSON object".into())),
@@ -133,6 +136,10 @@ mod tests {
         let id = bson::oid::ObjectId::new();
         let text = format!(r#"{{"_id": {{"$oid": "{id}"}}, "lane": {{"$gt": 5}}}}"#);
         assert_eq!(filter(&text), Ok(doc! { "_id": id, "lane": { "$gt": 5 } }));
+        let by_key = doc! { "key": { "$ne": "vip" } };
+        assert_eq!(filter(r#"{"key": {"$ne": "vip"}}"#), Ok(by_key));
+        assert!(filter(r#"{"name": "a", "event.name": "b"}"#).is_err());
+
         for text in ["", "[]", "{lane: 5}", r#"{"_id": {"$oid": "x"}}"#] {
             assert!(
                 filter(text)
