@@ -228,13 +228,14 @@ impl<'a> Cause<'a> {
             .min()
     }
 
-    /// Returns the cause as one issue, followed by those that add something to it.
-    pub(crate) fn summarize(&self) -> Summary<'a> {
+    /// Returns the cause as one issue, followed by those that add something to it. The command
+    /// that replays its deliveries is limited to the outboxes in `only`, as their count was.
+    pub(crate) fn summarize(&self, only: &[String]) -> Summary<'a> {
         let mut details = self.issues.clone();
         let mut headline = match self.failure {
             Some(failure) => {
                 details.retain(|issue| !self.only_counts(issue) || is_example(issue, failure));
-                describe_failure(failure, &mut details)
+                describe_failure(failure, &mut details, only)
             }
             None => details.remove(0).clone(),
         };
@@ -259,7 +260,7 @@ fn is_example(issue: &Issue, failure: &FailureSummary) -> bool {
 }
 
 /// Describes `failure` as an issue, and removes the `details` that this repeats.
-fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>) -> Issue {
+fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>, only: &[String]) -> Issue {
     let stats = &failure.reason;
     // An issue that is more than a consequence, such as a pause, knows the better remedy.
     let origin = details.iter().find(|issue| {
@@ -271,8 +272,8 @@ fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>) -> Issu
     let has_origin = origin.is_some();
     let (kind, remedy) = match origin {
         Some(issue) => (issue.kind, issue.remedy.clone()),
-        None if stats.is_dead => (IssueKind::DeadLetters, replay_remedy(failure)),
-        None => (IssueKind::Retrying, replay_remedy(failure)),
+        None if stats.is_dead => (IssueKind::DeadLetters, replay_remedy(failure, only)),
+        None => (IssueKind::Retrying, replay_remedy(failure, only)),
     };
 
     // The issue of a failing partition adds its name to the error.
@@ -299,7 +300,7 @@ fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>) -> Issu
 }
 
 /// Returns the advice to send exactly the deliveries of `failure` again.
-fn replay_remedy(failure: &FailureSummary) -> String {
+fn replay_remedy(failure: &FailureSummary, only: &[String]) -> String {
     let stats = &failure.reason;
     let (state, otherwise) = if stats.is_dead {
         ("dead", "`list` and `discard` take the same filter")
@@ -307,7 +308,11 @@ fn replay_remedy(failure: &FailureSummary) -> String {
         ("retrying", "or wait for the next attempt")
     };
 
-    let replay = CliCommand::new("replay")
+    let replay = only
+        .iter()
+        .fold(CliCommand::new("replay"), |replay, name| {
+            replay.option("--outbox", name)
+        })
         .option("--sink", &stats.sink)
         .option("--state", state)
         .option("--reason", &stats.cause)

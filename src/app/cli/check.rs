@@ -53,7 +53,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         output.labeled(&document, (AnsiColor::Green, "ok"), text)?;
     }
     for cause in &causes {
-        print_cause(&mut output, cause)?;
+        print_cause(&mut output, cause, target)?;
     }
     for note in report.notes() {
         output.labeled(note, severity_label(note), note)?;

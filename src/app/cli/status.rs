@@ -89,12 +89,12 @@ pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliRes
 
     let mut output = Output::new(options.json);
     if output.is_json {
-        print_json(&mut output, &status, &broker, &outboxes)?;
+        print_json(&mut output, &status, &broker, &outboxes, target)?;
     } else {
         // Add a note if the outboxes use the default RabbitMQ sink, but its URL is not set here.
         let checked = broker.iter().map(|node| &*node.broker);
         let note = config.unchecked_broker_note(&status.health.sinks, checked);
-        print_report(&mut output, &status, &broker, note, all)?;
+        print_report(&mut output, &status, &broker, note, target, all)?;
     }
 
     if !is_complete {
@@ -109,6 +109,7 @@ fn print_json(
     status: &Status,
     broker: &[BrokerNode],
     outboxes: &Outboxes,
+    target: &Target,
 ) -> io::Result<()> {
     let health = &status.health;
     output.json_lines(&status.outboxes)?;
@@ -128,14 +129,18 @@ fn print_json(
         output.json(&json!({ "issue": issue }))?;
     }
     for cause in find_causes(health, &status.failures) {
-        output.json(&json!({ "cause": cause.summarize() }))?;
+        output.json(&json!({ "cause": cause.summarize(&target.names) }))?;
     }
     Ok(())
 }
 
 /// Prints `cause` and its remedy as one line, and indents its details below.
-pub(super) fn print_cause(output: &mut Output, cause: &Cause<'_>) -> io::Result<()> {
-    let summary = cause.summarize();
+pub(super) fn print_cause(
+    output: &mut Output,
+    cause: &Cause<'_>,
+    target: &Target,
+) -> io::Result<()> {
+    let summary = cause.summarize(&target.names);
     let headline = &summary.headline;
     output.labeled(&summary, severity_label(headline), headline)?;
     if output.is_json {
@@ -285,6 +290,7 @@ fn print_report(
     status: &Status,
     broker: &[BrokerNode],
     broker_note: Option<&str>,
+    target: &Target,
     all: bool,
 ) -> io::Result<()> {
     let health = &status.health;
@@ -327,7 +333,7 @@ fn print_report(
     }
 
     for cause in &causes {
-        print_cause(output, cause)?;
+        print_cause(output, cause, target)?;
     }
     let notes: Vec<_> = health.notes().collect();
     for note in limiter.select(&notes, MAX_LINES, |_| false) {

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     admin::{
-        causes::{Cause, find_causes},
+        causes::find_causes,
         format_secs,
         stats::LastHour,
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
@@ -55,7 +55,7 @@ impl View for Overview {
         };
 
         let causes = find_causes(&self.status.health, &self.status.failures);
-        let causes: Vec<_> = causes.iter().map(Cause::summarize).collect();
+        let causes: Vec<_> = causes.iter().map(|cause| cause.summarize(&[])).collect();
 
         json!({
             "causes": causes,

@@ -54,6 +54,12 @@ async fn likely_cause_is_judged_per_sink() {
     assert!(sidecar.stop().await.success());
     wait_groups(&fixture, "picky", &[(2, "message")]).await;
     wait_groups(&fixture, "broken", &[(3, "destination")]).await;
+
+    let only = format!("--outbox {}", fixture.component());
+    for command in ["status", "check"] {
+        let output = fixture.try_run(&format!("{command} {only}")).await;
+        output.line(&format!("`toa-outbox replay {only} --sink picky "));
+    }
 }
 
 #[store_test(mongodb, sqlite)]
