@@ -158,12 +158,13 @@ impl Observations {
     }
 
     /// Returns `true` if the service that writes and relays the outbox in `table` has shut down,
-    /// and left no backlog. Nothing needs a relay until that service starts again.
+    /// and left no backlog or scheduled row. Nothing needs a relay until that service starts again.
     fn is_at_rest(&self, table: &str) -> bool {
         let is_drained = self.outboxes.iter().any(|outbox| {
             outbox.name.table == table
                 && outbox.is_embedded
                 && outbox.unpublished == 0
+                && !outbox.has_scheduled
                 && outbox.error.is_none()
         });
         is_drained && self.membership.instance_counts(table) == (0, 0)

@@ -37,7 +37,7 @@ use crate::{
     routing::{label::Label, outbox_name::OutboxName},
     store::{
         DatabaseRef, RowClass,
-        backlog::LaneBacklog,
+        backlog::{LaneBacklog, RowFilter},
         inspect::{ScanDepth, UnreadableReport},
     },
 };
@@ -306,6 +306,11 @@ async fn observe_configured(
     // has chosen a retention since. Its rows do not expire.
     observation.outbox.is_unadopted = outbox.retention(registry).await.is_none();
     observation.outbox.unregistered_routes = unregistered;
+    if observation.outbox.is_embedded {
+        let scheduled = outbox.store.stats(RowFilter::Scheduled, 1).await;
+        observation.outbox.has_scheduled = !scheduled.is_ok_and(|stats| stats.rows == 0);
+    }
+
     // The `check` command does not test the exchanges or topics of `unused_labels`. An empty outbox
     // may yet get entity changes, so this requires a sample with rows, all of them named.
     if kinds.is_ok_and(|kinds| kinds == [EventKind::Named]) {

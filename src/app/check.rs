@@ -105,14 +105,15 @@ pub(crate) async fn inspect(
         probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
     }
 
-    // An operator need not repeat the broker's URL to check a relay that is running. Otherwise,
-    // without a RabbitMQ sink in the configuration, report whether the outboxes need one.
+    // An operator need not repeat the broker's URL to check a relay that is running. A relay's
+    // own configuration must have it, even while the relay that it will replace still runs.
+    let is_for_relay = config.file.is_some() || config.process.listen.is_some();
     let is_relayed = inspection
         .observed
         .sinks
         .iter()
         .any(|sink| sink.sink == DEFAULT_SINK && sink.is_served);
-    if config.sinks.is_empty() && is_relayed {
+    if config.sinks.is_empty() && !is_for_relay && is_relayed {
         probes.push(Probe::NoLocalSink);
     } else {
         let missing = config.probe_missing_broker(&inspection.outboxes, &inspection.registry);

@@ -34,6 +34,8 @@ pub(crate) struct ObservedOutbox {
     pub(crate) unpublished: u64,
     /// How long the oldest of them has been due.
     pub(crate) oldest_age: Duration,
+    /// Whether any row may be scheduled for later. Relays do not look for them.
+    pub(crate) has_scheduled: bool,
     /// Why the rows could not be counted. The counts of the outbox and its sinks are then zero.
     pub(crate) error: Option<String>,
     /// The routes in the local configuration that are neither registered nor served.

@@ -8,7 +8,7 @@ use test_support::{CliOutput, Fixture, shared_rabbit, store_test};
 use toa_outbox::{Event, Settings};
 use tokio::process::Command;
 
-use crate::common::Library;
+use crate::common::{Library, seeded::scheduled};
 
 const PAGE: &str = include_str!("../../../docs/start/quickstart.md");
 
@@ -94,11 +94,21 @@ async fn stopped_service_is_no_issue_without_a_backlog() {
     if !library.store.is_mongo() {
         library.wait_published().await;
     }
+
+    // Only a relay's configuration, such as one with a listener, needs the broker's URL.
+    let mut operator = Fixture::clone(&library);
+    operator.settings.remove("AMQP");
+    operator.try_run("check").await.assert_code(1);
+    operator.settings.remove("LISTEN");
+    operator.run("check").await.line("The check passed.");
     service.shutdown().await;
 
     library.run("status").await.line("No issues found.");
     library.run("check").await.line("The check passed.");
 
+    library.insert(scheduled("later", 3600)).await;
+    library.run("status").await.line("no relay is running");
+    library.run("discard later --state scheduled").await;
     library.write(1).await;
     library.run("status").await.line("no relay is running");
 }
