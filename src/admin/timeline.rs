@@ -81,7 +81,10 @@ pub(super) fn build(row: &Row, history: &[HistoryEntry]) -> Vec<TimelineEntry> {
 
     let mut total = 0;
     for entry in history {
-        let omitted = entry.total.saturating_sub(total + entry.count);
+        let omitted = entry
+            .total
+            .saturating_sub(total)
+            .saturating_sub(entry.count);
         total = entry.total;
         if omitted > 0 {
             timeline.push(TimelineEntry {

@@ -105,10 +105,10 @@ impl HistoryEntry {
                 return;
             }
 
-            self.total += last.total;
-            self.attempts += last.attempts;
+            self.total = self.total.saturating_add(last.total);
+            self.attempts = self.attempts.saturating_add(last.attempts);
             if is_repeat {
-                self.count += last.count;
+                self.count = self.count.saturating_add(last.count);
                 self.last_at = self.last_at.or(self.at);
                 self.at = last.at;
                 entries.pop();

@@ -302,7 +302,7 @@ impl Jobs {
                 && was_sent
                 && message.deadline.is_valid()
             {
-                sink.unrecorded.add(&row.id, route, error);
+                sink.unrecorded.add(&row.id, route, attempt, error);
             }
         }
 

@@ -96,8 +96,10 @@ impl Item {
         if let (Some(row), Some((routes, _)), Some(error)) =
             (&self.row, self.unsent.first(), outcome.error())
         {
+            // Replays bypass commit order.
             for route in routes.iter() {
-                sink.unrecorded.add(&row.id, route, error);
+                sink.unrecorded
+                    .add(&row.id, route, Attempt::default(), error);
             }
         }
     }
