@@ -85,7 +85,8 @@ impl Plan<'_> {
     }
 
     /// Describes the filter for the audit log. The parts that can quote an event come last, because
-    /// the console may mask everything from the first of them on.
+    /// the console may mask everything from the first of them on. Ids follow the scope, because a
+    /// long subject is truncated.
     fn describe_subject(&self) -> String {
         fn part(name: &str, value: Option<impl Display>) -> Option<String> {
             value.map(|value| format!("{name} {value}"))
@@ -98,12 +99,14 @@ impl Plan<'_> {
             [outbox] => Some(outbox.name()),
             _ => None,
         };
-        let others = [
+        let scope = [
             part("state", filter.state.map(StateFilter::as_str)),
             part("sink", filter.sink.as_ref()),
             part("outbox", outbox),
             part("since", filter.since),
             part("until", filter.until),
+        ];
+        let others = [
             part("lane", filter.lane),
             part("exchange", filter.partition.as_ref()),
             part("reason", filter.reason.as_ref()),
@@ -111,8 +114,11 @@ impl Plan<'_> {
             part("where", filter.condition.as_ref()),
         ];
 
-        let parts: Vec<_> = rows
+        let parts: Vec<_> = scope
+            .into_iter()
+            .flatten()
             .chain(events)
+            .chain(rows)
             .chain(others.into_iter().flatten())
             .collect();
         parts.join(", ")
