@@ -3,7 +3,7 @@
 use std::{borrow::Cow, collections::BTreeMap};
 
 use bson::{Bson, Document};
-use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use serde_json::Value;
 
 use super::message::Message;
@@ -28,6 +28,12 @@ const RESERVED_ATTRIBUTES: [&str; 12] = [
 pub(crate) fn message_id(message: &Message) -> String {
     let row = escape(message.row_id()).replace('.', "%2E");
     format!("{row}.{}", escape(message.label()))
+}
+
+/// Returns the row id in a [`message_id`].
+pub(crate) fn row_id_of(message_id: &str) -> Option<Cow<'_, str>> {
+    let (row, _) = message_id.split_once('.')?;
+    percent_decode_str(row).decode_utf8().ok()
 }
 
 /// Returns the CloudEvents attributes, except `data` and `datacontenttype`.

@@ -23,6 +23,7 @@ use crate::{
     app::{config::mask_uris, outboxes::Outboxes, timeline},
     error::Result,
     model::row::now_millis,
+    routing::cloud_event::row_id_of,
     store::inspect::{RowMatch, RowQuery, StateFilter},
     util::clock::format_millis,
 };
@@ -85,13 +86,18 @@ pub(super) async fn list(Selector { filter, target }: Selector, options: &Option
         }
 
         if count == 0 {
-            print_stderr(&match filter.state() {
+            let message = match filter.state() {
                 StateFilter::All => format!("no rows match in any state; {NO_MATCH_HINT}"),
                 state => format!(
                     "no {} rows match; pass --state all to search every state",
                     state.as_str()
                 ),
-            });
+            };
+            // As in `show`, an unknown id is a failure.
+            if !filter.ids.is_empty() && filter.state() == StateFilter::All {
+                return Err(CliError::Failed(message));
+            }
+            print_stderr(&message);
         } else if filter.max_rows() == Some(count) {
             print_stderr("more rows may match; pass --limit 0 to list them all");
         }
@@ -158,7 +164,13 @@ fn format_undelivered(item: &RowMatch) -> String {
 
 pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliResult {
     let outboxes = open(target, options).await?;
-    let rows = row_details(outboxes.operator(), id).await?;
+    let mut rows = row_details(outboxes.operator(), id).await?;
+    // A consumer may know only the id of the message.
+    if rows.is_empty()
+        && let Some(id) = row_id_of(id)
+    {
+        rows = row_details(outboxes.operator(), &id).await?;
+    }
     if rows.is_empty() {
         return Err(CliError::Failed(format!(
             "no row {} in database {}; pass the whole id, and note that delivered rows are deleted after the retention period",

@@ -141,6 +141,14 @@ pub(super) fn parse_search(console: &Console, kind: ActionKind, fields: &Fields)
         let problem = "No rows are selected. Go back and select at least one.";
         return Err(Error::action_failed(problem));
     }
+    // No cutoff keeps a filter from matching rows that are scheduled after the preview.
+    if search.filter().state() == StateFilter::Scheduled && search.filter().ids.is_empty() {
+        return Err(invalid_arg(
+            "state",
+            "scheduled",
+            "this state requires row ids",
+        ));
+    }
     // A search is specific if it filters by more than state and time.
     if !search.is_specific() && fields.get("all").is_none() {
         let problem = "A filter is required. Specify row ids, a sink, an event, a reason, a key or an outbox, or pass all=1 to match all rows in the state.";

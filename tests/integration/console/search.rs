@@ -89,8 +89,10 @@ async fn bulk_action_applies_every_filter_on_screen() {
     let skipped = search(&console, "state=skipped&reason=discarded").await;
     assert_eq!(skipped["rows"][0]["id"], ids[0].as_str());
 
-    let other_state = "/api/review?action=discard&state=delivered&all=1";
-    assert_eq!(console.sidecar.get(other_state).await.0, 400);
+    for state in ["delivered", "scheduled"] {
+        let review = format!("/api/review?action=discard&state={state}&all=1");
+        assert_eq!(console.sidecar.get(&review).await.0, 400);
+    }
 }
 
 #[store_test(mongodb, sql)]
@@ -116,6 +118,7 @@ async fn delivered_event_is_found_by_id_key_and_field() {
         ("payload.items.sku", "pot", 1),
         ("payload.items.0.sku", "pot", 1),
         ("payload.order", "4", 0),
+        ("key", &key, 1),
     ] {
         let listed = console.list_ids(&format!("--where {path}={value}")).await;
         assert_eq!(listed, ids[..count], "{path}");
@@ -129,7 +132,8 @@ async fn delivered_event_is_found_by_id_key_and_field() {
     let page = client.get(&format!("/rows?key={key}")).await.body;
     assert!(page.contains(&format!(">{id}</a>")), "{page}");
     console.run(&["show", &format!(" {} ", retyped(&id))]).await;
-    let partial = console.run(&["list", &id[28..]]).await;
+    console.run(&["show", &format!("{id}.{EVENT}")]).await;
+    let partial = console.try_run(&["list", &id[28..]]).await.assert_code(1);
     assert!(partial.stderr.contains("must be whole"), "{partial:?}");
 
     // An empty list offers the other states, and a replay does not extend to them.
