@@ -7,6 +7,7 @@ use bson::{Bson, DateTime, Document, doc};
 use crate::{
     model::row::{Date, now_millis},
     store::id::value_candidates,
+    util::clock::millis,
 };
 
 /// The fields of a row's `event` that may omit `event.`, as the row itself has none of that name.
@@ -22,8 +23,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 /// Parses an RFC 3339 time, or a duration that is subtracted from now.
 pub(crate) fn timestamp(text: &str) -> Result<Date, String> {
     if let Ok(age) = duration(text) {
-        let millis = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-        return Ok(Date(now_millis().saturating_sub(millis)));
+        return Ok(Date(now_millis().saturating_sub(millis(age))));
     }
 
     DateTime::parse_rfc3339_str(text)

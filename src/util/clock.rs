@@ -10,7 +10,10 @@ use std::{
 };
 
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::watch;
+use tokio::{
+    sync::watch,
+    time::{Instant, MissedTickBehavior},
+};
 
 use super::text::plural;
 
@@ -50,7 +53,7 @@ impl Add<Duration> for BootInstant {
 
 /// Sleeps until `deadline`, or forever if it is `None`. Not for leases: tokio's clock may stop
 /// during system suspend.
-pub(crate) async fn sleep_until_opt(deadline: Option<tokio::time::Instant>) {
+pub(crate) async fn sleep_until_opt(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
@@ -60,14 +63,14 @@ pub(crate) async fn sleep_until_opt(deadline: Option<tokio::time::Instant>) {
 /// Returns an interval that ticks immediately and does not catch up on missed ticks.
 pub(crate) fn ticker(period: Duration) -> tokio::time::Interval {
     let mut ticks = tokio::time::interval(period);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }
 
 /// Returns the first time after `after` that is a multiple of `period`, from a fixed origin. Tasks
 /// that wait for it wake together, so a store can combine their requests.
-pub(crate) fn next_tick(after: tokio::time::Instant, period: Duration) -> tokio::time::Instant {
-    static ORIGIN: OnceLock<tokio::time::Instant> = OnceLock::new();
+pub(crate) fn next_tick(after: Instant, period: Duration) -> Instant {
+    static ORIGIN: OnceLock<Instant> = OnceLock::new();
 
     let elapsed = after.duration_since(*ORIGIN.get_or_init(|| after));
     let phase = elapsed.as_nanos().checked_rem(period.as_nanos());

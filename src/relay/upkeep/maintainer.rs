@@ -30,7 +30,11 @@ use crate::{
         worker::Worker,
     },
     settings::Settings,
-    util::{backoff::retry_delays, clock::ticker, lock::lock},
+    util::{
+        backoff::retry_delays,
+        clock::{millis, ticker},
+        lock::lock,
+    },
 };
 
 /// Time allowed for the final registry write at shutdown.
@@ -319,8 +323,7 @@ impl RegistryMaintainer {
                 continue;
             };
 
-            let retention = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
-            let cutoff = Date(self.cache.now().saturating_sub(retention));
+            let cutoff = Date(self.cache.now().saturating_sub(millis(retention)));
             if !dispatcher.routes.for_sink(&worker.name).is_empty() {
                 prune_dead(&dispatcher.store, &worker.name, cutoff, SkipCause::Expired).await?;
             }
