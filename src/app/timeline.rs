@@ -28,7 +28,7 @@ impl Line {
 
         let precision = match entry.at {
             Some(_) => "at this time or earlier",
-            None => "on the first attempt, which stores no time",
+            None => "the time was not recorded",
         };
         let details = [
             entry.is_approximate.then(|| precision.to_owned()),

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use serde_json::Value;
-use test_support::{Fixture, OUTBOX, Reply, store_test};
+use test_support::{Fixture, OUTBOX, Proxy, Reply, TIMEOUT, amqp_uri, eventually, store_test};
 
 use crate::common::seeded::{due, keyed};
 
@@ -83,6 +83,41 @@ async fn success_keeps_the_failures_before_it() {
         assert_eq!(delivery["finishedAt"], delivery["timeline"][2]["at"]);
     };
     futures::future::join_all(cases.map(run)).await;
+}
+
+#[store_test(mongodb, sql)]
+async fn events_that_waited_for_an_outage_keep_its_error() {
+    let (proxy, uri) = Proxy::for_amqp(&amqp_uri().await);
+    let fixture = Fixture::new().await.with("AMQP", uri).with_sink("hook", "");
+    let _sidecar = fixture.start().ready().await;
+
+    proxy.disconnect();
+    fixture.hook.respond_with(|_| Reply::status(503));
+    let ids = ["first", "second", "third"];
+    for id in ids {
+        fixture.insert(due(id, 0)).await;
+        eventually(TIMEOUT, "both sinks are down", async || {
+            let status = fixture.try_run("status").await.stdout;
+            status.contains("not connected") && status.contains("503")
+        })
+        .await;
+    }
+    proxy.restore();
+    fixture.hook.respond_with(|_| Reply::status(204));
+    fixture.wait_finished().await;
+    fixture.insert(due("later", 0)).await;
+    fixture.wait_finished().await;
+
+    for (sink, error) in [("amqp", "not connected"), ("hook", "503")] {
+        for id in &ids[1..] {
+            let delivery = show(&fixture, id, sink).await;
+            let failure = &delivery["timeline"][1];
+            assert!(failure["error"].to_string().contains(error), "{delivery}");
+            assert!(failure["at"].is_string(), "{delivery}");
+        }
+        assert!(!kinds(&show(&fixture, "later", sink).await).contains(&"failed"));
+    }
+    assert_eq!(show(&fixture, "third", "amqp").await["attempts"], 1);
 }
 
 #[store_test(mongodb, sql)]

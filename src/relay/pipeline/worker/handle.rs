@@ -13,7 +13,7 @@ use crate::{
     error::BoxError,
     model::{
         retry::{RetryDecision, RetryPolicy},
-        row::{Row, RowId, now_millis},
+        row::{Date, Row, RowId, now_millis},
     },
     relay::pipeline::{
         completion::{Ack, Completion, Written},
@@ -192,6 +192,23 @@ impl SinkHandle {
             );
         }
         update
+    }
+
+    /// Returns the update that must precede the result of `attempt`: the delivery's unrecorded
+    /// failures, or else the outage for which it has waited since it was `due`.
+    pub(crate) fn take_earlier_failure(
+        &self,
+        row: &RowId,
+        route: usize,
+        attempt: Attempt,
+        due: Option<i64>,
+    ) -> Option<DeliveryUpdate> {
+        // A retry or a replay became due later than its row.
+        let outage = due
+            .filter(|_| attempt == Attempt::default())
+            .and_then(|due| self.worker.driver.take_outage(row, route, Date(due)))
+            .map(|entry| DeliveryUpdate::FailedEarlier { attempt, entry });
+        self.unrecorded.take(row, route, attempt).or(outage)
     }
 
     /// Counts an outcome in the metrics of `route`. `name` is that of a named event.

@@ -296,7 +296,9 @@ impl Jobs {
             }
 
             if update.is_some() {
-                completion.record(route, sink.unrecorded.take(&row.id, route, attempt));
+                let due = row.not_before.max(Some(row.created_at()));
+                let earlier = sink.take_earlier_failure(&row.id, route, attempt, due);
+                completion.record(route, earlier);
                 completion.record(route, update);
             } else if let Some(error) = outcome.error()
                 && was_sent

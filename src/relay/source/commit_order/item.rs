@@ -188,7 +188,8 @@ impl Item {
                 *attempt,
                 result,
             );
-            completion.record(*route, sink.unrecorded.take(&row.id, *route, *attempt));
+            let earlier = sink.take_earlier_failure(&row.id, *route, *attempt, self.created_at);
+            completion.record(*route, earlier);
             completion.record(*route, update);
         }
 
