@@ -70,7 +70,7 @@ pub(super) const CONDITION_UNMET: &str = "the label's condition does not match";
 pub(super) const FILTER_UNMET: &str = "the sink's filter does not match";
 
 /// Describes a row that is skipped without listing a delivery.
-pub(crate) const NO_SINK: &str = "no sink selects this event";
+pub(crate) const NO_SINK: &str = "no sink selected this event";
 
 /// Describes a parked delivery.
 pub(crate) const WAITING_FOR_KEY: &str = "waiting for an earlier row of its key";

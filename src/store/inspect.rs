@@ -178,15 +178,6 @@ impl RowSummary {
         due.filter(|due| due.0 != PARKED)
     }
 
-    /// Returns when the row ended or, until then, when it is due.
-    pub(crate) fn state_time(&self) -> Option<Date> {
-        if self.is_published {
-            self.published_at.or(self.dead.last().map(|dead| dead.at))
-        } else {
-            self.scheduled_for().or(self.due())
-        }
-    }
-
     /// Returns `true` if the delivery on `route` waits for an earlier row of its key.
     pub(crate) fn is_parked(&self, route: &RouteId) -> bool {
         self.outstanding

@@ -108,7 +108,9 @@ impl Overtaken {
                 routes
                     .iter()
                     .filter(move |route| {
-                        event.sinks.contains(&&*route.sink) && later.is_carried_by(route)
+                        event.sinks.contains(&&*route.sink)
+                            && later.is_carried_by(route)
+                            && !later.later_routes.contains(route)
                     })
                     .map(move |route| (&later.row, *route))
             });

@@ -167,7 +167,7 @@ fn row_routes<'a>(stored: &'a RowMatch, registry: &'a RegistrySnapshot) -> BTree
     registry
         .route_ids(&stored.outbox)
         .chain(stored.row.skipped.iter().map(|skipped| &skipped.route))
-        .filter(|route| stored.is_carried_by(route))
+        .filter(|route| stored.is_carried_by(route) && !stored.later_routes.contains(route))
         .chain(stored.row.unfinished().map(|(_, route, _)| route))
         .collect()
 }

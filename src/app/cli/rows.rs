@@ -106,10 +106,10 @@ pub(super) async fn list(Selector { filter, target }: Selector, options: &Option
     with_progress(&filter.progress, print).await
 }
 
-/// Formats the state of a row as a whole, with the time at which it ended or is due.
+/// Formats the state of a row, with the time at which it ended or is due.
 fn format_state(item: &RowMatch) -> String {
     let state = item.state.as_str();
-    let Some(at) = item.row.state_time() else {
+    let Some(at) = item.state_time() else {
         return state.into();
     };
 

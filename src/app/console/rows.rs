@@ -349,12 +349,12 @@ fn key_cell(row: &RowSummary) -> Markup {
     }
 }
 
-/// Renders the state of a row as a whole, with the time at which it ended or is due.
+/// Renders the state of a row, with the time at which it ended or is due.
 fn state_cell(item: &RowMatch) -> Markup {
     let state = item.state;
     html! {
         (state_badge(state))
-        @if let Some(at) = item.row.state_time() {
+        @if let Some(at) = item.state_time() {
             @if state.is_backlog() { " due" }
             " " (relative_time(at))
         }

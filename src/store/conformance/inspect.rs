@@ -39,7 +39,7 @@ const QUERIES: &str = "
     --state delivered --reason 503                 |
     --state delivered --since MIDDLE               |
     --state delivered --until MIDDLE               | done old
-    --state skipped                                | old skip
+    --state skipped                                | skip
     --state skipped --sink a                       | skip
     --state skipped --sink b                       | old
     --state skipped --reason unroutable            | skip

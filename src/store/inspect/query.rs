@@ -129,6 +129,9 @@ pub(crate) struct RowMatch {
     /// Whether a registered route carries the event. Set by [`with_routes`](Self::with_routes).
     #[serde(skip)]
     pub(crate) has_sink: bool,
+    /// The routes that were added after the row, and that the filter does not ask for.
+    #[serde(skip)]
+    pub(crate) later_routes: Vec<RouteId>,
 }
 
 /// A route by which a query interprets the rows, which do not list the routes that delivered them.
@@ -140,66 +143,102 @@ pub(crate) struct KnownRoute {
 }
 
 impl RowMatch {
-    /// Shows the row as skipped on those of `routes` that never had it. They are as for
-    /// [`Inspector::query`](super::Inspector::query).
-    pub(crate) fn with_routes(mut self, routes: &[KnownRoute]) -> Self {
-        // Without any route, the sinks that had the row were removed.
-        self.has_sink = routes.is_empty() || routes.iter().any(|known| self.had_route(known));
-
+    /// Shows the row as skipped on those of `routes` that never had it, and sets its state. They
+    /// are as for [`Inspector::query`](super::Inspector::query).
+    pub(crate) fn with_routes(mut self, routes: &[KnownRoute], filter: &RowQuery) -> Self {
         let carriers: Vec<_> = routes
             .iter()
             .filter(|known| self.is_carried_by(&known.route))
             .collect();
+        let shows_later = self.shows_later_routes(&carriers, filter);
+
         for &KnownRoute { route, since } in &carriers {
             let Some(since) = *since else { continue };
 
             // All patterns of a sink share one message, so an earlier one may have taken it on.
             let skip_cause = |route| self.row.evidence.skip_cause(route, since);
+            let is_later = skip_cause(route) == Some(SkipCause::BeforeStart);
             let was_taken_on = self.kind == EventKind::Named
-                && skip_cause(route) == Some(SkipCause::BeforeStart)
+                && is_later
                 && carriers.iter().any(|other| {
                     other.route.sink == route.sink && skip_cause(&other.route).is_none()
                 });
-            if !was_taken_on {
+            if was_taken_on {
+                continue;
+            }
+
+            if !is_later || (shows_later && filter.matches_route(&self.row, route)) {
                 self.row.skip_unless_sent(route, since);
+            } else {
+                self.later_routes.push(route.clone());
             }
         }
 
-        self.state = self.derive_state();
+        // Without any route, the sinks that had the row were removed.
+        self.has_sink = routes.is_empty() || routes.iter().any(|known| self.had_route(known));
+        self.state = self.derive_state(filter);
         self
+    }
+
+    /// Returns `true` if `filter` asks for routes that were added after the row: it names a sink or
+    /// reason, and selects either skipped deliveries or no earlier route.
+    fn shows_later_routes(&self, carriers: &[&KnownRoute], filter: &RowQuery) -> bool {
+        let is_earlier = |known: &&KnownRoute| {
+            let skip_cause = |since| self.row.evidence.skip_cause(&known.route, since);
+            known.since.and_then(skip_cause) != Some(SkipCause::BeforeStart)
+                && self.had_route(known)
+                && filter.matches(&self.row, &known.route, None)
+        };
+        (filter.sink.is_some() || filter.reason.is_some())
+            && (filter.state() == StateFilter::Skipped || !carriers.iter().any(is_earlier))
     }
 
     /// Returns `true` if `known` carries the row's event or, if it was removed, has delivered it.
     fn had_route(&self, known: &KnownRoute) -> bool {
         self.is_carried_by(&known.route)
+            && !self.later_routes.contains(&known.route)
             && (known.since.is_some() || self.row.is_delivered_on(&known.route))
     }
 
-    /// Returns the state of the row as a whole, which is that of its least advanced delivery.
-    fn derive_state(&self) -> DeliveryState {
+    /// Returns the state of the least advanced delivery to the sink and labels of `filter`.
+    fn derive_state(&self, filter: &RowQuery) -> DeliveryState {
         let row = &self.row;
-        let has_failed = row
+        let is_selected = |route| filter.matches_route(row, route);
+        let mut backlog = row
             .outstanding
             .iter()
             .flatten()
-            .any(|entry| entry.error.is_some());
+            .filter(|entry| is_selected(&entry.route));
+        let is_new = !row.is_published && row.outstanding.as_ref().is_none_or(Vec::is_empty);
+        let is_skipped = row.skipped.iter().any(|entry| is_selected(&entry.route));
 
         if row.is_stuck() && self.problem.is_some() {
             DeliveryState::Unreadable
         } else if row.scheduled_for().is_some() {
             DeliveryState::Scheduled
-        } else if has_failed {
+        } else if backlog.clone().any(|entry| entry.error.is_some()) {
             DeliveryState::Retrying
-        } else if !row.is_published {
+        } else if is_new || backlog.next().is_some() {
             // Every valid row has a due time.
             row.pending
                 .map_or(DeliveryState::Unreadable, |_| DeliveryState::Pending)
-        } else if !row.dead.is_empty() {
+        } else if row.dead.iter().any(|dead| is_selected(&dead.route)) {
             DeliveryState::Dead
-        } else if row.was_relayed() && row.skipped.is_empty() && self.has_sink {
+        } else if row.was_relayed() && !is_skipped && self.has_sink {
             DeliveryState::Delivered
         } else {
             DeliveryState::Skipped
+        }
+    }
+
+    /// Returns when the row reached its final state or, until then, when it is due.
+    pub(crate) fn state_time(&self) -> Option<Date> {
+        let row = &self.row;
+        let finished_at = row.published_at.filter(|_| row.is_published);
+        match self.state {
+            DeliveryState::Delivered | DeliveryState::Skipped => finished_at,
+            DeliveryState::Dead => finished_at.or(row.dead.last().map(|dead| dead.at)),
+            _ => row.scheduled_for().or(row.due()),
         }
     }
 
@@ -247,7 +286,7 @@ impl RowQuery {
     /// Every row of a query passes through here. The store has evaluated `ids`, `key` and
     /// `condition`, whose meaning depends on its value types.
     pub(crate) fn select(&self, matched: RowMatch, routes: &[KnownRoute]) -> Option<RowMatch> {
-        let matched = matched.with_routes(routes);
+        let matched = matched.with_routes(routes, self);
         let row = &matched.row;
 
         // `publishedAt` may remain after an operator resets `published` by hand.
@@ -299,9 +338,6 @@ impl RowQuery {
             .iter()
             .filter(|skipped| self.matches_skipped(row, skipped));
 
-        // A route that was registered after the row was routed does not count against it.
-        let counts = |skipped: &SkippedDelivery| skipped.cause != SkipCause::BeforeStart;
-
         match self.state() {
             StateFilter::Pending if matched.problem.is_some() => false,
             // A new row, which has no list of outstanding deliveries.
@@ -324,14 +360,14 @@ impl RowQuery {
             StateFilter::Delivered if self.restricts_routes() => {
                 implied.any(|route| matches!(row.state(route), RouteState::Delivered))
                     && unfinished.next().is_none()
-                    && (self.allows_skipped || !skipped.any(counts))
+                    && (self.allows_skipped || skipped.next().is_none())
             }
             // The whole row was finished by a relay, rather than by another program, and by default
             // it has reached a sink, and none of its deliveries was dropped or is unconfirmed.
             StateFilter::Delivered => {
                 let is_skipped = |route: &RouteId| {
                     let mut entries = row.skipped.iter();
-                    entries.any(|entry| entry.route.sink == route.sink && counts(entry))
+                    entries.any(|entry| entry.route.sink == route.sink)
                 };
                 let has_arrived = routes.is_empty() || !implied.all(is_skipped);
                 row.published_at.is_some()
@@ -352,8 +388,8 @@ impl RowQuery {
         }
     }
 
-    /// Returns `true` if the sink, labels and reason select a delivery on `route` with `error`.
-    pub(crate) fn matches(&self, row: &RowSummary, route: &RouteId, error: Option<&str>) -> bool {
+    /// Returns `true` if the sink and labels select the delivery on `route`.
+    fn matches_route(&self, row: &RowSummary, route: &RouteId) -> bool {
         let name = row
             .name
             .as_ref()
@@ -362,6 +398,11 @@ impl RowQuery {
 
         self.sink.as_ref().is_none_or(|sink| **sink == *route.sink)
             && (self.labels.is_empty() || self.labels.iter().any(is_match))
+    }
+
+    /// Returns `true` if the sink, labels and reason select a delivery on `route` with `error`.
+    pub(crate) fn matches(&self, row: &RowSummary, route: &RouteId, error: Option<&str>) -> bool {
+        self.matches_route(row, route)
             && self.reason.as_deref().is_none_or(|reason| {
                 error.is_some_and(|error| {
                     error == reason || cause::covers(reason, &cause::of(error))

@@ -126,12 +126,18 @@ async fn row_that_predates_a_sink_is_skipped_and_replayable() {
     let service = library.service_for("*.created", &sinks).await;
     assert_skipped(&library, "late", "before start").await;
 
+    // The new sink counts only if it is named.
+    assert!(library.list("--state skipped").await.is_empty());
+    let listed = &library.list("--state all").await[0];
+    assert_eq!(listed["state"], "delivered");
+    assert!(!listed.to_string().contains("before start"), "{listed}");
+
     // This moves `publishedAt` past the registration.
-    replay(&library, &format!("{ID} --sink early")).await;
+    replay(&library, ID).await;
     assert_replayed(&library, "early").await;
     assert_skipped(&library, "late", "before start").await;
 
-    replay(&library, "--state skipped --sink late").await;
+    replay(&library, &format!("{ID} --sink late")).await;
     assert_replayed(&library, "late").await;
     assert_eq!(late.replays(), 1);
     service.shutdown().await;
@@ -146,6 +152,9 @@ async fn delivery_to_a_removed_sink_is_cancelled_and_replayable() {
     library.insert(created(&library, ID, 0)).await;
     library.wait_for_failed(1, 0).await;
     library.wait_recorded("good").await;
+    for (sink, state) in [("good", "delivered"), ("till", "retrying")] {
+        assert_eq!(list(&library, "all", sink).await[0]["state"], state);
+    }
     service.shutdown().await;
     library.run("sinks remove till --force --yes").await;
     let delivery = wait_shown(&library, "till", "skipped", 0).await;

@@ -602,7 +602,7 @@ impl Matches<'_> {
             // `select` would reject a row whose list of deliveries or dead letters is malformed,
             // although the `status` command counts it. Trust the server's match for such a row.
             if filter.reads_broken_list(&raw) {
-                return Ok(Some(matched.with_routes(routes)));
+                return Ok(Some(matched.with_routes(routes, filter)));
             }
             // The server's conditions are approximate, so `select` applies the exact filter.
             match filter.select(matched, routes) {
@@ -635,6 +635,7 @@ impl MongoStore {
             },
             is_toa_managed: self.is_toa_managed(raw),
             has_sink: false,
+            later_routes: Vec::new(),
             state: DeliveryState::Pending,
             kind: if row.name.is_some() && !has_state {
                 EventKind::Named
