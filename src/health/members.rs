@@ -4,13 +4,18 @@
 //! Each change to the group starts a new *epoch*, which all members must acknowledge before any of
 //! them owns a lane.
 
+use std::time::Duration;
+
 use super::{Observations, Report, error, outbox::ObservedOutbox, warning};
 use crate::{
     lease::group::snapshot::Group,
-    model::issue::{Issue, IssueKind},
+    model::issue::{Issue, IssueKind, Severity},
     store::check::CommitStall,
     util::text::plural,
 };
+
+/// How much longer than one lease a start or a rebalance may take. Covers the drain of sends.
+const REBALANCE_GRACE: Duration = Duration::from_secs(20);
 
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
     if let Some(CommitStall { cause, remedy }) = &observed.commit_stall {
@@ -123,8 +128,8 @@ fn idle_instances(sink: &str, observed: &Observations) -> Option<Issue> {
     ))
 }
 
-/// Warns about each member of the group of `sink` that is unresponsive or has not acknowledged the
-/// current assignment of lanes, and reports how many are alive.
+/// Reports each member of the group of `sink` that is unresponsive or has not acknowledged the
+/// current assignment of lanes, and how many are alive.
 fn assess_group(sink: &str, group: &Group, report: &mut Report) {
     let subject = format!("instances of {sink}");
 
@@ -137,15 +142,25 @@ fn assess_group(sink: &str, group: &Group, report: &mut Report) {
                 format!("{id} has stopped sending heartbeats, so its lanes are not polled"),
                 "other instances take over within three heartbeats; if they do not, read their logs",
             )
-        } else if member.acked_epoch.as_ref() != Some(&group.state.epoch) {
+        } else if member.acked_epoch.as_ref() == Some(&group.state.epoch) {
+            continue;
+        } else if group.epoch_age < member.lease + REBALANCE_GRACE {
+            let cause = format!("{id} is starting or rebalancing");
+            let remedy = "this takes a few seconds";
+            Issue::new(
+                IssueKind::Rebalancing,
+                Severity::Note,
+                &subject,
+                cause,
+                remedy,
+            )
+        } else {
             warning(
                 IssueKind::Rebalancing,
                 &subject,
-                format!("starting or rebalancing: no lane is owned until {id} is ready"),
-                "this takes a few seconds; if it lasts, read that instance's log",
+                format!("{id} is stuck starting or rebalancing, so no lane is polled"),
+                "read that instance's log",
             )
-        } else {
-            continue;
         };
         report.add(Issue {
             sink: Some(sink.to_owned()),

@@ -59,17 +59,14 @@ impl Report {
 
     /// Summarizes a report that has a warning or an error.
     fn describe_worst(&self) -> String {
-        let has_only = |kinds: &[IssueKind]| {
-            self.issues
-                .iter()
-                .all(|issue| issue.severity == Severity::Note || kinds.contains(&issue.kind))
-        };
+        let lacks_only_outbox = self
+            .issues
+            .iter()
+            .all(|issue| issue.severity == Severity::Note || issue.kind == IssueKind::NoOutbox);
 
         if self.is_stopped() {
             "Nothing is being delivered.".into()
-        } else if has_only(&[IssueKind::Rebalancing]) {
-            "Relays are starting or rebalancing.".into()
-        } else if has_only(&[IssueKind::NoOutbox, IssueKind::Rebalancing]) {
+        } else if lacks_only_outbox {
             "There is no outbox yet.".into()
         } else {
             self.describe_worst_sinks()

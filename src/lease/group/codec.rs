@@ -3,6 +3,7 @@
 //! ```js
 //! { _id: 'amqp',                               // the sink
 //!   protocol: 1, epoch: { number: 7, nonce: '…' },
+//!   epochAt: ISODate('…'),                     // for status reports
 //!   members: [{ id: 'host-4711-9f3c….1', heartbeat: 42, ackedEpoch: { number: 7, nonce: '…' },
 //!               routes: ['$tea_pots_outbox/6143d5d6',  // the digest of a declaration
 //!                        'tea_pots_outbox/amqp/created', …],
@@ -15,7 +16,7 @@
 
 use std::time::Duration;
 
-use bson::{Bson, Document, doc};
+use bson::{Bson, DateTime, Document, doc};
 
 use crate::{
     lease::protocol::{
@@ -76,7 +77,7 @@ pub(crate) fn apply(
             .find(|member| member.get_str("id").ok() == Some(id));
         match previous {
             Some(previous) if !is_renewed => previous.get("heartbeatAt").cloned(),
-            _ => Some(bson::DateTime::from_millis(now).into()),
+            _ => Some(DateTime::from_millis(now).into()),
         }
     };
 
@@ -92,6 +93,11 @@ pub(crate) fn apply(
             entry.insert("heartbeatAt", at);
         }
     }
+
+    let epoch_at = stored
+        .filter(|stored| stored.get("epoch") == document.get("epoch"))
+        .and_then(|stored| stored.get_datetime("epochAt").ok().copied());
+    document.insert("epochAt", epoch_at.unwrap_or(DateTime::from_millis(now)));
 
     Ok((Response::Written(state), Some(document)))
 }
@@ -255,6 +261,7 @@ mod tests {
         let members = group.get_array("members").unwrap().iter();
         let times = members.map(|it| it["heartbeatAt"].as_datetime().unwrap().timestamp_millis());
         assert_eq!(Vec::from_iter(times), [3, 2]);
+        assert_eq!(group["epochAt"], DateTime::from_millis(2).into());
     }
 
     #[test]

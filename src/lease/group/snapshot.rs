@@ -31,12 +31,14 @@ pub(crate) struct Group {
     pub(crate) state: GroupState,
     /// The ids of the members whose last heartbeat is within their lease.
     alive: BTreeSet<String>,
+    pub(crate) epoch_age: Duration,
 }
 
 impl MembershipSnapshot {
     pub(crate) async fn load(store: &Arc<impl GroupStore + ?Sized>) -> Result<Self> {
         // Compare with the server's clock, which also wrote the timestamps.
         let (documents, now) = store.read_groups().await?;
+        let now = DateTime::from_millis(now);
 
         let mut snapshot = Self::default();
         for document in &documents {
@@ -45,8 +47,14 @@ impl MembershipSnapshot {
             };
             match codec::decode(document) {
                 Ok(state) => {
-                    let alive = live_members(document, DateTime::from_millis(now));
-                    snapshot.groups.insert(sink, Group { state, alive });
+                    let epoch_at = document.get_datetime("epochAt").ok().copied();
+                    let group = Group {
+                        state,
+                        alive: live_members(document, now),
+                        epoch_age: epoch_at
+                            .map_or(Duration::MAX, |at| now.saturating_duration_since(at)),
+                    };
+                    snapshot.groups.insert(sink, group);
                 }
                 Err(error) => {
                     snapshot.parse_errors.insert(sink, error);
@@ -249,6 +257,7 @@ mod tests {
         Group {
             state: GroupState { epoch, members },
             alive: alive.iter().map(|&id| id.to_owned()).collect(),
+            epoch_age: Duration::ZERO,
         }
     }
 

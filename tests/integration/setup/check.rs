@@ -318,6 +318,24 @@ async fn warns_about_unresponsive_instance() {
     assert_finding(&output, "ok", "1 of 2 instances alive", "");
 }
 
+#[store_test(mongodb, sql)]
+async fn warns_about_a_start_only_once_it_is_stuck() {
+    let fixture = initialized().await;
+    let group = |sink: &str, since: i64| {
+        doc! {
+            "_id": sink, "protocol": 1, "epoch": { "number": 1_i64, "nonce": "x" },
+            "epochAt": DateTime::from_millis(since),
+            "members": [{ "id": sink, "heartbeat": 0_i64, "lease": 6000_i64, "routes": [] }],
+        }
+    };
+    let groups = vec![group("new", now_millis()), group("old", 0)];
+    fixture.store.insert_groups(groups).await;
+
+    let output = check(&fixture, 0).await;
+    assert_finding(&output, "note", "new is starting", "a few seconds");
+    assert_finding(&output, "warning", "old is stuck", "log");
+}
+
 /// SQLite has no clock of its own.
 #[store_test(mongodb, postgres, mysql, mariadb, every_store)]
 async fn warns_about_clock_skew() {

@@ -100,7 +100,7 @@ fn join(member: &Member, nonce: &str) -> Write {
     };
 
     let stages = vec![
-        doc! { "$set": { "epoch": epoch } },
+        doc! { "$set": { "epoch": epoch, "epochAt": "$$NOW" } },
         doc! { "$set": { "members": { "$concatArrays": ["$members", [member]] } } },
     ];
     (doc! { "members.id": { "$ne": id } }, stages.into())
@@ -120,11 +120,12 @@ fn ack(id: &str, epoch: &Epoch) -> Write {
 }
 
 fn renew(id: &str, routes: &Routes, lease: Duration, epoch: &Epoch, nonce: &str) -> Write {
-    let update = doc! { "$set": {
+    let fields = doc! {
         "epoch": encode_epoch(&epoch.successor(nonce.into())),
         "members.$.routes": encode_routes(routes),
         "members.$.lease": millis(lease),
-    } };
+    };
+    let update = doc! { "$set": fields, "$currentDate": { "epochAt": true } };
     (with_epoch(epoch, doc! { "members.id": id }), update.into())
 }
 
@@ -134,6 +135,7 @@ fn evict(id: &str, heartbeat: u64, epoch: &Epoch, nonce: &str) -> Write {
     let update = doc! {
         "$pull": { "members": { "id": id } },
         "$set": { "epoch": encode_epoch(&epoch.successor(nonce.into())) },
+        "$currentDate": { "epochAt": true },
     };
     (with_epoch(epoch, filter), update.into())
 }
@@ -143,6 +145,7 @@ fn leave(id: &str, nonce: &str) -> Write {
         "$pull": { "members": { "id": id } },
         "$inc": { "epoch.number": 1_i64 },
         "$set": { "epoch.nonce": nonce },
+        "$currentDate": { "epochAt": true },
     };
     (doc! { "members.id": id }, update.into())
 }
@@ -158,7 +161,7 @@ fn create_command(collection: &str, group: &str, state: &GroupState) -> Document
     } };
     let stages = vec![
         doc! { "$set": { "protocol": PROTOCOL_VERSION, "epoch": epoch } },
-        doc! { "$set": { "members": members } },
+        doc! { "$set": { "members": members, "epochAt": "$$NOW" } },
     ];
 
     let filter = doc! { "_id": group, "protocol": { "$exists": false } };
@@ -368,7 +371,7 @@ mod tests {
             "epoch": next.clone(),
             "members.$.routes": route_names,
             "members.$.lease": 9000_i64,
-        } };
+        }, "$currentDate": { "epochAt": true } };
         assert_eq!(
             write_parts(&renew),
             (filter_with(by_id.clone()), update.into())
@@ -381,7 +384,11 @@ mod tests {
             nonce: nonce.clone(),
         };
         let filter = doc! { "members": { "$elemMatch": { "id": "a.1", "heartbeat": 5_i64 } } };
-        let update = doc! { "$pull": { "members": { "id": "a.1" } }, "$set": { "epoch": next } };
+        let update = doc! {
+            "$pull": { "members": { "id": "a.1" } },
+            "$set": { "epoch": next },
+            "$currentDate": { "epochAt": true },
+        };
         assert_eq!(write_parts(&evict), (filter_with(filter), update.into()));
 
         let heartbeat = doc! {
