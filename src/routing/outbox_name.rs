@@ -18,9 +18,9 @@ impl OutboxName {
     /// Returns the name and the table, for messages about the table.
     pub(crate) fn with_table(&self) -> String {
         if self.name == self.table {
-            return format!("table {}", self.table);
+            return self.table.clone();
         }
-        format!("{} (table {})", self.name, self.table)
+        format!("{} ({})", self.name, self.table)
     }
 
     /// Returns the parameter value that selects this outbox and no other.
@@ -84,7 +84,7 @@ impl OutboxNames {
             [] => Ok(text),
             [table] => Ok(table),
             ref tables => Err(format!(
-                "several outboxes have this name; pass one of the tables {}",
+                "several outboxes have this name; pass one of {}",
                 tables.join(", ")
             )),
         }

@@ -175,7 +175,7 @@ async fn shared_name_is_an_issue() {
     fixture.run("init sales_outbox --name shop.sales").await;
     let check = fixture.run("check").await;
     check.line("its name is shop.sales, like that of orders_outbox");
-    check.line("ok: shop.sales (table orders_outbox): ");
+    check.line("ok: shop.sales (orders_outbox): ");
 }
 
 #[store_test(mongodb, sql)]
@@ -223,7 +223,7 @@ async fn outbox_is_shown_and_selected_by_its_name() {
         .await
         .line(remove);
     let removed = fixture.run(remove).await;
-    removed.line("gone of shop.sales (table orders_outbox): removed");
+    removed.line("gone of shop.sales (orders_outbox): removed");
 }
 
 #[store_test(mongodb, sql)]

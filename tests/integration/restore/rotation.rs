@@ -196,5 +196,5 @@ async fn sink_can_be_resumed_and_removed_after_its_outbox_was_renamed() {
     let resume = ["sinks", "resume", "placed", "--circuit", circuit];
     fixture.run(&resume).await.line("resumed");
     let output = fixture.run("sinks remove placed").await;
-    output.line(&format!("(table {OUTBOX}): removed"));
+    output.line(&format!("({OUTBOX}): removed"));
 }

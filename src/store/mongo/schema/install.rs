@@ -86,7 +86,7 @@ impl MongoStore {
         let indexes = self.indexes().await?;
         for drift in drift::ttl_drift(&indexes, None) {
             let remedy = drift.remedy(&self.collection);
-            tracing::warn!(table = self.namespace(), "{drift}; {remedy}");
+            tracing::warn!(collection = self.namespace(), "{drift}; {remedy}");
         }
         self.create_indexes(drift::missing_indexes(&indexes).collect())
             .await
