@@ -152,7 +152,8 @@ async fn each_cause_is_printed_once_for_all_outboxes() {
     let outage = "error: sink amqp of 2 outboxes: 3 ";
     wait_causes(&fixture, &[outage]).await;
     fixture.try_run("check").await.assert_code(1);
-    fixture.run("status").await.line("check host and port");
+    let status = fixture.run("status").await.stdout;
+    assert_eq!(status.matches("check host and port").count(), 1, "{status}");
 
     fixture.pause("hook").await;
     let pause = "`toa-outbox sinks resume hook --circuit ";
