@@ -14,7 +14,11 @@ use std::{
 };
 
 use tracing_subscriber::{
-    EnvFilter, field::MakeExt, filter::filter_fn, fmt, layer::SubscriberExt,
+    EnvFilter,
+    field::MakeExt,
+    filter::{LevelFilter, filter_fn},
+    fmt,
+    layer::SubscriberExt,
     util::SubscriberInitExt,
 };
 
@@ -43,8 +47,10 @@ pub(super) fn init(config: &ProcessConfig) {
         QUEUE.get_or_init(|| sender);
     }
 
+    let filter = EnvFilter::new(&config.log_level);
+    let is_debugging = filter.max_level_hint() > Some(LevelFilter::INFO);
     let builder = fmt()
-        .with_env_filter(EnvFilter::new(&config.log_level))
+        .with_env_filter(filter)
         .with_ansi(io::stderr().is_terminal());
     // Some broker clients log credentials, so drop their events at any log level.
     let secret_filter = filter_fn(|metadata| !may_leak_secrets(metadata.target()));
@@ -69,6 +75,7 @@ pub(super) fn init(config: &ProcessConfig) {
         });
         builder
             .with_writer(|| EventWriter { is_json: false })
+            .with_target(is_debugging)
             .fmt_fields(fields.delimited(" "))
             .finish()
             .with(secret_filter)
