@@ -357,13 +357,17 @@ impl<'a> Plan<'a> {
 
     /// Returns the [`summary`](Self::summary) as a sentence.
     pub(crate) fn describe(&self, dry_run: bool) -> String {
+        let summary = &self.summary;
+        let is_retry = summary.rows > 0 && !self.steps().any(|(_, step)| step.sends_again());
         let verb = match (self.operation, dry_run) {
+            (RowAction::Replay, false) if is_retry => "cleared any backoff of",
+            (RowAction::Replay, true) if is_retry => "would clear any backoff of",
             (RowAction::Replay, false) => "replayed",
             (RowAction::Replay, true) => "would replay",
             (RowAction::Discard, false) => "discarded",
             (RowAction::Discard, true) => "would discard",
         };
-        let summary = &self.summary;
+
         format!(
             "{verb} {} ({}, {}); {} unchanged, {} remaining",
             plural(summary.rows, "row"),

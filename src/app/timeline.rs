@@ -57,8 +57,15 @@ impl Line {
 
 /// Returns what follows the state of `delivery` in its heading, with a leading space.
 pub(super) fn remark(delivery: &Delivery) -> String {
+    // Counting the attempts of an event that was sent again would suggest that they had failed.
+    let is_repeated = delivery.timeline().windows(2).any(|steps| {
+        steps[0].kind == TimelineKind::Delivered && steps[1].kind == TimelineKind::Replayed
+    });
+
     if delivery.is_unmatched() {
         format!(" because {}", delivery.error().unwrap_or_default())
+    } else if is_repeated {
+        " after a replay".into()
     } else if delivery.attempts() > 0 {
         format!(" after {}", plural(delivery.attempts(), "attempt"))
     } else {

@@ -657,7 +657,7 @@ fn reported_remedy(sink: &str, scope: &IssueScope, fault: Option<Fault>) -> Stri
         ),
         // The broker drops the messages of this exchange, because no queue is bound.
         Dropping(partition) => &format!(
-            "bind a queue, then resend the dropped messages: `{}`",
+            "bind a queue, then replay the dropped messages: `{}`",
             replay_unroutable(sink, partition)
         ),
         // The database fails to read the sink's rows, record its results, maintain its lease or the

@@ -23,6 +23,7 @@ use crate::{
     admin::{
         ActionLimits, Terms,
         audit_log::{Actor, Audit},
+        outbox_names,
     },
     error::Result,
     model::{
@@ -95,8 +96,9 @@ impl Plan<'_> {
         let filter = &self.requested;
         let rows = filter.ids.iter().map(|id| format!("row {id}"));
         let events = filter.labels.iter().map(|name| format!("event {name}"));
+        let names = outbox_names(self.operator.outboxes, &self.registry);
         let outbox = match self.operator.outboxes {
-            [outbox] => Some(outbox.name()),
+            [outbox] => Some(names.get(outbox.name())),
             _ => None,
         };
         let scope = [

@@ -139,11 +139,24 @@ pub(super) fn uses(command: &str, option: &str) -> bool {
 
 /// Returns the user who runs this command, for the audit log.
 pub(super) fn actor() -> Actor {
-    let name = std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)"));
+    let user = std::env::var("USER").unwrap_or_else(|_| account_name());
+    let system = rustix::system::uname();
+    let host = system.nodename().to_string_lossy();
     Actor {
-        name: name.into(),
+        name: format!("{user}@{host} (CLI)").into(),
         warn: print_stderr,
     }
+}
+
+/// Returns the name of this process's user, or else its id. Containers do not set `USER`.
+fn account_name() -> String {
+    let uid = rustix::process::getuid().as_raw().to_string();
+    let accounts = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    accounts
+        .lines()
+        .find(|account| account.split(':').nth(2) == Some(&uid))
+        .and_then(|account| account.split(':').next())
+        .map_or(uid, str::to_owned)
 }
 
 impl Options {

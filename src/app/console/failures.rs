@@ -83,7 +83,7 @@ fn cells(group: &FailureSummary, health: &Report, session: &Session) -> Vec<Mark
     vec![
         html! {
             a.count href=(group_url("/rows", group, None)) { (format_count(stats.deliveries, group.truncated)) } " "
-            (badge(tone(group), group.state.as_str()))
+            (badge(tone(group), group.describe_count("").trim_start()))
         },
         html! { span title=(components) { (describe_route(group)) } },
         html! { span title=(events) { (events) } },

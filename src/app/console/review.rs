@@ -168,15 +168,15 @@ impl Review {
         let selected = counted(&number, delivery, deliveries);
         let rows = plural(&number, "backlog row");
         // Replaying what was already delivered sends duplicates, so it has its own wording.
-        let is_resend = self.search.filter().state() == StateFilter::Delivered;
+        let is_delivered = self.search.filter().state() == StateFilter::Delivered;
 
         match self.kind {
-            ActionKind::Replay if is_resend => Wording {
-                title: format!("Resend {deliveries}?"),
+            ActionKind::Replay if is_delivered => Wording {
+                title: format!("Replay {deliveries}?"),
                 summary: format!(
                     "The sink will receive a duplicate of each matching message ({subject})."
                 ),
-                button: format!("Resend {number}"),
+                button: format!("Replay {number}"),
             },
             ActionKind::Replay => Wording {
                 title: format!("Replay {deliveries}?"),

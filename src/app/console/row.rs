@@ -140,7 +140,7 @@ impl RowPage {
                 (discard("backlog"))
             },
             DeliveryState::Unreadable => discard("unreadable"),
-            DeliveryState::Delivered => review("Resend …", "replay", "delivered"),
+            DeliveryState::Delivered => review("Replay …", "replay", "delivered"),
             DeliveryState::Scheduled => return html! {},
         };
         html! { div.inline-form { (buttons) } }

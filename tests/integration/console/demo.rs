@@ -93,10 +93,10 @@ async fn visitor_resolves_the_incident() {
     browser.wait_for("order.placed").await;
     browser.eval("document.querySelector('td a').click()").await;
     browser.wait_for("Finished").await;
-    browser.click("Resend …").await;
+    browser.click("Replay …").await;
     browser
         .wait_for("1 event will arrive after later events of its key")
         .await;
-    browser.click("Resend 1").await;
+    browser.click("Replay 1").await;
     read("  received order-1004 #1 order.placed again").await;
 }

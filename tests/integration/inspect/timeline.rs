@@ -92,6 +92,7 @@ async fn replay_keeps_the_time_of_a_first_time_success() {
     let first = wait_timeline(&fixture, &id, heading, &["created", "delivered"]).await;
 
     fixture.run(&["replay", &id]).await;
+    let heading = "hook/placed: delivered after a replay";
     let steps = ["created", "delivered", "replayed", "delivered"];
     let second = wait_timeline(&fixture, &id, heading, &steps).await;
     assert_eq!(second[..2], first);
@@ -138,5 +139,7 @@ async fn console_lists_the_actions_of_the_cli() {
         assert!(action["subject"].to_string().contains(subject), "{body}");
         assert_eq!(action["failed"], false, "{body}");
     }
-    assert_eq!(actions[4]["actor"], "anna (CLI)");
+    let actor = actions[4]["actor"].as_str().unwrap();
+    assert!(actor.starts_with("anna@") && actor.ends_with(" (CLI)"));
+    assert!(!body.contains(&fixture.outbox), "{body}");
 }

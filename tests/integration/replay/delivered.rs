@@ -100,7 +100,7 @@ async fn replay_resends_a_row_that_is_outstanding_for_another_sink() {
     // A bare id retries the unfinished delivery and does not resend the delivered one.
     till.set(Behavior::Accept);
     let output = library.run(&["replay", &id]).await;
-    output.line("replayed 1 row (1 delivery");
+    output.line("cleared any backoff of 1 row (1 delivery");
     library.wait_published().await;
     assert_eq!((till.delivered().len(), good.delivered()[&id]), (1, 3));
     service.shutdown().await;

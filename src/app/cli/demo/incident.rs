@@ -132,11 +132,11 @@ Waiting for you. Press Ctrl-C to stop.\n"
                 print(&format!("  {arrival}"))?;
             }
 
-            // Announce the resolution once, but keep going: the visitor may resend events.
+            // Announce the resolution once, but keep going: the visitor may replay events.
             if missing == 0 && !is_resolved {
                 is_resolved = true;
                 print(&format!(
-                    "\n{}\nThe console stays open until Ctrl-C. Try to resend an order's first event.",
+                    "\n{}\nThe console stays open until Ctrl-C. Try to replay an order's first event.",
                     self.verdict()
                 ))?;
             }
