@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs};
 
-use bson::doc;
+use bson::{doc, oid::ObjectId};
 use lapin::types::FieldTable;
 use serde_json::Value;
 use test_support::{
@@ -105,6 +105,7 @@ async fn retained_events_reach_only_the_new_queue() {
 
     let sink = blocks("toml")[0].replace("amqp://localhost", fixture.amqp());
     let relay = fixture.start_with(&sink).ready().await;
+    relay.wait_for_log("sink is active").await;
 
     let [lists, removal] = blocks("sh")[..] else {
         panic!("expected two shell blocks");
@@ -218,6 +219,10 @@ async fn erased_rows_block_nothing_and_leave_no_trace() {
     emit(&fixture, "failing-by-key", "c42", "").await;
     emit(&fixture, "pending", "c42", "").await;
     fixture.insert(keyed(scheduled("later", 3600), "c42")).await;
+    if fixture.store.is_mongo() {
+        let key = ObjectId::parse_str("65f1a2b3c4d5e6f708192a3b").unwrap();
+        fixture.insert(keyed(scheduled("typed", 3600), key)).await;
+    }
     fixture.wait_dead(2).await;
     eventually(TIMEOUT, "both keys are blocked", async || {
         let status = fixture.run("status --json").await.stdout;

@@ -5,7 +5,7 @@
 
 const { readFileSync } = require('node:fs')
 const { runInNewContext } = require('node:vm')
-const { MongoClient } = require('mongodb')
+const { MongoClient, ObjectId } = require('mongodb')
 
 async function main(uri, file) {
   const client = new MongoClient(uri)
@@ -17,7 +17,7 @@ async function main(uri, file) {
   }
   const collection = (name) => ({ deleteMany: (q) => commands.push({ delete: name, deletes: [{ q, limit: 0 }] }) })
   const db = new Proxy(methods, { get: (_, name) => methods[name] ?? collection(name) })
-  runInNewContext(readFileSync(file, 'utf8'), { db }, { filename: file })
+  runInNewContext(readFileSync(file, 'utf8'), { db, ObjectId: (hex) => new ObjectId(hex) }, { filename: file })
   for (const command of commands) await database.command(command)
   await client.close()
 }
