@@ -1,4 +1,3 @@
-import { after } from 'node:test'
 import mongoose from 'mongoose'
 import { Outbox } from 'toa-outbox'
 
@@ -10,7 +9,7 @@ export interface Order {
 const Order = mongoose.model('Tested', new mongoose.Schema<Order>({ total: Number }))
 await mongoose.connect(process.env.MONGODB_URI!)
 export const outbox = await Outbox.open(mongoose.connection, 'tested')
-after(() => mongoose.disconnect())
+export const client = mongoose.connection
 
 export const place = (fields: { total: number }) =>
   mongoose.connection.transaction(async (session) => {

@@ -1,5 +1,4 @@
 import { createRequire } from 'node:module'
-import { after } from 'node:test'
 import { emit, type Database, type Transaction } from 'toa-outbox/sql'
 
 export interface Order {
@@ -8,8 +7,7 @@ export interface Order {
 }
 
 const { pool, transaction } = createRequire(import.meta.url)(process.env.DRIVERS!)
-export const db: Database = pool
-after(() => pool.end())
+export const db: Database & { end(): unknown } = pool
 
 export const place = ({ total }: { total: number }) =>
   transaction((tx: Transaction) => emit(tx, { name: 'placed', payload: { id: 7, total }, key: 7 }))

@@ -1,9 +1,9 @@
 'use strict'
 
-// Runs the examples of the README's Testing section. The other files here are the services under test.
+// Runs the examples of the README's Testing section. The other files here are services under test.
 
 const { execFileSync } = require('node:child_process')
-const { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } = require('node:fs')
+const { mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } = require('node:fs')
 const { tmpdir } = require('node:os')
 const { join } = require('node:path')
 
@@ -14,6 +14,7 @@ const STRICT = ['--strict', '--module', 'nodenext', '--target', 'es2022', '--typ
 function runTestingExample(t, entryPoint, services, env) {
   const snippets = readFileSync(join(root, 'README.md'), 'utf8').match(/(?<=```ts\n).*?(?=```)/gs)
   const example = snippets.find((snippet) => snippet.includes(`{ emitted, reset } from '${entryPoint}'`))
+  const shown = snippets.find((snippet) => snippet.includes('export const outbox'))
 
   const project = mkdtempSync(join(tmpdir(), 'toa-outbox-'))
   t.after(() => rmSync(project, { recursive: true }))
@@ -22,7 +23,8 @@ function runTestingExample(t, entryPoint, services, env) {
 
   for (const service of services) {
     mkdirSync(join(project, service))
-    cpSync(join(__dirname, `${service}.mts`), join(project, service, 'orders.ts'))
+    const source = service === 'driver' ? shown.replaceAll("'orders'", "'tested'") : readFileSync(join(__dirname, `${service}.mts`))
+    writeFileSync(join(project, service, 'orders.ts'), source)
     writeFileSync(join(project, service, 'example.ts'), example)
   }
 
