@@ -30,7 +30,7 @@ pub(crate) struct FailureSummary {
     pub(crate) truncated: bool,
     pub(crate) components: BTreeSet<String>,
     pub(crate) likely_cause: LikelyCause,
-    /// Whether the whole sink is paused or unavailable, which is not recorded in rows.
+    /// Whether the whole sink is paused or unavailable, which few rows record.
     #[serde(skip)]
     pub(crate) is_blocked: bool,
     /// Whether the sink is registered for none of the outboxes, so that nothing can be sent to it.
@@ -132,14 +132,28 @@ fn outbox_groups(
         let likely_cause = likely_cause(&reason, sink.map(|sink| sink.streak).unwrap_or_default());
         let cause = mask.map_or_else(|| reason.cause.clone(), |mask| mask(&reason.error));
 
-        // A sink-wide group already includes the rows that its outage has failed.
+        // A sink-wide group already includes the rows that its outage has failed. A response with
+        // another status is a cause of its own, which masked errors cannot show.
+        let status = cause::http_status(&reason.error).filter(|_| mask.is_none());
         let covers_reason = |group: &FailureSummary| {
-            let has_same_cause =
-                group.likely_cause == likely_cause || cause::covers(&cause, &group.reason.cause);
-            group.is_blocked && group.reason.sink == reason.sink && has_same_cause
+            let is_alike = group.likely_cause == likely_cause
+                && (status.is_none() || status == cause::http_status(&group.reason.error));
+            is_alike || cause::covers(&cause, &group.reason.cause)
         };
         // A sink-wide group counts only outstanding rows, so dead letters always get their own.
-        if reason.is_dead || !groups.iter().any(covers_reason) {
+        let blocked = groups
+            .iter_mut()
+            .find(|group| group.is_blocked && group.reason.sink == reason.sink)
+            .filter(|_| !reason.is_dead);
+        if !blocked.as_deref().is_some_and(covers_reason) {
+            // Count each delivery for one failure.
+            if let Some(group) = blocked
+                && group.likely_cause == LikelyCause::Destination
+                && group.reason.deliveries > reason.deliveries
+            {
+                group.reason.deliveries -= reason.deliveries;
+            }
+
             let (state, truncated) = if reason.is_dead {
                 (StateFilter::Dead, is_dead_capped)
             } else {
@@ -160,7 +174,7 @@ fn outbox_groups(
 }
 
 /// Returns the likely cause and the statistics of the pause or the sink-wide issue that blocks
-/// `sink`, or `None` if nothing does. Rows do not record these.
+/// `sink`, or `None` if nothing does.
 ///
 /// Several relays may report the same outage in different words, so this picks a single issue.
 /// `is_masked` says that the errors in `sink` were replaced by hashes, for privacy.

@@ -29,7 +29,6 @@ use super::{
     route::RouteId,
     row::{Date, RowRef},
 };
-use history::HistoryEntry;
 
 /// How long a registry snapshot may be used to complete rows, by the server's clock.
 pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
@@ -264,10 +263,12 @@ pub(crate) enum DeliveryUpdate {
         /// `false` if the message was held back, so that the history counts no attempt.
         is_sent: bool,
     },
-    /// Adds failures to the history that caused no update. It precedes the result of `attempt`.
-    FailedEarlier {
+    /// A failure whose retry the whole sink's breaker or a cursor schedules. Uses up no attempt, and
+    /// does not apply during a backoff. The delivery stays due, or left to its cursor.
+    Interrupted {
         attempt: Attempt,
-        entry: HistoryEntry,
+        error: Reason,
+        is_sent: bool,
     },
     /// The row waits for an earlier row of its key. Does not apply to a delivery that has failed or
     /// is a replay, because those keep their own schedule.

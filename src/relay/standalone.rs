@@ -72,7 +72,7 @@ async fn deliver_to(
         // Fail only if the pause has left one of this row's messages without a result. Otherwise it
         // was caused by a concurrent write.
         if let Some(pause) = take_pause(&worker.driver)
-            && !completion.unattempted().is_empty()
+            && !(completion.unattempted().is_empty() && completion.interrupted().is_empty())
         {
             return Err(pause.reason);
         }
@@ -88,12 +88,12 @@ async fn deliver_to(
                 DeliveryUpdate::Delivered
                 | DeliveryUpdate::Filtered { .. }
                 | DeliveryUpdate::Unroutable { .. }
-                | DeliveryUpdate::FailedEarlier { .. }
                 | DeliveryUpdate::Parked => continue,
                 // A stored row would become a dead letter. Here, the write fails instead.
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),
                 // The destination has asked for a delay, which does not count as an attempt.
                 DeliveryUpdate::Postponed { delay, error, .. } => (0, delay, error),
+                DeliveryUpdate::Interrupted { error, .. } => (0, RETRY_DELAY, error),
                 DeliveryUpdate::Failed { delay, error, .. } => (1, delay, error),
             };
 
@@ -150,7 +150,6 @@ async fn send_once(
         // Key order and the count of repeated reads apply only to stored rows.
         sequencer: None,
         rereads: Default::default(),
-        unrecorded: Default::default(),
     };
     let sendable = Sendable {
         row: row.clone(),

@@ -190,13 +190,20 @@ impl Completion {
         }
     }
 
-    /// Returns the attempts that were used up, leaving out those that were skipped or postponed.
+    /// Returns the routes that have failed, and are still due.
+    pub(crate) fn interrupted(&self) -> RouteSet {
+        self.outcome
+            .failed_routes(|update| matches!(update, DeliveryUpdate::Interrupted { .. }))
+    }
+
+    /// Returns the attempts that were used up, leaving out those that may be made again.
     pub(super) fn spent_attempts(&self) -> Attempts {
         let postponed = self
             .outcome
             .failed_routes(|update| matches!(update, DeliveryUpdate::Postponed { .. }));
+        let unspent = postponed.union(self.interrupted());
         self.attempts
-            .restrict(self.outcome.routes().difference(postponed))
+            .restrict(self.outcome.routes().difference(unspent))
     }
 
     pub(crate) fn merge(&mut self, other: Self) {

@@ -11,7 +11,6 @@ mod job;
 mod queues;
 #[cfg(test)]
 mod tests;
-pub(crate) mod unrecorded;
 
 use std::{
     pin::pin,

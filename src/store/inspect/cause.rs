@@ -102,6 +102,11 @@ pub(crate) fn brief(error: &str) -> String {
     }
 }
 
+/// Returns the status code of the webhook's response that `error` reports.
+pub(crate) fn http_status(error: &str) -> Option<&str> {
+    Some(first_word(error.split_once(HTTP_STATUS_PREFIX)?.1))
+}
+
 /// Returns `true` if `other` is the same cause, or continues where `cause` was truncated. Values of
 /// different lengths move the point of truncation.
 pub(crate) fn covers(cause: &str, other: &str) -> bool {

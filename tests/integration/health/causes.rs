@@ -118,6 +118,19 @@ async fn outage_is_one_failure_group() {
     wait_groups(&fixture, "log", &[(3, "destination")]).await;
 }
 
+#[store_test(mongodb, sqlite)]
+async fn delivery_with_its_own_status_is_not_counted_for_an_outage() {
+    let fixture = Fixture::new().await.with_sink("hook", "retry = 'webhook'");
+    fixture.hook.respond_with(|_| Reply::status(404));
+    let _sidecar = fixture.start();
+    fixture.write(1).await;
+    fixture.wait_listed("--state retrying", 1).await;
+
+    fixture.hook.respond_with(|_| Reply::status(401));
+    fixture.write(2).await;
+    wait_groups(&fixture, "hook", &[(2, "destination"), (1, "unknown")]).await;
+}
+
 /// Waits until `status` and `check` each print one line for each of `causes`, and no other.
 async fn wait_causes(fixture: &Fixture, causes: &[&str]) {
     for command in ["status", "check"] {

@@ -216,9 +216,10 @@ impl Generator {
                 partition: text.into(),
             },
             4 => DeliveryUpdate::Parked,
-            5 => DeliveryUpdate::FailedEarlier {
+            5 => DeliveryUpdate::Interrupted {
                 attempt,
-                entry: HistoryEntry::new(TimelineKind::Failed, Some(text), Some(self.past()), true),
+                error,
+                is_sent: self.chance(0.5),
             },
             _ => DeliveryUpdate::Delivered,
         }
