@@ -25,7 +25,7 @@ mod flows;
 mod partition;
 mod partitions;
 mod pausing;
-mod slot;
+mod send;
 #[cfg(all(feature = "cli", feature = "opentelemetry"))]
 mod spans;
 mod suspects;
@@ -72,7 +72,7 @@ use partitions::Partitions;
 pub(crate) use acquire::Blocked;
 pub(crate) use breaker::MIN_BACKOFF;
 pub(crate) use partition::{Group, Load};
-pub(crate) use slot::{BatchResult, BatchSlot};
+pub(crate) use send::{BatchResult, BatchSlot};
 
 /// The partition of a sink that has no others, or of all that is not isolated in one. While its
 /// breaker is open, no rows are read. Its concurrency limit covers the other partitions too.

@@ -212,7 +212,7 @@ impl RowMatch {
         let is_new = !row.is_published && row.outstanding.as_ref().is_none_or(Vec::is_empty);
         let is_skipped = row.skipped.iter().any(|entry| is_selected(&entry.route));
 
-        if row.is_stuck() && self.problem.is_some() {
+        if !row.is_published && self.problem.is_some() {
             DeliveryState::Unreadable
         } else if row.scheduled_for().is_some() {
             DeliveryState::Scheduled
