@@ -72,7 +72,7 @@ async fn deliver_to(
         // Fail only if the pause has left one of this row's messages without a result. Otherwise it
         // was caused by a concurrent write.
         if let Some(pause) = take_pause(&worker.driver)
-            && !(completion.unattempted().is_empty() && completion.interrupted().is_empty())
+            && !completion.unattempted().is_empty()
         {
             return Err(pause.reason);
         }
@@ -88,12 +88,12 @@ async fn deliver_to(
                 DeliveryUpdate::Delivered
                 | DeliveryUpdate::Filtered { .. }
                 | DeliveryUpdate::Unroutable { .. }
+                | DeliveryUpdate::Interrupted { .. }
                 | DeliveryUpdate::Parked => continue,
                 // A stored row would become a dead letter. Here, the write fails instead.
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),
                 // The destination has asked for a delay, which does not count as an attempt.
                 DeliveryUpdate::Postponed { delay, error, .. } => (0, delay, error),
-                DeliveryUpdate::Interrupted { error, .. } => (0, RETRY_DELAY, error),
                 DeliveryUpdate::Failed { delay, error, .. } => (1, delay, error),
             };
 
@@ -174,5 +174,9 @@ async fn send_once(
     while let Some(parts) = receiver.recv().await {
         parts.into_iter().for_each(|part| completion.merge(part));
     }
+
+    // Without a row to record an outage in, its routes count as unattempted.
+    let failures = &mut completion.outcome.failures;
+    failures.retain(|(_, update)| !matches!(update, DeliveryUpdate::Interrupted { .. }));
     completion
 }

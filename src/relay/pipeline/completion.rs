@@ -191,7 +191,7 @@ impl Completion {
     }
 
     /// Returns the routes that have failed, and are still due.
-    pub(crate) fn interrupted(&self) -> RouteSet {
+    pub(super) fn interrupted(&self) -> RouteSet {
         self.outcome
             .failed_routes(|update| matches!(update, DeliveryUpdate::Interrupted { .. }))
     }
