@@ -68,7 +68,7 @@ async fn assert_state(fixture: &Fixture, state: &str, id: &str) {
     assert_eq!(listed[0]["state"], state);
 
     let table = fixture.run(&format!("list {filter}")).await;
-    assert!(table.line(id).contains(&format!("  {state} ")), "{table:?}");
+    assert!(table.line(id).contains(&format!("\t{state} ")), "{table:?}");
     let shown = fixture.run(&["show", id, "--json"]).await.json();
     assert_eq!(shown[0]["messages"][0]["delivery"]["state"], state);
 }
