@@ -252,6 +252,7 @@ fn to_update(
             let partition = sanitize_error(partition);
             return Some(DeliveryUpdate::Unroutable { attempt, partition });
         }
+
         Outcome::Pause { .. } => return None,
         Outcome::Throttled {
             reason,
@@ -272,6 +273,7 @@ fn to_update(
                 },
             });
         }
+
         Outcome::Retry(reason) => (reason, policy.after_failure(attempt.attempts + 1)),
         Outcome::Reject(reason) => (reason, policy.after_rejection(attempt.attempts + 1)),
     };
