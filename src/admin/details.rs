@@ -295,10 +295,9 @@ fn find_issue(
             | IssueScope::Deleted
             | IssueScope::Key
             | IssueScope::Unnumbered => false,
-            // The messages for the partition `name` stay outstanding (`Partition`), or are dropped
-            // for lack of a recipient (`Dropping`). These apply in any state, since a dropped
-            // delivery has already ended.
-            IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == partition,
+            IssueScope::Partition(name) => is_outstanding && Some(&**name) == partition,
+            // This applies in any state, since a dropped delivery has already ended.
+            IssueScope::Dropping(name) => Some(&**name) == partition,
         })?;
     Some(issue.reason.clone())
 }

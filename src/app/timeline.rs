@@ -95,10 +95,9 @@ pub(super) fn lines(delivery: &Delivery) -> Vec<Line> {
         lines.push(Line::future(None, "next attempt", WAITING_FOR_KEY));
     }
 
-    let issue = delivery
-        .issue
-        .as_deref()
-        .filter(|&issue| Some(issue) != delivery.error());
+    // An issue often repeats the last error, after the name of its partition.
+    let is_news = |issue: &&str| delivery.error().is_none_or(|error| !issue.ends_with(error));
+    let issue = delivery.issue.as_deref().filter(is_news);
     let orphaned = delivery
         .is_orphaned
         .then_some("no instance serves this event");
