@@ -162,6 +162,7 @@ fn assess_group(sink: &str, group: &Group, report: &mut Report) {
                 "read that instance's log",
             )
         };
+
         report.add(Issue {
             sink: Some(sink.to_owned()),
             ..issue

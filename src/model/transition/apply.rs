@@ -435,6 +435,7 @@ impl RowState {
                     entry.back_off(now.0 + millis(*delay), error);
                 }
             }
+
             // Next to an error, a later time would mean a backoff. So neither the writer's head
             // start nor `PARKED` may remain.
             DeliveryUpdate::Interrupted { attempt, error, .. } => {

@@ -595,7 +595,8 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
             ] };
             update_deliveries(&is_untried, doc! { "nextAttemptAt": PARKED })
         }
-        // Unlike a failure, this does not count as an attempt.
+
+        // The delivery stays outstanding. Only `Failed` uses up an attempt.
         DeliveryUpdate::Postponed {
             attempt,
             delay,
