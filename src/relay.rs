@@ -88,7 +88,6 @@ use upkeep::{
     gauges::Gauges,
     handover::Handover,
     maintainer::{self, RegistryMaintainer},
-    outage::OutageRecorder,
     rebalance::Rebalance,
     renamed, repair,
     reporter::Reporter,
@@ -359,6 +358,7 @@ impl Relay {
                 completions: completions.clone(),
                 sequencer: worker.add_sequencer(store.name(), self.settings.interval),
                 rereads: Default::default(),
+                unrecorded: Default::default(),
             }));
         }
         sinks
@@ -484,12 +484,6 @@ impl Relay {
         let stop = self.stop.clone();
         let (done, is_done) = oneshot::channel();
         self.spawn_cancellable(Handover::new(dispatcher, sink, operations).run(done));
-
-        let recorder = OutageRecorder {
-            dispatcher: dispatcher.clone(),
-            sink: sink.clone(),
-        };
-        self.spawn_cancellable(recorder.run());
 
         let delivery = if let Some(keyed) = KeyOrderDelivery::new(dispatcher, sink, operations) {
             keyed.run(stop).boxed()

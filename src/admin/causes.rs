@@ -163,7 +163,7 @@ fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
         Broker => {
             issue.probed_sink.is_some()
                 && failure.likely_cause == LikelyCause::Destination
-                && (failure.is_blocked || failure.reason.error.contains(&issue.remedy))
+                && failure.is_blocked
         }
         Destination => issue
             .partition

@@ -202,7 +202,7 @@ impl<'a> Plan<'a> {
             retried_sinks: BTreeSet::new(),
             summary: Summary::default(),
         };
-        // A sink's own backoff is not stored in its rows, so the sinks to retry are selected
+        // A sink's own backoff leaves no trace in its rows, so the sinks to retry are selected
         // separately. This fills in `retried_sinks`, and then `items`, `selected` and `summary`.
         plan.select_sinks(&membership);
         plan.select_rows(&membership).await?;
@@ -217,7 +217,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Retries the running sinks whose whole backlog the filter selects. The backoff of a sink
-    /// is not stored in its rows, so the filter may match none of them.
+    /// leaves no trace in its rows, so the filter may match none of them.
     fn select_sinks(&mut self, membership: &MembershipSnapshot) {
         let filter = &self.requested;
         let is_backlog = filter.state.is_none_or(StateFilter::is_backlog);

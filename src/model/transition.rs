@@ -29,6 +29,7 @@ use super::{
     route::RouteId,
     row::{Date, RowRef},
 };
+use history::HistoryEntry;
 
 /// How long a registry snapshot may be used to complete rows, by the server's clock.
 pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
@@ -263,12 +264,10 @@ pub(crate) enum DeliveryUpdate {
         /// `false` if the message was held back, so that the history counts no attempt.
         is_sent: bool,
     },
-    /// A failure whose retry the whole sink's breaker or a cursor schedules. Uses up no attempt, and
-    /// does not apply during a backoff. The delivery stays due, or left to its cursor.
-    Interrupted {
+    /// Adds failures to the history that caused no update. It precedes the result of `attempt`.
+    FailedEarlier {
         attempt: Attempt,
-        error: Reason,
-        is_sent: bool,
+        entry: HistoryEntry,
     },
     /// The row waits for an earlier row of its key. Does not apply to a delivery that has failed or
     /// is a replay, because those keep their own schedule.

@@ -88,7 +88,7 @@ async fn deliver_to(
                 DeliveryUpdate::Delivered
                 | DeliveryUpdate::Filtered { .. }
                 | DeliveryUpdate::Unroutable { .. }
-                | DeliveryUpdate::Interrupted { .. }
+                | DeliveryUpdate::FailedEarlier { .. }
                 | DeliveryUpdate::Parked => continue,
                 // A stored row would become a dead letter. Here, the write fails instead.
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),
@@ -150,6 +150,7 @@ async fn send_once(
         // Key order and the count of repeated reads apply only to stored rows.
         sequencer: None,
         rereads: Default::default(),
+        unrecorded: Default::default(),
     };
     let sendable = Sendable {
         row: row.clone(),
@@ -174,9 +175,5 @@ async fn send_once(
     while let Some(parts) = receiver.recv().await {
         parts.into_iter().for_each(|part| completion.merge(part));
     }
-
-    // Without a row to record an outage in, its routes count as unattempted.
-    let failures = &mut completion.outcome.failures;
-    failures.retain(|(_, update)| !matches!(update, DeliveryUpdate::Interrupted { .. }));
     completion
 }

@@ -5,7 +5,6 @@ pub(crate) mod cleanup;
 pub(super) mod gauges;
 pub(super) mod handover;
 pub(super) mod maintainer;
-pub(super) mod outage;
 pub(super) mod rebalance;
 pub(super) mod renamed;
 pub(super) mod repair;

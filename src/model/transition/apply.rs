@@ -255,11 +255,7 @@ impl DeliveryUpdate {
     /// Returns the attempt that has failed at `now`, and its entry for the history.
     pub(crate) fn failure(&self, now: Date) -> Option<(Attempt, HistoryEntry)> {
         let (kind, attempt, error, is_sent) = match self {
-            Self::Interrupted {
-                attempt,
-                error,
-                is_sent,
-            } => (TimelineKind::Failed, attempt, error, *is_sent),
+            Self::FailedEarlier { attempt, entry } => return Some((*attempt, entry.clone())),
             Self::Failed { attempt, error, .. } => (TimelineKind::Failed, attempt, error, true),
             Self::Dead { attempt, error } => (TimelineKind::DeadLettered, attempt, error, true),
             // Handing a delivery over to the pump is no failure.
@@ -409,6 +405,7 @@ impl RowState {
         self.note_result(route, update, now);
         match update {
             DeliveryUpdate::Delivered => self.clear(route),
+            DeliveryUpdate::FailedEarlier { .. } => {}
             // The delivery waits for an earlier row of its key. `park` moves its next attempt far
             // into the future, so that polls do not read it.
             DeliveryUpdate::Parked => self.park(route),
@@ -433,17 +430,6 @@ impl RowState {
             } => {
                 if let Some(entry) = self.delivery_at(route, *attempt) {
                     entry.back_off(now.0 + millis(*delay), error);
-                }
-            }
-
-            // Next to an error, a later time would mean a backoff. So neither the writer's head
-            // start nor `PARKED` may remain.
-            DeliveryUpdate::Interrupted { attempt, error, .. } => {
-                if let Some(entry) = self.delivery_at(route, *attempt)
-                    && !entry.is_waiting(now)
-                {
-                    entry.next_attempt_at = entry.next_attempt_at.min(Some(now.0));
-                    entry.error = Some(error.clone());
                 }
             }
 

@@ -109,7 +109,7 @@ impl HistoryEntry {
             self.attempts = self.attempts.saturating_add(last.attempts);
             if is_repeat {
                 self.count = self.count.saturating_add(last.count);
-                self.last_at = self.at;
+                self.last_at = self.last_at.or(self.at);
                 self.at = last.at;
                 entries.pop();
             }

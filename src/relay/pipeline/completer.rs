@@ -278,11 +278,11 @@ impl Completer {
         self.in_flight
             .mark_written(written, &refused.keys().cloned().collect());
 
-        let has_due_routes = |completion: &Completion| {
-            !completion.unattempted().is_empty() || !completion.interrupted().is_empty()
-        };
-        if completions.iter().any(has_due_routes) {
-            // The rows now list those routes, so the per-sink pumps can find them.
+        if completions
+            .iter()
+            .any(|completion| !completion.unattempted().is_empty())
+        {
+            // The rows now list their unattempted routes, so the per-sink pumps can find them.
             self.timer.wake();
         }
     }
@@ -480,6 +480,7 @@ impl Completer {
     /// Returns the updates of the routes in `outcome`. For a named event, adds those of the other
     /// routes that the outcome settles.
     fn route_updates(&self, outcome: &RowOutcome, registry: &RegisteredRoutes) -> RouteUpdates {
+        // The earlier failures of a route precede its result.
         let delivered = outcome
             .done
             .iter()

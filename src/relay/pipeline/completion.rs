@@ -190,20 +190,13 @@ impl Completion {
         }
     }
 
-    /// Returns the routes that have failed, and are still due.
-    pub(super) fn interrupted(&self) -> RouteSet {
-        self.outcome
-            .failed_routes(|update| matches!(update, DeliveryUpdate::Interrupted { .. }))
-    }
-
-    /// Returns the attempts that were used up, leaving out those that may be made again.
+    /// Returns the attempts that were used up, leaving out those that were skipped or postponed.
     pub(super) fn spent_attempts(&self) -> Attempts {
         let postponed = self
             .outcome
             .failed_routes(|update| matches!(update, DeliveryUpdate::Postponed { .. }));
-        let unspent = postponed.union(self.interrupted());
         self.attempts
-            .restrict(self.outcome.routes().difference(unspent))
+            .restrict(self.outcome.routes().difference(postponed))
     }
 
     pub(crate) fn merge(&mut self, other: Self) {

@@ -22,6 +22,7 @@ mod concurrency;
 mod consumers;
 mod events;
 mod flows;
+mod outage;
 mod partition;
 mod partitions;
 mod pausing;
@@ -49,8 +50,9 @@ use crate::{
         failure::{Reason, Streak},
         pause::{Pause, PauseState},
         rate_limit::SlidingWindow,
-        row::Date,
+        row::{Date, RowId},
         sink::{HealthIssue, IssueScope},
+        transition::history::HistoryEntry,
     },
     routing::message::Message,
     settings::Settings,
@@ -66,6 +68,7 @@ use crate::{
 };
 use acquire::Calls;
 use consumers::Consumers;
+use outage::LastOutage;
 use partition::{Partition, Signal};
 use partitions::Partitions;
 
@@ -80,6 +83,9 @@ const WHOLE_SINK: &str = "";
 
 /// One probe in this many prefers a message that has failed once.
 const RETRY_PROBE_PERIOD: u64 = 3;
+
+/// How often a sink that is not ready is asked for the reason.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(200);
 
 const PAUSED_AFTER_OUTAGE: &str = "the backlog needs operator approval after an outage";
 const PAUSED_AFTER_CANARY: &str =
@@ -119,6 +125,7 @@ struct State {
     calls: Calls,
     /// How often a breaker has opened.
     openings: u64,
+    last_outage: LastOutage,
     consumers: Consumers,
     rate_limit: Option<SlidingWindow>,
     log_throttle: LogThrottle,
@@ -150,6 +157,7 @@ impl Driver {
             partitions: Partitions::new(name, limits, timeout, settings.interval),
             calls: Calls::new(),
             openings: 0,
+            last_outage: LastOutage::default(),
             consumers: Consumers::default(),
             rate_limit: options.rate_limit.map(SlidingWindow::new),
             log_throttle: LogThrottle::default(),
@@ -212,6 +220,7 @@ impl Driver {
                 Some(()) = readiness_changed => {}
                 _ = availability.changed() => {}
                 () = sleep_until_opt(probe_at) => {}
+                () = tokio::time::sleep(HEALTH_INTERVAL), if !self.is_ready() => {}
             }
         }
     }
@@ -219,12 +228,24 @@ impl Driver {
     /// Publishes the availability and wakes blocked callers. Returns the end of the backoff if the
     /// breaker of the whole sink is open.
     fn notify(&self) -> Option<Instant> {
+        let issues = (!self.is_ready()).then(|| self.sink.health());
+        let disconnect = issues
+            .iter()
+            .flatten()
+            .find(|issue| issue.scope == IssueScope::Sink);
+
         // Hold the lock, so that concurrent calls publish in the order in which they looked.
-        let state = lock(&self.state);
+        let state = &mut *lock(&self.state);
         let whole_sink = state.partitions.get(WHOLE_SINK);
         let probe_at =
             whole_sink.and_then(|partition| partition.breaker.open_until(Instant::now()));
         let is_available = !self.is_suspended() && probe_at.is_none();
+
+        let failure = whole_sink
+            .filter(|partition| partition.is_outage && probe_at.is_some())
+            .and_then(|partition| partition.issue(Instant::now()));
+        let error = disconnect.map(|issue| &issue.reason).or(failure);
+        state.last_outage.observe(error.map(|reason| &**reason));
 
         self.availability
             .send_if_modified(|current| std::mem::replace(current, is_available) != is_available);
@@ -244,17 +265,6 @@ impl Driver {
     /// Returns `false` while the sink itself reports that it cannot send.
     pub(crate) fn is_ready(&self) -> bool {
         self.readiness.as_ref().is_none_or(|ready| *ready.borrow())
-    }
-
-    /// Returns why the sink itself reports that it cannot send, unless it is paused anyway.
-    pub(crate) fn connection_error(&self) -> Option<Reason> {
-        if self.is_ready() || *self.pause_state.borrow() != PauseState::Running {
-            return None;
-        }
-
-        let mut issues = self.sink.health().into_iter();
-        let issue = issues.find(|issue| issue.scope == IssueScope::Sink)?;
-        Some(issue.reason)
     }
 
     fn is_suspended(&self) -> bool {
@@ -310,7 +320,7 @@ impl Driver {
 
     /// Returns the delay for a message that was not sent, or throttled without `retry_after`.
     ///
-    /// `None` means that the whole sink is unavailable. The row then needs no delay, because the
+    /// `None` means that the whole sink is unavailable. The row then needs no update, because the
     /// pumps read nothing until the sink recovers.
     pub(crate) fn deferral(&self, message: &Message) -> Option<Duration> {
         let mut state = lock(&self.state);
@@ -337,6 +347,11 @@ impl Driver {
         self.read_partition(message, |partition| {
             partition.last_error(message, Instant::now()).cloned()
         })
+    }
+
+    /// See [`LastOutage::take`].
+    pub(super) fn take_outage(&self, row: &RowId, route: usize, due: Date) -> Option<HistoryEntry> {
+        lock(&self.state).last_outage.take(row, route, due)
     }
 
     /// Opens the breaker of the event of `message`, for an outage that the caller has detected.

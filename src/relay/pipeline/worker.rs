@@ -11,6 +11,7 @@ mod job;
 mod queues;
 #[cfg(test)]
 mod tests;
+pub(crate) mod unrecorded;
 
 use std::{
     pin::pin,

@@ -72,7 +72,7 @@ struct Sent {
     len: usize,
     /// The first row and its number.
     head: (RowRef, i64),
-    /// Whether the first row has failed before, and the sink as a whole is still available.
+    /// Whether the first row has failed or was postponed before.
     is_waiting: bool,
     /// `None` if a row got no outcome.
     written: Option<Written>,
@@ -220,12 +220,9 @@ impl KeyOrderDelivery {
                 .dispatcher
                 .in_flight
                 .track_ordered(self.sink.routes, len);
-            let worker = self.sink.worker.clone();
             sending.push(Box::pin(async move {
                 let written = written.await.ok();
                 drop(guard);
-                // Lookups wait for a sink that is down. Blocking the key would park its backlog.
-                let is_waiting = is_waiting && worker.driver.is_available();
                 Sent {
                     key,
                     len,

@@ -85,65 +85,25 @@ async fn success_keeps_the_failures_before_it() {
     futures::future::join_all(cases.map(run)).await;
 }
 
-/// Waits until the delivery of `id` to `sink` is retrying because of `error`, and returns it.
-async fn wait_retrying(fixture: &Fixture, id: &str, sink: &str, error: &str) -> Value {
-    eventually(TIMEOUT, &format!("{id} fails for {sink}"), async || {
-        let delivery = show(fixture, id, sink).await;
-        let is_retrying =
-            delivery["state"] == "retrying" && delivery["error"].to_string().contains(error);
-        is_retrying
-            .then(|| delivery.clone())
-            .ok_or(delivery.to_string())
-    })
-    .await
-}
-
-#[store_test(mongodb, sql)]
-async fn failed_attempt_is_stored_at_once_and_survives_a_crash() {
-    let run = async |(order, status): (&str, u16)| {
-        let mut fixture = Fixture::empty().await;
-        fixture.run(&["init", OUTBOX, "--ordered"]).await;
-        fixture.add_sink("hook", order);
-        fixture.hook.respond_with(move |_| Reply::status(status));
-        for (id, seq) in [("first", 1_i64), ("second", 2)] {
-            let sequence = bson::doc! { "key": "k", "seq": seq };
-            let row = test_support::with(keyed(due(id, 0), "k"), sequence);
-            fixture.insert(row).await;
-        }
-
-        let sidecar = fixture.start();
-        wait_retrying(&fixture, "first", "hook", &status.to_string()).await;
-        sidecar.kill();
-        fixture.hook.respond_with(|_| Reply::status(204));
-        let _sidecar = fixture.start();
-        fixture.wait_finished().await;
-
-        let delivery = show(&fixture, "first", "hook").await;
-        assert_eq!(kinds(&delivery), ["created", "failed", "delivered"]);
-        assert!(delivery["attempts"].as_u64() > Some(1), "{delivery}");
-    };
-    let cases = [("", 401), ("order = 'key'", 503), ("order = 'commit'", 500)];
-    futures::future::join_all(cases.map(run)).await;
-}
-
 #[store_test(mongodb, sql)]
 async fn events_that_waited_for_an_outage_keep_its_error() {
     let (proxy, uri) = Proxy::for_amqp(&amqp_uri().await);
     let fixture = Fixture::new().await.with("AMQP", uri).with_sink("hook", "");
-    let sidecar = fixture.start().ready().await;
+    let _sidecar = fixture.start().ready().await;
 
     proxy.disconnect();
     fixture.hook.respond_with(|_| Reply::status(503));
     let ids = ["first", "second", "third"];
     for id in ids {
         fixture.insert(due(id, 0)).await;
-        wait_retrying(&fixture, id, "hook", "503").await;
-        wait_retrying(&fixture, id, "amqp", "").await;
+        eventually(TIMEOUT, "both sinks are down", async || {
+            let status = fixture.try_run("status").await.stdout;
+            status.contains("not connected") && status.contains("503")
+        })
+        .await;
     }
-    sidecar.kill();
     proxy.restore();
     fixture.hook.respond_with(|_| Reply::status(204));
-    let _sidecar = fixture.start();
     fixture.wait_finished().await;
     fixture.insert(due("later", 0)).await;
     fixture.wait_finished().await;

@@ -100,7 +100,7 @@ impl BatchSlot<'_> {
                 retry_after,
             }) => {
                 // A refused message may have reached some of its consumers, so it is not the next
-                // probe. While the whole sink waits, its rows need no delay.
+                // probe. While the whole sink waits, its rows need no update.
                 let delay = (self.driver.interval / 2).max(retry_after.unwrap_or_default());
                 throttle_all(reason, (self.partition != WHOLE_SINK).then_some(delay))
             }

@@ -8,12 +8,12 @@ use std::sync::{Arc, atomic::AtomicUsize};
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::Worker;
+use super::{Worker, unrecorded::UnrecordedFailures};
 use crate::{
     error::BoxError,
     model::{
         retry::{RetryDecision, RetryPolicy},
-        row::{Row, RowId, now_millis},
+        row::{Date, Row, RowId, now_millis},
     },
     relay::pipeline::{
         completion::{Ack, Completion, Written},
@@ -46,6 +46,7 @@ pub(crate) struct SinkHandle {
     pub(crate) sequencer: Option<Arc<Sequencer>>,
     /// How many waiting messages were read in vain since the sink's pump last paused for them.
     pub(crate) rereads: AtomicUsize,
+    pub(crate) unrecorded: UnrecordedFailures,
 }
 
 /// What a sink's routes make of a row.
@@ -138,7 +139,8 @@ impl SinkHandle {
         written
     }
 
-    /// Converts an outcome into a row update, and logs failures. Returns `None` for a pause.
+    /// Converts an outcome into a row update, and logs failures. Returns `None` if the row stays
+    /// unchanged, because the sink is paused, or throttled without naming a delay.
     ///
     /// `name` is that of a named event. `partition`, such as an exchange, is recorded only for an
     /// unroutable message.
@@ -192,6 +194,23 @@ impl SinkHandle {
         update
     }
 
+    /// Returns the update that must precede the result of `attempt`: the delivery's unrecorded
+    /// failures, or else the outage for which it has waited since it was `due`.
+    pub(crate) fn take_earlier_failure(
+        &self,
+        row: &RowId,
+        route: usize,
+        attempt: Attempt,
+        due: Option<i64>,
+    ) -> Option<DeliveryUpdate> {
+        // A retry or a replay became due later than its row.
+        let outage = due
+            .filter(|_| attempt == Attempt::default())
+            .and_then(|due| self.worker.driver.take_outage(row, route, Date(due)))
+            .map(|entry| DeliveryUpdate::FailedEarlier { attempt, entry });
+        self.unrecorded.take(row, route, attempt).or(outage)
+    }
+
     /// Counts an outcome in the metrics of `route`. `name` is that of a named event.
     pub(crate) fn record_metrics(
         &self,
@@ -236,8 +255,8 @@ impl SinkHandle {
 /// A transient failure (`Retry`) or a permanent one (`Reject`) uses an attempt, and `policy`
 /// chooses between another attempt after a delay (`Failed`) and a dead letter (`Dead`).
 ///
-/// Throttling never counts as an attempt. Without a `retry_after`, the row is retried when the sink
-/// is available again. A pause leaves the row unchanged, and returns `None`.
+/// Throttling never counts as an attempt. Without a `retry_after` it returns `None`: the row is
+/// left unchanged and is retried when the sink is available again. The same goes for a pause.
 fn to_update(
     outcome: &Outcome,
     partition: &str,
@@ -252,28 +271,18 @@ fn to_update(
             let partition = sanitize_error(partition);
             return Some(DeliveryUpdate::Unroutable { attempt, partition });
         }
-
         Outcome::Pause { .. } => return None,
         Outcome::Throttled {
             reason,
             retry_after,
         } => {
-            let error = sanitize_reason(reason);
-            return Some(match *retry_after {
-                Some(delay) => DeliveryUpdate::Postponed {
-                    attempt,
-                    delay,
-                    error,
-                    is_sent: true,
-                },
-                None => DeliveryUpdate::Interrupted {
-                    attempt,
-                    error,
-                    is_sent: true,
-                },
+            return retry_after.map(|delay| DeliveryUpdate::Postponed {
+                attempt,
+                delay,
+                error: sanitize_reason(reason),
+                is_sent: true,
             });
         }
-
         Outcome::Retry(reason) => (reason, policy.after_failure(attempt.attempts + 1)),
         Outcome::Reject(reason) => (reason, policy.after_rejection(attempt.attempts + 1)),
     };

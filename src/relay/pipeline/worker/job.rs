@@ -267,7 +267,7 @@ impl Jobs {
     }
 
     /// Records the outcome of a message on each of its routes. Unless it `was_sent`, the worker has
-    /// held it back or aborted it.
+    /// held it back.
     pub(super) fn record(
         &mut self,
         reply: Reply,
@@ -291,18 +291,21 @@ impl Jobs {
 
             let mut update =
                 sink.resolve(&row.id, name, route, message.partition(), attempt, outcome);
-            match &mut update {
-                Some(DeliveryUpdate::Postponed { is_sent, .. }) => *is_sent = was_sent,
-                // The backlog of a sink that is down stays untouched. A sink also withholds a
-                // message whose lease has ended, which is no failure.
-                Some(DeliveryUpdate::Interrupted { .. })
-                    if !was_sent || !message.deadline.is_valid() =>
-                {
-                    update = None;
-                }
-                _ => {}
+            if let Some(DeliveryUpdate::Postponed { is_sent, .. }) = &mut update {
+                *is_sent = was_sent;
             }
-            completion.record(route, update);
+
+            if update.is_some() {
+                let due = row.not_before.max(Some(row.created_at()));
+                let earlier = sink.take_earlier_failure(&row.id, route, attempt, due);
+                completion.record(route, earlier);
+                completion.record(route, update);
+            } else if let Some(error) = outcome.error()
+                && was_sent
+                && message.deadline.is_valid()
+            {
+                sink.unrecorded.add(&row.id, route, attempt, error);
+            }
         }
 
         self.release(reply);

@@ -264,9 +264,8 @@ impl<'a> Queues<'a> {
     /// Reports the outcomes of a batch, or queues its messages again for bisection.
     pub(super) fn finish(&mut self, FinishedBatch { result, contents }: FinishedBatch) {
         self.in_flight -= contents.messages.len();
-        let was_sent = result != BatchResult::Aborted;
         match self.outcomes(result, &contents.messages) {
-            Some(outcomes) => self.report(contents, outcomes, was_sent),
+            Some(outcomes) => self.report(contents, outcomes),
             None => self.bisect(contents),
         }
     }
@@ -284,7 +283,7 @@ impl<'a> Queues<'a> {
 
     /// Records the outcomes of each run up to its first failure. The rest of a failed run gets no
     /// outcome, and the unsent rest of a successful one is queued again.
-    fn report(&mut self, contents: Contents, outcomes: Vec<Outcome>, was_sent: bool) {
+    fn report(&mut self, contents: Contents, outcomes: Vec<Outcome>) {
         let mut sent = contents
             .messages
             .into_iter()
@@ -297,7 +296,7 @@ impl<'a> Queues<'a> {
                     self.jobs.release(reply);
                 } else {
                     has_failed = outcome.error().is_some();
-                    self.jobs.record(reply, &message, &outcome, was_sent);
+                    self.jobs.record(reply, &message, &outcome, true);
                 }
             }
 

@@ -493,8 +493,6 @@ async fn longest_retry_after_applies_to_all_requests() {
     assert_eq!(outbox.calls().len(), 33);
     assert_eq!(outbox.driver().health_issues().len(), 1);
     assert_eq!(outbox.count(|row| row.updates > 0 || row.is_claimed), 0);
-    let interruptions: u32 = outbox.rows().iter().map(|row| row.interruptions).sum();
-    assert_eq!(interruptions, 33);
     outbox.wait_delivered(132, secs(6)).await;
 }
 
@@ -599,10 +597,7 @@ async fn requested_pause_lasts_until_stored_and_resumed() {
     outbox.driver().set_paused(true);
     sleep(secs(60)).await;
     assert_eq!(outbox.calls().len(), 1);
-    assert_eq!(
-        outbox.count(|row| row.updates + row.interruptions > 0 || row.is_claimed),
-        0
-    );
+    assert_eq!(outbox.count(|row| row.updates > 0 || row.is_claimed), 0);
 
     outbox.driver().set_paused(false);
     outbox.wait_delivered(300, secs(1)).await;
@@ -705,10 +700,7 @@ async fn unready_sink_receives_nothing() {
     ready.send_replace(false);
     sleep(secs(61)).await;
     assert_eq!(outbox.delivered(), 100);
-    assert_eq!(
-        outbox.count(|row| row.updates + row.interruptions > 0 || row.is_claimed),
-        0
-    );
+    assert_eq!(outbox.count(|row| row.updates > 0 || row.is_claimed), 0);
 
     ready.send_replace(true);
     outbox.wait_delivered(300, secs(1)).await;
@@ -808,10 +800,7 @@ async fn queued_messages_are_released_when_the_lease_ends() {
 
         sleep(secs(60)).await;
         assert_eq!((outbox.calls().len(), outbox.delivered()), (1, 100));
-        assert_eq!(
-            outbox.count(|row| row.updates + row.interruptions > 0 || row.is_claimed),
-            0
-        );
+        assert_eq!(outbox.count(|row| row.updates > 0 || row.is_claimed), 0);
 
         outbox.renew_lease();
         outbox.wait_delivered(300, secs(30)).await;
@@ -841,10 +830,7 @@ async fn abort_releases_everything_and_later_sends_work() {
     outbox.driver().abort();
     sleep(ms(1)).await;
     assert_eq!((outbox.calls().len(), outbox.delivered()), (1, 0));
-    assert_eq!(
-        outbox.count(|row| row.updates + row.interruptions > 0 || row.is_claimed),
-        0
-    );
+    assert_eq!(outbox.count(|row| row.updates > 0 || row.is_claimed), 0);
 
     outbox.wait_delivered(300, secs(5)).await;
 }

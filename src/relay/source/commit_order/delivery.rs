@@ -479,7 +479,7 @@ impl<'a> DeliveryLoop<'a> {
             return Ok(false);
         };
 
-        let position = usize::from(policy.step == Step::Neighbour);
+        let is_head = policy.step != Step::Neighbour;
 
         // Refusals use no attempts, so `on_refusal` starts a neighbour test once they have lasted
         // long enough. A pause or throttling says nothing about the head, and cancels a test.
@@ -502,11 +502,8 @@ impl<'a> DeliveryLoop<'a> {
         };
 
         let failures = policy.failures;
-        // A dead letter records its own failure. A rejected neighbour is one already.
-        let is_dead = decision == Decision::DeadLetter
-            || (position > 0 && matches!(outcome, Outcome::Reject(_)));
-        if !is_dead && let (Some(item), Some(error)) = (self.queue.get(position), outcome.error()) {
-            self.checkpoint.completions.extend(item.to_failure(error));
+        if is_head && decision != Decision::DeadLetter {
+            self.queue[0].note_failure(&stream.sink, outcome);
         }
 
         // Carry out the decision.

@@ -15,7 +15,7 @@ use crate::{
     },
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
-    store::{Attempt, DeliveryUpdate, feed::ordered::Phase, sanitize_reason},
+    store::{Attempt, DeliveryUpdate, feed::ordered::Phase},
 };
 
 pub(super) struct Item {
@@ -91,20 +91,17 @@ impl Item {
         self.results.extend(results);
     }
 
-    /// Returns the update that records a failure of the next message, which will be retried.
-    pub(super) fn to_failure(&self, error: &Reason) -> Option<Completion> {
-        let row = self.row.as_ref().filter(|_| !self.is_toa_managed)?;
-        let (routes, _) = self.unsent.first()?;
-        let update = DeliveryUpdate::Interrupted {
-            // The cursor counts the attempts, and replays bypass it.
-            attempt: Attempt::default(),
-            error: sanitize_reason(error),
-            is_sent: true,
-        };
-
-        let mut completion = Completion::uniform(row, *routes, &update);
-        completion.outcome.event = self.event.clone();
-        Some(completion)
+    /// Remembers for the row's history that its next message has failed, and will be retried.
+    pub(super) fn note_failure(&self, sink: &SinkHandle, outcome: &Outcome) {
+        if let (Some(row), Some((routes, _)), Some(error)) =
+            (&self.row, self.unsent.first(), outcome.error())
+        {
+            // Replays bypass commit order.
+            for route in routes.iter() {
+                sink.unrecorded
+                    .add(&row.id, route, Attempt::default(), error);
+            }
+        }
     }
 
     /// Drops the messages for `routes`. Returns `true` if that changes what is left to send.
@@ -191,6 +188,8 @@ impl Item {
                 *attempt,
                 result,
             );
+            let earlier = sink.take_earlier_failure(&row.id, *route, *attempt, self.created_at);
+            completion.record(*route, earlier);
             completion.record(*route, update);
         }
 

@@ -545,19 +545,19 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
 /// Returns a note of the failure that `update` reports, unless it is late or was reported before.
 fn note_failure(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
     let (attempt, entry) = update.failure(Date(0))?;
-    let entry = history::entry(entry.kind, entry.detail.as_deref(), entry.attempts > 0);
+    let entry = if matches!(update, DeliveryUpdate::FailedEarlier { .. }) {
+        doc! { "$literal": bson::serialize_to_bson(&entry).ok()? }
+    } else {
+        history::entry(entry.kind, entry.detail.as_deref(), entry.attempts > 0)
+    };
 
-    let is_new = doc! { "$or": [update.uses_attempt(), has_no_backoff()] };
-    let condition = doc! { "$and": [matches_attempt(route, attempt), is_new] };
-    Some(note("$deliveries", &condition, entry))
-}
-
-/// Matches a delivery that is not waiting for the end of a backoff.
-fn has_no_backoff() -> Document {
-    doc! { "$or": [
+    let is_new = doc! { "$or": [
+        update.uses_attempt(),
         { "$not": [has_type("$$this.error", "string")] },
         { "$lte": ["$$this.nextAttemptAt", server_now()] },
-    ] }
+    ] };
+    let condition = doc! { "$and": [matches_attempt(route, attempt), is_new] };
+    Some(note("$deliveries", &condition, entry))
 }
 
 /// Notes a delivery that succeeded at once, with the latest time it can have.
@@ -583,7 +583,7 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
     let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;
 
     Some(match update {
-        DeliveryUpdate::Delivered => return None,
+        DeliveryUpdate::Delivered | DeliveryUpdate::FailedEarlier { .. } => return None,
 
         // The row waits for an earlier row of its key. `PARKED` is a time that never comes, so the
         // poll for due retries ignores it. A failed or replayed delivery keeps its own schedule.
@@ -605,13 +605,6 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
         } => {
             let fields = with_error(doc! { "nextAttemptAt": now_plus(*delay) }, error);
             update_deliveries(&is_current(attempt), fields)
-        }
-        DeliveryUpdate::Interrupted { attempt, error, .. } => {
-            // `$min` would give a time to a delivery that is left to a cursor.
-            let is_ahead = doc! { "$gt": ["$$this.nextAttemptAt", server_now()] };
-            let due = doc! { "$cond": [is_ahead, server_now(), "$$this.nextAttemptAt"] };
-            let condition = doc! { "$and": [is_current(attempt), has_no_backoff()] };
-            update_deliveries(&condition, with_error(doc! { "nextAttemptAt": due }, error))
         }
         DeliveryUpdate::Failed {
             attempt,

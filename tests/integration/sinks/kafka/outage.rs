@@ -15,7 +15,7 @@ use super::{events, login, numbers, sorted_numbers, start, topic_of, with_sink};
 use crate::sinks::{numbered, wait_status};
 
 #[store_test(mongodb, nightly)]
-async fn outage_rewrites_few_rows_and_bounds_memory() {
+async fn outage_rewrites_no_rows_and_bounds_memory() {
     let kafka = Cluster::start().await;
     let fixture = with_sink(&kafka.brokers(), "").await;
     let topic = topic_of(&fixture, "placed");
@@ -45,9 +45,7 @@ async fn outage_rewrites_few_rows_and_bounds_memory() {
     let rows = collection.find(doc! {}).projection(doc! { "event": 0 });
     let rows: Vec<_> = rows.await.unwrap().try_collect().await.unwrap();
     let is_untouched = |row: &&Document| state::outstanding(row) == Outstanding::All;
-    // Only the rows in flight and a hundred others record the outage.
-    let untouched = rows.iter().filter(is_untouched).count();
-    assert!(untouched >= 1000, "{untouched}");
+    assert_eq!(rows.iter().filter(is_untouched).count(), 1500);
     // The memory of the idle process is mostly the code of a debug build.
     let growth_mib = (sidecar.peak_memory() - idle_kib) / 1024;
     assert!(growth_mib < 128, "{growth_mib} MiB");

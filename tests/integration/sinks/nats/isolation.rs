@@ -75,7 +75,7 @@ async fn failing_subjects_and_messages_delay_nothing_else_and_are_named() {
 }
 
 #[store_test(sqlite)]
-async fn outage_leaves_most_rows_unchanged_and_is_explained() {
+async fn outage_leaves_rows_unchanged_and_is_explained() {
     const ROWS: usize = 2000;
     let nats = server().await;
     let fixture = with_sink(&nats, "").await;
@@ -86,8 +86,9 @@ async fn outage_leaves_most_rows_unchanged_and_is_explained() {
     // The first rows are sent before the sink can know.
     nats.node().pause();
     fixture.insert_all(events("placed", 10)).await;
+    let before = fixture.rows().await;
     wait_status(&fixture, &["not connected to NATS"]).await;
-    fixture.wait_listed("--state retrying", 10).await;
+    assert_eq!(fixture.rows().await, before);
 
     nats.node().kill().await;
     let backlog = format!(
@@ -100,8 +101,6 @@ async fn outage_leaves_most_rows_unchanged_and_is_explained() {
     let refused: &[&str] = &["not connected to NATS", "refused"];
     wait_status(&fixture, refused).await;
     sidecar.wait_for_log("refused").await;
-    fixture.wait_listed("--state retrying", 100).await;
-    fixture.wait_listed("--state pending", ROWS - 90).await;
     let peak = sidecar.peak_memory();
     assert!(peak < 128 * 1024, "{peak} KiB");
 

@@ -148,8 +148,6 @@ pub(super) struct RowState {
     pub(crate) attempts: u32,
     /// How often a failure or postponement was written to the row.
     pub(super) updates: u32,
-    /// The failures that were recorded without a delay, which `updates` leaves out.
-    pub(super) interruptions: u32,
     due_at: Duration,
 }
 
@@ -255,6 +253,7 @@ fn connect(worker: &Arc<Worker>, routes: &Arc<Routes>) -> (Arc<SinkHandle>, Comp
         completions,
         sequencer: None,
         rereads: Default::default(),
+        unrecorded: Default::default(),
     };
     (Arc::new(sink), receiver)
 }
@@ -363,9 +362,7 @@ impl Simulation {
             let first_lane = take(&mut start_lane);
             let is_due = |row: &RowState| {
                 let is_outstanding = row.delivered_at.is_none() && !row.is_dead;
-                is_outstanding
-                    && row.due_at <= now
-                    && (row.updates + row.interruptions > 0) == polls_retries
+                is_outstanding && row.due_at <= now && (row.updates > 0) == polls_retries
             };
             let mut due: Vec<usize> = (0..rows.len()).filter(|&it| is_due(&rows[it])).collect();
             due.sort_by_key(|row| (row + lanes - first_lane) % lanes);
@@ -409,7 +406,7 @@ impl Simulation {
             ..Attempt::default()
         };
         attempts.add(0, attempt);
-        if state.updates + state.interruptions > 0 {
+        if state.updates > 0 {
             attempts.waiting.insert(0);
         }
 
@@ -482,13 +479,10 @@ impl Simulation {
         let (attempts, delay) = match update? {
             DeliveryUpdate::Parked
             | DeliveryUpdate::Delivered
+            | DeliveryUpdate::FailedEarlier { .. }
             | DeliveryUpdate::Filtered { .. }
             | DeliveryUpdate::Unroutable { .. } => {
                 row.delivered_at = Some(now);
-                return None;
-            }
-            DeliveryUpdate::Interrupted { .. } => {
-                row.interruptions += 1;
                 return None;
             }
             DeliveryUpdate::Postponed { delay, .. } => (0, Some(delay)),

@@ -86,7 +86,7 @@ fn appended() -> Document {
     let added = doc! { "$mergeObjects": ["$$note.entry", &totals] };
     let merged = doc! { "$mergeObjects": ["$$last", totals, {
         "count": sum("count"),
-        "lastAt": "$$note.entry.at",
+        "lastAt": { "$ifNull": ["$$note.entry.lastAt", "$$note.entry.at"] },
     }] };
 
     let is_new = doc! { "$ne": [

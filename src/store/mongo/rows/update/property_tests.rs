@@ -216,10 +216,9 @@ impl Generator {
                 partition: text.into(),
             },
             4 => DeliveryUpdate::Parked,
-            5 => DeliveryUpdate::Interrupted {
+            5 => DeliveryUpdate::FailedEarlier {
                 attempt,
-                error,
-                is_sent: self.chance(0.5),
+                entry: HistoryEntry::new(TimelineKind::Failed, Some(text), Some(self.past()), true),
             },
             _ => DeliveryUpdate::Delivered,
         }
