@@ -17,7 +17,7 @@ use crate::{
     },
     registry::ReportedIssue,
     routing::outbox_name::OutboxName,
-    store::backlog::OldestRow,
+    store::{backlog::OldestRow, inspect::StateFilter},
     telemetry::command::CliCommand,
     util::{
         clock::format_secs,
@@ -158,7 +158,7 @@ impl SinkStatus {
         let remedy = format!(
             "{}; retries continue automatically, and {}",
             fix(self.fault),
-            retry_now(&self.sink)
+            retry_now(&self.sink, StateFilter::Retrying)
         );
         Some(Issue {
             fault: self.fault,
@@ -565,10 +565,10 @@ pub(crate) fn fix(fault: Option<Fault>) -> &'static str {
     }
 }
 
-fn retry_now(sink: &str) -> String {
+fn retry_now(sink: &str, state: StateFilter) -> String {
     let replay = CliCommand::new("replay")
         .option("--sink", sink)
-        .flags("--state retrying");
+        .option("--state", state.as_str());
     format!("`{replay}` retries now")
 }
 
@@ -646,7 +646,13 @@ fn reported_kind(scope: &IssueScope) -> IssueKind {
 fn reported_remedy(sink: &str, scope: &IssueScope, fault: Option<Fault>) -> String {
     use IssueScope::*;
     let fix = fix(fault);
-    let retry = retry_now(sink);
+    // The rows of a sink that is down as a whole stay pending.
+    let state = if *scope == Sink {
+        StateFilter::Backlog
+    } else {
+        StateFilter::Retrying
+    };
+    let retry = retry_now(sink, state);
 
     let remedy: &str = match scope {
         Sink => &format!("{fix}; delivery then resumes automatically, and {retry}"),
