@@ -269,6 +269,11 @@ pub(crate) enum DeliveryUpdate {
         attempt: Attempt,
         entry: HistoryEntry,
     },
+    /// A failure in commit order, where the cursor counts the attempts and schedules the retry.
+    /// Applies only to a delivery that is left to the cursor.
+    FailedInOrder {
+        error: Reason,
+    },
     /// The row waits for an earlier row of its key. Does not apply to a delivery that has failed or
     /// is a replay, because those keep their own schedule.
     Parked,

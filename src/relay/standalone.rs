@@ -89,6 +89,7 @@ async fn deliver_to(
                 | DeliveryUpdate::Filtered { .. }
                 | DeliveryUpdate::Unroutable { .. }
                 | DeliveryUpdate::FailedEarlier { .. }
+                | DeliveryUpdate::FailedInOrder { .. }
                 | DeliveryUpdate::Parked => continue,
                 // A stored row would become a dead letter. Here, the write fails instead.
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),

@@ -257,6 +257,9 @@ impl DeliveryUpdate {
         let (kind, attempt, error, is_sent) = match self {
             Self::FailedEarlier { attempt, entry } => return Some((*attempt, entry.clone())),
             Self::Failed { attempt, error, .. } => (TimelineKind::Failed, attempt, error, true),
+            Self::FailedInOrder { error } => {
+                (TimelineKind::Failed, &Attempt::default(), error, true)
+            }
             Self::Dead { attempt, error } => (TimelineKind::DeadLettered, attempt, error, true),
             // Handing a delivery over to the pump is no failure.
             Self::Postponed {
@@ -430,6 +433,15 @@ impl RowState {
             } => {
                 if let Some(entry) = self.delivery_at(route, *attempt) {
                     entry.back_off(now.0 + millis(*delay), error);
+                }
+            }
+
+            // Next to an error, a time would mean a backoff, so the delivery must have none.
+            DeliveryUpdate::FailedInOrder { error } => {
+                if let Some(entry) = self.delivery_at(route, Attempt::default())
+                    && entry.next_attempt_at.is_none()
+                {
+                    entry.error = Some(error.clone());
                 }
             }
 

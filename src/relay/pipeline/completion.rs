@@ -190,13 +190,16 @@ impl Completion {
         }
     }
 
-    /// Returns the attempts that were used up, leaving out those that were skipped or postponed.
+    /// Returns the attempts that were used up, leaving out those that may be made again.
     pub(super) fn spent_attempts(&self) -> Attempts {
-        let postponed = self
-            .outcome
-            .failed_routes(|update| matches!(update, DeliveryUpdate::Postponed { .. }));
+        let unspent = self.outcome.failed_routes(|update| {
+            matches!(
+                update,
+                DeliveryUpdate::Postponed { .. } | DeliveryUpdate::FailedInOrder { .. }
+            )
+        });
         self.attempts
-            .restrict(self.outcome.routes().difference(postponed))
+            .restrict(self.outcome.routes().difference(unspent))
     }
 
     pub(crate) fn merge(&mut self, other: Self) {

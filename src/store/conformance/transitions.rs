@@ -71,7 +71,7 @@ fn random_update(rng: &mut StdRng) -> DeliveryUpdate {
         Reason::new(text, Some(Fault::Configuration))
     };
     let delay = Duration::from_secs(pick(rng, &[0, 3600]));
-    match rng.random_range(0..9) {
+    match rng.random_range(0..10) {
         0 | 1 => DeliveryUpdate::Failed {
             attempt,
             delay,
@@ -90,6 +90,7 @@ fn random_update(rng: &mut StdRng) -> DeliveryUpdate {
         },
         6 => DeliveryUpdate::Parked,
         7 => DeliveryUpdate::Filtered { attempt },
+        8 => DeliveryUpdate::FailedInOrder { error },
         _ => DeliveryUpdate::Delivered,
     }
 }

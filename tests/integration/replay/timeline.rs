@@ -86,6 +86,32 @@ async fn success_keeps_the_failures_before_it() {
 }
 
 #[store_test(mongodb, sql)]
+async fn failed_attempt_is_stored_at_once_and_survives_a_crash() {
+    let run = async |order: &str| {
+        let mut fixture = Fixture::empty().await;
+        fixture.run(&["init", OUTBOX, "--ordered"]).await;
+        fixture.add_sink("hook", order);
+        fixture.hook.respond_with(|_| Reply::status(500));
+        let sequence = bson::doc! { "key": "k", "seq": 1_i64 };
+        let row = test_support::with(keyed(due("first", 0), "k"), sequence);
+        fixture.insert(row).await;
+
+        let sidecar = fixture.start();
+        fixture.wait_listed("--state retrying", 1).await;
+        sidecar.kill();
+        fixture.hook.respond_with(|_| Reply::status(204));
+        let _sidecar = fixture.start();
+        fixture.wait_finished().await;
+
+        let delivery = show(&fixture, "first", "hook").await;
+        assert_eq!(kinds(&delivery), ["created", "failed", "delivered"]);
+        assert!(delivery["attempts"].as_u64() > Some(1), "{delivery}");
+    };
+    let orders = ["", "order = 'key'", "order = 'commit'"];
+    futures::future::join_all(orders.map(run)).await;
+}
+
+#[store_test(mongodb, sql)]
 async fn events_that_waited_for_an_outage_keep_its_error() {
     let (proxy, uri) = Proxy::for_amqp(&amqp_uri().await);
     let fixture = Fixture::new().await.with("AMQP", uri).with_sink("hook", "");

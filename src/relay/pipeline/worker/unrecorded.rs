@@ -1,6 +1,6 @@
 //! Remembers the failures that cause no update of their row, until its next update records them.
 //!
-//! Those are the probes of a sink that is down as a whole, and the attempts in commit order. A
+//! Those are the probes of a sink that is down as a whole, because an outage rewrites no rows. A
 //! restart or a rebalance loses them, which only shortens the row's history.
 
 use std::{collections::BTreeMap, sync::Mutex};

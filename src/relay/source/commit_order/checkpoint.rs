@@ -65,7 +65,7 @@ pub(super) struct Checkpoint {
     pub(super) rows: usize,
     /// `None` if nothing was sent or finished.
     pub(super) due_at: Option<Instant>,
-    completions: Vec<Completion>,
+    pub(super) completions: Vec<Completion>,
     passed_rows: Vec<RowRef>,
     /// The cursor's next position.
     phase: Option<Phase>,

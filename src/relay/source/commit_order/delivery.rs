@@ -503,7 +503,8 @@ impl<'a> DeliveryLoop<'a> {
 
         let failures = policy.failures;
         if is_head && decision != Decision::DeadLetter {
-            self.queue[0].note_failure(&stream.sink, outcome);
+            let failure = self.queue[0].note_failure(&stream.sink, outcome);
+            self.checkpoint.completions.extend(failure);
         }
 
         // Carry out the decision.

@@ -15,7 +15,7 @@ use crate::{
     },
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
-    store::{Attempt, DeliveryUpdate, feed::ordered::Phase},
+    store::{Attempt, DeliveryUpdate, feed::ordered::Phase, sanitize_reason},
 };
 
 pub(super) struct Item {
@@ -91,17 +91,34 @@ impl Item {
         self.results.extend(results);
     }
 
-    /// Remembers for the row's history that its next message has failed, and will be retried.
-    pub(super) fn note_failure(&self, sink: &SinkHandle, outcome: &Outcome) {
-        if let (Some(row), Some((routes, _)), Some(error)) =
-            (&self.row, self.unsent.first(), outcome.error())
-        {
+    /// Notes for the row's history that its next message has failed, and will be retried.
+    ///
+    /// Returns the update that stores the failure. An outage rewrites no rows, so that of an
+    /// unavailable sink waits for the row's next result.
+    pub(super) fn note_failure(&self, sink: &SinkHandle, outcome: &Outcome) -> Option<Completion> {
+        let row = self.row.as_ref().filter(|_| !self.is_toa_managed)?;
+        let (routes, _) = self.unsent.first()?;
+        let error = outcome.error()?;
+
+        if let Outcome::Throttled { .. } = outcome {
             // Replays bypass commit order.
             for route in routes.iter() {
                 sink.unrecorded
                     .add(&row.id, route, Attempt::default(), error);
             }
+            return None;
         }
+
+        let error = sanitize_reason(error);
+        let update = DeliveryUpdate::FailedInOrder { error };
+        let mut completion = Completion::new(row, Attempts::first(*routes));
+        completion.outcome.event = self.event.clone();
+        for route in routes.iter() {
+            let earlier = sink.unrecorded.take(&row.id, route, Attempt::default());
+            completion.record(route, earlier);
+            completion.record(route, Some(update.clone()));
+        }
+        Some(completion)
     }
 
     /// Drops the messages for `routes`. Returns `true` if that changes what is left to send.

@@ -606,6 +606,11 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
             let fields = with_error(doc! { "nextAttemptAt": now_plus(*delay) }, error);
             update_deliveries(&is_current(attempt), fields)
         }
+        DeliveryUpdate::FailedInOrder { error } => {
+            let is_unscheduled = doc! { "$not": [{ "$isNumber": "$$this.nextAttemptAt" }] };
+            let condition = doc! { "$and": [is_current(&Attempt::default()), is_unscheduled] };
+            update_deliveries(&condition, with_error(Document::new(), error))
+        }
         DeliveryUpdate::Failed {
             attempt,
             delay,

@@ -480,6 +480,7 @@ impl Simulation {
             DeliveryUpdate::Parked
             | DeliveryUpdate::Delivered
             | DeliveryUpdate::FailedEarlier { .. }
+            | DeliveryUpdate::FailedInOrder { .. }
             | DeliveryUpdate::Filtered { .. }
             | DeliveryUpdate::Unroutable { .. } => {
                 row.delivered_at = Some(now);

@@ -198,7 +198,7 @@ impl Generator {
         let text = self.pick(&["503", "$error"]);
         let error = Reason::new(text, self.pick(&[None, Some(Fault::Configuration)]));
         let delay = Duration::from_secs(self.pick(&[0, 3600]));
-        match self.rng.random_range(0..8) {
+        match self.rng.random_range(0..9) {
             0 => DeliveryUpdate::Failed {
                 attempt,
                 delay,
@@ -220,6 +220,7 @@ impl Generator {
                 attempt,
                 entry: HistoryEntry::new(TimelineKind::Failed, Some(text), Some(self.past()), true),
             },
+            6 => DeliveryUpdate::FailedInOrder { error },
             _ => DeliveryUpdate::Delivered,
         }
     }
