@@ -119,10 +119,10 @@ fn missing_field_hint(source: &str, variables: &Variables<'_>) -> Option<String>
 
     FieldRef::from_path(variables, source).is_none().then(|| {
         format!(
-            "`{source}` is missing in this row; check its spelling, or supply a default, as in {}; \
-             {{{}}} omits a header or property instead",
-            with_default(source),
-            source.replace('.', ".?")
+            "`{source}` is missing in this row; check its spelling, write {{{}}} to omit a header or \
+             property, or supply a default, as in {}",
+            source.replace('.', ".?"),
+            with_default(source)
         )
     })
 }
