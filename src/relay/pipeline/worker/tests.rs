@@ -556,6 +556,8 @@ async fn rate_limit_covers_every_request() {
     outbox.seed(40);
     outbox.commit(60, secs(1)).await;
     outbox.wait_delivered(99, secs(120)).await;
+    // The poison message may be the last one that bisection sends.
+    sleep(secs(60)).await;
 
     let calls = outbox.calls();
     assert!(calls.windows(6).all(|it| it[5].at >= it[0].at + secs(10)));
