@@ -13,7 +13,7 @@ use crate::{
 /// Why a sink without a cursor cannot start now.
 pub(crate) const START_NEEDS_CURSOR: &str = "only a sink with commit or audit order can start \
     now; to drop the backlog of this one, run `toa-outbox sinks pause`, start it, and `discard` \
-    its outstanding rows";
+    its backlog";
 
 /// Failures after which a commit-order sink tests whether the row is a poison message.
 const ORDERED_MAX_ATTEMPTS: u32 = 5;
