@@ -58,12 +58,13 @@ async fn oversized_event_is_delivered_by_pump() {
     assert!(sidecar.stop().await.success());
 }
 
-/// Counts the open change streams on the database and its collections.
-async fn count_streams(fixture: &Fixture) -> usize {
+/// Counts the change streams on the database and its collections that were opened `since` then.
+async fn count_streams(fixture: &Fixture, since: DateTime) -> usize {
     let admin = fixture.mongo().client().database("admin");
     let cursor = admin.aggregate([
         doc! { "$currentOp": { "allUsers": true, "idleCursors": true, "localOps": true } },
         doc! { "$match": { "ns": { "$regex": format!("^{}[.]", fixture.mongo().name()) } } },
+        doc! { "$match": { "cursor.createdDate": { "$gte": since } } },
     ]);
     let ops: Vec<Document> = cursor.await.unwrap().try_collect().await.unwrap();
     let is_stream = |op: &&Document| op.to_string().contains("$changeStream");
@@ -91,9 +92,14 @@ async fn two_hundred_collections_share_one_stream() {
     .await;
     assert!(sidecar.stop().await.success());
 
+    // A process that exits while it opens a stream leaves the cursor for the server to expire.
+    let restarted_at = DateTime::now();
     let sidecar = fixture.start();
     sidecar.wait_for_log("acquired lanes").await;
-    let has_one_stream = async || count_streams(&fixture).await == 1;
+    let has_one_stream = async || {
+        let count = count_streams(&fixture, restarted_at).await;
+        (count == 1).then_some(()).ok_or(format!("{count} streams"))
+    };
     eventually(TIMEOUT, "one stream is open", has_one_stream).await;
     let exchanges = Vec::from_iter(outboxes.iter().map(|it| it.exchange("created")));
     let exchanges: Vec<&str> = exchanges.iter().map(String::as_str).collect();
