@@ -56,7 +56,8 @@ async fn commands_use_labels_registered_by_instances() {
     let created = cups.consumer("created").await;
     pots.insert(published(change("done", 1))).await;
     cups.insert(published(change("done-cup", 1))).await;
-    let output = fixture.run("replay done-cup done").await;
+    // `done` predates the label `boiled`, which it therefore gets only if the sink is named.
+    let output = fixture.run("replay done-cup done --sink amqp").await;
     output.line("replayed 2 rows");
     created.wait_for(1, TIMEOUT).await;
     // One message each for `partial` and `done`.

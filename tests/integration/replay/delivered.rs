@@ -27,7 +27,7 @@ async fn commands_inspect_and_replay_rows_in_every_state() {
     let newest = newest.await.json();
     assert_eq!(
         Vec::from_iter(newest.iter().map(|it| &it["id"])),
-        ["row-skipped"]
+        ["row-delivered"]
     );
     for filter in [
         "--state unreadable",
@@ -140,7 +140,10 @@ async fn replayed_row_lags_only_since_the_replay() {
     fixture.register("amqp/*").await;
     fixture.replay("old", "amqp/*").await;
     let lines = fixture.run("status --json").await.json();
-    let sink = lines.iter().find(|line| line["backlog"] == 1).unwrap();
+    let sink = lines
+        .iter()
+        .find(|line| line["sink"] == "amqp" && line["backlog"] == 1)
+        .unwrap();
     let seconds = sink["oldest"]["seconds"].as_i64().unwrap();
     assert!((0..3600).contains(&seconds), "{sink}");
 }

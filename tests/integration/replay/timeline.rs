@@ -128,6 +128,12 @@ async fn events_that_waited_for_an_outage_keep_its_error() {
         })
         .await;
     }
+    // An outage is known to last only until the probe after a failed one.
+    let probes = fixture.hook.requests().len();
+    eventually(TIMEOUT, "the webhook fails again", async || {
+        fixture.hook.requests().len() > probes + 1
+    })
+    .await;
     proxy.restore();
     fixture.hook.respond_with(|_| Reply::status(204));
     fixture.wait_finished().await;

@@ -108,7 +108,7 @@ async fn unusable_replica_identity_fails_check() {
     let _sidecar = fixture.start();
     eventually(TIMEOUT, "the database is the likely cause", async || {
         let status = fixture.run("status").await.stdout;
-        let is_shown = status.contains("  database  ") && status.contains(remedy);
+        let is_shown = status.contains("fix the cause in the database") && status.contains(remedy);
         is_shown.then_some(()).ok_or(status)
     })
     .await;
