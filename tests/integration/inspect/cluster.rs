@@ -52,21 +52,24 @@ async fn commands_use_labels_registered_by_instances() {
         assert!(!check.stdout.contains(false_alarm), "{check:?}");
     }
 
-    // A replay covers every label that any relay has registered.
+    // A replay knows every label that any relay has registered.
     let created = cups.consumer("created").await;
     pots.insert(published(change("done", 1))).await;
     cups.insert(published(change("done-cup", 1))).await;
-    // `done` predates the label `boiled`, which it therefore gets only if the sink is named.
-    let output = fixture.run("replay done-cup done --sink amqp").await;
+    let output = fixture.run("replay done-cup done").await;
     output.line("replayed 2 rows");
     created.wait_for(1, TIMEOUT).await;
+    // The seeded rows predate the label `boiled`, which they therefore get only on request.
+    fixture.run("replay done --sink amqp --event boiled").await;
     // One message each for `partial` and `done`.
     boiled.wait_for(2, TIMEOUT).await;
 
     // A dead letter of another sink stays dead.
     let rejected = vec![change("rejected", 1)];
     pots.insert_dead(rejected, "hook/created").await;
-    let output = fixture.run("replay rejected --sink amqp").await;
+    let output = fixture
+        .run("replay rejected --sink amqp --event boiled")
+        .await;
     output.line("replayed 1 row");
     boiled.wait_for(3, TIMEOUT).await;
     // The command returns before the relays have recorded the deliveries.
