@@ -291,7 +291,7 @@ async fn counts_do_not_pass_the_dead_letters_of_other_sinks() {
         fixture.execute(statistics).await;
         let start = server.output().len();
         let status = fixture.try_run("status").await.text();
-        for text in [": 1 dead: ", "has 2 dead letters"] {
+        for text in ["1 delivery is dead-lettered", "has 2 dead letters"] {
             assert!(status.contains(text), "{status}");
         }
         let mut scans = parse_scans(&server.output()[start..]);
