@@ -86,7 +86,8 @@ class Readme(unittest.TestCase):
 
         def report(*arguments):
             env = {key: value for key, value in sidecar_env(name).items() if key != "TOA_OUTBOX_AMQP"}
-            return subprocess.run(["toa-outbox", *arguments], capture_output=True, text=True, env=env).stdout
+            command = ["toa-outbox", *arguments]
+            return subprocess.run(command, check=False, capture_output=True, text=True, env=env).stdout
 
         # The relay records the delivery, and withdraws its report of the missing queue.
         wait_for(lambda: report("status").startswith("No issues found."), "the end of the issues")
