@@ -146,9 +146,6 @@ mod client;
 mod error;
 mod health;
 mod lease;
-#[cfg(feature = "micro")]
-#[doc(hidden)]
-pub mod micro;
 mod model;
 mod operations;
 mod registry;

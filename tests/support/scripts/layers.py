@@ -13,7 +13,7 @@ import sys
 # The children of each of these modules may import only from later rows.
 LAYERS = {
     (): [
-        "app micro",
+        "app",
         "client",
         "admin",
         "relay",
