@@ -8,7 +8,7 @@ optional := kafka,nats,opentelemetry
 
 .PHONY: help demo test test-gate test-all test-suite test-doc build-tests release-check test-third-party \
 	test-features test-downstream soak mutants lint lint-rust lint-sources lint-clients lint-features \
-	lint-release docs packages bench bench-full micro instructions up down
+	lint-release docs packages bench bench-compare bench-full instructions up down
 
 help:
 	@sed -n 's/^\([a-z-]*\):.* ## \(.*\)/  make \1\t\2/p' Makefile
@@ -152,20 +152,28 @@ packages: ## build and check the archive and the npm and PyPI packages for this 
 bench_servers := $(if $(filter pg-%,$(or $(BENCH),pg-drain)),sql)
 bench_kafka := $(if $(findstring kafka,$(BENCH)),kafka)
 
-bench: ## compare with the bare clients, and with Debezium if it is installed; BENCH=drain runs one
+bench: ## compare with the bare clients; BENCH=drain runs one
 	@$(support)/install.sh rust $(bench_servers) $(bench_kafka)
 	cargo bench $(bench_kafka:%=--features %) --bench bench
 
+bench_output := $(or $(CARGO_TARGET_DIR),target)/bench
+
+bench-compare: ## compare with Debezium, which needs a JDK: target/bench/comparison.md and .svg
+	@$(support)/install.sh rust python debezium kafka sql
+	BENCH='$(or $(BENCH),compare pg-compare pg-kafka-compare)' PAIRS=$(or $(PAIRS),3) \
+		cargo bench --features kafka --bench bench
+	@cp $(bench_output)/report.json $(bench_output)/comparison.json
+	@python3 benches/table.py $(bench_output)/comparison.json
+
 bench-full: ## run all benchmarks at full size; installs Debezium if there is a JDK
+	@$(support)/prerequisites.sh valgrind
 	@$(support)/install.sh rust debezium kafka $(bench_servers)
 	FULL=1 cargo bench --features kafka --bench bench
 
-micro: ## run the microbenchmarks, measuring wall time
-	cargo bench --package micro
-
-instructions: ## run the microbenchmarks under Valgrind, counting instructions (unaffected by load)
-	@$(support)/prerequisites.sh rust valgrind
-	INSTRUCTIONS=1 cargo bench --package micro
+instructions: ## count the relay's instructions and allocations per event with Valgrind
+	@$(support)/prerequisites.sh valgrind
+	@$(support)/install.sh rust kafka sql
+	BENCH='$(or $(BENCH),instructions pg-kafka-instructions)' cargo bench --features kafka --bench bench
 
 up: ## start MongoDB and RabbitMQ for local development
 	@$(support)/servers.sh up

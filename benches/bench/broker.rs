@@ -1,7 +1,7 @@
 //! The RabbitMQ broker that the benchmarks share, and the bare client as a baseline.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     time::{Duration, Instant},
 };
 
@@ -14,7 +14,7 @@ use test_support::Rabbit;
 use tokio::sync::{OnceCell, mpsc};
 
 use crate::{
-    destination::{Destination, Message},
+    destination::{Consumable, Destination, Message},
     sidecar::Sink,
     workload::{Event, NAMES},
 };
@@ -62,20 +62,26 @@ pub struct Queue {
 impl Queue {
     /// Declares the exchanges of `component`, and binds the queue to them.
     pub async fn bind(&self, component: &str) {
+        for name in NAMES {
+            self.bind_event(component, name).await;
+        }
+    }
+
+    /// Like [`bind`](Self::bind), for only one event name.
+    pub async fn bind_event(&self, component: &str, name: &str) {
         let (channel, no_args) = (self.channel, FieldTable::default);
+        let (queue, exchange) = (&*self.component, &*exchange(component, name));
         let durable = ExchangeDeclareOptions {
             durable: true,
             ..Default::default()
         };
-        for name in NAMES {
-            let (queue, exchange) = (&*self.component, &*exchange(component, name));
-            let kind = ExchangeKind::Fanout;
-            let declare = channel.exchange_declare(exchange.into(), kind, durable, no_args());
-            declare.await.unwrap();
-            let (key, options) = ("".into(), QueueBindOptions::default());
-            let bind = channel.queue_bind(queue.into(), exchange.into(), key, options, no_args());
-            bind.await.unwrap();
-        }
+        let kind = ExchangeKind::Fanout;
+        let declare = channel.exchange_declare(exchange.into(), kind, durable, no_args());
+        declare.await.unwrap();
+
+        let (key, options) = ("".into(), QueueBindOptions::default());
+        let bind = channel.queue_bind(queue.into(), exchange.into(), key, options, no_args());
+        bind.await.unwrap();
     }
 
     async fn consumer(&self, channel: &Channel) -> Consumer {
@@ -162,6 +168,23 @@ impl Destination for Queue {
     async fn delete(&self) {
         let (name, options) = ((*self.component).into(), QueueDeleteOptions::default());
         self.channel.queue_delete(name, options).await.unwrap();
+    }
+}
+
+impl Consumable for Queue {
+    async fn receive(&self, count: usize) -> HashMap<usize, Instant> {
+        let (connection, channel) = connect(&Self::address().await).await;
+        let mut consumer = self.consumer(&channel).await;
+
+        let mut arrivals = HashMap::new();
+        while arrivals.len() < count {
+            let message = consumer.next().await.expect("an open channel").unwrap();
+            let now = Instant::now();
+            arrivals.entry(Event::number(&message.data)).or_insert(now);
+        }
+
+        connection.close(200, "OK".into()).await.unwrap();
+        arrivals
     }
 }
 

@@ -2,8 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use tokio::time::sleep;
-
 use crate::{
     Scale,
     destination::Destination,
@@ -17,11 +15,10 @@ const COMPONENTS: usize = 200;
 
 struct Stats {
     startup: Duration,
-    idle: f64,
     rate: f64,
 }
 
-/// Measures startup time, idle CPU usage, and drain rate for the same total number of rows.
+/// Measures startup time, and drain rate for the same total number of rows.
 pub async fn run(size: &Scale) -> Vec<Metric> {
     let single = measure(size, 1).await;
     let multi = measure(size, COMPONENTS).await;
@@ -30,7 +27,6 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     };
     vec![
         pair("many-start", "s", |stats| stats.startup.as_secs_f64()),
-        pair("many-idle", "% of a core", |stats| stats.idle),
         pair("many-drain", "rows/s", |stats| stats.rate),
     ]
 }
@@ -56,10 +52,6 @@ async fn measure(size: &Scale, components: usize) -> Stats {
     let sidecar = Launch::new().start(db.url()).await;
     sidecar.wait_for_lanes().await;
     let startup = start.elapsed();
-    let seconds = size.seconds(20, 60);
-    let cpu = sidecar.cpu_time();
-    sleep(Duration::from_secs(seconds)).await;
-    let idle = (sidecar.cpu_time() - cpu).as_secs_f64() / seconds as f64 * 100.0;
     sidecar.stop().await;
 
     let rows = size.rows(20_000, 100_000);
@@ -74,7 +66,6 @@ async fn measure(size: &Scale, components: usize) -> Stats {
     db.destination().delete().await;
     Stats {
         startup,
-        idle,
         rate: rows as f64 / (end - start).as_secs_f64(),
     }
 }

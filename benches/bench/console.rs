@@ -18,7 +18,7 @@ use tokio::{
 use crate::{
     Scale, TIMEOUT,
     mongo::{Mongo, MongoDb, row},
-    report::{Goal, Metric, Samples},
+    report::{Metric, Samples},
     sidecar::Launch,
     store::{Db, Store},
 };
@@ -66,7 +66,7 @@ pub async fn drain(size: &Scale) -> Vec<Metric> {
         }
         pairs.push((rates[0], rates[1]));
     }
-    vec![Metric::from_pairs("drain-watched", "rows/s", &pairs).goal(Goal::AtLeast(0.95))]
+    vec![Metric::from_pairs("drain-watched", "rows/s", &pairs)]
 }
 
 /// Creates an outbox with `rows` published rows, `rows` outstanding rows and `DEAD_ROWS` dead
@@ -129,7 +129,7 @@ async fn page_latency(db: &MongoDb, size: &Scale) -> Metric {
         let (median, max) = (samples.median(), samples.max());
         metric = metric.note(format!("{page}: median {median:.0} ms, max {max:.0} ms"));
     }
-    metric.goal(Goal::AtMost(200.0))
+    metric
 }
 
 /// Returns the drain rate in rows per second, with all `PAGES` open if `is_watched`.

@@ -49,12 +49,12 @@ pub struct Debezium<S: Store, D: Destination> {
 
 impl<S: Store, D: Destination> Debezium<S, D> {
     /// Starts the server and the connector, and suspends the connector once it streams.
-    pub async fn start() -> Self {
+    /// `configure` chooses how the outbox stores payloads.
+    pub async fn start(configure: fn(S::Db<D>) -> S::Db<D>) -> Self {
         let store = S::start_for_debezium().await;
-        let (db, offsets) = (
-            store.create_conventional_db::<D>().await,
-            TempDir::new().unwrap(),
-        );
+        let db = configure(store.create_conventional_db::<D>().await);
+        let offsets = TempDir::new().unwrap();
+
         // A suspended process ignores Ctrl-C, so it must die with the benchmark.
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "java"]);
@@ -96,12 +96,22 @@ impl<S: Store, D: Destination> Debezium<S, D> {
         let destination = self.db.destination();
         destination.purge().await;
         self.db.seed(rows).await;
+
+        self.resume_during(async {
+            let meter = Meter::new(&self.store, destination, self.child.id());
+            let run = meter.drain(rows).await;
+            meter.wait_for(rows).await;
+            run
+        })
+        .await
+    }
+
+    /// Lets the connector run until `work` is done.
+    pub async fn resume_during<T>(&self, work: impl Future<Output = T>) -> T {
         self.signal(Signal::CONT);
-        let meter = Meter::new(&self.store, destination, self.child.id());
-        let run = meter.drain(rows).await;
-        meter.wait_for(rows).await;
+        let result = work.await;
         self.signal(Signal::STOP);
-        run
+        result
     }
 
     pub fn db(&self) -> &S::Db<D> {

@@ -1,6 +1,9 @@
 //! What a drain needs in order to run on RabbitMQ, Kafka and a file.
 
-use std::time::Duration;
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
 
 use crate::{sidecar::Sink, workload::Event};
 
@@ -39,6 +42,12 @@ pub trait Destination: Sized + 'static {
     async fn sender(&self) -> impl AsyncFn(Message);
 
     async fn delete(&self);
+}
+
+/// A destination that pushes its messages to a consumer.
+pub trait Consumable: Destination {
+    /// Consumes the first `count` events since the last purge. Returns when each number arrived.
+    async fn receive(&self, count: usize) -> HashMap<usize, Instant>;
 }
 
 /// An event as a baseline sends it.

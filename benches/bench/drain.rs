@@ -1,4 +1,4 @@
-//! Throughput to a destination: against other relays, and under less favourable conditions.
+//! Throughput to a destination: against handwritten pollers, and under less favourable conditions.
 
 use std::{
     cell::Cell,
@@ -16,12 +16,11 @@ use tokio::{
 use crate::{
     Scale, TIMEOUT,
     broker::Queue,
-    debezium::{self, Debezium},
     destination::Destination,
     env_text,
-    meter::{Meter, Run, costs},
+    meter::{Meter, Run, costs, memory},
     progress::Progress,
-    report::{Goal, Metric, Samples},
+    report::{Metric, Samples},
     sidecar::{Launch, Sidecar, Sink},
     store::{Db, Store},
     workload::{Event, Keys},
@@ -38,10 +37,7 @@ const STEADY_WARMUP: Duration = Duration::from_secs(2);
 const STEADY_DURATION: Duration = Duration::from_secs(10);
 
 /// The size of the backlog whose messages are checked.
-const VERIFIED_ROWS: usize = 2000;
-
-/// The goal for the relay's CPU time per event, relative to the bare pump's.
-const CPU_GOAL: Goal = Goal::AtMost(1.5);
+pub const VERIFIED_ROWS: usize = 2000;
 
 const KEY_CASES: [(&str, Keys); 4] = [
     ("key", Keys::Standard),
@@ -50,17 +46,11 @@ const KEY_CASES: [(&str, Keys); 4] = [
     ("key-zipf", Keys::Zipf(10_000)),
 ];
 
-/// What a drain to one kind of destination measures, and its goals.
+/// What a drain to one kind of destination measures.
 pub struct Plan {
     /// Follows the store's prefix in the names of the results.
     pub name: &'static str,
-    /// The goal for the plain rate, relative to the bare pump's.
-    pub pump_goal: Option<f64>,
-    /// The same, relative to Debezium's.
-    pub debezium_goal: Option<f64>,
-    /// The goal for the rate in key order, relative to the plain rate.
-    pub key_goal: fn(Keys) -> Option<f64>,
-    /// The cases to measure besides the pollers, the baseline binary and key order.
+    /// The cases to measure besides the pollers and key order.
     pub extras: &'static [&'static str],
 }
 
@@ -74,32 +64,21 @@ enum Case<S: Store, D: Destination> {
     /// A sidecar follows writers at full speed, and its rows expire after a second.
     Steady,
     Poller(<S::Db<D> as Db>::Poller),
-    Debezium(Box<Debezium<S, D>>),
 }
 
 /// How a case is compared with the plain drain.
 enum Role {
     Plain,
     /// Another relay. The ratio is the plain rate to its rate.
-    Rival(Option<f64>),
+    Rival,
     /// Other conditions. The ratio is its rate to the plain rate.
-    Variant(Option<f64>),
+    Variant,
 }
 
 pub async fn rabbitmq<S: Store>(size: &Scale, rows: usize) -> Vec<Metric> {
     let plan = Plan {
         name: "drain",
-        pump_goal: Some(0.9),
-        debezium_goal: Some(S::DEBEZIUM_GOAL),
-        key_goal: |keys| (keys == Keys::Uniform(100)).then_some(0.5),
-        extras: &[
-            "debezium",
-            "sink-down",
-            "commit",
-            "audit",
-            "distant",
-            "steady",
-        ],
+        extras: &["sink-down", "commit", "audit", "distant", "steady"],
     };
     run::<S, Queue>(&plan, size, rows).await
 }
@@ -108,13 +87,9 @@ pub async fn rabbitmq<S: Store>(size: &Scale, rows: usize) -> Vec<Metric> {
 pub async fn run<S: Store, D: Destination>(plan: &Plan, size: &Scale, rows: usize) -> Vec<Metric> {
     let (store, cases) = tokio::join!(S::start(), cases::<S, D>(plan));
     for (_, role, case) in &cases {
-        if !matches!(role, Role::Variant(_)) {
+        if !matches!(role, Role::Variant) {
             // This also warms up the servers.
             case.measure(&store, VERIFIED_ROWS, true).await;
-        }
-        if let Case::Debezium(debezium) = case {
-            // A JVM reaches its full speed only after tens of thousands of rows.
-            debezium.drain(2 * rows).await;
         }
     }
     let mut runs = vec![Vec::<Run>::new(); cases.len()];
@@ -130,43 +105,34 @@ pub async fn run<S: Store, D: Destination>(plan: &Plan, size: &Scale, rows: usiz
     }
 
     let prefix = format!("{}{}", S::PREFIX, plan.name);
-    let (mut metrics, mut peaks) = (Vec::new(), Vec::new());
-    let runs_of = |name: &str| {
-        let index = cases.iter().position(|case| case.0 == name);
-        index.map(|index| runs[index].as_slice())
-    };
+    let mut metrics = Vec::new();
     for ((name, role, case), own) in cases.iter().zip(&runs) {
         let name = format!("{prefix}-{name}");
         let mut metric = match role {
-            Role::Plain => Metric::from_samples(&name, "events/s", rates(own).collect()),
-            Role::Rival(goal) => compare(&name, &runs[0], own).goal(goal.map(Goal::AtLeast)),
-            Role::Variant(goal) => compare(&name, own, &runs[0]).goal(goal.map(Goal::AtLeast)),
+            Role::Plain => Metric::from_samples(name, "events/s", rates(own).collect()),
+            Role::Rival => compare(name, &runs[0], own),
+            Role::Variant => compare(name, own, &runs[0]),
         };
-        metric = metric.note(costs(own));
+        metric = metric.figures(costs(own));
         // A poller shares its process with the benchmark.
         if !matches!(case, Case::Poller(_)) {
-            metric = metric.note(format!("peak memory {:.0} MiB", peak_memory(own)));
+            metric = metric.figures([memory(own)]);
         }
         if let Case::Distant = case {
-            metric = metric.note(format!("round trip {:.1} ms", round_trip_ms().await));
-        }
-        if !matches!(role, Role::Rival(_)) {
-            peaks.push(peak_memory(own));
+            metric = metric.figures([("round_trip_ms", round_trip_ms().await)]);
         }
         metrics.push(metric);
-        if let (Case::KeyOrder(_), Some(debezium)) = (case, runs_of("debezium")) {
-            let metric = compare(format!("{name}-debezium"), own, debezium);
-            metrics.push(metric.goal(S::DEBEZIUM_KEY_GOAL.map(Goal::AtLeast)));
-        }
     }
-    if let Some(pump) = runs_of("pump") {
-        let pairs = runs[0].iter().zip(pump);
-        let pairs = Vec::from_iter(pairs.map(|(ours, pump)| (ours.relay_cpu, pump.relay_cpu)));
-        let metric = Metric::from_pairs(format!("{prefix}-cpu"), "µs per event", &pairs);
-        metrics.push(metric.goal(CPU_GOAL));
+
+    if let Some(pump) = cases.iter().position(|(name, ..)| *name == "pump") {
+        let pairs: Vec<_> = runs[0]
+            .iter()
+            .zip(&runs[pump])
+            .map(|(ours, pump)| (ours.relay_cpu, pump.relay_cpu))
+            .collect();
+        let name = format!("{prefix}-cpu");
+        metrics.push(Metric::from_pairs(name, "µs per event", &pairs));
     }
-    let (name, peak) = (format!("{prefix}-memory"), Samples::from(peaks));
-    metrics.push(Metric::from_samples(name, "MiB", vec![peak.max()]).goal(Goal::AtMost(100.0)));
     metrics
 }
 
@@ -180,38 +146,24 @@ async fn cases<S: Store, D: Destination>(plan: &Plan) -> Vec<(&'static str, Role
     let ordered = async |order| with(vec![D::sink(Some(order)).await]);
     let sink = D::sink(None).await;
     let sink_down = with(vec![sink.clone(), Sink::Hook("http://127.0.0.1:1/".into())]);
-    let mut cases = vec![("plain", Role::Plain, with(vec![sink.clone()]))];
-    for (index, &(name, poller)) in <S::Db<D> as Db>::POLLERS.iter().enumerate() {
-        let goal = plan.pump_goal.filter(|_| index == 0);
-        cases.push((name, Role::Rival(goal), Case::Poller(poller)));
-    }
-    if let Some(mut launch) = Launch::baseline() {
-        launch.sinks = vec![sink];
-        cases.push(("baseline", Role::Rival(None), Case::Sidecar(launch)));
+    let mut cases = vec![("plain", Role::Plain, with(vec![sink]))];
+    for &(name, poller) in <S::Db<D> as Db>::POLLERS {
+        cases.push((name, Role::Rival, Case::Poller(poller)));
     }
     for (name, keys) in KEY_CASES {
-        let role = Role::Variant((plan.key_goal)(keys));
-        cases.push((name, role, Case::KeyOrder(keys)));
+        cases.push((name, Role::Variant, Case::KeyOrder(keys)));
     }
     let variants = [
-        ("sink-down", Role::Variant(Some(0.5)), sink_down),
-        ("commit", Role::Variant(Some(0.5)), ordered("commit").await),
-        ("audit", Role::Variant(None), ordered("audit").await),
-        ("distant", Role::Variant(None), Case::Distant),
-        ("steady", Role::Variant(None), Case::Steady),
+        ("sink-down", Role::Variant, sink_down),
+        ("commit", Role::Variant, ordered("commit").await),
+        ("audit", Role::Variant, ordered("audit").await),
+        ("distant", Role::Variant, Case::Distant),
+        ("steady", Role::Variant, Case::Steady),
     ];
     let variants = variants.into_iter();
     cases.extend(variants.filter(|(name, ..)| plan.extras.contains(name)));
 
     cases.retain(|(name, ..)| *name == "plain" || is_selected(name));
-    if plan.extras.contains(&"debezium") && is_selected("debezium") {
-        if let Some(reason) = debezium::skip_reason() {
-            println!("Debezium is skipped: {reason}");
-        } else {
-            let case = Case::Debezium(Box::new(Debezium::start().await));
-            cases.insert(1, ("debezium", Role::Rival(plan.debezium_goal), case));
-        }
-    }
     cases
 }
 
@@ -223,21 +175,7 @@ async fn plain_launch<D: Destination>() -> Launch {
 impl<S: Store, D: Destination> Case<S, D> {
     /// Measures once, with a backlog of `rows`. If `verifies` is set, also checks each message.
     async fn measure(&self, store: &S, rows: usize, verifies: bool) -> Run {
-        let check = async |destination: &D| {
-            let queued = destination.len().await;
-            if queued > rows {
-                println!("warning: {queued} messages were queued for {rows} rows");
-            }
-            if verifies {
-                destination.verify(rows).await;
-            }
-        };
         let (launch, keys) = match self {
-            Self::Debezium(debezium) => {
-                let run = debezium.drain(rows).await;
-                check(debezium.db().destination()).await;
-                return run;
-            }
             Self::Steady => return follow_writers::<S, D>(store).await,
             Self::Sidecar(launch) => (launch.clone(), Keys::Standard),
             Self::KeyOrder(keys) => (Launch::with_sinks(vec![D::sink(Some("key")).await]), *keys),
@@ -253,25 +191,29 @@ impl<S: Store, D: Destination> Case<S, D> {
             }
             _ => drain_with_sidecar::<S, D>(store, &db, &launch, db.url(), rows, keys).await,
         };
-        check(db.destination()).await;
+        check(db.destination(), rows, verifies).await;
         db.delete().await;
         run
     }
 }
 
-/// Drains the backlog that built up while the sidecar was stopped.
-async fn drain_with_sidecar<S: Store, D: Destination>(
-    store: &S,
-    db: &S::Db<D>,
-    launch: &Launch,
-    url: &str,
-    rows: usize,
-    keys: Keys,
-) -> Run {
+/// Warns of duplicates. If `verifies` is set, also checks each message.
+pub async fn check(destination: &impl Destination, rows: usize, verifies: bool) {
+    let queued = destination.len().await;
+    if queued > rows {
+        println!("warning: {queued} messages were queued for {rows} rows");
+    }
+    if verifies {
+        destination.verify(rows).await;
+    }
+}
+
+/// Builds up a backlog while a sidecar that has run before is stopped.
+pub async fn prepare_backlog(db: &impl Db, launch: &Launch, rows: usize, keys: Keys) {
     // Register the sinks. A new ordered sink would otherwise read the backlog in another way.
     let sidecar = launch.start(db.url()).await;
     sidecar.wait_for_lanes().await;
-    if matches!(launch.order(), Some("commit" | "audit")) {
+    if launch.is_commit_ordered() {
         // Once a message has arrived, new rows are past the sink's initial backlog.
         for (rows, queued) in [(1, 1), (2, 3)] {
             db.seed(rows).await;
@@ -282,6 +224,18 @@ async fn drain_with_sidecar<S: Store, D: Destination>(
     sidecar.stop().await;
     db.destination().purge().await;
     db.seed_keys(rows, keys).await;
+}
+
+/// Drains a backlog of `rows`, connected to `url`.
+pub async fn drain_with_sidecar<S: Store, D: Destination>(
+    store: &S,
+    db: &S::Db<D>,
+    launch: &Launch,
+    url: &str,
+    rows: usize,
+    keys: Keys,
+) -> Run {
+    prepare_backlog(db, launch, rows, keys).await;
 
     let sidecar = launch.start(url).await;
     let meter = sidecar_meter::<S, D>(store, db, launch, &sidecar);
@@ -299,8 +253,8 @@ fn sidecar_meter<'a, S: Store, D: Destination>(
     sidecar: &'a Sidecar,
 ) -> Meter<'a, S, D> {
     let meter = Meter::new(store, db.destination(), sidecar.pid());
-    // An ordered sink waits for its updates, so it cannot send far ahead of them.
-    if launch.order().is_some() {
+    // Such a sink waits for its updates, so it cannot send far ahead of them.
+    if launch.is_commit_ordered() {
         meter
     } else {
         meter.marked(sidecar.completed())
@@ -372,18 +326,14 @@ async fn round_trip_ms() -> f64 {
     Samples::from(samples).median()
 }
 
-fn rates(runs: &[Run]) -> impl Iterator<Item = f64> {
+pub fn rates(runs: &[Run]) -> impl Iterator<Item = f64> {
     runs.iter().map(|run| run.rate)
 }
 
 /// Compares the rates of runs from the same rounds.
-fn compare(name: impl Into<String>, ours: &[Run], baseline: &[Run]) -> Metric {
+pub fn compare(name: impl Into<String>, ours: &[Run], baseline: &[Run]) -> Metric {
     let pairs = Vec::from_iter(rates(ours).zip(rates(baseline)));
     Metric::from_pairs(name, "events/s", &pairs)
-}
-
-fn peak_memory(runs: &[Run]) -> f64 {
-    runs.iter().map(|run| run.peak_memory).fold(0.0, f64::max)
 }
 
 /// Compares the drain rate and peak memory of a backlog with those of one a twentieth of its size.
@@ -408,5 +358,5 @@ pub async fn growth<S: Store>(size: &Scale) -> Vec<Metric> {
     let [large, small] = peaks;
     let note = format!("{rows} rows; peak memory {large:.0} MiB, against {small:.0} MiB");
     let metric = Metric::from_pairs(format!("{}growth", S::PREFIX), "events/s", &pairs);
-    vec![metric.goal(Goal::AtLeast(0.9)).note(note)]
+    vec![metric.note(note)]
 }

@@ -26,9 +26,6 @@ const PATH: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/drain.jsonl");
 pub async fn run<S: Store>(size: &Scale, rows: usize) -> Vec<Metric> {
     let plan = Plan {
         name: "file-drain",
-        pump_goal: None,
-        debezium_goal: None,
-        key_goal: |_| Some(0.6),
         extras: &[],
     };
     drain::run::<S, Lines>(&plan, size, rows).await

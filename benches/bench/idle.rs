@@ -3,17 +3,26 @@
 use std::time::Duration;
 
 use bson::{Document, doc};
-use futures::TryStreamExt;
+use futures::{TryStreamExt, future::join_all};
+use test_support::eventually;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Scale,
-    broker::broker,
+    Scale, TIMEOUT,
+    broker::{Queue, broker},
+    destination::Destination,
+    env_number,
     mongo::{Mongo, MongoDb, integer},
     report::Metric,
-    sidecar::Launch,
+    sidecar::{Launch, Sidecar},
     store::{Db, Store},
+    workload::Event,
 };
+
+const OUTBOXES: usize = 200;
+
+/// How often `status` and the first start are timed.
+const REPEATS: usize = 3;
 
 /// Measures CPU usage and the documents that polls examine when all rows are published.
 pub async fn run(size: &Scale) -> Vec<Metric> {
@@ -76,6 +85,127 @@ pub async fn after_drain(size: &Scale) -> Vec<Metric> {
         metrics.push(metric.note(format!("max {max} ms over {:.0?}", start.elapsed())));
     }
     metrics
+}
+
+/// Measures the cost of many idle outboxes, and the first start on a new database.
+///
+/// `WARMUP` and `WINDOW` are in seconds. `BASELINE` idles at the same time, on another server.
+pub async fn many<S: Store>(size: &Scale) -> Vec<Metric> {
+    let seconds = |name, default| env_number(name).map_or(default, |seconds| seconds as u64);
+    let warmup = Duration::from_secs(seconds("WARMUP", 40));
+    let window = Duration::from_secs(seconds("WINDOW", size.seconds(60, 300)));
+
+    let relays = join_all(Launch::binaries().into_iter().map(IdleRelay::<S>::start)).await;
+    sleep(warmup).await;
+    let loads = join_all(relays.iter().map(|relay| relay.measure(window))).await;
+
+    let mut statuses = vec![Vec::new(); relays.len()];
+    let mut first_sends = vec![Vec::new(); relays.len()];
+    for _ in 0..REPEATS {
+        for (side, relay) in relays.iter().enumerate() {
+            let status = relay.launch.time_status(relay.db.url()).await;
+            statuses[side].push(status.as_secs_f64());
+            first_sends[side].push(relay.time_first_send().await.as_secs_f64());
+        }
+    }
+
+    let metric = |name: &str, unit, sides: &[Vec<f64>]| {
+        Metric::from_sides(format!("{}{name}", S::PREFIX), unit, sides)
+    };
+    let load = |name: &str, unit, get: fn(&Load) -> f64| {
+        let sides: Vec<_> = loads.iter().map(|load| vec![get(load)]).collect();
+        metric(name, unit, &sides)
+    };
+    vec![
+        load("idle-many-database", "% of a core", |load| load.database),
+        load("idle-many-relay", "% of a core", |load| load.relay),
+        load("idle-many-statements", "per s", |load| load.statements),
+        load("idle-many-memory", "MiB", |load| load.memory),
+        metric("idle-many-status", "s", &statuses),
+        metric("first-send", "s", &first_sends),
+    ]
+}
+
+/// A sidecar with its own server, which has delivered one event from each of [`OUTBOXES`].
+struct IdleRelay<S: Store> {
+    sidecar: Sidecar,
+    launch: Launch,
+    db: S::Db<Queue>,
+    store: S,
+}
+
+struct Load {
+    /// In percent of a core.
+    database: f64,
+    relay: f64,
+    /// Per second.
+    statements: f64,
+    /// In MiB.
+    memory: f64,
+}
+
+impl<S: Store> IdleRelay<S> {
+    async fn start(launch: Launch) -> Self {
+        let store = S::start().await;
+        let db = store.create_db(&launch).await;
+        db.seed(1).await;
+
+        let event = Event::new(0);
+        let names: Vec<String> = (1..OUTBOXES).map(|n| format!("orders{n}")).collect();
+        db.add_outboxes(&launch, &names, &event).await;
+        let queue = db.destination();
+        for n in 1..OUTBOXES {
+            let component = format!("{}{n}", queue.component());
+            queue.bind_event(&component, event.name).await;
+        }
+
+        let sidecar = launch.start(db.url()).await;
+        sidecar.wait_completed(OUTBOXES).await;
+        assert!(queue.len().await >= OUTBOXES, "events were not routed");
+        Self {
+            sidecar,
+            launch,
+            db,
+            store,
+        }
+    }
+
+    async fn measure(&self, window: Duration) -> Load {
+        let before = self.store.usage().await;
+        let relay_cpu = self.sidecar.cpu_time();
+        sleep(window).await;
+        let after = self.store.usage().await;
+
+        let percent = |cpu: Duration| cpu.div_duration_f64(window) * 100.0;
+        Load {
+            database: percent(after.cpu.saturating_sub(before.cpu)),
+            relay: percent(self.sidecar.cpu_time() - relay_cpu),
+            statements: (after.statements - before.statements) as f64 / window.as_secs_f64(),
+            memory: self.sidecar.memory(),
+        }
+    }
+
+    /// Times the start of another sidecar until its first message, on a database with one outbox
+    /// that no relay has used.
+    async fn time_first_send(&self) -> Duration {
+        // Otherwise the database would get a lease group, as if a relay had run.
+        let without_sinks = Launch {
+            sinks: Vec::new(),
+            ..self.launch.clone()
+        };
+        let db = self.store.create_db(&without_sinks).await;
+        db.seed(1).await;
+
+        let start = Instant::now();
+        let sidecar = self.launch.start(db.url()).await;
+        let has_arrived = async || db.destination().len().await > 0;
+        eventually(TIMEOUT, "the first event arrives", has_arrived).await;
+        let elapsed = start.elapsed();
+
+        sidecar.stop().await;
+        db.delete().await;
+        elapsed
+    }
 }
 
 /// Sets the MongoDB profiler level: 2 records every operation and 0 disables it.

@@ -7,12 +7,12 @@ use std::time::Duration;
 use test_support::{eventually, kafka};
 use tokio::time::sleep;
 
-use self::topic::Topic;
+pub use self::topic::Topic;
 use crate::{
     Scale, TIMEOUT,
     destination::Destination,
     drain::{self, Plan},
-    report::{Goal, Metric},
+    report::Metric,
     sidecar::Launch,
     store::{Db, Store},
 };
@@ -25,17 +25,14 @@ const FROZEN_DURATION: Duration = Duration::from_secs(35);
 /// Two poll intervals.
 const KILLED_DURATION: Duration = Duration::from_secs(10);
 
-pub async fn run<S: Store>(size: &Scale, rows: usize, debezium_goal: Option<f64>) -> Vec<Metric> {
+pub async fn run<S: Store>(size: &Scale, rows: usize) -> Vec<Metric> {
     let plan = Plan {
         name: NAME,
-        pump_goal: Some(0.85),
-        debezium_goal,
-        key_goal: |_| Some(0.6),
-        extras: &["debezium", "commit"],
+        extras: &["commit"],
     };
     let mut metrics = drain::run::<S, Topic>(&plan, size, rows).await;
     if drain::is_selected("broker-down") {
-        // By default, the payloads alone exceed the goal.
+        // By default, the payloads alone are several times what the sidecar may buffer.
         metrics.push(outage_memory::<S>(3 * rows).await);
     }
     metrics
@@ -74,5 +71,5 @@ async fn outage_memory<S: Store>(rows: usize) -> Metric {
     let name = format!("{}{NAME}-broker-down", S::PREFIX);
     let note = format!("{rows} rows; peak memory {recovery:.0} MiB including the recovery");
     let metric = Metric::from_samples(name, "MiB", vec![peak]);
-    metric.goal(Goal::AtMost(128.0)).note(note)
+    metric.note(note)
 }

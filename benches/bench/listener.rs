@@ -11,7 +11,7 @@ use crate::{
     destination::Destination,
     mongo::{Mongo, row_id},
     progress::Progress,
-    report::{Goal, Metric, micros_per_row},
+    report::{Metric, micros_per_row},
     sidecar::Launch,
     store::{Db, Store},
     workload::Event,
@@ -53,7 +53,6 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let limit = Metric::from_pairs("", "rows/s", &limits);
     let [mongo, broker, own_cpu] = micros_per_row(&costs, rows);
     let metric = Metric::from_pairs("tail", "rows/s", &pairs)
-        .goal(Goal::AtLeast(0.8))
         .note(limit.limit_note("inserting, watching, marking and publishing"))
         .note(format!(
             "CPU µs per row: MongoDB {mongo:.0} (including the insert), broker {broker:.0}, sidecar {own_cpu:.0}"

@@ -19,8 +19,7 @@ use crate::{
     Scale,
     broker::{Arrivals, Publisher, broker, consume},
     mongo::{self, Mongo, MongoDb},
-    postgres::{Postgres, PostgresDb},
-    report::{Goal, Metric},
+    report::Metric,
     sidecar::Launch,
     store::{Db, Store},
     workload::Event,
@@ -30,7 +29,7 @@ use crate::{
 /// Variants measured in one run: ours, the baseline, and an optional second reference.
 const SIDES: usize = 3;
 
-const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
+pub const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -87,81 +86,37 @@ pub async fn library(size: &Scale) -> Vec<Metric> {
         quantile_ms(&manual, 0.5),
         quantile_ms(&manual, 0.99)
     );
-    vec![
-        latencies
-            .metric("latency-library", 0, 1)
-            .goal(Goal::AtMost(1.3))
-            .note(note),
-    ]
+    vec![latencies.metric("latency-library", 0, 1).note(note)]
 }
 
-/// Compares the sidecar's latency with that of a minimal change stream relay, and of `BASELINE`.
+/// Compares the sidecar's latency with that of a minimal change stream relay.
 pub async fn sidecar(size: &Scale) -> Vec<Metric> {
     let store = Mongo::start().await;
     let raw = store.create_db(&Launch::new()).await;
     let _relay = RawRelay::start(&raw).await;
-    let (mut sides, mut sidecars) = (vec![raw], Vec::new());
-    for launch in [Launch::new()].into_iter().chain(Launch::baseline()) {
-        let db = store.create_db(&launch).await;
-        let sidecar = launch.start(db.url()).await;
-        sidecar.wait_for_lanes().await;
-        sidecars.push(sidecar);
-        sides.push(db);
-    }
+    let db = store.create_db(&Launch::new()).await;
+    let sidecar = Launch::new().start(db.url()).await;
+    sidecar.wait_for_lanes().await;
+    let sides = [db, raw];
     let mut arrivals = consume(sides.iter().map(Db::destination)).await;
     // Deliver one row on each side first, to give the change streams time to open.
     for db in &sides {
         db.insert().await;
         next(&mut arrivals).await;
     }
-    let latencies = measure(size, &mut arrivals, &sides, |db| async move {
-        db.insert().await
-    })
-    .await;
-    let mut metrics = vec![latencies.metric("latency", 1, 0).goal(Goal::AtMost(1.2))];
-    if sidecars.len() > 1 {
-        let metric = latencies.metric("latency-baseline", 1, 2);
-        metrics.push(metric.goal(Goal::AtMost(1.0)));
-    }
-    metrics
+    let latencies = measure(size, &mut arrivals, &sides).await;
+    vec![latencies.metric("latency", 0, 1)]
 }
 
-/// Measures the latency of the sidecar, and of `BASELINE`, from PostgreSQL. A poller's latency
-/// depends on the rate, so they run one after the other.
-pub async fn postgres(size: &Scale) -> Vec<Metric> {
-    let (store, mut metrics) = (Postgres::start().await, Vec::new());
-    let baseline = Launch::baseline().map(|launch| ("pg-latency-baseline", launch));
-    for (name, launch) in [("pg-latency", Launch::new())].into_iter().chain(baseline) {
-        let db = store.create_db(&launch).await;
-        let mut arrivals = consume([db.destination()]).await;
-        let _sidecar = launch.start(db.url()).await;
-        db.insert().await;
-        next(&mut arrivals).await;
-        let insert = |db: PostgresDb| async move { (db.insert().await, Instant::now()) };
-        let latencies = measure(size, &mut arrivals, &[db], insert).await.merged(0);
-        let [p50, p99] = [0.5, 0.99].map(|quantile| quantile_ms(&latencies, quantile));
-        let metric = Metric::from_samples(name, "ms, p50", vec![p50]).goal(Goal::AtMost(25.0));
-        metrics.push(metric.note(format!("p99: {p99:.2} ms")));
-    }
-    metrics
-}
-
-/// Commits to each of `sides` in turn. `insert` returns the event's id and its commit time.
-async fn measure<D: Clone, F>(
-    size: &Scale,
-    arrivals: &mut Arrivals,
-    sides: &[D],
-    insert: impl Fn(D) -> F,
-) -> Latencies
-where
-    F: Future<Output = (String, Instant)> + Send + 'static,
-{
+/// Commits to each of `sides` in turn.
+async fn measure(size: &Scale, arrivals: &mut Arrivals, sides: &[MongoDb]) -> Latencies {
     let (rounds, mut commits) = (round_count(size), Vec::new());
     let mut ticks = tokio::time::interval(COMMIT_INTERVAL);
     for db in sides.iter().cycle().take(WARMUP + rounds) {
         ticks.tick().await;
         // A slow commit must not delay the next one.
-        commits.push(tokio::spawn(insert(db.clone())));
+        let db = db.clone();
+        commits.push(tokio::spawn(async move { db.insert().await }));
     }
     let (mut arrived, mut latencies) = (HashMap::new(), Latencies::new(size));
     let commits = try_join_all(commits).await.unwrap().into_iter().enumerate();
@@ -221,11 +176,11 @@ impl Latencies {
     }
 }
 
-fn histogram() -> Histogram<u64> {
+pub fn histogram() -> Histogram<u64> {
     Histogram::new(3).expect("3 significant digits are supported")
 }
 
-fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
+pub fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1000.0
 }
 

@@ -8,6 +8,7 @@
 //! [standard workload](workload) and starts its own database server.
 
 mod broker;
+mod compare;
 mod components;
 mod console;
 mod debezium;
@@ -15,6 +16,7 @@ mod destination;
 mod drain;
 mod file;
 mod idle;
+mod instructions;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod listener;
@@ -38,6 +40,9 @@ use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 
+use broker::Queue;
+#[cfg(feature = "kafka")]
+use kafka::Topic;
 use mongo::Mongo;
 use postgres::Postgres;
 
@@ -119,9 +124,25 @@ const BENCHES: &[Bench] = &[
     quick("write", |size| Box::pin(write::mongo(size))),
     quick("pg-write", |size| Box::pin(write::postgres(size))),
     quick("latency", |size| Box::pin(live::sidecar(size))),
-    quick("pg-latency", |size| Box::pin(live::postgres(size))),
     quick("latency-library", |size| Box::pin(live::library(size))),
     quick("webhook", |size| Box::pin(webhook::run(size))),
+    full("compare", |size| {
+        Box::pin(compare::run::<Mongo, Queue>(
+            "compare",
+            size,
+            size.rows(30_000, 100_000),
+        ))
+    }),
+    full("pg-compare", |size| {
+        Box::pin(compare::run::<Postgres, Queue>(
+            "compare",
+            size,
+            size.rows(40_000, 100_000),
+        ))
+    }),
+    full("instructions", |size| {
+        Box::pin(instructions::run::<Mongo, Queue>("instructions", size))
+    }),
     full("file-drain", |size| {
         Box::pin(file::run::<Mongo>(size, size.rows(60_000, 100_000)))
     }),
@@ -140,20 +161,43 @@ const BENCHES: &[Bench] = &[
     full("takeover", |size| Box::pin(takeover::run(size))),
     full("idle", |size| Box::pin(idle::run(size))),
     full("idle-after", |size| Box::pin(idle::after_drain(size))),
+    full("idle-many", |size| Box::pin(idle::many::<Mongo>(size))),
+    full("pg-idle-many", |size| {
+        Box::pin(idle::many::<Postgres>(size))
+    }),
     full("console", |size| Box::pin(console::pages(size))),
     full("console-drain", |size| Box::pin(console::drain(size))),
     full("many", |size| Box::pin(components::run(size))),
     // Last, because the broker then keeps running and would disturb the others.
     #[cfg(feature = "kafka")]
     quick("kafka-drain", |size| {
-        Box::pin(kafka::run::<Mongo>(size, size.rows(60_000, 100_000), None))
+        Box::pin(kafka::run::<Mongo>(size, size.rows(60_000, 100_000)))
     }),
     #[cfg(feature = "kafka")]
     quick("pg-kafka-drain", |size| {
-        Box::pin(kafka::run::<Postgres>(
+        Box::pin(kafka::run::<Postgres>(size, size.rows(100_000, 200_000)))
+    }),
+    #[cfg(feature = "kafka")]
+    full("kafka-compare", |size| {
+        Box::pin(compare::run::<Mongo, Topic>(
+            "kafka-compare",
             size,
-            size.rows(100_000, 200_000),
-            Some(1.2),
+            size.rows(40_000, 100_000),
+        ))
+    }),
+    #[cfg(feature = "kafka")]
+    full("pg-kafka-compare", |size| {
+        Box::pin(compare::run::<Postgres, Topic>(
+            "kafka-compare",
+            size,
+            size.rows(80_000, 200_000),
+        ))
+    }),
+    #[cfg(feature = "kafka")]
+    full("pg-kafka-instructions", |size| {
+        Box::pin(instructions::run::<Postgres, Topic>(
+            "kafka-instructions",
+            size,
         ))
     }),
 ];
@@ -179,6 +223,7 @@ async fn main() {
             .collect(),
     };
     report::print_header();
+    let path = report::output_path("report.json");
     let mut metrics = Vec::new();
     for bench in selected {
         let started = std::time::Instant::now();
@@ -186,7 +231,9 @@ async fn main() {
             metric.print();
             metrics.push(metric);
         }
+        // A later benchmark may fail or be interrupted.
+        report::write(&path, &metrics);
         eprintln!("  {} took {:.0?}", bench.name, started.elapsed());
     }
-    println!("{}", report::write(&metrics));
+    println!("{}", path.display());
 }

@@ -33,24 +33,30 @@ pub struct Run {
     broker_cpu: f64,
     pub relay_cpu: f64,
     /// Peak resident memory of the relay's process, in MiB.
-    pub peak_memory: f64,
+    peak_memory: f64,
     /// Whether the measurement ended at [`MAX_DURATION`].
     pub is_cut_off: bool,
 }
 
-/// Formats the median costs of `runs`.
-pub fn costs(runs: &[Run]) -> String {
-    let median =
-        |get: fn(&Run) -> f64| Samples::from(Vec::from_iter(runs.iter().map(get))).median();
-    format!(
-        "{:.1} statements per 1,000 events; per event {:.0} log bytes, \
-         CPU µs: database {:.0}, broker {:.0}, relay {:.1}",
-        median(|run| run.statements),
-        median(|run| run.log_bytes),
-        median(|run| run.database_cpu),
-        median(|run| run.broker_cpu),
-        median(|run| run.relay_cpu),
-    )
+/// Returns the median costs of `runs`, as the figures of a metric.
+pub fn costs(runs: &[Run]) -> [(&'static str, f64); 5] {
+    let median = |get: fn(&Run) -> f64| {
+        let samples: Vec<f64> = runs.iter().map(get).collect();
+        Samples::from(samples).median()
+    };
+    [
+        ("statements_per_1000", median(|run| run.statements)),
+        ("log_bytes", median(|run| run.log_bytes)),
+        ("database_cpu_us", median(|run| run.database_cpu)),
+        ("broker_cpu_us", median(|run| run.broker_cpu)),
+        ("relay_cpu_us", median(|run| run.relay_cpu)),
+    ]
+}
+
+/// Returns the highest peak memory of `runs`, as a figure of a metric.
+pub fn memory(runs: &[Run]) -> (&'static str, f64) {
+    let peak = runs.iter().map(|run| run.peak_memory).fold(0.0, f64::max);
+    ("peak_memory_mib", peak)
 }
 
 /// Watches the process `pid` relay events from `store` to `destination`.

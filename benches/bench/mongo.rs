@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use bson::{
-    Bson, DateTime, Document, RawArrayBuf, RawBson, RawDocument, RawDocumentBuf, doc, rawdoc,
+    Binary, Bson, DateTime, Document, RawArrayBuf, RawBson, RawDocument, RawDocumentBuf, doc,
+    rawdoc, spec::BinarySubtype,
 };
 use futures::{Stream, StreamExt, channel::mpsc, stream};
 use mongodb::{Client, Collection, Database};
@@ -33,8 +34,7 @@ pub struct Mongo {
 
 impl Store for Mongo {
     const PREFIX: &str = "";
-    const DEBEZIUM_GOAL: f64 = 1.5;
-    const DEBEZIUM_KEY_GOAL: Option<f64> = None;
+    const HAS_DOCUMENTS: bool = true;
 
     type Db<D: Destination> = MongoDb<D>;
 
@@ -83,6 +83,7 @@ impl Store for Mongo {
     }
 
     async fn debezium_settings<D: Destination>(&self, db: &MongoDb<D>) -> Vec<String> {
+        let is_document = db.payload == Payload::Document;
         let router = "io.debezium.connector.mongodb.transforms.outbox.MongoEventRouter";
         vec![
             "connector.class=io.debezium.connector.mongodb.MongoDbConnector".into(),
@@ -93,8 +94,9 @@ impl Store for Mongo {
             format!("capture.target={}", db.rows().namespace()),
             format!("transforms.outbox.type={router}"),
             "transforms.outbox.collection.field.event.key=key".into(),
-            // Without this, the body is Extended JSON, with numbers such as `{"$numberInt": "5"}`.
-            "transforms.outbox.collection.expand.json.payload=true".into(),
+            // Otherwise a document is sent as Extended JSON, with numbers like `{"$numberInt": "5"}`.
+            // Text must not be expanded, which would parse it.
+            format!("transforms.outbox.collection.expand.json.payload={is_document}"),
         ]
     }
 }
@@ -116,12 +118,19 @@ enum RowFormat {
     Numbered,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Payload {
+    Document,
+    Text,
+}
+
 #[derive(Clone)]
 pub struct MongoDb<D = Queue> {
     pub database: Database,
     url: String,
     destination: D,
     format: RowFormat,
+    payload: Payload,
 }
 
 impl<D: Destination> MongoDb<D> {
@@ -132,6 +141,7 @@ impl<D: Destination> MongoDb<D> {
             database,
             url,
             format: RowFormat::Conventional,
+            payload: Payload::Document,
         };
         for collection in [db.orders(), db.rows()] {
             let name = collection.name();
@@ -145,9 +155,9 @@ impl<D: Destination> MongoDb<D> {
         launch.init(&self.url, &[self.rows().name()]).await;
         // An existing group spares the sidecar the wait for the leases of a lost one.
         let store = test_support::Store::Mongo(self.database.clone());
-        store
-            .create_groups(&Vec::from_iter(launch.sink_names()))
-            .await;
+        for sink in launch.sink_names() {
+            store.create_groups(&[sink]).await;
+        }
         // Discovery skips an outbox until it contains a row.
         self.rows().insert_one(published(row())).await.unwrap();
         self.format = if launch.needs_numbering() {
@@ -196,7 +206,7 @@ impl<D: Destination> MongoDb<D> {
         let rows = self.rows();
         let inserts = stream::iter(keys.batches(count, BATCH_SIZE)).map(|events| {
             let events = events.into_iter();
-            let batch = events.map(|event| transform(self.format.row(&event)));
+            let batch = events.map(|event| transform(self.format.row(&event, self.payload)));
             rows.insert_many(batch).into_future()
         });
         let results = inserts.buffer_unordered(2);
@@ -238,6 +248,22 @@ impl<D: Destination> Db for MongoDb<D> {
         format!("mongodb://127.0.0.1:{proxy_port}/{name}?directConnection=true")
     }
 
+    fn with_text_payloads(mut self) -> Self {
+        self.payload = Payload::Text;
+        self
+    }
+
+    async fn add_outboxes(&self, launch: &Launch, names: &[String], event: &Event) {
+        let outboxes: Vec<_> = names.iter().map(|name| self.rows_of(name)).collect();
+        let args: Vec<&str> = outboxes.iter().map(Collection::name).collect();
+        launch.init(&self.url, &args).await;
+
+        for outbox in &outboxes {
+            let row = self.format.row(event, self.payload);
+            outbox.insert_one(row).await.unwrap();
+        }
+    }
+
     async fn seed_keys(&self, count: usize, keys: Keys) {
         self.seed_with(count, keys, |row| row).await;
     }
@@ -248,7 +274,7 @@ impl<D: Destination> Db for MongoDb<D> {
         let (orders, rows) = (self.orders(), self.rows());
         let insert = orders.insert_one(business_row(event));
         insert.session(&mut session).await.unwrap();
-        let insert = rows.insert_one(self.format.row(event));
+        let insert = rows.insert_one(self.format.row(event, self.payload));
         insert.session(&mut session).await.unwrap();
         session.commit_transaction().await.unwrap();
     }
@@ -289,8 +315,25 @@ impl<D: Destination> Db for MongoDb<D> {
 }
 
 impl RowFormat {
-    fn row(self, event: &Event) -> Document {
-        let mut content = doc! { "name": event.name, "payload": event.bson(), "key": &event.key };
+    fn content(self, event: &Event, payload: Payload) -> Document {
+        let Event { name, key, .. } = event;
+        match (payload, self) {
+            (Payload::Document, _) => doc! { "name": *name, "payload": event.bson(), "key": key },
+            (Payload::Text, Self::Conventional) => {
+                doc! { "name": *name, "payload": event.json(), "key": key }
+            }
+            // A string would be sent as a JSON string, in quotes.
+            (Payload::Text, Self::Plain | Self::Numbered) => doc! {
+                "name": *name,
+                "payload": Binary { subtype: BinarySubtype::Generic, bytes: event.json().into() },
+                "contentType": "application/json",
+                "key": key,
+            },
+        }
+    }
+
+    fn row(self, event: &Event, payload: Payload) -> Document {
+        let mut content = self.content(event, payload);
         let id = bson::Uuid::from(Uuid::now_v7());
         let mut row = match self {
             Self::Conventional => {
@@ -311,7 +354,7 @@ impl RowFormat {
 
 /// Builds a due row for the next event.
 pub fn row() -> Document {
-    RowFormat::Plain.row(&Event::next())
+    RowFormat::Plain.row(&Event::next(), Payload::Document)
 }
 
 pub fn published(mut row: Document) -> Document {

@@ -102,8 +102,7 @@ impl Postgres {
 
 impl Store for Postgres {
     const PREFIX: &str = "pg-";
-    const DEBEZIUM_GOAL: f64 = 1.2;
-    const DEBEZIUM_KEY_GOAL: Option<f64> = Some(1.0);
+    const HAS_DOCUMENTS: bool = false;
 
     type Db<D: Destination> = PostgresDb<D>;
 
@@ -183,15 +182,6 @@ impl<D> PostgresDb<D> {
         insert.execute(&mut *tx).await.unwrap();
         tx
     }
-
-    /// Commits one event, and returns its id.
-    pub async fn insert(&self) -> String {
-        let event = Event::next();
-        let insert = AssertSqlSafe(format!("{INSERT} RETURNING event_id::text"));
-        let insert = sqlx::query_scalar(insert).bind(event.name).bind(&event.key);
-        let id = insert.bind(event.json()).fetch_one(&self.pool).await;
-        id.unwrap()
-    }
 }
 
 impl<D: Destination> Db for PostgresDb<D> {
@@ -214,6 +204,25 @@ impl<D: Destination> Db for PostgresDb<D> {
 
     fn url_via(&self, proxy_port: u16) -> String {
         self.database.url_via(proxy_port)
+    }
+
+    fn with_text_payloads(self) -> Self {
+        self
+    }
+
+    async fn add_outboxes(&self, launch: &Launch, names: &[String], event: &Event) {
+        let tables: Vec<String> = names
+            .iter()
+            .map(|name| format!("{}_{name}_outbox", self.database.name))
+            .collect();
+        let args: Vec<&str> = tables.iter().map(String::as_str).collect();
+        launch.init(self.url(), &args).await;
+
+        for table in &tables {
+            let insert = AssertSqlSafe(INSERT.replace("outbox", table));
+            let insert = sqlx::query(insert).bind(event.name).bind(&event.key);
+            insert.bind(event.json()).execute(&self.pool).await.unwrap();
+        }
     }
 
     async fn seed_keys(&self, count: usize, keys: Keys) {

@@ -1,15 +1,13 @@
 //! Summarizes samples and reports them as a table and in `target/bench/report.json`.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use serde_json::{Value, json};
-
-/// Target for the ratio of a result to its baseline, or for the result itself if it has none.
-#[derive(Clone, Copy)]
-pub enum Goal {
-    AtLeast(f64),
-    AtMost(f64),
-}
 
 /// Samples of one quantity, in the order they were taken.
 #[derive(Clone, Default)]
@@ -85,7 +83,8 @@ pub struct Metric {
     pub baseline: Samples,
     /// `ours / baseline` for each pair.
     pub ratio: Samples,
-    pub goal: Option<Goal>,
+    /// Other quantities from the same runs. Each name ends with its unit.
+    pub figures: BTreeMap<&'static str, f64>,
     /// Extra lines printed below the row.
     pub notes: Vec<String>,
 }
@@ -100,7 +99,7 @@ impl Metric {
             ours: column(|pair| pair.0),
             baseline: column(|pair| pair.1),
             ratio: column(|pair| pair.0 / pair.1),
-            goal: None,
+            figures: BTreeMap::new(),
             notes: Vec::new(),
         }
     }
@@ -113,8 +112,17 @@ impl Metric {
         }
     }
 
-    pub fn goal(mut self, goal: impl Into<Option<Goal>>) -> Self {
-        self.goal = goal.into();
+    /// Builds a metric from the samples of the binary under test, and those of `BASELINE` if set.
+    pub fn from_sides(name: impl Into<String>, unit: &'static str, sides: &[Vec<f64>]) -> Self {
+        let [ours, baseline] = sides else {
+            return Self::from_samples(name, unit, sides[0].clone());
+        };
+        let pairs: Vec<_> = ours.iter().copied().zip(baseline.iter().copied()).collect();
+        Self::from_pairs(name, unit, &pairs)
+    }
+
+    pub fn figures(mut self, figures: impl IntoIterator<Item = (&'static str, f64)>) -> Self {
+        self.figures.extend(figures);
         self
     }
 
@@ -133,19 +141,6 @@ impl Metric {
         )
     }
 
-    /// Returns whether the median satisfies the goal, if there is one.
-    fn meets_goal(&self) -> Option<bool> {
-        let value = if self.ratio.0.is_empty() {
-            self.ours.median()
-        } else {
-            self.ratio.median()
-        };
-        self.goal.map(|goal| match goal {
-            Goal::AtLeast(goal) => value >= goal,
-            Goal::AtMost(goal) => value <= goal,
-        })
-    }
-
     pub fn print(&self) {
         let format_number = |value: f64| match value {
             value if value.is_nan() => "–".to_owned(),
@@ -159,26 +154,23 @@ impl Metric {
         } else {
             format!("{low:.2}–{high:.2}")
         };
-        let goal = self.goal.map_or_else(String::new, |goal| match goal {
-            Goal::AtLeast(goal) => format!("≥ {goal}"),
-            Goal::AtMost(goal) => format!("≤ {goal}"),
-        });
-        let reached = match self.meets_goal() {
-            None => "",
-            Some(true) => "yes",
-            Some(false) => "no",
-        };
         println!(
-            "{:<32} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} {}",
+            "{:<32} {:>9} {:>9} {:>7} {:>12} {}",
             self.name,
             format_number(self.ours.median()),
             format_number(self.baseline.median()),
             format_number(ratio),
             spread,
-            goal,
-            reached,
             self.unit,
         );
+        let figures: Vec<String> = self
+            .figures
+            .iter()
+            .map(|(name, &value)| format!("{name} {}", format_number(value)))
+            .collect();
+        if !figures.is_empty() {
+            println!("    {}", figures.join(", "));
+        }
         for note in &self.notes {
             println!("    {note}");
         }
@@ -193,11 +185,7 @@ impl Metric {
             "baseline": self.baseline.json(),
             "ratio": self.ratio.median(),
             "spread": [low, high],
-            "goal": self.goal.map(|goal| match goal {
-                Goal::AtLeast(goal) => json!({ "min": goal }),
-                Goal::AtMost(goal) => json!({ "max": goal }),
-            }),
-            "meets_goal": self.meets_goal(),
+            "figures": self.figures,
             "notes": self.notes,
         })
     }
@@ -205,20 +193,23 @@ impl Metric {
 
 pub fn print_header() {
     println!(
-        "{:<32} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} unit",
-        "name", "ours", "baseline", "ratio", "interval", "goal", "met"
+        "{:<32} {:>9} {:>9} {:>7} {:>12} unit",
+        "name", "ours", "baseline", "ratio", "interval"
     );
 }
 
-/// Writes `metrics` to `target/bench/report.json` and returns the path.
-pub fn write(metrics: &[Metric]) -> String {
+/// Returns the path of a file in `target/bench`, and creates that directory.
+pub fn output_path(name: &str) -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("bench");
     fs::create_dir_all(&dir).expect("failed to create the report directory");
-    let path = dir.join("report.json");
+    dir.join(name)
+}
+
+/// Writes `metrics` to `path` as JSON.
+pub fn write(path: &Path, metrics: &[Metric]) {
     let metrics: Vec<Value> = metrics.iter().map(Metric::json).collect();
     let text = serde_json::to_string_pretty(&metrics).expect("metrics are serializable");
-    fs::write(&path, text).expect("failed to write the report");
-    path.display().to_string()
+    fs::write(path, text).expect("failed to write the report");
 }
 
 /// Returns the median CPU time of each of `N` processes, in microseconds per row.

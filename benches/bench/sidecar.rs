@@ -82,6 +82,8 @@ pub struct Launch {
     pub sinks: Vec<Sink>,
     /// Environment variables, named without `TOA_OUTBOX_`.
     pub settings: Vec<(&'static str, String)>,
+    /// A program and its arguments that run the binary in their own process, such as Valgrind.
+    pub wrapper: Vec<String>,
 }
 
 impl Launch {
@@ -96,6 +98,7 @@ impl Launch {
             binary: env_text("SIDECAR").as_deref().unwrap_or(built).into(),
             sinks,
             settings: Vec::new(),
+            wrapper: Vec::new(),
         }
     }
 
@@ -107,12 +110,21 @@ impl Launch {
         })
     }
 
+    /// Returns the binary under test, and then that of `BASELINE` if it is set.
+    pub fn binaries() -> Vec<Self> {
+        [Self::new()].into_iter().chain(Self::baseline()).collect()
+    }
+
     pub fn sink_names(&self) -> impl Iterator<Item = &'static str> {
         self.sinks.iter().map(Sink::name)
     }
 
-    pub fn order(&self) -> Option<&'static str> {
+    fn order(&self) -> Option<&'static str> {
         self.sinks.iter().find_map(Sink::order)
+    }
+
+    pub fn is_commit_ordered(&self) -> bool {
+        matches!(self.order(), Some("commit" | "audit"))
     }
 
     /// Returns `true` if the rows of each key must have sequence numbers.
@@ -125,13 +137,31 @@ impl Launch {
         let mut command = self.command("init", url);
         command.args(args);
         command.args(self.needs_numbering().then_some("--ordered"));
+        self.run_to_end(command).await;
+    }
+
+    /// Runs `status`, and returns how long it took.
+    pub async fn time_status(&self, url: &str) -> Duration {
+        let start = Instant::now();
+        self.run_to_end(self.command("status", url)).await;
+        start.elapsed()
+    }
+
+    async fn run_to_end(&self, command: Command) {
         let output = tokio::process::Command::from(command).output().await;
         let output = output.unwrap_or_else(|error| panic!("{:?}: {error}", self.binary));
         assert!(output.status.success(), "{output:?}");
     }
 
     fn command(&self, name: &str, url: &str) -> Command {
-        let mut command = Command::new(&self.binary);
+        let mut command = match self.wrapper.split_first() {
+            Some((program, args)) => {
+                let mut command = Command::new(program);
+                command.args(args).arg(&self.binary);
+                command
+            }
+            None => Command::new(&self.binary),
+        };
         command.args([name, "--store", url]);
         for (name, value) in &self.settings {
             command.env(format!("TOA_OUTBOX_{name}"), value);

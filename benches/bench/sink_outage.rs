@@ -26,7 +26,7 @@ use crate::{
     destination::Destination,
     live::{self, Latencies, WARMUP},
     mongo::{Mongo, MongoDb},
-    report::{Goal, Metric},
+    report::Metric,
     sidecar::{Launch, Sidecar, Sink},
     store::{Db, Store},
 };
@@ -73,13 +73,9 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let memory = format!("memory at each chunk boundary: {} MiB", memory.join(", "));
     let summary = format!("{rows} rows, {duplicates} duplicates; peak memory {peak:.0} MiB");
     vec![
-        Metric::from_pairs("sink-outage-rate", "rows/s", &rates)
-            .goal(Goal::AtLeast(0.9))
-            .note(memory),
+        Metric::from_pairs("sink-outage-rate", "rows/s", &rates).note(memory),
         latency,
-        Metric::from_pairs("sink-catch-up", "rows/s", &[(long_outage, short_outage)])
-            .goal(Goal::AtLeast(0.9))
-            .note(summary),
+        Metric::from_pairs("sink-catch-up", "rows/s", &[(long_outage, short_outage)]).note(summary),
     ]
 }
 
@@ -110,10 +106,7 @@ async fn measure_latency(sides: [&MongoDb; 2], size: &Scale) -> (Metric, usize) 
         }
     }
     let metric = latencies.metric("sink-outage-live", 0, 1);
-    (
-        metric.goal(Goal::AtMost(1.1)),
-        (WARMUP + rounds).div_ceil(2),
-    )
+    (metric, (WARMUP + rounds).div_ceil(2))
 }
 
 /// A webhook that is down until [`Hook::catch_up_rate`] starts it, then accepts every request.

@@ -13,7 +13,7 @@ use crate::{
     broker::consume,
     live::{Latencies, WARMUP, next, round_count},
     mongo::Mongo,
-    report::{Goal, Metric},
+    report::Metric,
     sidecar::Launch,
     store::{Db, Store},
     workload::Event,
@@ -77,6 +77,6 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     for outbox in outboxes {
         outbox.shutdown().await;
     }
-    let metric = |name, side| latencies.metric(name, side, 1).goal(Goal::AtMost(1.1));
+    let metric = |name, side| latencies.metric(name, side, 1);
     vec![metric("failing-sink", 0), metric("hanging-sink", 2)]
 }

@@ -27,11 +27,8 @@ pub trait Store: Sized {
     /// Starts the names of this store's results.
     const PREFIX: &str;
 
-    /// The goal for the drain rate to RabbitMQ, relative to Debezium's.
-    const DEBEZIUM_GOAL: f64;
-
-    /// The same in key order, to any broker.
-    const DEBEZIUM_KEY_GOAL: Option<f64>;
+    /// Whether a payload is stored as a document, unless [`Db::with_text_payloads`] is used.
+    const HAS_DOCUMENTS: bool;
 
     type Db<D: Destination>: Db<Destination = D>;
 
@@ -75,6 +72,12 @@ pub trait Db: Sized {
     fn url(&self) -> &str;
 
     fn url_via(&self, proxy_port: u16) -> String;
+
+    /// Stores the payloads of later events as JSON text, which a relay sends without converting it.
+    fn with_text_payloads(self) -> Self;
+
+    /// Creates the outboxes of more components in this namespace, and commits `event` to each.
+    async fn add_outboxes(&self, launch: &Launch, names: &[String], event: &Event);
 
     /// Inserts the first `count` events of the workload in bulk.
     async fn seed(&self, count: usize) {

@@ -14,7 +14,7 @@ use crate::{
     destination::Message,
     mongo::Mongo,
     progress::Progress,
-    report::{Goal, Metric},
+    report::Metric,
     sidecar::{Launch, Sink},
     store::{Db, Store},
     workload::Event,
@@ -54,8 +54,8 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         Metric::from_pairs(name, "events/s", &pairs)
     };
     vec![
-        compare("webhook-20ms", |[.., bare, ours]| (ours, bare)).goal(Goal::AtLeast(0.85)),
-        compare("webhook-instant", |[bare, _, ours, ..]| (ours, bare)).goal(Goal::AtLeast(0.85)),
+        compare("webhook-20ms", |[.., bare, ours]| (ours, bare)),
+        compare("webhook-instant", |[bare, _, ours, ..]| (ours, bare)),
         compare("webhook-pump", |[_, pump, ours, ..]| (ours, pump)),
     ]
 }

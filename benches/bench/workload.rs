@@ -33,10 +33,10 @@ pub const NAMES: [&str; 20] = [
 ];
 
 const LINE_ITEMS: usize = 10;
-const EVENTS_PER_KEY: usize = 3;
+pub const EVENTS_PER_KEY: usize = 3;
 
 /// How many keys have their events interleaved.
-const ACTIVE_KEYS: usize = 100;
+pub const ACTIVE_KEYS: usize = 100;
 
 const PRODUCTS: [&str; 4] = ["Teapot", "Kettle", "Strainer", "Tea caddy"];
 
@@ -150,6 +150,12 @@ impl Event {
         let event = Self::new(order.number as usize);
         assert_eq!(order, event.order);
         event
+    }
+
+    /// Returns the number of the event whose payload is `body`.
+    pub fn number(body: &[u8]) -> usize {
+        let order: Order = serde_json::from_slice(body).unwrap();
+        order.number as usize
     }
 
     pub fn json(&self) -> String {

@@ -10,7 +10,7 @@ use crate::{
     broker::{Queue, broker},
     mongo::{Mongo, MongoDb, business_row},
     postgres::Postgres,
-    report::{Goal, Metric, Samples},
+    report::{Metric, Samples},
     sidecar::Launch,
     store::{Db, Store},
     workload::Event,
@@ -18,9 +18,6 @@ use crate::{
 
 /// Number of concurrent writers.
 const WRITERS: usize = 8;
-
-/// The goal for the rate, relative to a conventional outbox.
-const GOAL: Goal = Goal::AtLeast(0.85);
 
 /// A way to commit a business row and an event.
 type Write<'a> = &'a dyn Fn(Event) -> LocalBoxFuture<'a, ()>;
@@ -43,13 +40,11 @@ pub async fn mongo(size: &Scale) -> Vec<Metric> {
         outboxes.push(outbox.unwrap());
     }
     let (library, ordered) = (&outboxes[0], &outboxes[1]);
-    let sides: [(_, _, Write); 4] = [
-        ("conventional", None, &|it| write(&conventional, it)),
-        ("write", Some(GOAL), &|it| write(&plain, it)),
-        ("write-library", Some(GOAL), &|it| {
-            Box::pin(emit(library, it))
-        }),
-        ("write-ordered", None, &|it| Box::pin(emit(ordered, it))),
+    let sides: [(_, Write); 4] = [
+        ("conventional", &|it| write(&conventional, it)),
+        ("write", &|it| write(&plain, it)),
+        ("write-library", &|it| Box::pin(emit(library, it))),
+        ("write-ordered", &|it| Box::pin(emit(ordered, it))),
     ];
     let metrics = compare(&store, size, &sides).await;
     join_all(outboxes.iter().map(Outbox::shutdown)).await;
@@ -80,14 +75,14 @@ pub async fn postgres(size: &Scale) -> Vec<Metric> {
         baseline = Some(store.create_db(&launch).await);
     }
     let write_baseline = baseline.as_ref().map(|db| |it| write(db, it));
-    let sides: [(_, _, Write); 3] = [
-        ("conventional", None, &|it| write(&conventional, it)),
-        ("write", Some(GOAL), &|it| write(&plain, it)),
-        ("write-library", Some(GOAL), &|it| Box::pin(emit(it))),
+    let sides: [(_, Write); 3] = [
+        ("conventional", &|it| write(&conventional, it)),
+        ("write", &|it| write(&plain, it)),
+        ("write-library", &|it| Box::pin(emit(it))),
     ];
     let mut sides = sides.to_vec();
     if let Some(write) = &write_baseline {
-        sides.push(("write-baseline", None, write));
+        sides.push(("write-baseline", write));
     }
     compare(&store, size, &sides).await
 }
@@ -111,17 +106,13 @@ pub async fn outage(size: &Scale) -> Vec<Metric> {
         pairs.push((rates[0], rates[1]));
     }
     // The first round is a warm-up.
-    vec![Metric::from_pairs("outage-write", "tx/s", &pairs[1..]).goal(Goal::AtLeast(0.5))]
+    vec![Metric::from_pairs("outage-write", "tx/s", &pairs[1..])]
 }
 
 /// Runs the sides in turn, and compares each of the others with the first.
-async fn compare<S: Store>(
-    store: &S,
-    size: &Scale,
-    sides: &[(&str, Option<Goal>, Write<'_>)],
-) -> Vec<Metric> {
+async fn compare<S: Store>(store: &S, size: &Scale, sides: &[(&str, Write<'_>)]) -> Vec<Metric> {
     // Warm up the server and the connection pools.
-    for (.., write) in sides {
+    for (_, write) in sides {
         run_writers(Duration::from_millis(500), async |it| write(it).await).await;
     }
     // For each side and round: the rate, and the database's CPU µs and log bytes per transaction.
@@ -130,7 +121,7 @@ async fn compare<S: Store>(
     for round in 0..size.pairs() {
         // Rotate the order, to cancel its effects.
         for index in (0..sides.len()).map(|index| (index + round) % sides.len()) {
-            let ((.., write), before) = (sides[index], store.usage().await);
+            let ((_, write), before) = (sides[index], store.usage().await);
             let (count, elapsed) = run_writers(duration, async |it| write(it).await).await;
             let (count, after) = (count as f64, store.usage().await);
             runs[index].push([
@@ -147,11 +138,11 @@ async fn compare<S: Store>(
     };
     let conventional = &runs[0];
     let metrics = sides.iter().zip(&runs).skip(1).map(|(side, own)| {
-        let (name, goal, _) = *side;
+        let (name, _) = *side;
         let pairs = Vec::from_iter(own.iter().zip(conventional).map(|(a, b)| (a[0], b[0])));
         let note = format!("{}, against {}", costs(own), costs(conventional));
         let metric = Metric::from_pairs(format!("{}{name}", S::PREFIX), "tx/s", &pairs);
-        metric.goal(goal).note(note)
+        metric.note(note)
     });
     metrics.collect()
 }

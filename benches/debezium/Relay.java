@@ -44,6 +44,8 @@ public class Relay {
             // The process may be suspended during a flush.
             {"offset.flush.timeout.ms", "3600000"},
             {"poll.interval.ms", "5"},
+            // Nothing reads the `__debezium.context` headers.
+            {"extended.headers.enabled", "false"},
             {"transforms", "outbox"},
             {"transforms.outbox.route.by.field", "name"},
             {"transforms.outbox.route.topic.replacement", "${routedByValue}"},

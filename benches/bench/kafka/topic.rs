@@ -1,11 +1,16 @@
 //! A Kafka topic as the destination of a drain, and the bare producer as a baseline.
 
-use std::{cell::Cell, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    cell::Cell,
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bson::DateTime;
 use rdkafka::{
-    ClientConfig, Offset, TopicPartitionList,
-    consumer::{BaseConsumer, Consumer},
+    ClientConfig, Message as _, Offset, TopicPartitionList,
+    consumer::{BaseConsumer, Consumer, StreamConsumer},
     message::{Header, OwnedHeaders},
     producer::{FutureProducer, FutureRecord},
     util::Timeout,
@@ -15,7 +20,7 @@ use tokio::task::spawn_blocking;
 
 use crate::{
     TIMEOUT,
-    destination::{Destination, Message},
+    destination::{Consumable, Destination, Message},
     sidecar::Sink,
     workload::Event,
 };
@@ -172,5 +177,32 @@ impl Destination for Topic {
 
     async fn delete(&self) {
         kafka::shared().await.delete_topic(&self.name).await;
+    }
+}
+
+impl Consumable for Topic {
+    async fn receive(&self, count: usize) -> HashMap<usize, Instant> {
+        let mut config = Self::client_config().await;
+        // The client requires a group even for assigned partitions.
+        config.set("group.id", &self.name);
+        config.set("enable.auto.commit", "false");
+        let consumer: StreamConsumer = config.create().unwrap();
+
+        let mut partitions = TopicPartitionList::new();
+        for (partition, offset) in (0..).zip(self.purged.get()) {
+            let offset = Offset::Offset(offset as i64);
+            let added = partitions.add_partition_offset(&self.name, partition, offset);
+            added.unwrap();
+        }
+        consumer.assign(&partitions).unwrap();
+
+        let mut arrivals = HashMap::new();
+        while arrivals.len() < count {
+            let record = consumer.recv().await.unwrap();
+            let now = Instant::now();
+            let number = Event::number(record.payload().expect("a body"));
+            arrivals.entry(number).or_insert(now);
+        }
+        arrivals
     }
 }
