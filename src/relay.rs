@@ -91,7 +91,7 @@ use upkeep::{
     rebalance::Rebalance,
     renamed, repair,
     reporter::Reporter,
-    retention, sharding, watchdog,
+    rest, retention, sharding, watchdog,
 };
 
 pub use supervisor::ShutdownReport;
@@ -300,7 +300,7 @@ impl Relay {
         let (completions, receiver) = mpsc::unbounded_channel();
         let sinks = self.sink_handles(outbox, &completions);
 
-        self.start_upkeep(outbox, &sinks);
+        self.start_upkeep(outbox, &sinks, &timer);
 
         let completer = self.new_completer(outbox, &sinks, &in_flight, &timer);
         self.spawn(Task::Completion(
@@ -408,10 +408,20 @@ impl Relay {
     }
 
     /// Starts the tasks that maintain an outbox.
-    fn start_upkeep(&self, outbox: &PlannedOutbox, sinks: &[Arc<SinkHandle>]) {
+    fn start_upkeep(
+        &self,
+        outbox: &PlannedOutbox,
+        sinks: &[Arc<SinkHandle>],
+        timer: &Arc<PumpTimer>,
+    ) {
         let PlannedOutbox { store, routes, .. } = outbox;
         let repairs = self.maintenance(store, "verifying the index of deliveries");
-        self.spawn_cancellable(repair::run(store.clone(), self.registry.clone(), repairs));
+        self.spawn_cancellable(repair::run(
+            store.clone(),
+            self.registry.clone(),
+            timer.clone(),
+            repairs,
+        ));
 
         if self.database.capabilities().is_sharded && !sinks.is_empty() {
             let operations = self.operations.clone();
@@ -423,6 +433,7 @@ impl Relay {
             registry: self.registry.clone(),
             configured: self.settings.retention,
             may_migrate: self.settings.auto_migrate,
+            timer: timer.clone(),
             operation: self.maintenance(store, "expiring finished rows"),
         };
         self.spawn_cancellable(cleaner.run(self.settings.interval));
@@ -472,6 +483,11 @@ impl Relay {
             for sink in &source.sinks {
                 self.start_sink(source, sink);
             }
+        }
+
+        // The change stream does not watch the lanes of a sink with a cursor.
+        if ordered.sinks.is_empty() {
+            self.spawn_cancellable(rest::run(dispatcher.clone(), self.dispatchers.clone()));
         }
 
         AttachedOutbox { dispatcher, pumps }

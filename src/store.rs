@@ -130,6 +130,10 @@ pub(crate) trait Store: Backlog + Inspector + Schema {
         limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>>;
 
+    /// Returns `false` only if no row is unpublished, other than those whose `pending` time is after
+    /// `until`. This is the cheapest query of an idle outbox.
+    async fn may_have_work(&self, until: i64) -> Result<bool>;
+
     /// Returns the rows of one class, in any order.
     async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>>;
 

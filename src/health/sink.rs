@@ -24,8 +24,7 @@ use crate::{
         text::{at_least, counted, plural},
     },
 };
-use status::ToaRows;
-pub(crate) use status::{MAX_COUNT, OutboxCounts, SinkCounts, SinkStatus, is_truncated};
+pub(crate) use status::{MAX_COUNT, OutboxCounts, SinkStatus, ToaRows, is_truncated};
 
 /// A sink lags once its oldest row has been due for longer. Well above the default gap, for which
 /// a row may wait in normal operation.

@@ -97,6 +97,15 @@ impl Registry {
         Ok(())
     }
 
+    /// Makes relays poll the outbox for `duration`, even if it has nothing to deliver.
+    pub(crate) async fn announce_replay(&self, name: &str, duration: Duration) -> Result<()> {
+        self.update("announcing a replay", &outbox_id(name), |outbox, now| {
+            outbox.insert("replayingUntil", now.timestamp_millis() + millis(duration));
+            Ok(())
+        })
+        .await
+    }
+
     /// Returns an embedded outbox to discovery. Returns `false` if it was not embedded.
     pub(crate) async fn clear_embedded(&self, name: &str) -> Result<bool> {
         let id = outbox_id(name);

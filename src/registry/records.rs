@@ -275,6 +275,8 @@ pub(crate) struct OutboxRecord {
     /// Set by a writer without sinks: for how many milliseconds after reading the registry it may
     /// omit rows.
     pub(super) omit_window: i64,
+    /// Until when an operator may be making rows outstanding again, in Unix milliseconds.
+    pub(super) replaying_until: i64,
 }
 
 impl OutboxRecord {

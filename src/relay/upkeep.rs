@@ -9,6 +9,7 @@ pub(super) mod rebalance;
 pub(super) mod renamed;
 pub(super) mod repair;
 pub(super) mod reporter;
+pub(super) mod rest;
 pub(super) mod retention;
 pub(super) mod sharding;
 pub(super) mod watchdog;

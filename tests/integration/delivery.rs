@@ -13,6 +13,7 @@ mod named_events;
 mod names;
 mod pump;
 mod query_plans;
+mod rest;
 mod scheduled;
 mod shutdown;
 mod startup;

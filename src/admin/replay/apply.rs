@@ -5,7 +5,7 @@
 //! delivered before any other is replayed.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     fmt::Display,
     slice,
     time::{Duration, Instant},
@@ -34,6 +34,9 @@ use crate::{
     routing::routes::Routes,
     store::inspect::StateFilter,
 };
+
+/// How often a replay announces itself to the relays of an outbox. That lasts twice as long.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Plan<'_> {
     /// Applies the plan until it is complete, a limit is reached or `stop` is cancelled. Calls
@@ -141,6 +144,8 @@ impl Plan<'_> {
         let mut needs_canary = limits.canary && is_replay && !dry_run;
         let mut hold = Hold::new(self.sinks_to_hold());
         let mut started = Instant::now();
+        let registry = Registry::new(self.operator.database);
+        let mut announced = HashMap::new();
 
         for item in &mut self.items {
             let now = self.registry.now();
@@ -159,7 +164,17 @@ impl Plan<'_> {
             // registered routes as outstanding. The store rejects an old snapshot for that, because
             // it might lack a new sink.
             if !is_replay && !self.registry.is_fresh() {
-                self.registry = Registry::new(self.operator.database).load().await?;
+                self.registry = registry.load().await?;
+            }
+
+            // Relays do not poll an outbox that rests. Tell them first, in case this process dies.
+            let outbox = item.store.outbox();
+            let is_recent = |at: &Instant| at.elapsed() < ANNOUNCE_INTERVAL;
+            if is_replay && !dry_run && !announced.get(outbox).is_some_and(is_recent) {
+                announced.insert(outbox.to_owned(), Instant::now());
+                registry
+                    .announce_replay(outbox, 2 * ANNOUNCE_INTERVAL)
+                    .await?;
             }
 
             let writer = RowWriter {
@@ -167,9 +182,7 @@ impl Plan<'_> {
                 dry_run,
                 snapshot: &self.registry,
                 // This process relays nothing here, so it adds no local routes of its own.
-                registered: self
-                    .registry
-                    .registered_routes(item.store.outbox(), &Routes::default()),
+                registered: self.registry.registered_routes(outbox, &Routes::default()),
                 routes: item.steps.iter().map(|(route, _)| route.clone()).collect(),
             };
 

@@ -3,7 +3,7 @@
 use super::ObservedOutbox;
 use crate::{
     error::Error,
-    health::sink::{OutboxCounts, SinkCounts, SinkStatus},
+    health::sink::{OutboxCounts, SinkStatus, ToaRows},
     lease::group::snapshot::MembershipSnapshot,
     model::route::RouteId,
     registry::{RegistrySnapshot, SinkRecord},
@@ -15,7 +15,7 @@ use crate::{
 pub(crate) struct OutboxObserver<'a> {
     pub(crate) name: OutboxName,
     pub(crate) sinks: Vec<&'a SinkRecord>,
-    /// See [`SinkCounts::unused`].
+    /// The routes for a kind of event that the outbox does not appear to have.
     pub(crate) unused: &'a [RouteId],
     pub(crate) membership: &'a MembershipSnapshot,
     pub(crate) registry: &'a RegistrySnapshot,
@@ -69,20 +69,17 @@ impl OutboxObserver<'_> {
             failure: None,
         };
 
-        let sink_counts = match counts {
-            Ok(counts) => {
-                observation.outbox.unpublished = counts.total.rows;
-                observation.outbox.oldest_age = counts.total.age();
-                observation.outbox.unregistered_dead = counts.unregistered_dead;
-                counts.sinks
-            }
-            Err(error) => {
-                observation.fail(error);
-                self.sinks.iter().map(|_| SinkCounts::default()).collect()
-            }
-        };
+        let counts = counts.unwrap_or_else(|error| {
+            observation.fail(error);
+            OutboxCounts::default()
+        });
+        observation.outbox.unpublished = counts.total.rows;
+        observation.outbox.oldest_age = counts.total.age();
+        observation.outbox.unregistered_dead = counts.unregistered_dead;
 
-        for (sink, mut counts) in self.sinks.iter().zip(sink_counts) {
+        let mut sink_counts = counts.sinks.into_iter();
+        for sink in &self.sinks {
+            let mut counts = sink_counts.next().unwrap_or_default();
             // The status hides the routes for a kind of event that the outbox does not appear to
             // have.
             counts.unused = self.unused.to_vec();
@@ -95,6 +92,20 @@ impl OutboxObserver<'_> {
 }
 
 impl Observation {
+    /// Returns `true` if no row was counted and nothing is wrong with the outbox itself.
+    pub(crate) fn is_clear(&self) -> bool {
+        let outbox = &self.outbox;
+        outbox.unpublished == 0
+            && outbox.unregistered_dead.is_empty()
+            && outbox.detached_sources.is_empty()
+            && outbox.hazards.is_empty()
+            && self.sinks.iter().all(|sink| {
+                sink.backlog + sink.dead + sink.abandoned + sink.unconfirmed == 0
+                    && sink.unroutable.is_empty()
+                    && matches!(sink.toa, ToaRows::None)
+            })
+    }
+
     fn fail(&mut self, error: Error) {
         let first = self.failure.get_or_insert(error);
         self.outbox.error = Some(first.to_string());

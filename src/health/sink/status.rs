@@ -162,6 +162,7 @@ pub(crate) struct SinkCounts {
 }
 
 /// The rows of one outbox.
+#[derive(Default)]
 pub(crate) struct OutboxCounts {
     /// All unpublished rows that are not scheduled for later.
     pub(crate) total: BacklogStats,

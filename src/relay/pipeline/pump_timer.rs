@@ -1,6 +1,6 @@
-//! Tells the pumps of an outbox when to poll.
+//! Tells the pumps of an outbox when to poll, and its other tasks when it rests.
 
-use std::time::Duration;
+use std::{mem, sync::Mutex, time::Duration};
 
 use tokio::{
     sync::{Notify, watch},
@@ -23,12 +23,60 @@ pub(crate) struct PumpTimer {
     pub(crate) polling: watch::Sender<Option<PollRange>>,
     /// Brings the next fast poll forward, if they are enabled.
     pub(crate) new_rows: Notify,
+    pub(crate) activity: watch::Sender<Activity>,
+    /// The lanes whose inserts into this outbox the latest change stream reports.
+    pub(crate) streamed_lanes: Mutex<Vec<u8>>,
+}
+
+/// Whether an outbox needs its periodic polls and upkeep.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Activity {
+    #[default]
+    Awake,
+    /// Awake, but about to rest unless it has work or is woken.
+    Probing,
+    /// It has had nothing to deliver since this time.
+    Resting(Instant),
+}
+
+impl Activity {
+    pub(crate) fn is_resting(&self) -> bool {
+        matches!(self, Self::Resting(_))
+    }
 }
 
 impl PumpTimer {
     /// Wakes every pump now. Calls coalesce.
     pub(crate) fn wake(&self) {
         self.wakeups.send_replace(());
+        self.end_rest();
+    }
+
+    /// Resumes the periodic polls and upkeep.
+    pub(crate) fn end_rest(&self) {
+        self.activity
+            .send_if_modified(|activity| mem::take(activity).is_resting());
+    }
+
+    /// Starts to rest, and returns `true`, if the outbox `is_empty`. A wakeup in the meantime
+    /// prevents that, because it may be for a row that the probe did not see.
+    pub(crate) async fn rest_if(&self, is_empty: impl Future<Output = bool>) -> bool {
+        self.activity.send_replace(Activity::Probing);
+        let is_empty = is_empty.await;
+
+        self.activity.send_if_modified(|activity| {
+            if mem::take(activity) == Activity::Probing && is_empty {
+                *activity = Activity::Resting(Instant::now());
+            }
+            activity.is_resting()
+        })
+    }
+
+    /// Waits until the outbox is not resting.
+    pub(crate) async fn wait_awake(&self) {
+        let mut receiver = self.activity.subscribe();
+        // Fails only without a sender, which `self` is.
+        let _ = receiver.wait_for(|activity| !activity.is_resting()).await;
     }
 
     /// Wakes every pump after `delay`, unless an earlier wakeup is already scheduled.
@@ -61,5 +109,30 @@ impl PollRange {
             min: self.min.max(floor),
             max: self.max.max(floor),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn wakeup_during_probe_prevents_rest() {
+        let timer = PumpTimer::default();
+        let is_awake = || timer.wait_awake().now_or_never().is_some();
+        let overtaken = async {
+            timer.end_rest();
+            true
+        };
+        assert!(!timer.rest_if(overtaken).await && is_awake());
+        assert!(!timer.rest_if(ready(false)).await && is_awake());
+
+        assert!(timer.rest_if(ready(true)).await && !is_awake());
+        timer.wake();
+        assert!(is_awake());
     }
 }

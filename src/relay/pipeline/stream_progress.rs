@@ -5,7 +5,7 @@ use std::{sync::Mutex, time::Duration};
 use bson::Timestamp;
 use tokio::time::Instant;
 
-use crate::util::lock::lock;
+use crate::{model::row::Date, util::lock::lock};
 
 /// The listener counts as caught up while its lag is below this.
 pub(crate) const LAG_THRESHOLD: Duration = Duration::from_secs(1);
@@ -18,6 +18,8 @@ pub(crate) struct StreamProgress(Mutex<ProgressState>);
 struct ProgressState {
     /// The last event's cluster time and when it arrived. `None` if caught up or not listening.
     last_commit: Option<(Timestamp, Instant)>,
+    /// When the stream was last empty, unless it has yielded an event or ended since.
+    caught_up_at: Option<Instant>,
     /// The outbox that uses most of the listener's time, and its lead, up to [`LAG_THRESHOLD`].
     busiest: (String, Duration),
     /// Whether a pump has deferred rows to the listener since it last caught up.
@@ -26,13 +28,31 @@ struct ProgressState {
 
 impl StreamProgress {
     pub(crate) fn set_position(&self, commit_time: Option<Timestamp>) {
-        lock(&self.0).last_commit = commit_time.map(|commit_time| (commit_time, Instant::now()));
+        let mut progress = lock(&self.0);
+        progress.last_commit = commit_time.map(|commit_time| (commit_time, Instant::now()));
+        progress.caught_up_at = None;
     }
 
     /// Returns `true` if the pumps should run, to find deferred rows that were not dispatched.
     pub(crate) fn mark_caught_up(&self) -> bool {
-        self.set_position(None);
-        std::mem::take(&mut lock(&self.0).has_deferred)
+        let mut progress = lock(&self.0);
+        progress.last_commit = None;
+        progress.caught_up_at = Some(Instant::now());
+        std::mem::take(&mut progress.has_deferred)
+    }
+
+    /// Returns `true` if the stream is open, and neither lags nor hangs. `now` is the server's time
+    /// in Unix milliseconds.
+    pub(crate) fn is_current(&self, now: i64) -> bool {
+        let progress = lock(&self.0);
+        let lag = match progress.last_commit {
+            Some((commit_time, _)) => {
+                Some(Date(now).duration_since(Date(i64::from(commit_time.time) * 1000)))
+            }
+            None => progress.caught_up_at.map(|at| at.elapsed()),
+        };
+        // A cluster time is rounded down to the second.
+        lag.is_some_and(|lag| lag < 2 * LAG_THRESHOLD)
     }
 
     pub(crate) fn record_time(&self, outbox: &str, elapsed: Duration) {
@@ -75,6 +95,28 @@ impl StreamProgress {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_is_current_until_it_lags_hangs_or_ends() {
+        let progress = StreamProgress::default();
+        assert!(!progress.is_current(0), "not opened");
+
+        progress.mark_caught_up();
+        assert!(progress.is_current(0));
+        tokio::time::advance(2 * LAG_THRESHOLD).await;
+        assert!(!progress.is_current(0), "hangs");
+
+        progress.set_position(Some(Timestamp {
+            time: 100,
+            increment: 7,
+        }));
+        assert!(progress.is_current(101_500));
+        assert!(!progress.is_current(102_000), "lags");
+
+        progress.mark_caught_up();
+        progress.set_position(None);
+        assert!(!progress.is_current(0), "ended");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn pump_defers_recent_rows_to_lagging_listener() {

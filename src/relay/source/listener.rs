@@ -37,6 +37,7 @@ use crate::{
         change_stream::{ChangeSource, InsertEvent, POLL_INTERVAL, has_passed},
     },
     telemetry::{metrics, metrics::Counter},
+    util::lock::lock,
 };
 
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
@@ -156,6 +157,9 @@ impl ChangeListener {
         // The stream replaces the fast polls that an earlier refusal has enabled.
         self.dispatchers.set_polling(None);
         tracing::debug!(lanes = lanes.len(), "change stream opened");
+        for outbox in outboxes.values() {
+            *lock(&outbox.dispatcher.timer.streamed_lanes) = lanes.to_vec();
+        }
         // The pumps find the rows committed before the stream opened.
         self.dispatchers.progress.mark_caught_up();
         self.wake_pumps();
@@ -246,6 +250,8 @@ impl WatchedOutbox {
     /// Dispatches a row if it is due and in an owned lane. Otherwise leaves it to the pump.
     async fn dispatch(&self, inserted: &dyn InsertEvent) {
         let dispatcher = &self.dispatcher;
+        dispatcher.timer.end_rest();
+
         let fetched = inserted.row(&*dispatcher.store);
         // `accept` reports and drops a malformed row, and ignores one that Toa manages.
         let Some((row, remaining)) = fetched.and_then(|fetched| dispatcher.accept(fetched)) else {

@@ -4,7 +4,8 @@
 //! sink delays no other. Each pump has its own index, and reads nothing while its sinks are down.
 //!
 //! Without a change stream, the pump for new rows also runs *fast polls*, which need only find the
-//! rows inserted since the previous one. All other polls are *full*.
+//! rows inserted since the previous one. All other polls are *full*. While the outbox
+//! [rests](crate::relay::upkeep::rest), a pump polls only on demand.
 //!
 //! A row that waits for a failing partition or event stays due, because updating it again would
 //! cost more than reading it. A sink's pump pauses in proportion to the time that such reads take.
@@ -36,7 +37,7 @@ use crate::{
     relay::pipeline::{
         dispatcher::{Candidate, Dispatcher, routes_to},
         in_flight::{ReadGuard, Source},
-        pump_timer::PollRange,
+        pump_timer::{Activity, PollRange},
         worker::{SinkHandle, names_of},
     },
     settings::Settings,
@@ -146,6 +147,8 @@ pub(crate) async fn run(pump: Arc<Mutex<Pump>>) {
 struct Schedule {
     dispatcher: Arc<Dispatcher>,
     reads_new_rows: bool,
+    operation: Operation,
+    activity: watch::Receiver<Activity>,
 
     // The triggers of a full poll.
     tick: Interval,
@@ -177,6 +180,8 @@ impl Schedule {
         let now = Instant::now();
         Self {
             reads_new_rows: pump.sink.is_none(),
+            operation: pump.operation.clone(),
+            activity: dispatcher.timer.activity.subscribe(),
             tick: ticker(dispatcher.interval),
             lanes: dispatcher.lanes.clone(),
             availability: pump
@@ -208,10 +213,14 @@ impl Schedule {
                 .filter(|&due_at| due_at > self.full_at)
                 .min();
 
+            // A pump that has failed goes on, because only a successful poll clears its error.
+            let is_resting = self.activity.borrow_and_update().is_resting() && !self.has_failed;
+            let _resting = is_resting.then(|| self.operation.suspend());
+
             // `range` bounds the delay between fast polls, and is `None` while they are disabled. A
             // fast poll always waits for `range.min`. The rest of the delay is skipped if a writer
             // in this process signals `new_rows`.
-            let allows_fast_polls = self.reads_new_rows && !self.has_failed;
+            let allows_fast_polls = self.reads_new_rows && !self.has_failed && !is_resting;
             let range = self
                 .polling
                 .borrow_and_update()
@@ -227,7 +236,7 @@ impl Schedule {
 
             return tokio::select! {
                 biased;
-                _ = self.tick.tick() => {
+                _ = self.tick.tick(), if !is_resting => {
                     // While fast polls are enabled, make the pumps of all outboxes tick at the same
                     // instants, so that the store can combine their queries.
                     if self.polling.borrow().is_some() {
@@ -240,7 +249,8 @@ impl Schedule {
                 () = any_available(&mut self.availability) => PollKind::Full,
                 () = sleep_until_opt(self.wake_at) => PollKind::Full,
                 () = fast_poll_due => PollKind::Fast,
-                // The requested time or the range has changed, so compute the deadlines again.
+                // An input of the deadlines has changed, so compute them again.
+                _ = self.activity.changed() => continue,
                 _ = self.scheduled.changed() => continue,
                 _ = self.polling.changed() => continue,
             };

@@ -2,6 +2,7 @@
 //!
 //! Counts are indexed, capped and spaced out to keep database load low. While counting fails, the
 //! age gauges keep growing from their last values, so an outage never looks like an empty backlog.
+//! An outbox whose counts are all zero is not counted again while it [rests](super::rest).
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,7 +21,7 @@ use crate::{
         Observations, Report, assess,
         outbox::{Observation, OutboxObserver},
         probe::{Probe, UnreadableProbe},
-        sink::{ConfiguredSink, LAG_AGE},
+        sink::{ConfiguredSink, LAG_AGE, OutboxCounts},
     },
     lease::group::snapshot::MembershipSnapshot,
     model::{
@@ -31,6 +32,7 @@ use crate::{
     registry::{RegistrySnapshot, cache::RegistryCache},
     relay::pipeline::{
         dispatcher::{Dispatcher, Dispatchers},
+        pump_timer::Activity,
         stats::StatsCollector,
     },
     routing::outbox_name::OutboxNames,
@@ -83,6 +85,8 @@ struct OutboxGauges {
     backlog: Option<(BacklogMetrics, Duration)>,
     sinks: HashMap<String, (SinkBacklogMetrics, Duration)>,
     updated_at: Instant,
+    /// The activity of the outbox before its last count, if that found nothing.
+    clear_during: Option<Activity>,
 }
 
 impl OutboxGauges {
@@ -219,6 +223,7 @@ impl Gauges {
                     .then(|| (BacklogMetrics::new(component), Duration::ZERO)),
                 sinks: HashMap::new(),
                 updated_at: Instant::now(),
+                clear_during: None,
             });
     }
 
@@ -285,6 +290,11 @@ impl Gauges {
         self.membership = membership.clone();
 
         let membership = &membership;
+        let clear: &HashMap<_, _> = &self
+            .outboxes
+            .iter()
+            .filter_map(|(outbox, gauges)| Some((outbox.clone(), gauges.clear_during?)))
+            .collect();
         let counts = stream::iter(dispatchers).map(|dispatcher| async move {
             let outbox = dispatcher.store.outbox();
             let observer = OutboxObserver {
@@ -295,7 +305,16 @@ impl Gauges {
                 membership,
                 registry: snapshot,
             };
-            observe_and_scan(&observer, &dispatcher.store).await
+
+            let activity = *dispatcher.timer.activity.borrow();
+            if activity.is_resting() && clear.get(outbox) == Some(&activity) {
+                let observation = observer.with_counts(Ok(OutboxCounts::default()));
+                return (activity, Ok((observation, UnreadableReport::default())));
+            }
+            (
+                activity,
+                observe_and_scan(&observer, &dispatcher.store).await,
+            )
         });
         let mut counts = pin!(
             counts
@@ -304,7 +323,7 @@ impl Gauges {
         );
 
         let mut failure = None;
-        while let Some(result) = counts.next().await {
+        while let Some((activity, result)) = counts.next().await {
             match result {
                 Ok((observation, report)) => {
                     // `report` lists rows that cannot be decoded. It is empty unless a few old rows
@@ -315,7 +334,7 @@ impl Gauges {
                         report,
                     };
                     observed.probes.push(Probe::Unreadable(Box::new(probe)));
-                    self.record(observation, snapshot, observed)
+                    self.record(observation, activity, snapshot, observed)
                 }
                 Err(error) => failure = failure.or(Some(error)),
             }
@@ -327,15 +346,18 @@ impl Gauges {
     fn record(
         &mut self,
         observation: Observation,
+        activity: Activity,
         snapshot: &RegistrySnapshot,
         observed: &mut Observations,
     ) {
+        let clear_during = observation.is_clear().then_some(activity);
         let mut outbox = observation.outbox;
         let table = &outbox.name.table;
         let Some(gauges) = self.outboxes.get_mut(table) else {
             return;
         };
         gauges.updated_at = Instant::now();
+        gauges.clear_during = clear_during;
 
         // The age of the oldest row goes to the gauge only. `take` zeroes it for the health
         // assessment, because only operator commands report old rows that wait for no known sink.

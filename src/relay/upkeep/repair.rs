@@ -6,7 +6,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
-    operations::Operation, registry::cache::RegistryCache, store::StoreRef, util::clock::next_tick,
+    operations::Operation, registry::cache::RegistryCache, relay::pipeline::pump_timer::PumpTimer,
+    store::StoreRef, util::clock::next_tick,
 };
 
 /// The time between pages of rows that need no repair.
@@ -15,18 +16,24 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// The same after a failure, which is reported until a whole pass succeeds.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-pub(crate) async fn run(store: StoreRef, registry: Arc<RegistryCache>, operation: Operation) {
+pub(crate) async fn run(
+    store: StoreRef,
+    registry: Arc<RegistryCache>,
+    timer: Arc<PumpTimer>,
+    operation: Operation,
+) {
     tokio::select! {
         () = registry.wait_newer_format(store.outbox()) => {}
-        () = repair_forever(&store, &operation) => {}
+        () = repair_forever(&store, &timer, &operation) => {}
     }
 }
 
-async fn repair_forever(store: &StoreRef, operation: &Operation) {
+async fn repair_forever(store: &StoreRef, timer: &PumpTimer, operation: &Operation) {
     loop {
         let pause = if operation.is_failing() {
             RETRY_PAUSE
         } else {
+            timer.wait_awake().await;
             PAUSE
         };
 

@@ -10,6 +10,7 @@ use crate::{
     model::retention::Retention,
     operations::Operation,
     registry::{RegistrySnapshot, cache::RegistryCache},
+    relay::pipeline::pump_timer::PumpTimer,
     store::StoreRef,
     telemetry::command::CliCommand,
     util::clock::next_tick,
@@ -23,6 +24,7 @@ pub(crate) struct Cleaner {
     /// This instance's setting. A restored backup can bring back a shorter one in the manifest.
     pub(crate) configured: Option<Retention>,
     pub(crate) may_migrate: bool,
+    pub(crate) timer: Arc<PumpTimer>,
     pub(crate) operation: Operation,
 }
 
@@ -38,6 +40,9 @@ impl Cleaner {
                 self.operation.record(self.delete_all().await);
             }
             sleep_until(next_tick(Instant::now(), interval.max(MIN_INTERVAL))).await;
+            if !self.operation.is_failing() {
+                self.timer.wait_awake().await;
+            }
         }
     }
 

@@ -30,6 +30,7 @@ use crate::{
     },
     store::{
         ReadLimit, RowClass, RowCursor, Store, StoreOptions, StoredId,
+        backlog::RowFilter,
         feed::{InsertFeed, Position, ordered::OrderedRows},
     },
 };
@@ -103,6 +104,24 @@ impl Store for MongoStore {
             "deliveries": { "$elemMatch": delivery },
         };
         self.poll(filter, ddl::DELIVERIES_INDEX, limit.rows).await
+    }
+
+    async fn may_have_work(&self, until: i64) -> Result<bool> {
+        for kind in [RowFilter::New, RowFilter::Partial] {
+            let mut filter = kind.filter();
+            // As a negated range, this includes the rows whose `pending` is invalid.
+            filter.insert("pending", doc! { "$not": { "$gt": until } });
+
+            let mut rows = self.poll(filter, kind.index(), 1).await?;
+            if rows
+                .next_batch()
+                .await?
+                .is_some_and(|batch| batch.len() > 0)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>> {

@@ -245,6 +245,21 @@ impl Store for Table {
         Ok(Box::new(rows.matching(format!("state + 0 = {Partial}"))))
     }
 
+    async fn may_have_work(&self, until: i64) -> Result<bool> {
+        // The query has no mark, so it would pass the dead entries.
+        if self.may_need_marks() {
+            return Ok(true);
+        }
+
+        let sql = format!(
+            "SELECT id FROM {} WHERE state < {Finished} AND state IN ({New}, {Partial}) \
+             AND pending <= {until} LIMIT 1",
+            self.dialect().indexed(&self.name, "due"),
+        );
+        let rows = self.poll("probing for rows", &sql, NO_PARAMS).await?;
+        Ok(!rows.is_empty())
+    }
+
     async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>> {
         Ok(Box::new(self.read_class(class, Projection::Full)))
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{Transaction, row_with_id, seed, webhook_fixture, with_broker};
 
 /// Inserts an event that is due at `time`, in Unix milliseconds.
-async fn schedule(fixture: &Fixture, id: &str, time: i64) {
+pub(super) async fn schedule(fixture: &Fixture, id: &str, time: i64) {
     let (pending, not_before) = (time.max(now_millis()), DateTime::from_millis(time));
     let fields = doc! { "_id": id, "pending": pending, "notBefore": not_before };
     fixture.insert(with(event("due", 1), fields)).await;

@@ -65,6 +65,15 @@ impl Table {
         }
     }
 
+    /// Returns `true` if the latest survey of some range found many dead entries, or is running.
+    pub(crate) fn may_need_marks(&self) -> bool {
+        lock(&self.marks).values().any(|slot| {
+            slot.try_lock().map_or(true, |mark| {
+                mark.as_ref().is_some_and(|mark| mark.is_needed)
+            })
+        })
+    }
+
     /// Scans the new rows that are due when each query runs.
     pub(crate) async fn marked_due(&self) -> Result<Scan> {
         let is_due = format!("pending <= {}", self.dialect().now());

@@ -1,0 +1,98 @@
+//! Lets an outbox *rest* while it has nothing to deliver, if the instance has many outboxes.
+//!
+//! A resting outbox is not polled, counted or cleaned up. It wakes as soon as it may have work:
+//!
+//! - Without a change stream, one *probe* replaces each fast poll. It looks for any unpublished
+//!   row, so it also finds late commits and replays.
+//! - A change stream wakes the outbox for each insert, and it rests only while that stream is
+//!   current. Updates are not streamed, so a replay announces itself in the registry.
+//!
+//! Every outbox also wakes for a periodic *sweep*, which finds whatever these have missed. A row
+//! that is scheduled for before the next sweep keeps its outbox awake.
+
+use std::sync::Arc;
+
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+use crate::{
+    relay::pipeline::{
+        dispatcher::{Dispatcher, Dispatchers},
+        stream_progress::LAG_THRESHOLD,
+    },
+    util::{
+        clock::{millis, next_tick},
+        lock::lock,
+    },
+};
+
+/// Fewer outboxes cost too little to put off their upkeep.
+const MIN_OUTBOXES: usize = 10;
+
+/// The number of poll intervals between sweeps.
+const SWEEP_INTERVALS: u32 = 60;
+
+/// Tries to rest once per poll interval, until cancelled.
+pub(crate) async fn run(dispatcher: Arc<Dispatcher>, dispatchers: Dispatchers) {
+    let timer = &dispatcher.timer;
+    loop {
+        sleep_until(next_tick(Instant::now(), dispatcher.interval)).await;
+        if dispatchers.list().len() < MIN_OUTBOXES || !is_watched(&dispatcher) {
+            continue;
+        }
+
+        let sweep_at = next_tick(Instant::now(), dispatcher.interval * SWEEP_INTERVALS);
+        if timer.rest_if(is_empty(&dispatcher, sweep_at)).await {
+            let outbox = dispatcher.store.name();
+            tracing::debug!(outbox, "outbox is resting");
+            tokio::select! {
+                () = timer.wait_awake() => {}
+                _ = timeout_at(sweep_at, wait_for_work(&dispatcher, sweep_at)) => timer.wake(),
+            }
+            tracing::debug!(outbox, "outbox is awake");
+        }
+    }
+}
+
+/// Returns once the outbox may have work that the change stream does not report.
+async fn wait_for_work(dispatcher: &Dispatcher, sweep_at: Instant) {
+    while is_watched(dispatcher) {
+        let polling = *dispatcher.timer.polling.borrow();
+        let period = polling.map_or(LAG_THRESHOLD, |range| range.max);
+        let check_at = next_tick(Instant::now(), period.min(dispatcher.interval));
+        sleep_until(check_at).await;
+
+        // A slow probe may be passing dead index entries, which fast polls do not.
+        if polling.is_some()
+            && (!is_empty(dispatcher, sweep_at).await || check_at.elapsed() > period / 2)
+        {
+            return;
+        }
+    }
+}
+
+/// Returns `true` if probes or the change stream would notice the outbox's next work.
+fn is_watched(dispatcher: &Dispatcher) -> bool {
+    let outbox = dispatcher.store.outbox();
+    let snapshot = dispatcher.registry.snapshot();
+    if snapshot.is_replaying(outbox) {
+        return false;
+    }
+    if dispatcher.timer.polling.borrow().is_some() {
+        return true;
+    }
+
+    let owned = dispatcher.lanes.lanes().list();
+    let streamed = lock(&dispatcher.timer.streamed_lanes);
+    !owned.is_empty()
+        && owned.iter().all(|lane| streamed.contains(lane))
+        && dispatcher.progress.is_current(snapshot.now())
+}
+
+/// Returns `true` if no row is due before the sweep. A failure is left to the pumps, which stay
+/// awake and report their own.
+async fn is_empty(dispatcher: &Dispatcher, sweep_at: Instant) -> bool {
+    let horizon = sweep_at.duration_since(Instant::now());
+    let until = dispatcher.registry.now().saturating_add(millis(horizon));
+    let probe = dispatcher.store.may_have_work(until);
+    matches!(timeout(dispatcher.interval, probe).await, Ok(Ok(false)))
+}
