@@ -201,12 +201,12 @@ pub struct Limits {
     pub timeout: Option<Duration>,
     /// Whether a batch in commit order may span partitions, rather than end at each change of the
     /// partition. Defaults to `false`. The sink must keep the order within such a batch. If the
-    /// batch fails, its messages are sent again one partition at a time. Unless the sink
-    /// [keeps order](Self::keeps_order), this also applies to a run of one key.
+    /// batch fails, its messages are sent again one partition at a time.
     pub mixes_partitions: bool,
     /// Whether the destination accepts a message only if it has accepted the earlier ones of its
     /// [key](Message::key) in the batch. Defaults to `false`. With key order, such a sink gets up
-    /// to a [batch of one key](SinkOptions::max_in_flight_per_key) at once.
+    /// to a [batch of one key](SinkOptions::max_in_flight_per_key) at once. Any other gets a key's
+    /// next message once it has accepted the previous one.
     pub keeps_order: bool,
     /// Whether the sink ever returns [`Outcome::Unroutable`]. Defaults to `true`, which makes the
     /// relay store the name of each partition that has had a consumer.

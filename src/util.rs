@@ -3,6 +3,7 @@
 pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod file_lock;
+pub(crate) mod hash;
 pub(crate) mod lock;
 pub(crate) mod panic;
 pub(crate) mod task;

@@ -183,12 +183,9 @@ impl SinkOptions {
         }
     }
 
-    /// Limits a run: the rows of one key that are sent before their results are stored. Applies
-    /// only to [`key_order`](Self::key_order). A zero counts as one.
-    ///
-    /// Defaults to the batch size for a sink that [keeps order](crate::Limits::keeps_order), as
-    /// Kafka, files, stdout and webhooks do, and otherwise to 1. With a higher limit, RabbitMQ or
-    /// NATS may accept a message after refusing an earlier one of its run.
+    /// Limits the rows of one key that are sent before their results are stored. Applies only to
+    /// [`key_order`](Self::key_order). Defaults to the sink's [batch size](crate::Limits::batch_size).
+    /// A zero counts as one.
     ///
     /// A crash repeats up to this many rows of a key: 1, 2, 3, 1, 2, 3. With 1, it repeats only the
     /// latest: 1, 2, 2, 3.

@@ -19,8 +19,8 @@
 //!   names. The *registry* stores the routes of all instances.
 //! - A *completion* holds the outcomes of one row on some of its routes.
 //! - The dispatcher *claims* a row's routes in memory, so that they are not sent twice at once.
-//! - A *run* is a sequence of rows that an ordered sink sent together. Their completions share an
-//!   `ack`, on which the sender waits until they are written.
+//! - A *run* is a sequence of rows that were sent in order, such as those of one key. Their
+//!   completions have equal `ack`s, and none is written before an earlier one.
 
 mod rejected;
 
@@ -170,6 +170,7 @@ impl Completer {
                 1.. = receiver.recv_many(&mut buffer, BATCH_SIZE) => {
                     self.enqueue(&mut batch, buffer.drain(..).flatten());
                 }
+                () = self.in_flight.awaited.notified() => batch.is_awaited = true,
                 () = sleep_until_opt(deadline) => {}
                 () = drained.cancelled(), if !is_closing => {}
                 Ok(()) = self.flush_rx.changed() => {}
@@ -551,9 +552,9 @@ fn acknowledge(completions: Vec<Completion>, refused: &Refused) -> Vec<Rejected>
 /// Splits `completions` into rounds that must be written in sequence. A round has each id at most
 /// once, and a single value of [`by_writer`](RowOutcome::by_writer), which affects the routing.
 ///
-/// The completions of one [`Ack`] are adjacent within a round, and none precedes an earlier one.
+/// The completions of one run are adjacent within a round, and none precedes an earlier one.
 fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
-    let ack_id = |completion: &Completion| completion.ack.as_ref().map(Ack::id);
+    let ack_id = |completion: &Completion| completion.ack.as_ref().map(|ack| ack.order);
     let mut rounds = BTreeMap::<_, Vec<_>>::new();
     // The first round that the next completion of each row id, and of each ack, may be in.
     let mut next_rounds = HashMap::with_capacity(completions.len());
@@ -596,6 +597,10 @@ fn chunks<'a>(round: &'a [&'a Completion]) -> impl Iterator<Item = &'a [&'a Comp
 
 impl Batch {
     fn push_ready(&mut self, completion: Completion) {
+        if completion.answer() {
+            self.is_awaited = true;
+        }
+
         let outcome = &completion.outcome;
         if outcome.done.is_empty() && outcome.failures.is_empty() {
             // No route was attempted, so there is nothing to write.
@@ -603,7 +608,6 @@ impl Batch {
         }
 
         self.ready_since.get_or_insert_with(Instant::now);
-        self.is_awaited |= completion.ack.is_some();
         self.ready.push(completion);
     }
 
@@ -631,17 +635,18 @@ impl Batch {
             self.partial_since = self.partial.values().map(|(since, _)| *since).min();
         }
 
-        let is_due = self
-            .ready_since
-            .is_some_and(|since| since.elapsed() >= batch_linger);
-        if !is_due && !self.is_awaited && self.ready.len() < BATCH_SIZE {
+        let Some(since) = self.ready_since else {
+            self.is_awaited = false;
+            return None;
+        };
+        if now - since < batch_linger && !self.is_awaited && self.ready.len() < BATCH_SIZE {
             return None;
         }
 
         let count = self.ready.len().min(CONCURRENCY * BATCH_SIZE);
         let completions = self.ready.drain(..count).collect();
         self.ready_since = (!self.ready.is_empty()).then(Instant::now);
-        self.is_awaited = self.ready.iter().any(|completion| completion.ack.is_some());
+        self.is_awaited &= !self.ready.is_empty();
         Some(completions)
     }
 

@@ -13,7 +13,7 @@ use crate::{
     model::{raw_event::RawEvent, row::RowRef},
     routing::routes::RouteSet,
     store::DeliveryUpdate,
-    util::lock::lock,
+    util::{hash::hash_of, lock::lock},
 };
 
 /// The part of an event that determines which routes match it.
@@ -46,21 +46,28 @@ pub(crate) struct Completion {
     pub(crate) outcome: RowOutcome,
     /// The row's other outstanding routes to this sink, which separate completions report.
     unreported: RouteSet,
-    /// Set by a sender that waits for the update to keep an order. The update is then written
-    /// without lingering.
+    /// Set by a sender that keeps an order.
     pub(crate) ack: Option<Ack>,
     /// When the pump should look for the unattempted routes, if not at once.
     pub(super) reread_in: Option<Duration>,
 }
 
-/// Tells a sender when some completions are written. Equal to its clones only.
+/// Tells a sender that keeps an order what became of some completions.
+///
+/// Acks are equal if their completions must be written in the order of their arrival.
 #[derive(Clone)]
-pub(crate) struct Ack(Arc<Mutex<Tally>>);
+pub(crate) struct Ack {
+    pub(super) order: u64,
+    tally: Arc<Mutex<Tally>>,
+}
 
 struct Tally {
+    unanswered: usize,
     unwritten: usize,
     worst: Written,
-    sender: Option<oneshot::Sender<Written>>,
+    /// `None` if the sender waits for the updates instead, which then do not linger.
+    on_accepted: Option<oneshot::Sender<()>>,
+    on_written: Option<oneshot::Sender<Written>>,
 }
 
 impl Ack {
@@ -68,33 +75,58 @@ impl Ack {
     /// never will be.
     pub(crate) fn new(completions: usize) -> (Self, oneshot::Receiver<Written>) {
         let (sender, receiver) = oneshot::channel();
-        let tally = Tally {
+        let tally = Arc::new(Mutex::new(Tally {
+            unanswered: completions,
             unwritten: completions,
             worst: Written::Finished,
-            sender: Some(sender),
-        };
-        (Self(Arc::new(Mutex::new(tally))), receiver)
+            on_accepted: None,
+            on_written: Some(sender),
+        }));
+
+        let order = Arc::as_ptr(&tally).addr() as u64;
+        (Self { order, tally }, receiver)
+    }
+
+    /// Makes the completions follow all earlier ones of `key`, and lets their updates linger. The
+    /// receiver fails unless the sink accepts every one of them.
+    pub(crate) fn follow_key(&mut self, key: &str) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        lock(&self.tally).on_accepted = Some(sender);
+        self.order = hash_of(key);
+        receiver
+    }
+
+    /// Counts a completion that has arrived. Returns `true` if the sender waits for its update.
+    fn answer(&self, is_accepted: bool) -> bool {
+        let tally = &mut *lock(&self.tally);
+        if !is_accepted || tally.on_accepted.is_none() {
+            tally.on_accepted = None;
+            return true;
+        }
+
+        tally.unanswered -= 1;
+        if let Some(sender) = tally.on_accepted.take_if(|_| tally.unanswered == 0) {
+            // The sender may have stopped in the meantime.
+            let _ = sender.send(());
+        }
+        false
     }
 
     pub(super) fn record(&self, written: Written) {
-        let tally = &mut *lock(&self.0);
+        let tally = &mut *lock(&self.tally);
         tally.unwritten -= 1;
         tally.worst = tally.worst.max(written);
 
-        if let Some(sender) = tally.sender.take_if(|_| tally.unwritten == 0) {
+        if let Some(sender) = tally.on_written.take_if(|_| tally.unwritten == 0) {
             // The sender may have stopped in the meantime.
             let _ = sender.send(tally.worst);
         }
-    }
-
-    pub(super) fn id(&self) -> usize {
-        Arc::as_ptr(&self.0).addr()
     }
 }
 
 impl PartialEq for Ack {
     fn eq(&self, other: &Self) -> bool {
-        self.id() == other.id()
+        self.order == other.order
     }
 }
 
@@ -115,6 +147,15 @@ impl Completion {
     /// claim: the pump may already be delivering the same route.
     pub(super) fn holds_claim(&self) -> bool {
         self.ack.is_none()
+    }
+
+    /// Tells a sender that keeps an order about the outcomes. Returns `true` if it waits for their
+    /// update. It always does for a dead letter, which a crash would otherwise send again after
+    /// its successors.
+    pub(super) fn answer(&self) -> bool {
+        self.ack
+            .as_ref()
+            .is_some_and(|ack| ack.answer(self.outstanding().is_empty()))
     }
 
     /// Returns `true` if this completion finishes the last of one sink's `routes`.

@@ -333,17 +333,17 @@ impl Dispatcher {
         };
 
         if keys.has_capacity() {
-            // `None` offers only the key, which makes the sequencer look up its rows.
-            let loaded = if lease.by_writer {
-                // We hold this lease for having written the row, but in key order only the owner of
-                // the lane may send it.
-                None
-            } else {
-                // Pass 0 as the time. It only decides whether a retry is due, and the sequencer
-                // leaves a row that has failed before to a lookup anyway.
+            // In key order, only the owner of the lane may send a row, even if we wrote it.
+            let owned = lease.by_writer.then(|| self.lanes.lanes().leases(row.lane));
+            let leases = owned.as_ref().unwrap_or(&candidate.leases);
+            let lease = leases.iter().find(|lease| lease.routes.intersects(routes));
+
+            // `None` offers only the key, which makes the sequencer look up its rows. The time only
+            // decides whether a retry is due, and a row that has failed is left to a lookup anyway.
+            let loaded = lease.and_then(|lease| {
                 let remaining = &candidate.remaining;
                 sequencer::load(row, remaining, sequence.number, lease, &self.routes, 0).ok()
-            };
+            });
 
             let to_ref = || row.to_ref();
             keys.offer(Offer {

@@ -33,7 +33,6 @@ mod suspects;
 mod unroutable;
 
 use std::{
-    hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -494,9 +493,4 @@ impl Driver {
     pub(crate) fn retry_requests(&self) -> watch::Receiver<Option<Date>> {
         self.retry_request.subscribe()
     }
-}
-
-/// Hashes `value` the same way for as long as the process runs.
-fn hash_of(value: impl Hash) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }

@@ -103,6 +103,8 @@ pub(crate) struct InFlight {
     state: Mutex<State>,
     capacity: usize,
     changed: Notify,
+    /// Makes the completer write the outcomes that it has, without lingering.
+    pub(crate) awaited: Notify,
 }
 
 #[derive(Default)]
@@ -188,6 +190,7 @@ impl InFlight {
             state: Mutex::default(),
             capacity,
             changed: Notify::new(),
+            awaited: Notify::new(),
         })
     }
 

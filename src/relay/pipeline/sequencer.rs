@@ -113,10 +113,16 @@ pub(crate) fn load(
 }
 
 impl Sequencer {
-    pub(super) fn new(outbox: &str, max_run: usize, interval: Duration) -> Self {
+    pub(super) fn new(
+        outbox: &str,
+        max_run: usize,
+        max_in_flight: usize,
+        interval: Duration,
+    ) -> Self {
+        let keys = Keys::new(max_run, max_in_flight, MAX_BYTES, interval / WAIT_DIVISOR);
         Self {
             outbox: outbox.to_owned(),
-            keys: Mutex::new(Keys::new(max_run, MAX_BYTES, interval / WAIT_DIVISOR)),
+            keys: Mutex::new(keys),
             offered: Notify::new(),
             advanced: Notify::new(),
             unnumbered_at: Mutex::default(),

@@ -127,13 +127,11 @@ impl Worker {
         }
 
         let limits = self.driver.limits;
-        let default_run = if limits.keeps_order {
-            limits.batch_size
-        } else {
-            1
-        };
-        let max_run = self.options.max_in_flight_per_key.unwrap_or(default_run);
-        let sequencer = Arc::new(Sequencer::new(outbox, max_run.max(1), interval));
+        let max_in_flight = self.options.max_in_flight_per_key;
+        let max_in_flight = max_in_flight.unwrap_or(limits.batch_size).max(1);
+        // Any other sink could refuse one message of a batch, and accept the next.
+        let max_run = if limits.keeps_order { max_in_flight } else { 1 };
+        let sequencer = Arc::new(Sequencer::new(outbox, max_run, max_in_flight, interval));
 
         let mut sequencers = lock(&self.sequencers);
         sequencers.push(Arc::downgrade(&sequencer));

@@ -3,7 +3,8 @@
 //! The other sources yield rows in any order, so they only *offer* them. A row that directly
 //! follows the last one of its key is queued. After an unknown head or a gap, the owner of the
 //! key's lane [looks up](lookup) its first outstanding rows. It hands the worker one *run* of
-//! consecutive rows per key, and the next once the results of that run are stored.
+//! consecutive rows per key, and the next once the sink has accepted that. Their results are stored
+//! in the same order, so a crash repeats only the latest rows, and the sink ends with the last.
 //!
 //! This is safe without the lease, which only prevents duplicates: a snapshot that contains a row
 //! contains all earlier rows of its key, and a finished row becomes outstanding only as a replay.
@@ -15,7 +16,7 @@
 
 mod lookup;
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{mem, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
@@ -28,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     error::Result,
     lease::{Lanes, Lease, Ownership},
-    model::row::RowRef,
+    model::{failure::Reason, row::RowRef},
     operations::{Operation, Operations},
     relay::pipeline::{
         completion::{Ack, Completion, Written},
@@ -36,7 +37,7 @@ use crate::{
         sendable::Sendable,
         sequencer::{
             Sequencer,
-            keys::{Keys, Loaded, SHARE_ROWS},
+            keys::{Keys, Loaded, SHARE_ROWS, Setback},
         },
         worker::{JobBuilder, SinkHandle},
     },
@@ -66,16 +67,12 @@ pub(crate) struct KeyOrderDelivery {
     scans: Operation,
 }
 
-/// The stored result of a run that was handed to the worker.
-struct Sent {
-    key: Arc<str>,
-    len: usize,
-    /// The first row and its number.
-    head: (RowRef, i64),
-    /// Whether the first row has failed or was postponed before.
+/// The first row of a run.
+struct Head {
+    row: RowRef,
+    number: i64,
+    /// Whether it has failed or was postponed before.
     is_waiting: bool,
-    /// `None` if a row got no outcome.
-    written: Option<Written>,
 }
 
 /// A lease that compares equal to those for the same routes, which can share a lookup.
@@ -113,12 +110,14 @@ impl KeyOrderDelivery {
             () = self.deliver(&mut sending) => {}
             () = self.scan_periodically() => {}
         }
+
+        self.dispatcher.in_flight.awaited.notify_one();
         while sending.next().await.is_some() {}
     }
 
     /// Keeps the keys moving: sends their runs, looks up their rows (one lookup at a time) and
     /// parks the rows that have to wait. Never returns.
-    async fn deliver(&self, sending: &mut FuturesUnordered<BoxFuture<'static, Sent>>) {
+    async fn deliver<'a>(&'a self, sending: &mut FuturesUnordered<BoxFuture<'a, ()>>) {
         let sequencer = &*self.sequencer;
         let worker = &*self.sink.worker;
         // The running lookup, which is "terminated" while there is none, and its row limit.
@@ -143,6 +142,9 @@ impl KeyOrderDelivery {
                 if !parked.is_empty() {
                     parking.push(self.park(&lanes, parked));
                 }
+                if mem::take(&mut keys.awaits_results) {
+                    self.dispatcher.in_flight.awaited.notify_one();
+                }
 
                 // Wake the tasks that wait for room in `keys`, which the steps above may have made.
                 sequencer.advanced.notify_waiters();
@@ -153,12 +155,8 @@ impl KeyOrderDelivery {
             // Wait until some work ends, or more becomes possible.
             tokio::select! {
                 next_limit = &mut lookup => limit = next_limit,
-                Some(first) = sending.next() => {
-                    let keys = &mut *lock(&sequencer.keys);
-                    first.record(keys);
-                    while let Some(Some(sent)) = sending.next().now_or_never() {
-                        sent.record(keys);
-                    }
+                Some(()) = sending.next() => {
+                    while let Some(Some(())) = sending.next().now_or_never() {}
                 }
                 Some(rows) = parking.next() => lock(&sequencer.keys).parked(rows),
                 // The worker has room for the next run. `false` means that the rows count as
@@ -175,22 +173,23 @@ impl KeyOrderDelivery {
 
     /// Hands runs to the worker, in one job, until it has no room left. Adds a future for each run
     /// to `sending`, which resolves once its results are stored.
-    fn send_ready(
-        &self,
+    fn send_ready<'a>(
+        &'a self,
         keys: &mut Keys<Sendable>,
-        sending: &FuturesUnordered<BoxFuture<'static, Sent>>,
+        sending: &FuturesUnordered<BoxFuture<'a, ()>>,
     ) {
         let is_available = self.sink.worker.driver.is_available();
         // `false`: the rows count as backlog, and may not use the capacity reserved for fresh rows.
         let mut job = JobBuilder::new(&self.sink, false);
 
         while let Some(next) = keys.peek_run() {
-            // Give up a run while the sink is down or the lease has expired. `failed` makes a later
-            // lookup find its rows again.
+            // Give up a run while the sink is down or the lease has expired. A later lookup finds
+            // its rows again.
             if !is_available || !next.row.lease.deadline.is_valid() {
                 // The closure drops the run's first row unsent, and its `false` ends the run.
-                if let Some((key, _)) = keys.pop_run(|_| false) {
-                    keys.failed(key);
+                if let Some((key, len)) = keys.pop_run(|_| false) {
+                    keys.stored(&key, len, Some(Setback::Retry));
+                    keys.sent(key);
                 }
                 continue;
             }
@@ -199,10 +198,11 @@ impl KeyOrderDelivery {
             }
 
             // Note the first row, so that the key can be blocked on it if the run fails.
-            let head = (next.row.row.to_ref(), next.number);
-            // If that row has failed before and now gets no outcome, its destination is backing
-            // off. The key is then blocked, so that a lookup does not resend the row at once.
-            let is_waiting = next.has_failed;
+            let head = Head {
+                row: next.row.row.to_ref(),
+                number: next.number,
+                is_waiting: next.has_failed,
+            };
             // Move the key's rows into the job, until the run ends or the worker is full.
             let add_to_job = |next: Loaded<Sendable>| {
                 job.push(next.row);
@@ -211,31 +211,44 @@ impl KeyOrderDelivery {
             let Some((key, len)) = keys.pop_run(add_to_job) else {
                 break;
             };
-            // `written` resolves once the results of all `len` rows are stored.
-            let (ack, written) = Ack::new(len);
-            job.end_run(len, &ack);
 
-            // Makes a rebalance wait for the run. The worker checks the lease again.
-            let guard = self
-                .dispatcher
-                .in_flight
-                .track_ordered(self.sink.routes, len);
-            sending.push(Box::pin(async move {
-                let written = written.await.ok();
-                drop(guard);
-                Sent {
-                    key,
-                    len,
-                    head,
-                    is_waiting,
-                    written,
-                }
-            }));
+            let (ack, run) = self.follow_run(key, len, head);
+            job.end_run(len, &ack);
+            sending.push(Box::pin(run));
         }
 
         if let Some(job) = job.build() {
             job.send();
         }
+    }
+
+    /// Returns the ack for a run of `len` rows, and a future that reports its progress to the keys.
+    fn follow_run(&self, key: Arc<str>, len: usize, head: Head) -> (Ack, impl Future<Output = ()>) {
+        let sequencer = &*self.sequencer;
+        let (mut ack, written) = Ack::new(len);
+        let accepted = ack.follow_key(&key);
+        // Makes a rebalance wait for the run. The worker checks the lease again.
+        let in_flight = &self.dispatcher.in_flight;
+        let guard = in_flight.track_ordered(self.sink.routes, len);
+
+        let run = async move {
+            let is_accepted = accepted.await.is_ok();
+            if is_accepted {
+                lock(&sequencer.keys).sent(key.clone());
+                sequencer.offered.notify_one();
+            }
+
+            let written = written.await.ok();
+            drop(guard);
+
+            let mut keys = lock(&sequencer.keys);
+            let setback = head.setback(written, len, || keys.blocked_by(&key));
+            keys.stored(&key, len, setback);
+            if !is_accepted {
+                keys.sent(key);
+            }
+        };
+        (ack, run)
     }
 
     /// Selects waiting keys, and returns a future that reads and queues their rows, retrying until
@@ -383,23 +396,31 @@ impl KeyOrderDelivery {
     }
 }
 
-impl Sent {
-    fn record(self, keys: &mut Keys<Sendable>) {
-        let (row, number) = self.head;
-        match self.written {
-            Some(Written::Finished) => keys.finished(self.key),
-            Some(Written::Refused) if self.len == 1 => {
-                let reason = format!("row {row}: the database rejects its update; discard the row");
-                // Blocks on the previous number, or every poll of the row would send it again.
-                keys.block(self.key, number - 1, reason.into());
-            }
+impl Head {
+    /// Returns what the key has to do after a run of `len` rows, unless they are all finished.
+    /// `written` is `None` if a row got no outcome.
+    fn setback(
+        self,
+        written: Option<Written>,
+        len: usize,
+        blocked_by: impl Fn() -> Option<Reason>,
+    ) -> Option<Setback> {
+        let Self { row, number, .. } = self;
+        match written {
+            Some(Written::Finished) => None,
+            Some(Written::Refused) if len == 1 => Some(Setback::Blocked {
+                // The previous number, or every poll of the row would send it again.
+                number: number - 1,
+                reason: format!("row {row}: the database rejects its update; discard the row")
+                    .into(),
+            }),
             // The row is still due, so a lookup would send it again at once. The pump paces that.
-            None if self.is_waiting => {
-                let reason = format!("row {row}: its destination is backing off");
-                keys.keep_blocked(self.key, number, reason.into());
-            }
-            // The lookup tells which row is outstanding, and whether it is due again.
-            Some(Written::Outstanding | Written::Refused) | None => keys.failed(self.key),
+            None if self.is_waiting => Some(Setback::Blocked {
+                number,
+                reason: blocked_by()
+                    .unwrap_or_else(|| format!("row {row}: its destination is backing off").into()),
+            }),
+            Some(Written::Outstanding | Written::Refused) | None => Some(Setback::Retry),
         }
     }
 }

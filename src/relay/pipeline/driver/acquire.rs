@@ -187,8 +187,8 @@ impl Driver {
         // With `mandatory`, any partition may return a message, which the others would overtake.
         let may_mix = self.limits.mixes_partitions
             && self.mandatory != Some(true)
-            // A sink keeps the order of a run only within a partition.
-            && (self.is_ordered || !self.limits.keeps_order)
+            // A sink keeps the order of a key's run only within a partition.
+            && self.is_ordered
             && is_proven(name);
 
         messages

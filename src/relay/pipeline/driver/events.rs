@@ -15,8 +15,8 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::{breaker::Breaker, hash_of};
-use crate::{model::failure::Reason, routing::message::Message};
+use super::breaker::Breaker;
+use crate::{model::failure::Reason, routing::message::Message, util::hash::hash_of};
 
 /// How many distinct recent messages the failure rate covers, at least and at most.
 const MIN_SAMPLES: usize = 5;

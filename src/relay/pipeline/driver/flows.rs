@@ -10,8 +10,7 @@ use std::{collections::HashMap, time::Duration};
 
 use tokio::time::Instant;
 
-use super::hash_of;
-use crate::{routing::message::Message, sink::Limits};
+use crate::{routing::message::Message, sink::Limits, util::hash::hash_of};
 
 /// A flow is silent if none of its requests has ended for this long.
 const SILENCE: Duration = Duration::from_secs(1);

@@ -28,13 +28,13 @@ use super::{
     concurrency::{Concurrency, Request},
     events::{EventId, Events},
     flows::{FlowId, Flows},
-    hash_of,
     suspects::{Cause, Suspects},
 };
 use crate::{
     model::failure::Reason,
     routing::message::Message,
     sink::{BatchError, Limits, Outcome},
+    util::hash::hash_of,
 };
 
 /// How long a failure is reported as a health issue after its retry was due. It only expires if no

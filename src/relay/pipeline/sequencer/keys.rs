@@ -2,10 +2,15 @@
 //!
 //! ```text
 //!            ┌─ the row follows the key's last ─┐
-//!  offer ────┴─► waiting ─► loading ──────────► ready ⇄ sending ─► idle
-//!                   ▲                                      │
-//!                   └───────────── more to load ───────────┘
+//!  offer ────┴─► waiting ─► loading ──────────► ready ⇄ sending ─► resting ─► idle
+//!                   ▲                             ▲                   │
+//!                   └───────── more to load ──────┴── more to send ───┘
 //! ```
+//!
+//! A key sends one *run* of consecutive rows at a time, and the next as soon as the sink has
+//! accepted it. Its rows are *in flight* until their results are stored. The key *rests* until then
+//! if it has nothing to send, or has reached its limit. So it is never looked up, blocked or idle
+//! while the outbox does not show what it has sent.
 //!
 //! A *lookup* is a query for the first outstanding rows of some keys. A key is *long* if its last
 //! lookup found more rows than it could queue.
@@ -38,6 +43,9 @@ use crate::{
 /// remembered, and as many polled rows.
 const MAX_KEYS: usize = 10_000;
 
+/// The number of rows in flight at which no key sends more. It lets the updates fill their batches.
+const MAX_IN_FLIGHT: usize = 6000;
+
 /// The most blocked keys that are remembered. Others only cost more lookups, and are not reported.
 const MAX_BLOCKED: usize = 1000;
 
@@ -64,7 +72,9 @@ pub(crate) struct Keys<T> {
     active: HashMap<Arc<str>, ActiveKey<T>>,
     /// The keys that have finished recently, each with its [`last`](ActiveKey::last) number.
     idle: HashMap<Arc<str>, Option<i64>>,
-    /// When a key was last forgotten. An earlier read may yield rows that it had finished.
+    /// The previous generation of `idle`, and when that ended.
+    older_idle: (HashMap<Arc<str>, Option<i64>>, Option<Instant>),
+    /// A read that began before this time may yield rows that a forgotten key had finished.
     forgotten_at: Option<Instant>,
     /// The keys that need a lookup, oldest first.
     waiting: VecDeque<Arc<str>>,
@@ -83,7 +93,13 @@ pub(crate) struct Keys<T> {
     bytes: usize,
     /// The size of the `queue`s at which lookups stop.
     pub(crate) budget: usize,
+    /// The total of the keys' rows in flight.
+    in_flight: usize,
+    /// Set when a key cannot continue until the results of its rows are stored.
+    pub(crate) awaits_results: bool,
     max_run: usize,
+    /// The most rows of one key in flight.
+    max_in_flight: usize,
     max_wait: Duration,
     /// Until when polls wait for a key that has no room, rather than pass over its rows. Each
     /// queued row extends this, up to `max_wait` from now.
@@ -104,6 +120,10 @@ struct ActiveKey<T> {
     after: i64,
     /// The length of the next run. It is 1 after a failure, and doubles with each success.
     window: usize,
+    in_flight: usize,
+    is_resting: bool,
+    /// Keeps the key from sending, and applies once it has no rows in flight.
+    setback: Option<Setback>,
     /// The polled rows that are left to a lookup, and are parked if the key is blocked.
     polled: Vec<(i64, RowRef)>,
     /// The number of the latest row that a poll has passed over.
@@ -116,6 +136,14 @@ struct BlockedKey {
     lane: u8,
     number: i64,
     reason: Reason,
+}
+
+/// What a key has to do because a row of its run is still outstanding.
+pub(crate) enum Setback {
+    /// Look up which row that is, and whether it is due.
+    Retry,
+    /// Wait until the row with `number` is offered again.
+    Blocked { number: i64, reason: Reason },
 }
 
 pub(crate) struct Loaded<T> {
@@ -178,6 +206,13 @@ impl<T> ActiveKey<T> {
         SHARE_ROWS.max(self.window.saturating_mul(MAX_RUNS))
     }
 
+    /// Returns `true` if the row with `number` is queued or in flight.
+    fn holds(&self, number: i64) -> bool {
+        let held = (self.queue.len() + self.in_flight) as i64;
+        self.last
+            .is_some_and(|last| (0..held).contains(&(last - number)))
+    }
+
     /// Notes that a poll has passed over the row with `number`.
     fn pass_over(&mut self, number: i64) {
         if number <= self.passed {
@@ -214,10 +249,16 @@ impl<T> ActiveKey<T> {
 }
 
 impl<T> Keys<T> {
-    pub(crate) fn new(max_run: usize, budget: usize, max_wait: Duration) -> Self {
+    pub(crate) fn new(
+        max_run: usize,
+        max_in_flight: usize,
+        budget: usize,
+        max_wait: Duration,
+    ) -> Self {
         Self {
             active: HashMap::new(),
             idle: HashMap::new(),
+            older_idle: (HashMap::new(), None),
             forgotten_at: None,
             waiting: VecDeque::new(),
             unreached: Vec::new(),
@@ -228,7 +269,10 @@ impl<T> Keys<T> {
             polled: 0,
             bytes: 0,
             budget,
+            in_flight: 0,
+            awaits_results: false,
             max_run,
+            max_in_flight,
             max_wait,
             wait_until: Instant::now(),
         }
@@ -285,6 +329,12 @@ impl<T> Keys<T> {
             return;
         };
 
+        // Several sources can yield a row, and so can every poll until its result is stored.
+        if offer.row.is_some() && key.holds(number) {
+            return;
+        }
+        let is_resting = mem::take(&mut key.is_resting);
+
         // The fast path needs no lookup. A row that has failed before is excluded, because only a
         // lookup checks whether its retry is due.
         let is_next = key.last == Some(number - 1) && key.queue.len() < key.capacity();
@@ -299,8 +349,8 @@ impl<T> Keys<T> {
             // A poll that finds a key's queue full waits for room, but only while rows keep moving.
             // Each queued row extends the time for which it may wait.
             self.extend_wait(1);
-            if is_new {
-                self.ready.push_back(name.clone());
+            if is_new || is_resting {
+                self.advance(name.clone());
             }
             return;
         }
@@ -329,6 +379,10 @@ impl<T> Keys<T> {
                 }
             }
         }
+
+        if is_resting {
+            self.advance(name.clone());
+        }
     }
 
     /// Adds an active key without rows. `read_at` is when the poll that found it began, if one did.
@@ -343,14 +397,19 @@ impl<T> Keys<T> {
             self.wait_until = self.wait_until.max(until);
         }
 
+        let (older_idle, _) = &mut self.older_idle;
+        let known = self.idle.remove(name).or_else(|| older_idle.remove(name));
         let key = ActiveKey {
             lane,
             queue: VecDeque::new(),
-            last: self.idle.remove(name).unwrap_or(start),
+            last: known.unwrap_or(start),
             has_more: false,
             row_bytes: None,
             after: 0,
             window: self.max_run,
+            in_flight: 0,
+            is_resting: false,
+            setback: None,
             polled: Vec::new(),
             passed: 0,
             passes: 0,
@@ -371,7 +430,9 @@ impl<T> Keys<T> {
     /// Activates the blocked keys, whose first rows an operator may have deleted or discarded.
     /// Forgets the idle ones, whose numbers a restore may have reset.
     pub(crate) fn recheck(&mut self) {
-        self.forget_idle();
+        // Both generations.
+        self.age_idle();
+        self.age_idle();
 
         let heads = self.blocked.iter().map(|(key, blocked)| {
             let key = key.clone();
@@ -393,7 +454,9 @@ impl<T> Keys<T> {
         }
 
         self.bytes = 0;
-        self.waiting.append(&mut self.ready);
+        for name in mem::take(&mut self.ready) {
+            self.advance(name);
+        }
     }
 
     pub(crate) fn clear_blocked(&mut self) {
@@ -526,50 +589,66 @@ impl<T> Keys<T> {
         queued
     }
 
-    /// Returns the first row of the run that [`pop_run`](Self::pop_run) would take.
+    /// Returns the first row of the run that [`pop_run`](Self::pop_run) would take, if more rows may
+    /// be in flight.
     pub(crate) fn peek_run(&self) -> Option<&Loaded<T>> {
-        self.active.get(self.ready.front()?)?.queue.front()
+        let name = self
+            .ready
+            .front()
+            .filter(|_| self.in_flight < MAX_IN_FLIGHT)?;
+        self.active.get(name)?.queue.front()
     }
 
     /// Passes the rows of the next run to `send`, which returns `false` to end the run early.
     /// Returns the key and the number of rows.
     ///
-    /// The key does nothing until it is passed to [`finished`](Self::finished),
-    /// [`failed`](Self::failed) or [`block`](Self::block).
+    /// The run must be passed to both [`sent`](Self::sent) and [`stored`](Self::stored).
     pub(crate) fn pop_run(
         &mut self,
         mut send: impl FnMut(Loaded<T>) -> bool,
     ) -> Option<(Arc<str>, usize)> {
         let name = self.ready.pop_front()?;
         let key = self.active.get_mut(&name)?;
+        let max_len = key.window.min(self.max_in_flight - key.in_flight);
 
         let mut len = 0;
         while let Some(row) = key.queue.pop_front() {
             len += 1;
             self.bytes -= row.bytes;
-            if !send(row) || len == key.window {
+            if !send(row) || len == max_len {
                 break;
             }
         }
+
+        key.in_flight += len;
+        self.in_flight += len;
         Some((name, len))
     }
 
-    /// Continues with the key. Call this only once it is stored that the rows of its run are not
-    /// outstanding.
-    pub(crate) fn finished(&mut self, name: Arc<str>) {
-        if let Some(key) = self.active.get_mut(&name) {
+    /// Continues with the key. Call this once the sink has accepted its whole run, or else after
+    /// [`stored`](Self::stored).
+    pub(crate) fn sent(&mut self, name: Arc<str>) {
+        if let Some(key) = self.active.get_mut(&name)
+            && key.setback.is_none()
+        {
             key.window = key.window.saturating_mul(2).min(self.max_run);
+            self.blocked.remove(&name);
         }
-        self.blocked.remove(&name);
         self.advance(name);
     }
 
-    /// Looks the key up again, because a row of its run is still outstanding.
-    pub(crate) fn failed(&mut self, name: Arc<str>) {
-        if let Some(key) = self.active.get_mut(&name) {
-            key.window = 1;
+    /// Ends the flight of a run of `len` rows, whose results are stored or never will be.
+    pub(crate) fn stored(&mut self, name: &Arc<str>, len: usize, setback: Option<Setback>) {
+        self.in_flight -= len;
+        let Some(key) = self.active.get_mut(name) else {
+            return;
+        };
+
+        key.in_flight -= len;
+        key.setback = key.setback.take().or(setback);
+        if mem::take(&mut key.is_resting) {
+            self.advance(name.clone());
         }
-        self.reload(name, 0);
     }
 
     /// Drops the key's queued rows and looks it up again.
@@ -584,7 +663,7 @@ impl<T> Keys<T> {
     }
 
     /// Forgets the key until the row with `number` is offered again.
-    pub(crate) fn block(&mut self, name: Arc<str>, number: i64, reason: Reason) {
+    fn block(&mut self, name: Arc<str>, number: i64, reason: Reason) {
         let Some(ActiveKey { lane, polled, .. }) = self.forget(&name) else {
             return;
         };
@@ -602,27 +681,49 @@ impl<T> Keys<T> {
         }
     }
 
-    /// Like [`block`](Self::block), but keeps the reason if the key is blocked already.
-    pub(crate) fn keep_blocked(&mut self, name: Arc<str>, number: i64, reason: Reason) {
-        let known = self.blocked.get(&name).map(|head| head.reason.clone());
-        self.block(name, number, known.unwrap_or(reason));
+    /// Returns why the key is blocked, if it is.
+    pub(crate) fn blocked_by(&self, name: &str) -> Option<Reason> {
+        self.blocked.get(name).map(|head| head.reason.clone())
     }
 
-    /// Moves a key on after a lookup or a run: to its next run, to another lookup, or to idle.
+    /// Moves on a key that is not waiting, loading, ready or sending.
     fn advance(&mut self, name: Arc<str>) {
-        let Some(key) = self.active.get(&name) else {
+        let Some(key) = self.active.get_mut(&name) else {
             return;
         };
 
-        if !key.queue.is_empty() {
+        let may_send = key.setback.is_none() && key.in_flight < self.max_in_flight;
+        if may_send && !key.queue.is_empty() {
             self.ready.push_back(name);
-        } else if key.has_more {
-            let after = key.last.filter(|_| key.row_bytes.is_some());
-            self.reload(name, after.unwrap_or(0));
-        } else if let Some(key) = self.remove(&name) {
-            if self.idle.len() >= MAX_KEYS {
-                self.forget_idle();
+            return;
+        }
+        if key.in_flight > 0 {
+            key.is_resting = true;
+            if !may_send || key.has_more {
+                self.awaits_results = true;
             }
+            return;
+        }
+
+        match key.setback.take() {
+            Some(Setback::Retry) => {
+                key.window = 1;
+                self.reload(name, 0);
+            }
+            Some(Setback::Blocked { number, reason }) => self.block(name, number, reason),
+            None if key.has_more => {
+                let after = key.last.filter(|_| key.row_bytes.is_some());
+                self.reload(name, after.unwrap_or(0));
+            }
+            None => self.make_idle(name),
+        }
+    }
+
+    fn make_idle(&mut self, name: Arc<str>) {
+        if self.idle.len() >= MAX_KEYS / 2 {
+            self.age_idle();
+        }
+        if let Some(key) = self.remove(&name) {
             self.idle.insert(name, key.last);
         }
     }
@@ -639,10 +740,13 @@ impl<T> Keys<T> {
         self.remove(name)
     }
 
-    fn forget_idle(&mut self) {
-        if !self.idle.is_empty() {
-            self.forgotten_at = Some(Instant::now());
-            self.idle.clear();
+    /// Forgets the older generation of idle keys. In a drain, it has ended before the current read
+    /// began, so the first rows of new keys still need no lookup.
+    fn age_idle(&mut self) {
+        let ended = (mem::take(&mut self.idle), Some(Instant::now()));
+        let (forgotten, ended_at) = mem::replace(&mut self.older_idle, ended);
+        if !forgotten.is_empty() {
+            self.forgotten_at = self.forgotten_at.max(ended_at);
         }
     }
 

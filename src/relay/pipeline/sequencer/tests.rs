@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use tokio::time::{Instant, advance};
 
-use super::keys::{Found, Keys, Loaded, MAX_PASSES, Offer, SHARE_ROWS};
+use super::keys::{Found, Keys, Loaded, MAX_PASSES, Offer, SHARE_ROWS, Setback};
 use crate::model::row::{RowId, RowRef, Sequence};
 
 const KEYS: usize = 4;
@@ -17,8 +17,8 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 /// A precaution that the simulated relay omits.
 #[derive(Clone, Copy, PartialEq)]
 enum Mutation {
-    /// Continues with a key before the result of its row is stored.
-    EarlyAck,
+    /// Counts a result as stored before it is.
+    EarlyStore,
     /// Reads no snapshot, and misses a row that is routed during the lookup.
     TornRead,
     /// Never scans for keys with parked rows.
@@ -46,6 +46,7 @@ struct Simulation {
     rng: StdRng,
     mutation: Option<Mutation>,
     max_run: usize,
+    max_in_flight: usize,
     /// By key, then by sequence number minus one.
     rows: [Vec<State>; KEYS],
     /// The highest number that the sink has accepted, by key.
@@ -98,15 +99,16 @@ fn pop_run(keys: &mut Keys<()>) -> Option<(Arc<str>, Vec<usize>)> {
 
 impl Simulation {
     fn run(seed: u64, mutation: Option<Mutation>) -> Result<(), Violation> {
-        let max_run = [1, 3][seed as usize % 2];
+        let (max_run, max_in_flight) = [(1, 1), (1, 3), (3, 3)][seed as usize % 3];
         let mut simulation = Self {
             max_run,
+            max_in_flight,
             poll: None,
             rng: StdRng::seed_from_u64(seed),
             mutation,
             rows: Default::default(),
             received: [0; KEYS],
-            keys: Keys::new(max_run, BUDGET, Duration::ZERO),
+            keys: Keys::new(max_run, max_in_flight, BUDGET, Duration::ZERO),
             lookup: Vec::new(),
             results: VecDeque::new(),
             parks: Vec::new(),
@@ -126,7 +128,7 @@ impl Simulation {
     }
 
     fn crash(&mut self) {
-        self.keys = Keys::new(self.max_run, BUDGET, Duration::ZERO);
+        self.keys = Keys::new(self.max_run, self.max_in_flight, BUDGET, Duration::ZERO);
         self.poll = None;
         self.lookup.clear();
         self.results.clear();
@@ -264,7 +266,7 @@ impl Simulation {
         for &number in &run {
             if number > self.received[key] + 1 {
                 return Err(Violation::Overtake);
-            } else if number + self.max_run <= self.received[key] {
+            } else if number + self.max_in_flight <= self.received[key] {
                 return Err(Violation::LateRepeat);
             }
             if has_faults && self.rng.random_ratio(1, 5) {
@@ -275,8 +277,11 @@ impl Simulation {
             states.push(State::Delivered);
         }
 
-        if self.mutation == Some(Mutation::EarlyAck) && !states.contains(&State::BackingOff) {
-            self.keys.finished(name);
+        if !states.contains(&State::BackingOff) {
+            if self.mutation == Some(Mutation::EarlyStore) {
+                self.keys.stored(&name, run.len(), None);
+            }
+            self.keys.sent(name);
         }
         self.results.push_back((key, run, states));
         Ok(())
@@ -291,11 +296,21 @@ impl Simulation {
         }
 
         if states.contains(&State::BackingOff) {
-            self.keys.failed(name(key));
-        } else if self.mutation != Some(Mutation::EarlyAck) {
-            self.keys.finished(name(key));
+            self.keys
+                .stored(&name(key), run.len(), Some(Setback::Retry));
+            self.keys.sent(name(key));
+        } else if self.mutation != Some(Mutation::EarlyStore) {
+            self.keys.stored(&name(key), run.len(), None);
         }
     }
+}
+
+/// Sends the next run successfully, and stores its results.
+fn finish_run(keys: &mut Keys<()>) -> Option<Vec<usize>> {
+    let (key, run) = pop_run(keys)?;
+    keys.sent(key.clone());
+    keys.stored(&key, run.len(), None);
+    Some(run)
 }
 
 #[test]
@@ -308,7 +323,7 @@ fn every_row_arrives_in_order() {
 #[test]
 fn simulation_detects_each_missing_precaution() {
     for (mutation, violation) in [
-        (Mutation::EarlyAck, Violation::LateRepeat),
+        (Mutation::EarlyStore, Violation::LateRepeat),
         (Mutation::TornRead, Violation::Overtake),
         (Mutation::NoScan, Violation::Stranded),
         (Mutation::StaleRead, Violation::LateRepeat),
@@ -321,7 +336,7 @@ fn simulation_detects_each_missing_precaution() {
 /// Neither a poll nor a scan helps here, so a forgotten row would wait for the next one.
 #[test]
 fn row_offered_during_a_lookup_causes_another() {
-    let mut keys = Keys::new(1, BUDGET, MAX_WAIT);
+    let mut keys = Keys::new(1, 1, BUDGET, MAX_WAIT);
     offer(&mut keys, 0, 1, None);
     assert!(keys.start_lookup(1, |_| Some(())).is_some());
 
@@ -335,12 +350,11 @@ fn row_offered_during_a_lookup_causes_another() {
 
 #[test]
 fn only_an_unknown_head_or_a_gap_needs_a_lookup() {
-    let mut keys = Keys::new(10, BUDGET, MAX_WAIT);
+    let mut keys = Keys::new(10, 10, BUDGET, MAX_WAIT);
     let read_at = Some(Instant::now());
     for run in [vec![1, 2, 3], vec![4]] {
         run.iter().for_each(|&it| offer(&mut keys, 0, it, read_at));
-        assert_eq!(pop_run(&mut keys), Some((name(0), run.clone())));
-        keys.finished(name(0));
+        assert_eq!(finish_run(&mut keys), Some(run));
         assert!(!keys.needs_lookup());
     }
 
@@ -352,27 +366,66 @@ fn only_an_unknown_head_or_a_gap_needs_a_lookup() {
 
 #[test]
 fn key_sends_single_rows_after_a_failure() {
-    let mut keys = Keys::new(4, BUDGET, MAX_WAIT);
+    let mut keys = Keys::new(4, 4, BUDGET, MAX_WAIT);
     offer(&mut keys, 0, 1, Some(Instant::now()));
     pop_run(&mut keys);
-    keys.failed(name(0));
+    keys.stored(&name(0), 1, Some(Setback::Retry));
+    keys.sent(name(0));
 
     keys.start_lookup(1, |_| Some(()));
     let rows = (1..=11).map(loaded).collect();
     let has_more = false;
     keys.loaded(name(0), Found::Rows { rows, has_more });
 
-    let lengths = std::iter::from_fn(|| {
-        let (key, run) = pop_run(&mut keys)?;
-        keys.finished(key);
-        Some(run.len())
-    });
-    assert_eq!(Vec::from_iter(lengths), [1, 2, 4, 4]);
+    let lengths: Vec<_> = std::iter::from_fn(|| Some(finish_run(&mut keys)?.len())).collect();
+    assert_eq!(lengths, [1, 2, 4, 4]);
+}
+
+#[test]
+fn key_awaits_its_results_only_at_its_limit() {
+    let mut keys = Keys::new(1, 3, BUDGET, MAX_WAIT);
+    let read_at = Some(Instant::now());
+    for number in 1..=3 {
+        assert!(!keys.awaits_results);
+        offer(&mut keys, 0, number, read_at);
+        assert_eq!(pop_run(&mut keys), Some((name(0), vec![number])));
+        keys.sent(name(0));
+    }
+
+    offer(&mut keys, 0, 4, read_at);
+    assert!(keys.awaits_results && pop_run(&mut keys).is_none());
+    keys.stored(&name(0), 1, None);
+    assert_eq!(pop_run(&mut keys), Some((name(0), vec![4])));
+}
+
+#[test]
+fn row_in_flight_needs_no_lookup_if_it_is_polled_again() {
+    let mut keys = Keys::new(1, 3, BUDGET, MAX_WAIT);
+    offer(&mut keys, 0, 1, Some(Instant::now()));
+    pop_run(&mut keys);
+    keys.sent(name(0));
+
+    offer(&mut keys, 0, 1, Some(Instant::now()));
+    keys.stored(&name(0), 1, None);
+    assert!(!keys.awaits_results && !keys.needs_lookup());
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_of_many_short_keys_needs_no_lookup() {
+    let mut keys = Keys::new(1, 3, BUDGET, MAX_WAIT);
+    for batch in 0..30 {
+        let read_at = Some(Instant::now());
+        advance(MAX_WAIT).await;
+        for key in batch * 1000..(batch + 1) * 1000 {
+            offer(&mut keys, key, 1, read_at);
+            assert_eq!(finish_run(&mut keys), Some(vec![1]), "key {key}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn poll_waits_for_a_full_key_only_while_keys_progress() {
-    let mut keys = Keys::new(1, BUDGET, MAX_WAIT);
+    let mut keys = Keys::new(1, 1, BUDGET, MAX_WAIT);
     let read_at = Some(Instant::now());
     (1..=SHARE_ROWS).for_each(|number| offer(&mut keys, 0, number, read_at));
     assert!(!keys.is_ready("0") && keys.is_ready("1"));
@@ -384,8 +437,7 @@ async fn poll_waits_for_a_full_key_only_while_keys_progress() {
         assert_eq!(keys.take_parked().is_empty(), pass < MAX_PASSES);
     }
 
-    let (key, _) = pop_run(&mut keys).unwrap();
-    keys.finished(key);
+    finish_run(&mut keys).unwrap();
     offer(&mut keys, 0, SHARE_ROWS + 1, read_at);
     assert!(!keys.is_ready("0"));
 }
@@ -393,7 +445,7 @@ async fn poll_waits_for_a_full_key_only_while_keys_progress() {
 #[tokio::test(start_paused = true)]
 async fn poll_waits_in_proportion_to_the_queued_rows() {
     for (count, expected) in [(1, MAX_WAIT / 8), (100, MAX_WAIT)] {
-        let mut keys = Keys::new(1, BUDGET, MAX_WAIT);
+        let mut keys = Keys::new(1, 1, BUDGET, MAX_WAIT);
         let read_at = Some(Instant::now());
         for key in 0..count {
             (1..=SHARE_ROWS).for_each(|number| offer(&mut keys, key, number, read_at));
@@ -405,7 +457,7 @@ async fn poll_waits_in_proportion_to_the_queued_rows() {
 
 #[test]
 fn long_keys_leave_room_for_new_ones() {
-    let mut keys = Keys::new(1, BUDGET, Duration::ZERO);
+    let mut keys = Keys::new(1, 1, BUDGET, Duration::ZERO);
     let read_at = Some(Instant::now());
     for key in 0..500 {
         (2..100).for_each(|number| offer(&mut keys, key, number, read_at));

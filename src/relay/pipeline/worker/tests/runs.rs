@@ -55,18 +55,15 @@ async fn bisection_keeps_the_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn batch_spans_partitions_only_if_the_sink_promises_no_order() {
-    for (keeps_order, calls) in [(true, 4), (false, 1)] {
-        let mut setup = Setup::new(8, 8).partition(|row| ["a", "b"][row % 2]);
-        setup.limits.mixes_partitions = true;
-        setup.limits.keeps_order = keeps_order;
-        let simulation = setup.start(refuse(usize::MAX));
+async fn batch_ends_where_the_partition_changes() {
+    let mut setup = Setup::new(8, 8).partition(|row| ["a", "b"][row % 2]);
+    setup.limits.mixes_partitions = true;
+    let simulation = setup.start(refuse(usize::MAX));
 
-        // Partitions are mixed only after each has succeeded.
-        simulation.send_run(0..2).await;
-        assert_eq!(simulation.send_run(2..6).await, [2, 3, 4, 5]);
-        assert_eq!(batches(&simulation).len(), 2 + calls);
-    }
+    // Commit order mixes partitions once each has succeeded.
+    simulation.send_run(0..2).await;
+    assert_eq!(simulation.send_run(2..6).await, [2, 3, 4, 5]);
+    assert_eq!(batches(&simulation).len(), 6);
 }
 
 #[tokio::test(start_paused = true)]
