@@ -73,11 +73,10 @@ impl Store for MongoStore {
         let filter = doc! {
             "published": false,
             "deliveries": null,
-            "lane": lane_filter(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
         let filter = self.exclude_toa_managed(filter);
-        self.poll(filter, ddl::DUE_INDEX, limit.rows).await
+        self.poll_new(filter, lanes, limit.rows).await
     }
 
     async fn find_due_for_sink(
@@ -103,7 +102,8 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "deliveries": { "$elemMatch": delivery },
         };
-        self.poll(filter, ddl::DELIVERIES_INDEX, limit.rows).await
+        self.poll(filter, None, ddl::DELIVERIES_INDEX, limit.rows)
+            .await
     }
 
     async fn may_have_work(&self, until: i64) -> Result<bool> {

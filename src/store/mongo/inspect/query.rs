@@ -25,6 +25,7 @@ use crate::{
     error::Result,
     model::{
         event::EventKind,
+        lane::LANES,
         route::{NAMED_PREFIX, RouteId},
         row::{RowRef, Stamp, now_millis},
         transition::SkipCause,
@@ -41,7 +42,7 @@ use crate::{
             collection::MongoStore,
             connection::request::timed,
             expr::has_type,
-            rows::{scan::every_lane, toa, update::has_entry},
+            rows::{scan::list_lanes, toa, update::has_entry},
             schema::ddl::{
                 HISTORY_INDEX, ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere,
             },
@@ -258,7 +259,7 @@ impl RowQuery {
     fn scan_new(&self, routes: &[KnownRoute]) -> Option<Scan> {
         let implied = self.implied(routes)?;
         let mut base = RowFilter::New.filter();
-        base.insert("lane", every_lane());
+        base.insert("lane", list_lanes(0..LANES));
 
         let now = now_millis();
         let is_scheduled = doc! { "notBefore": { "$gt": DateTime::from_millis(now) } };

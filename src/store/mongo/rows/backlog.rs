@@ -15,7 +15,7 @@ use mongodb::{
     options::{AggregateOptions, Hint},
 };
 
-use super::{scan::every_lane, toa, update::distinct_deliveries};
+use super::{scan::list_lanes, toa, update::distinct_deliveries};
 use crate::{
     error::{BAD_HINT, MAX_TIME_EXPIRED, Result, code},
     model::{
@@ -410,7 +410,9 @@ impl MongoStore {
     async fn find_oldest(&self, now: i64) -> Result<Option<OldestRow>, DriverError> {
         let collection = &self.rows();
         let mut filter = RowFilter::New.filter();
-        filter.extend(doc! { "lane": every_lane(), "pending": { "$gte": f64::NEG_INFINITY } });
+        filter.extend(
+            doc! { "lane": list_lanes(0..LANES), "pending": { "$gte": f64::NEG_INFINITY } },
+        );
 
         let query = collection
             .find_one(filter)

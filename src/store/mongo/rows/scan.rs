@@ -7,7 +7,7 @@ use bson::{Document, RawDocument, doc};
 use futures::TryStreamExt;
 use mongodb::{
     action::{Action, Find},
-    options::{FindOptions, ReadConcern},
+    options::{FindOptions, Hint, ReadConcern},
     raw_batch_cursor::{RawBatch, RawBatchCursor},
 };
 
@@ -20,7 +20,7 @@ use crate::{
         mongo::{
             collection::MongoStore,
             connection::request::{timed, with_hint},
-            schema::drift,
+            schema::{ddl::DUE_INDEX, drift},
         },
     },
     util::lock::lock,
@@ -71,9 +71,11 @@ impl MongoStore {
     }
 
     /// Opens a cursor on `index`. If that is missing, scans without it and looks for its real name.
+    /// The rows are sorted by `sort` only if the index exists.
     pub(crate) async fn poll(
         &self,
         filter: Document,
+        sort: Option<Document>,
         index: &str,
         batch_size: u32,
     ) -> Result<Box<dyn RowCursor>> {
@@ -82,9 +84,11 @@ impl MongoStore {
 
         let is_unhinted = AtomicBool::new(false);
         let query = with_hint(Some(name.as_str()), |hint| {
-            is_unhinted.fetch_or(hint.is_none(), Ordering::Relaxed);
+            let is_hinted = matches!(hint, Some(Hint::Name(_)));
+            is_unhinted.fetch_or(!is_hinted, Ordering::Relaxed);
             collection
                 .find(filter.clone())
+                .optional(sort.clone().filter(|_| is_hinted), Find::sort)
                 .optional(hint, Find::hint)
                 .batch_size(batch_size)
                 .read_concern(ReadConcern::majority())
@@ -96,6 +100,35 @@ impl MongoStore {
             self.resolve_index(index).await;
         }
         Ok(self.batches(cursor))
+    }
+
+    /// Opens a cursor over the new rows of `lanes` that match `filter`.
+    ///
+    /// The index yields one lane after the other, and so one key after the other, which would leave
+    /// a key-ordered sink nothing to send concurrently. A backlog is therefore read oldest first.
+    /// Planning that query takes milliseconds, so it runs only if the first batch is full.
+    pub(crate) async fn poll_new(
+        &self,
+        mut filter: Document,
+        lanes: &[u8],
+        batch_size: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        filter.insert("lane", lane_filter(lanes));
+        let mut cursor = self
+            .poll(filter.clone(), None, DUE_INDEX, batch_size)
+            .await?;
+        let first = cursor.next_batch().await?;
+        if first
+            .as_ref()
+            .is_none_or(|batch| batch.len() < batch_size as usize)
+        {
+            return Ok(Box::new(Peeked { first, cursor }));
+        }
+
+        drop((first, cursor));
+        filter.insert("lane", list_lanes(lanes.iter().copied()));
+        let sort = Some(doc! { "pending": 1 });
+        self.poll(filter, sort, DUE_INDEX, batch_size).await
     }
 
     fn index_name(&self, default: &str) -> String {
@@ -148,6 +181,22 @@ impl RowCursor for Batches {
     }
 }
 
+/// A cursor whose `first` batch has been read.
+struct Peeked {
+    first: Option<Box<dyn RowBatch>>,
+    cursor: Box<dyn RowCursor>,
+}
+
+#[async_trait]
+impl RowCursor for Peeked {
+    async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>> {
+        match self.first.take() {
+            None => self.cursor.next_batch().await,
+            first => Ok(first),
+        }
+    }
+}
+
 struct Batch {
     store: MongoStore,
     raw: RawBatch,
@@ -175,10 +224,9 @@ pub(crate) fn documents(batch: &RawBatch) -> impl Iterator<Item = &RawDocument> 
         .filter_map(|raw| raw.ok()?.as_document())
 }
 
-/// Matches every lane by listing it, which lets the server merge index ranges in `pending` order.
-pub(crate) fn every_lane() -> Document {
-    let lanes: Vec<_> = (0..i32::from(LANES)).collect();
-    doc! { "$in": lanes }
+/// Matches `lanes` by listing them, which lets the server merge index ranges in `pending` order.
+pub(crate) fn list_lanes(lanes: impl Iterator<Item = u8>) -> Document {
+    doc! { "$in": lanes.map(i32::from).collect::<Vec<_>>() }
 }
 
 /// Matches `lanes`, as one range if it contains all of them. With `$in`, every lane's seek passes
@@ -187,6 +235,6 @@ pub(crate) fn lane_filter(lanes: &[u8]) -> Document {
     if lanes.len() == usize::from(LANES) {
         doc! { "$gte": 0, "$lt": i32::from(LANES) }
     } else {
-        doc! { "$in": lanes.iter().map(|&lane| i32::from(lane)).collect::<Vec<_>>() }
+        list_lanes(lanes.iter().copied())
     }
 }
