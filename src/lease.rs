@@ -244,7 +244,7 @@ impl Leases {
     }
 
     /// Joins the groups of `sinks` without any routes, so that the first outbox does not have to
-    /// wait for a new group's initial lease.
+    /// wait until the instance is admitted.
     pub(crate) fn join_early(&self, sinks: impl Iterator<Item = Arc<str>>) {
         self.subscriptions
             .send_modify(|subscriptions| subscriptions.expected.extend(sinks));

@@ -267,8 +267,8 @@ impl Relay {
         }
 
         self.first_attach.call_once(|| {
-            // A new lease group assigns no lanes for one lease period. If nothing is discovered
-            // yet, start that wait now, so that it does not delay the first outbox.
+            // Joining a lease group can take one lease period. If nothing is discovered yet, join
+            // now, so that it does not delay the first outbox.
             if total == 0 && self.role == RelayRole::Discovering {
                 let workers = self.dispatchers.workers.iter();
                 self.leases

@@ -81,6 +81,8 @@
 //!   stops extending its deadline, drains, and joins under a new id.
 //! - **Creation:** owners under a dropped document may still be active. The creator has no
 //!   `ackedEpoch` and waits one lease to acknowledge. It must not leave, which would end the wait.
+//! - **New sink:** it has had no owner, so the relay stores a group without members just before it
+//!   first registers the sink. Nobody is its creator, and the first joiner owns its lanes at once.
 //! - **Unknown `protocol`:** every write filters on the version. The member re-reads every H.
 //! - **Writes applied without a majority:** the member looks alive but owns nothing. After one
 //!   lease the host stops sending for long enough to be evicted.
@@ -130,6 +132,9 @@
 //! - A backup taken while all its members were silent and restored after all were replaced, if one
 //!   of them wakes within 2 H of the restore. It cannot tell this from a primary election, and a
 //!   fix would add 2.5 H to every election that expires a whole group.
+//! - A dropped document whose sink looks new to a starting instance, because the registry was
+//!   dropped too, or was read before the sink was registered. The former owners may repeat its
+//!   deliveries until their next heartbeat, and at most for a lease.
 //! - Any other loss of a majority-acknowledged write.
 //! - A document dropped or restored while members use different intervals: a process waits only for
 //!   its own lease and for those in the document.

@@ -82,7 +82,8 @@ pub(crate) fn apply(
     };
 
     // `GroupState` has no `heartbeatAt`, so add it to the encoded members.
-    let mut document = encode_group(group, &state);
+    let mut document = doc! { "_id": group };
+    document.extend(state.encode());
     let entries = document
         .get_array_mut("members")
         .into_iter()
@@ -111,25 +112,18 @@ pub(super) fn members(group: &Document) -> impl Iterator<Item = &Document> {
         .filter_map(Bson::as_document)
 }
 
-/// Returns a group with a new epoch and no members, whose first joiner owns its lanes at once.
+/// Returns the request that creates a group without members, unless the group exists. Its first
+/// joiner owns the lanes at once.
 ///
-/// Storing it is safe only if no member of any earlier version of the group is still running.
-pub(crate) fn empty_group(group: &str) -> Document {
-    let state = GroupState {
+/// Sending it is safe only if no member of any earlier version of the group is still running.
+pub(crate) fn create_empty() -> Request {
+    Request::Create(GroupState {
         epoch: Epoch {
             number: 1,
             nonce: format!("{:016x}", rand::random::<u64>()).into(),
         },
         members: Vec::new(),
-    };
-
-    encode_group(group, &state)
-}
-
-fn encode_group(group: &str, state: &GroupState) -> Document {
-    let mut document = doc! { "_id": group };
-    document.extend(state.encode());
-    document
+    })
 }
 
 impl GroupState {
@@ -244,6 +238,17 @@ mod tests {
 
     fn write(stored: &Document, request: &Request, now: i64) -> Document {
         apply(Some(stored), "g", request, now).unwrap().1.unwrap()
+    }
+
+    fn empty_group(group: &str) -> Document {
+        apply(None, group, &create_empty(), 0).unwrap().1.unwrap()
+    }
+
+    #[test]
+    fn empty_group_never_replaces_a_group() {
+        let group = write(&empty_group("g"), &join("a"), 1);
+        let result = apply(Some(&group), "g", &create_empty(), 2);
+        assert_eq!(result, Ok((Response::Unmatched, None)));
     }
 
     #[test]

@@ -151,15 +151,10 @@ impl MembershipLog {
 
         let lease = format_duration(self.lease);
         let message = match (reason, self.route_count) {
-            (IdleReason::Waiting, 0) => {
-                format!(
-                    "no outboxes to relay yet; delivery begins when one has a row, in {lease} at the earliest"
-                )
-            }
             (_, 0) => "no outboxes to relay yet; delivery begins when one has a row".into(),
             (IdleReason::Waiting, _) => {
                 format!(
-                    "delivery begins in about {lease}: a first start waits for any earlier leases to expire"
+                    "delivery begins in about {lease}: the membership was lost, so earlier leases must expire"
                 )
             }
             (IdleReason::Rebalancing, _) if members > 1 => {
@@ -207,7 +202,7 @@ impl MembershipLog {
     }
 
     /// Warns once the member has waited for lanes for longer than a lease. The initial wait of a
-    /// new group does not count.
+    /// recreated group does not count.
     pub(super) fn check_stalled(&mut self, group: Option<&GroupState>, now: BootInstant) {
         let members = group.map_or(&[][..], |group| &group.members);
         let is_new_group = members.iter().any(|member| member.acked_epoch.is_none());

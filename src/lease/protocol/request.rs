@@ -16,7 +16,8 @@ use super::document::{Epoch, GroupState, Member, Routes, UniqueId};
 pub enum Request {
     /// A majority read, used only before joining.
     Read,
-    /// Inserts a group of one member without `ackedEpoch`. A duplicate key is `Unmatched`.
+    /// Inserts a group of one member without `ackedEpoch`, or of none for a new sink. A duplicate
+    /// key is `Unmatched`.
     Create(GroupState),
     /// If `member` is absent, appends it and starts a new epoch, already acknowledged by it.
     Join { member: Member, nonce: UniqueId },

@@ -4,13 +4,14 @@
 //! before every update. Only a writer that omits rows while it knows of no sink needs time to
 //! notice, which delays the sink's [`Activation`].
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet}, time::Duration};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::{
     error::Result,
+    lease::group::codec::create_empty,
     model::{route::RouteId, row::Date},
     registry::{
         RegistrationId, RegistrationRequest, RegistrySnapshot,
@@ -20,12 +21,14 @@ use crate::{
     routing::routes::Routes,
     settings::Settings,
     sink::options::SinkOptions,
-    store::StoreRef,
+    store::{DatabaseRef, StoreRef},
     util::clock::format_duration,
 };
 
 /// The number of concurrent registrations.
 const CONCURRENCY: usize = 16;
+
+const GROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the registration of a sink for one declared outbox, or for all discovered ones.
 pub(super) fn request(
@@ -151,6 +154,8 @@ pub(super) async fn register(
     // Reload the registry, because preparing an outbox may have marked it as relayed by its own
     // service, which hides it from discovering sinks.
     let before = cache.refresh().await?;
+    create_groups(cache.registry.database(), requests, &before).await;
+
     let (starts_now, gets_backlog): (Vec<_>, Vec<_>) = requests
         .iter()
         .partition(|request| starting.contains(&request.id.sink));
@@ -190,6 +195,25 @@ pub(super) async fn register(
         }
     }
     Ok(activation)
+}
+
+/// Creates the lease groups of the sinks that are not registered, so that their first member need
+/// not wait for earlier leases to expire.
+///
+/// An instance serves a sink only while it is registered, so nobody holds such a lease. Call this
+/// before registering, so that an instance that starts meanwhile also finds the group.
+async fn create_groups(
+    database: &DatabaseRef,
+    requests: &[RegistrationRequest],
+    snapshot: &RegistrySnapshot,
+) {
+    let sinks: BTreeSet<_> = requests.iter().map(|request| &*request.id.sink).collect();
+    for sink in &sinks - &snapshot.sink_names() {
+        let request = create_empty();
+        let create = database.execute_request(sink, &request, GROUP_TIMEOUT);
+        // After a failure, the member creates the group, and reports what keeps it from doing so.
+        let _ = timeout(GROUP_TIMEOUT, create).await;
+    }
 }
 
 async fn register_all(

@@ -431,7 +431,7 @@ impl GroupStore for SqlHandle {
             // The creator of a group waits for the leases of a deleted one. The file lock proves
             // that there are none.
             if self.dialect == Dialect::Sqlite && stored.is_none() && *request == Request::Read {
-                *stored = Some(codec::empty_group(group));
+                *stored = codec::apply(None, group, &codec::create_empty(), now)?.1;
             }
 
             let (response, written) = codec::apply(stored.as_ref(), group, request, now)?;

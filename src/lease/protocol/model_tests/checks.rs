@@ -3,7 +3,7 @@
 //! `SOAK=1` explores deeper scenarios. Run it in a release build.
 
 use super::{
-    super::Request,
+    super::{Epoch, GroupState, Request},
     explore::{Limits, Report, explore},
     instance::{routes, timing},
     store::Mutation,
@@ -38,6 +38,8 @@ pub struct Scenario {
     pub nodes: usize,
     /// The size of the initial stable group. Other nodes start at any time. Each may restart once.
     pub members: u8,
+    /// Whether the group starts out stored and empty, as that of a new sink does.
+    pub is_new_sink: bool,
     pub max_faults: u8,
     pub heartbeats: u32,
     pub faults: &'static [Fault],
@@ -61,6 +63,7 @@ impl Scenario {
             variant: Mutation::Correct,
             nodes,
             members,
+            is_new_sink: false,
             max_faults,
             heartbeats,
             faults,
@@ -90,6 +93,13 @@ impl Scenario {
         };
 
         let mut world = World::new(self.nodes, 2, self.max_faults);
+        if self.is_new_sink {
+            let nonce = "new".into();
+            world.doc = Some(GroupState {
+                epoch: Epoch { number: 1, nonce },
+                members: Vec::new(),
+            });
+        }
         if self.members > 0 {
             world = world.stabilize(self.members, &rules, self.duplicate);
         }
@@ -139,6 +149,15 @@ fn one_instance_cold_start() {
 #[test]
 fn two_instances_cold_start() {
     Scenario::new(2, 0, soak(0, 1), soak(8, 6), ALL_FAULTS).verify("two instances, cold start");
+}
+
+#[test]
+fn two_instances_start_a_new_sink() {
+    let scenario = Scenario {
+        is_new_sink: true,
+        ..Scenario::new(2, 0, 1, soak(2, 6), ALL_FAULTS)
+    };
+    scenario.verify("two instances, new sink");
 }
 
 #[test]
