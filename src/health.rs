@@ -148,6 +148,13 @@ impl Observations {
         self.membership.live_members().next().is_some()
     }
 
+    /// Returns what was observed of the outbox in `table`.
+    pub(crate) fn outbox(&self, table: &str) -> Option<&ObservedOutbox> {
+        self.outboxes
+            .iter()
+            .find(|outbox| outbox.name.table == table)
+    }
+
     /// Returns `remedy`, unless no relay can work because the database cannot commit.
     fn unless_stalled<'a>(&self, remedy: &'a str) -> &'a str {
         if self.commit_stall.is_some() {
@@ -160,9 +167,8 @@ impl Observations {
     /// Returns `true` if the service that writes and relays the outbox in `table` has shut down,
     /// and left no backlog or scheduled row. Nothing needs a relay until that service starts again.
     fn is_at_rest(&self, table: &str) -> bool {
-        let is_drained = self.outboxes.iter().any(|outbox| {
-            outbox.name.table == table
-                && outbox.is_embedded
+        let is_drained = self.outbox(table).is_some_and(|outbox| {
+            outbox.is_embedded
                 && outbox.unpublished == 0
                 && !outbox.has_scheduled
                 && outbox.error.is_none()

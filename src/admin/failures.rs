@@ -7,7 +7,10 @@ use serde::Serialize;
 use super::OutboxHandle;
 use crate::{
     error::Result,
-    health::sink::{MAX_COUNT, SinkStatus, is_truncated},
+    health::{
+        Observations,
+        sink::{MAX_COUNT, SinkStatus, is_truncated},
+    },
     model::{
         failure::{Fault, Streak},
         sink::IssueScope,
@@ -59,18 +62,23 @@ pub(crate) enum LikelyCause {
     Unknown,
 }
 
-/// Groups the failures recorded in rows and the sink-wide issues in `sinks`, largest group first.
+/// Groups the failures recorded in rows and the sink-wide issues, largest group first.
 ///
-/// If the errors in `sinks` are masked, `mask` must be the function that did it.
+/// Leaves out the outboxes that were `observed` to be unreadable. If the errors in `observed` are
+/// masked, `mask` must be the function that did it.
 pub(crate) async fn failure_groups(
-    outboxes: &[&OutboxHandle],
-    sinks: &[SinkStatus],
+    outboxes: &[OutboxHandle],
+    observed: &Observations,
     mask: Option<fn(&str) -> String>,
 ) -> Result<Vec<FailureSummary>> {
     let mut groups = Vec::new();
     for outbox in outboxes {
-        let reasons = outbox.store.failure_stats(MAX_COUNT).await?;
-        groups.extend(outbox_groups(outbox, reasons, sinks, mask));
+        let reasons = match observed.outbox(outbox.name()) {
+            Some(seen) if seen.error.is_some() => continue,
+            Some(seen) if seen.is_idle => Vec::new(),
+            _ => outbox.store.failure_stats(MAX_COUNT).await?,
+        };
+        groups.extend(outbox_groups(outbox, reasons, &observed.sinks, mask));
     }
 
     let mut groups = merge_groups(groups);

@@ -22,7 +22,7 @@ use crate::{
         Observations, Report, SinkHealth, assess,
         outbox::{Observation, OutboxObserver},
         probe::{Probe, UnreadableProbe},
-        sink::MAX_COUNT,
+        sink::{MAX_COUNT, OutboxCounts},
     },
     lease::group::{
         Owners,
@@ -45,6 +45,10 @@ use crate::{
 /// The number of outboxes queried concurrently.
 const CONCURRENCY: usize = 8;
 
+/// The backlogs of the outboxes that are [idle](crate::store::backlog::Backlog::idle_backlog), by
+/// table.
+pub(crate) type IdleOutboxes<'a> = BTreeMap<&'a str, LaneBacklog>;
+
 pub(crate) struct Status {
     /// Omits the outboxes that cannot be read, which `health` reports.
     pub(crate) outboxes: Vec<OutboxBacklog>,
@@ -57,7 +61,7 @@ pub(crate) struct Status {
 
 impl Status {
     /// Builds the status from the results of [`load_status`]: assesses health, and queries the
-    /// failures of each readable outbox. `observed.outboxes` is in the order of `handles`.
+    /// failures of each readable outbox.
     ///
     /// `mask` is the function that has redacted the errors in `observed`, if any.
     pub(crate) async fn new(
@@ -66,13 +70,7 @@ impl Status {
         observed: Observations,
         mask: Option<fn(&str) -> String>,
     ) -> Result<Self> {
-        let readable: Vec<_> = handles
-            .iter()
-            .zip(&observed.outboxes)
-            .filter(|(_, seen)| seen.error.is_none())
-            .map(|(handle, _)| handle)
-            .collect();
-        let failures = failure_groups(&readable, &observed.sinks, mask).await?;
+        let failures = failure_groups(handles, &observed, mask).await?;
 
         // Dead letters of sinks that are no longer registered, which the health of sinks omits.
         let unregistered_dead = observed
@@ -178,16 +176,17 @@ pub(crate) async fn load_status(
         MembershipSnapshot::load(database),
         load_registry(database, outboxes)
     )?;
+    let idle = find_idle(outboxes, max_count).await;
 
     let queries: Vec<_> = outboxes
         .iter()
-        .map(|outbox| load_backlog(outbox, max_count))
+        .map(|outbox| load_backlog(outbox, max_count, &idle))
         .collect();
     let (backlogs, mut observed) = tokio::join!(
         stream::iter(queries)
             .buffered(CONCURRENCY)
             .collect::<Vec<_>>(),
-        observe(database, outboxes, membership, &registry),
+        observe(database, outboxes, membership, &registry, &idle),
     );
 
     let mut statuses = Vec::new();
@@ -212,12 +211,31 @@ pub(crate) async fn load_status(
     Ok((statuses, observed, registry))
 }
 
+/// Leaves out an outbox whose query fails. Counting its rows then reports any real problem.
+async fn find_idle(outboxes: &[OutboxHandle], max_count: Option<u64>) -> IdleOutboxes<'_> {
+    let queries: Vec<_> = outboxes
+        .iter()
+        .map(|outbox| outbox.store.idle_backlog(max_count))
+        .collect();
+    let backlogs: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+
+    outboxes
+        .iter()
+        .zip(backlogs)
+        .filter_map(|(outbox, backlog)| Some((outbox.name(), backlog.ok()??)))
+        .collect()
+}
+
 /// Counts the unpublished rows, and looks for unreadable ones among the first of them.
 async fn load_backlog(
     outbox: &OutboxHandle,
     max_count: Option<u64>,
+    idle: &IdleOutboxes<'_>,
 ) -> Result<(LaneBacklog, UnreadableReport)> {
-    let backlog = outbox.store.lane_backlog(max_count).await?;
+    let backlog = match idle.get(outbox.name()) {
+        Some(backlog) => backlog.clone(),
+        None => outbox.store.lane_backlog(max_count).await?,
+    };
     let unreadable = match backlog.unpublished {
         0 => UnreadableReport::default(),
         _ => outbox.store.scan_unreadable(ScanDepth::Sample).await?,
@@ -237,19 +255,22 @@ pub(crate) fn unreadable_probe(
     }
 }
 
-/// Counts the rows of each outbox and sink.
+/// Counts the rows of each outbox and sink, except in the outboxes that are known to be `idle`.
 pub(crate) async fn observe(
     database: &DatabaseRef,
     outboxes: &[OutboxHandle],
     membership: MembershipSnapshot,
     registry: &RegistrySnapshot,
+    idle: &IdleOutboxes<'_>,
 ) -> Observations {
     let mut observed = Observations::default();
     let names = outbox_names(outboxes, registry);
 
-    let queries = outboxes
-        .iter()
-        .map(|outbox| observe_configured(outbox, names.get(outbox.name()), &membership, registry));
+    let queries = outboxes.iter().map(|outbox| {
+        let name = names.get(outbox.name());
+        let is_idle = idle.contains_key(outbox.name());
+        observe_configured(outbox, name, is_idle, &membership, registry)
+    });
     let results = stream::iter(queries.collect::<Vec<_>>()).buffered(CONCURRENCY);
     for Observation { outbox, sinks, .. } in results.collect::<Vec<_>>().await {
         observed.outboxes.push(outbox);
@@ -267,6 +288,7 @@ pub(crate) async fn observe(
 async fn observe_configured(
     outbox: &OutboxHandle,
     name: OutboxName,
+    is_idle: bool,
     membership: &MembershipSnapshot,
     registry: &RegistrySnapshot,
 ) -> Observation {
@@ -287,8 +309,12 @@ async fn observe_configured(
             .iter()
             .flat_map(|sink| sink.route_ids())
             .chain(&unregistered);
-        let found = unused_routes(outbox, routes.collect(), kinds, membership, registry).await;
-        unused = found.unwrap_or_default();
+        unused = unused_routes(routes.collect(), kinds, registry);
+        if registry.has_entities && !is_idle {
+            unused = without_orphans(outbox, unused, membership)
+                .await
+                .unwrap_or_default();
+        }
     }
     // Do not warn about unused routes. If all are unused, keep them: health reports take a
     // non-empty list to mean that a configured sink wants this outbox.
@@ -301,12 +327,18 @@ async fn observe_configured(
         membership,
         registry,
     };
-    let mut observation = observer.observe(&outbox.store, MAX_COUNT).await;
+    let mut observation = if is_idle {
+        let counts = Ok(OutboxCounts::default());
+        observer.observe_counted(&outbox.store, counts).await
+    } else {
+        observer.observe(&outbox.store, MAX_COUNT).await
+    };
+    observation.outbox.is_idle = is_idle;
     // An outbox is unadopted if it had finished rows before toa-outbox first used it, and nobody
     // has chosen a retention since. Its rows do not expire.
     observation.outbox.is_unadopted = outbox.retention(registry).await.is_none();
     observation.outbox.unregistered_routes = unregistered;
-    if observation.outbox.is_embedded {
+    if observation.outbox.is_embedded && !is_idle {
         let scheduled = outbox.store.stats(RowFilter::Scheduled, 1).await;
         observation.outbox.has_scheduled = !scheduled.is_ok_and(|stats| stats.rows == 0);
     }
@@ -346,17 +378,15 @@ fn unregistered_routes(
 
 /// Returns the default `routes` that the outbox does not appear to need, because their kind of
 /// event (entity change or named event) is not among the `kinds` in a sample of its rows.
-async fn unused_routes(
-    outbox: &OutboxHandle,
+fn unused_routes(
     mut routes: Vec<&RouteId>,
     kinds: &[EventKind],
-    membership: &MembershipSnapshot,
     registry: &RegistrySnapshot,
-) -> Result<Vec<RouteId>> {
+) -> Vec<RouteId> {
     let is_change = |route: &&RouteId| route.kind() == EventKind::Change;
     // Only MongoDB has entities. Other databases have no change events at all.
     if !registry.has_entities {
-        return Ok(routes.into_iter().filter(is_change).cloned().collect());
+        return routes.into_iter().filter(is_change).cloned().collect();
     }
 
     // A custom label for changes shows that they are expected, even if the sample has none. The
@@ -371,13 +401,23 @@ async fn unused_routes(
         // `NAMED_PREFIX` alone is the label of the catch-all route.
         EventKind::Named => *route.label == *NAMED_PREFIX && kinds == [EventKind::Change],
     });
+    routes.into_iter().cloned().collect()
+}
 
-    // A route that has outstanding rows and no relay is a problem, so it must stay visible.
+/// Drops the `routes` that have outstanding rows and no relay. That is a problem, so they must stay
+/// visible.
+async fn without_orphans(
+    outbox: &OutboxHandle,
+    routes: Vec<RouteId>,
+    membership: &MembershipSnapshot,
+) -> Result<Vec<RouteId>> {
     let mut unused = Vec::new();
     for route in routes {
-        let outstanding = outbox.store.first_ids(RowClass::OutstandingOn(route));
-        if membership.is_covered(outbox.name(), route) || outstanding.await?.is_empty() {
-            unused.push(route.clone());
+        let class = RowClass::OutstandingOn(&route);
+        if membership.is_covered(outbox.name(), &route)
+            || outbox.store.first_ids(class).await?.is_empty()
+        {
+            unused.push(route);
         }
     }
     Ok(unused)

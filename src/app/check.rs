@@ -16,12 +16,11 @@ use crate::{
         OutboxHandle,
         failures::{FailureSummary, failure_groups},
         load_registry,
-        status::{observe, unreadable_probe},
+        status::{IdleOutboxes, observe, unreadable_probe},
     },
     error::{Error, Result},
     health::{
         Observations,
-        outbox::ObservedOutbox,
         probe::{OutboxProbe, Probe, StartupFailure},
     },
     lease::group::snapshot::MembershipSnapshot,
@@ -153,8 +152,9 @@ impl Inspection {
         match load_registry(database, &outboxes.handles).await {
             Ok(registry) => {
                 if let Ok(membership) = membership {
+                    let idle = IdleOutboxes::new();
                     self.observed =
-                        observe(database, &outboxes.handles, membership, &registry).await;
+                        observe(database, &outboxes.handles, membership, &registry, &idle).await;
                     // Add probes for skipped outboxes, and for settings that do not fit the
                     // outboxes.
                     outboxes.compare(config, &registry, &mut self.observed);
@@ -169,26 +169,10 @@ impl Inspection {
         Ok(())
     }
 
-    /// Returns what was observed of `outbox`.
-    fn observation(&self, outbox: &OutboxHandle) -> Option<&ObservedOutbox> {
-        self.observed
-            .outboxes
-            .iter()
-            .find(|observed| observed.name.table == outbox.name())
-    }
-
     /// Groups the failed deliveries of the readable outboxes.
     pub(super) async fn failed_deliveries(&self) -> Vec<FailureSummary> {
-        let readable: Vec<_> = self
-            .outboxes
-            .iter()
-            .filter(|outbox| {
-                self.observation(outbox)
-                    .is_some_and(|seen| seen.error.is_none())
-            })
-            .collect();
         // Without the groups, each issue is still reported, as a cause of its own.
-        let groups = failure_groups(&readable, &self.observed.sinks, None).await;
+        let groups = failure_groups(&self.outboxes, &self.observed, None).await;
         groups.unwrap_or_default()
     }
 
@@ -206,7 +190,8 @@ impl Inspection {
             toa_conflicts: None,
             drift: Vec::new(),
             is_at_risk: self
-                .observation(outbox)
+                .observed
+                .outbox(outbox.name())
                 .is_some_and(|observed| !observed.hazards.is_empty()),
             writers: None,
             postdated: None,
@@ -324,7 +309,7 @@ impl Inspection {
         for outbox in &self.outboxes {
             // A sink without a template, such as a webhook, has no destinations to list.
             let Some(template) = &template else { break };
-            let observed = self.observation(outbox);
+            let observed = self.observed.outbox(outbox.name());
             let routes = outbox.routes.list.iter();
             for route in routes.filter(|route| *route.id.sink == sink.name) {
                 // Only MongoDB has entities, so elsewhere the routes for their changes send

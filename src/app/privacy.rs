@@ -102,8 +102,7 @@ impl Privacy {
             return Ok(resolved);
         };
 
-        let outboxes: Vec<_> = outboxes.iter().collect();
-        let group = failure_groups(&outboxes, &[], None)
+        let group = failure_groups(outboxes, &Observations::default(), None)
             .await?
             .into_iter()
             .map(|group| group.reason)

@@ -31,6 +31,8 @@ pub(crate) struct ObservedOutbox {
     pub(crate) is_embedded: bool,
     /// Why this release has stopped serving it.
     pub(crate) newer_format: Option<String>,
+    /// Whether it is known to be [idle](crate::store::backlog::Backlog::idle_backlog).
+    pub(crate) is_idle: bool,
     pub(crate) unpublished: u64,
     /// How long the oldest of them has been due.
     pub(crate) oldest_age: Duration,

@@ -231,7 +231,7 @@ pub(crate) async fn discover(
 
     let mut sampled: Vec<_> = stream::iter(outboxes)
         .map(async |(name, is_initialized)| {
-            let contents = database.sample_contents(&name).await;
+            let contents = database.sample_contents(&name, is_initialized).await;
             (name, contents, is_initialized)
         })
         .buffered(CONCURRENCY)

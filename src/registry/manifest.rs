@@ -409,7 +409,7 @@ impl Registry {
         if self.database.check_name(outbox).is_err() {
             return Ok(false);
         }
-        match self.database.sample_contents(outbox).await {
+        match self.database.sample_contents(outbox, false).await {
             Err(error) if error.is_unauthorized() => Ok(false),
             result => Ok(matches!(
                 result?,

@@ -30,6 +30,13 @@ pub(crate) trait Backlog: Send + Sync {
     /// Counts unpublished rows by lane, scanning up to `max` rows of each class.
     async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog>;
 
+    /// Returns what [`lane_backlog`](Self::lane_backlog) does if the outbox is *idle*: no row is
+    /// unfinished, has a dropped message or was finished by someone else. Every other count is then
+    /// zero, and this is much cheaper than taking them.
+    ///
+    /// May fail if the outbox lacks an index.
+    async fn idle_backlog(&self, max: Option<u64>) -> Result<Option<LaneBacklog>>;
+
     /// Counts the dead letters of `sink` in up to `max` rows.
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64>;
 
@@ -151,7 +158,7 @@ impl BacklogStats {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LaneBacklog {
     pub(crate) unpublished: u64,
     /// Whether `unpublished` was capped.

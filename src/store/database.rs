@@ -83,11 +83,12 @@ pub(crate) trait Database: Documents + GroupStore {
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError>;
 
     /// Returns the tables or collections that are named like an outbox, each with `true` if it has
-    /// our schema. That need not be checked for an outbox that `is_known`.
+    /// our schema. The flag is arbitrary for an outbox that `is_known`.
     async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>>;
 
-    /// Returns what a table or collection holds. One that does not exist is empty.
-    async fn sample_contents(&self, name: &str) -> Result<SampledContents>;
+    /// Returns what a table or collection holds. One that does not exist is empty. Pass
+    /// `has_schema` if [`list_outboxes`](Self::list_outboxes) has just found that, to save requests.
+    async fn sample_contents(&self, name: &str, has_schema: bool) -> Result<SampledContents>;
 
     /// Returns other databases of the server that seem to have an outbox. Best effort.
     async fn other_databases(&self) -> Vec<String> {

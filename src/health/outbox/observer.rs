@@ -35,6 +35,15 @@ impl OutboxObserver<'_> {
     /// examine no row of an idle outbox.
     pub(crate) async fn observe(&self, store: &StoreRef, max_rows: u64) -> Observation {
         let counts = OutboxCounts::load(store, self.registry, &self.sinks, max_rows).await;
+        self.observe_counted(store, counts).await
+    }
+
+    /// Like [`observe`](Self::observe), if the `counts` are known.
+    pub(crate) async fn observe_counted(
+        &self,
+        store: &StoreRef,
+        counts: Result<OutboxCounts, Error>,
+    ) -> Observation {
         let mut observation = self.with_counts(counts);
 
         // These may explain why counting failed.

@@ -166,7 +166,7 @@ pub(crate) struct SinkCounts {
 pub(crate) struct OutboxCounts {
     /// All unpublished rows that are not scheduled for later.
     pub(crate) total: BacklogStats,
-    /// In the order of the sinks that were counted.
+    /// In the order of the sinks that were counted. Empty if all counts are zero.
     pub(crate) sinks: Vec<SinkCounts>,
     /// The number of dead letters of each sink that has some, but is removed or not registered.
     pub(crate) unregistered_dead: BTreeMap<String, u64>,

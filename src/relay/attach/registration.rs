@@ -4,7 +4,10 @@
 //! before every update. Only a writer that omits rows while it knows of no sink needs time to
 //! notice, which delays the sink's [`Activation`].
 
-use std::{collections::{BTreeMap, BTreeSet}, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep_until, timeout};

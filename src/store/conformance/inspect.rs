@@ -182,6 +182,32 @@ async fn query_selects_by_state_and_filter() {
     }
 }
 
+#[store_test(mongodb, sql, quick, core, every_store)]
+async fn outbox_is_idle_only_with_nothing_to_report() {
+    let fixture = Fixture::new().await;
+    let idle = async || fixture.store.idle_backlog(None).await.unwrap();
+    let finished = async || idle().await.and_then(|backlog| backlog.finished);
+    assert_eq!(finished().await, Some(0));
+
+    fixture.insert(&[scheduled("done", FUTURE)]).await;
+    assert!(idle().await.is_none(), "scheduled");
+    fixture.publish(&["done"]).await;
+    assert_eq!(finished().await, Some(1));
+
+    fixture.insert(&[row("other")]).await;
+    assert!(idle().await.is_none(), "new");
+    let unroutable = DeliveryUpdate::Unroutable {
+        partition: "unbound".into(),
+        attempt: Attempt::default(),
+    };
+    fixture.complete(&["other"], "a", unroutable).await;
+    assert!(idle().await.is_none(), "partly delivered");
+    fixture
+        .complete(&["other"], "b", DeliveryUpdate::Delivered)
+        .await;
+    assert!(idle().await.is_none(), "dropped");
+}
+
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn reports_summarize_the_rows() {
     let (fixture, middle) = populate().await;

@@ -52,7 +52,7 @@ async fn schema_is_created_concurrently_and_discovered() {
 
     assert!(!store.has_rows().await.unwrap());
     assert!(matches!(
-        database.sample_contents(OUTBOX).await,
+        database.sample_contents(OUTBOX, false).await,
         Ok(SampledContents::Empty)
     ));
     fixture.insert(&[row("kept")]).await;
@@ -64,7 +64,7 @@ async fn schema_is_created_concurrently_and_discovered() {
     assert_eq!(drift(Some(hour)).await, []);
     assert!(store.has_rows().await.unwrap());
     assert!(matches!(
-        database.sample_contents(OUTBOX).await,
+        database.sample_contents(OUTBOX, false).await,
         Ok(SampledContents::Rows)
     ));
     assert_eq!(database.outbox_names().await.unwrap(), [OUTBOX]);

@@ -182,7 +182,7 @@ impl Database for MongoDatabase {
         catalog::list_outboxes(&self.database()).await
     }
 
-    async fn sample_contents(&self, name: &str) -> Result<SampledContents> {
+    async fn sample_contents(&self, name: &str, _: bool) -> Result<SampledContents> {
         catalog::sample_contents(&self.database(), name).await
     }
 

@@ -181,14 +181,16 @@ impl Database for SqlHandle {
     }
 
     async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>> {
-        let mut outboxes = Vec::new();
-        for name in self.outbox_names().await? {
-            // Sampling an unreadable table reports that.
-            let has_schema =
-                is_known(&name) || self.accepts_rows(&name, false).await.unwrap_or(false);
-            outboxes.push((name, has_schema));
-        }
-        Ok(outboxes)
+        let names = self.outbox_names().await?;
+        let mut complete = names.clone();
+        complete.retain(|name| !is_known(name));
+        self.retain_complete(&mut complete).await?;
+
+        let with_schema = |name| {
+            let has_schema = complete.contains(&name);
+            (name, has_schema)
+        };
+        Ok(names.into_iter().map(with_schema).collect())
     }
 
     async fn other_databases(&self) -> Vec<String> {
@@ -199,17 +201,21 @@ impl Database for SqlHandle {
             .collect()
     }
 
-    async fn sample_contents(&self, name: &str) -> Result<SampledContents> {
-        match self.missing_columns(name, OUTBOX_COLUMNS).await? {
-            None => return Ok(SampledContents::Empty),
-            Some(missing) if !missing.is_empty() => return Ok(SampledContents::Foreign(missing)),
-            Some(_) => {}
-        }
+    async fn sample_contents(&self, name: &str, has_schema: bool) -> Result<SampledContents> {
+        if !has_schema {
+            match self.missing_columns(name, OUTBOX_COLUMNS).await? {
+                None => return Ok(SampledContents::Empty),
+                Some(missing) if !missing.is_empty() => {
+                    return Ok(SampledContents::Foreign(missing));
+                }
+                Some(_) => {}
+            }
 
-        if self.presence(Section::Outbox, name).await? == Presence::Missing {
-            let problem =
-                format!("a table that belongs to it, such as {name}_deliveries, is missing");
-            return Ok(SampledContents::Incomplete(problem));
+            if self.presence(Section::Outbox, name).await? == Presence::Missing {
+                let problem =
+                    format!("a table that belongs to it, such as {name}_deliveries, is missing");
+                return Ok(SampledContents::Incomplete(problem));
+            }
         }
 
         // Discovery waits for a first row in case a service relays the outbox itself. The default
@@ -230,7 +236,7 @@ impl Database for SqlHandle {
 
         let mut tables = Vec::new();
         for name in names {
-            let contents = self.sample_contents(&name).await?;
+            let contents = self.sample_contents(&name, false).await?;
             if !matches!(contents, SampledContents::Foreign(_)) {
                 tables.push(Table::new(self, &name, StoreOptions::default()));
             }

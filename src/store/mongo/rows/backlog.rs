@@ -165,6 +165,31 @@ impl Backlog for MongoStore {
             .map_err(|error| self.error("counting the backlog", error))
     }
 
+    async fn idle_backlog(&self, _: Option<u64>) -> Result<Option<LaneBacklog>> {
+        let rows = &self.rows();
+        let query = async {
+            // These indexes are partial, and the hint restricts the query to their entries.
+            for index in [
+                ddl::DUE_INDEX,
+                ddl::DELIVERIES_INDEX,
+                ddl::DEAD_INDEX,
+                ddl::DROPPED_INDEX,
+                ddl::UNCONFIRMED_INDEX,
+            ] {
+                let first = rows.find_one(doc! {}).hint(Hint::Name(index.into()));
+                if first.projection(doc! { "_id": 1 }).await?.is_some() {
+                    return Ok(None);
+                }
+            }
+
+            Ok(Some(LaneBacklog {
+                finished: Some(rows.estimated_document_count().await?),
+                ..LaneBacklog::default()
+            }))
+        };
+        timed(rows, "counting the backlog", query).await
+    }
+
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
         let entries = filter_array("$dead", &matches_sink(sink));
         let group =

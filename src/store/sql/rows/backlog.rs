@@ -374,6 +374,28 @@ impl Backlog for Table {
         Ok(backlog)
     }
 
+    async fn idle_backlog(&self, max: Option<u64>) -> Result<Option<LaneBacklog>> {
+        let max = max.unwrap_or(u64::MAX).min(MAX_FINISHED);
+        let sql = format!(
+            "SELECT (SELECT count(*) FROM ({}) entries) FROM (SELECT 1) one \
+             WHERE NOT EXISTS (SELECT 1 FROM {} WHERE state < {Finished}) \
+             AND NOT EXISTS (SELECT 1 FROM {}) AND ({}) IS NULL",
+            self.scan_state(Finished).select("id", max),
+            self.dialect().indexed(&self.name, "due"),
+            self.deliveries(),
+            self.scan_unconfirmed().select("id", 1),
+        );
+        let Some(record) = self.fetch(OPERATION, &sql, NO_PARAMS).await?.pop() else {
+            return Ok(None);
+        };
+
+        let rows = record.count(0)?;
+        Ok(Some(LaneBacklog {
+            finished: (rows < max).then_some(rows),
+            ..LaneBacklog::default()
+        }))
+    }
+
     /// Counts the rows whose message `sink` has dropped instead of delivering it, as unroutable or
     /// abandoned, for each of `partitions`. A partition is a part of a sink, such as an exchange.
     ///

@@ -235,7 +235,11 @@ impl Table {
     pub(super) fn scan_unconfirmed(&self) -> Scan {
         match unconfirmed_condition(self.dialect()) {
             Some(condition) => self.scan_index("unconfirmed", &condition, "done_at"),
-            None => self.scan_index("unconfirmed", "TRUE", "unconfirmed_at"),
+            None => self.scan_index(
+                "unconfirmed",
+                "unconfirmed_at IS NOT NULL",
+                "unconfirmed_at",
+            ),
         }
     }
 

@@ -1,10 +1,13 @@
 //! Finds schemas, tables and columns in the database's catalog.
 
+use std::collections::HashMap;
+
+use super::section::Section;
 use crate::{
     error::{Result, SqlFailure},
     store::sql::{
         connection::{
-            driver::{NO_PARAMS, Params},
+            driver::{NO_PARAMS, Params, list},
             handle::SqlHandle,
         },
         dialect::Dialect,
@@ -42,6 +45,66 @@ impl SqlHandle {
         self.catalog(NO_PARAMS, sql).await
     }
 
+    /// Returns the columns of those `tables` that the catalog shows.
+    async fn columns(&self, tables: &[String]) -> Result<HashMap<String, Vec<String>>> {
+        let mut params = Params::default();
+        let names = list(
+            tables
+                .iter()
+                .map(|table| format!("({})", params.bind(table))),
+        );
+        let sql = match self.dialect {
+            Dialect::Postgres => format!(
+                "SELECT column1, attname::text FROM (VALUES {names}) listed \
+                 JOIN pg_attribute ON attrelid = to_regclass(column1)"
+            ),
+            Dialect::MySql => format!(
+                "SELECT table_name, column_name FROM information_schema.columns \
+                 WHERE table_schema = database() AND table_name IN ({names})"
+            ),
+            Dialect::Sqlite => {
+                format!("SELECT column1, name FROM (VALUES {names}), pragma_table_xinfo(column1)")
+            }
+        };
+
+        let mut columns = HashMap::<_, Vec<_>>::new();
+        for record in self
+            .query("reading the catalog", "*", &sql, &params)
+            .await?
+        {
+            if let (Ok(table), Ok(column)) = (record.text(0), record.text(1)) {
+                columns.entry(table.into()).or_default().push(column.into());
+            }
+        }
+        Ok(columns)
+    }
+
+    /// Keeps the `outboxes` that have all their tables and columns. Sends at most one request.
+    pub(crate) async fn retain_complete(&self, outboxes: &mut Vec<String>) -> Result<()> {
+        if outboxes.is_empty() {
+            return Ok(());
+        }
+
+        let parts = Section::Outbox.tables(self.dialect);
+        let tables: Vec<_> = outboxes
+            .iter()
+            .flat_map(|outbox| {
+                parts
+                    .iter()
+                    .map(move |(suffix, _)| format!("{outbox}{suffix}"))
+            })
+            .collect();
+        let found = self.columns(&tables).await?;
+
+        outboxes.retain(|outbox| {
+            parts.iter().all(|(suffix, columns)| {
+                let existing = found.get(&format!("{outbox}{suffix}"));
+                existing.is_some_and(|existing| missing(columns, existing).is_empty())
+            })
+        });
+        Ok(())
+    }
+
     /// Returns those of `columns` that `table` lacks, or `None` if there is no such table. Both
     /// lists are separated by `, `.
     pub(crate) async fn missing_columns(
@@ -49,21 +112,8 @@ impl SqlHandle {
         table: &str,
         columns: &str,
     ) -> Result<Option<String>> {
-        let mut params = Params::default();
-        let name = params.bind(table);
-        let sql = match self.dialect {
-            Dialect::Postgres => format!(
-                "SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass({name})"
-            ),
-            Dialect::MySql => format!(
-                "SELECT column_name FROM information_schema.columns \
-                 WHERE table_schema = database() AND table_name = {name}"
-            ),
-            Dialect::Sqlite => format!("SELECT name FROM pragma_table_xinfo({name})"),
-        };
-
-        let existing = self.catalog(&params, &sql).await?;
-        if existing.is_empty() {
+        let found = self.columns(&[table.to_owned()]).await?;
+        let Some(existing) = found.values().next() else {
             // MySQL's catalog hides the tables that the user has no privilege on, so query the
             // table to tell a missing privilege from a missing table.
             let sql = format!("SELECT 1 FROM {} WHERE 1 = 0", self.dialect.quote(table));
@@ -74,13 +124,8 @@ impl SqlHandle {
                 Err(error) if !error.is_sql(SqlFailure::MissingTable) => Err(error),
                 _ => Ok(None),
             };
-        }
-
-        let missing: Vec<_> = columns
-            .split(", ")
-            .filter(|column| existing.iter().all(|name| name != column))
-            .collect();
-        Ok(Some(missing.join(", ")))
+        };
+        Ok(Some(missing(columns, existing)))
     }
 
     /// Returns the options that select the other schemas with outboxes. Best effort.
@@ -108,4 +153,13 @@ impl SqlHandle {
         }
         format!("; for the outboxes of another schema, pass {options}")
     }
+}
+
+/// Returns those of `columns` that are not `existing`. Both texts are lists, separated by `, `.
+fn missing(columns: &str, existing: &[String]) -> String {
+    let missing: Vec<_> = columns
+        .split(", ")
+        .filter(|column| existing.iter().all(|name| name != column))
+        .collect();
+    missing.join(", ")
 }
