@@ -133,8 +133,7 @@ Feature: Retries and dead letters
 
     @concurrent-relays
     Scenario: A pause applies to all instances, including new ones, until the sink is resumed
-      Given no instance has ever run
-      And a heartbeat interval of 2 s
+      Given a heartbeat interval of 2 s
       And a consumer of every label
       And a sink "bad" subscribed to "tea.pots.created", which requests a pause
       When 2 instances start concurrently

@@ -5,7 +5,6 @@ Feature: Lane assignment
 
   Background:
     Given a pots component with the labels created, updated and deleted
-    And no instance has ever run
     And a heartbeat interval of 2 s
     And a consumer of every label
 
@@ -35,7 +34,7 @@ Feature: Lane assignment
   Rule: An instance works before it owns any lanes
 
     Scenario: An instance without lanes publishes the rows it writes
-      Given a heartbeat interval of 60 s
+      Given a crashed instance whose lease has not expired
       And a poll interval of 5000 ms
       And the service is running
       When 20 pots are created by 4 tasks

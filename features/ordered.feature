@@ -62,8 +62,7 @@ Feature: Ordered sinks
 
     @concurrent-relays
     Scenario: It resumes on another instance
-      Given no instance has ever run
-      And a heartbeat interval of 2 s
+      Given a heartbeat interval of 2 s
       And a consumer of every label
       And a sink "warehouse" subscribed to "tea.pots.created"
       And the sink "warehouse" uses commit order

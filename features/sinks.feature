@@ -110,8 +110,7 @@ Feature: Sinks
   Rule: Instances share the deliveries to a sink
 
     Scenario: Each row reaches the sink once
-      Given no instance has ever run
-      And a heartbeat interval of 2 s
+      Given a heartbeat interval of 2 s
       And a sink "search" subscribed to "tea.pots.*"
       When 2 instances start concurrently
       And every lane has an owner
@@ -121,7 +120,7 @@ Feature: Sinks
       And every row is marked published
 
     Scenario: An instance without the sink leaves its deliveries to instances that have it
-      Given no instance has ever run
+      Given a heartbeat interval of 2 s
       And the service is running
       And a sink "search" subscribed to "tea.pots.*"
       When another instance starts

@@ -54,13 +54,10 @@ async fn with_broker(fixture: Fixture) -> Fixture {
     fixture.with_broker().await.with("INTERVAL", 2000)
 }
 
-/// Returns a library that accepts rows before it is opened, and owns the lanes of `sinks` at once.
-async fn library(sinks: &[&str]) -> Library {
+/// Returns a library that accepts rows before it is opened.
+async fn library() -> Library {
     let library = Library::new().await;
     library.create_table().await;
-    if !sinks.is_empty() {
-        library.store.create_groups(sinks).await;
-    }
     library
 }
 

@@ -58,19 +58,13 @@ async fn without_outbox(options: &str) -> Fixture {
     fixture.with_sink(SINK, options)
 }
 
-/// Spares the wait for one lease to a library, or to a sidecar with its own heartbeat.
-async fn create_groups(fixture: Fixture) -> Fixture {
-    fixture.store.create_groups(&[SINK, "search"]).await;
-    fixture
-}
-
 /// Returns a component with only the label `sync`.
 async fn library() -> Library {
     library_on(Fixture::empty().await).await
 }
 
 async fn library_on(fixture: Fixture) -> Library {
-    let mut library = Library::on(&create_groups(fixture).await);
+    let mut library = Library::on(&fixture);
     library.component = library.bare_component().labels([Label::sync()]);
     library.create_table().await;
     library

@@ -21,10 +21,7 @@ use test_support::{Fixture, OUTBOX, Sidecar, event, row};
 
 /// Returns a fixture whose outbox, on MongoDB, does not exist before its first row.
 async fn new_fixture() -> Fixture {
-    let fixture = Fixture::empty().await.writable(OUTBOX).await;
-    let sinks = ["amqp", "hook", "log", "running", "stopped"];
-    fixture.store.create_groups(&sinks).await;
-    fixture
+    Fixture::empty().await.writable(OUTBOX).await
 }
 
 /// Starts a sidecar, and waits until its sinks are active.

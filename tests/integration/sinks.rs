@@ -24,17 +24,10 @@ use test_support::{
 };
 use toa_outbox::{Event, RetryPolicy, SinkOptions};
 
-use crate::common::{Library, LogCapture, Service, seeded::keyed};
+use crate::common::{LogCapture, Service, seeded::keyed};
 
 fn retry_forever() -> SinkOptions {
     SinkOptions::new().retry(RetryPolicy::forever())
-}
-
-/// Returns a library whose `sinks` own their lanes at once.
-async fn library(sinks: &[&str]) -> Library {
-    let fixture = Library::new().await;
-    fixture.store.create_groups(sinks).await;
-    fixture
 }
 
 /// Returns a fixture without an outbox, whose sidecars poll every 2 s.

@@ -18,7 +18,6 @@ use crate::common::{Library, Service};
 
 /// Opens the outbox with a handler that accepts everything, so that rows are written.
 async fn open(fixture: &Library) -> Service {
-    fixture.store.create_groups(&["billing"]).await;
     let builder = fixture.builder().consume("billing", "*", async |_| Ok(()));
     builder.open().await.unwrap()
 }

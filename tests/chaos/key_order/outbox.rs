@@ -83,7 +83,6 @@ impl KeyedOutbox {
         // They would override those of a `Config`.
         fixture.settings.clear();
         fixture.run(&["init", "--ordered", &fixture.outbox]).await;
-        fixture.store.create_groups(&["hook", "broker"]).await;
         fixture.config = KEYED.render(&fixture);
 
         let statuses = Arc::new(Mutex::new(HashMap::<String, u16>::new()));

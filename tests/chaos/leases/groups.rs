@@ -11,7 +11,6 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// Replaces the configuration with the outbox's declaration and these sinks.
 async fn with_sinks(mut fixture: Fixture, sinks: &[&str]) -> Fixture {
-    fixture.store.create_groups(sinks).await;
     fixture.config = fixture.declaration("");
     sinks.iter().for_each(|sink| fixture.add_sink(sink, ""));
     fixture

@@ -6,7 +6,7 @@ use test_support::{TIMEOUT, eventually, store_test};
 
 use crate::leases::{
     process::Instance,
-    service::{GROUP, Service, assert_one_owner, broker_proxy},
+    service::{Service, assert_one_owner, broker_proxy},
     timeline,
 };
 
@@ -25,7 +25,6 @@ fn log_times(instance: &Instance, message: &str) -> impl Iterator<Item = u64> {
 async fn in_flight_rows_block_takeover_until_aborted() {
     // An expired lease would end the drain early.
     let service = Service::new().await.slow_heartbeat();
-    service.store.create_groups(&[GROUP]).await;
     let consumer = service.consume().await;
     let (proxy, uri) = broker_proxy().await;
     // Missed AMQP heartbeats must not end the drain either.

@@ -8,7 +8,7 @@ use test_support::{Proxy, ReplicaSet, TIMEOUT, eventually, store_test};
 use crate::leases::{
     process::Instance,
     scale,
-    service::{GROUP, Service, assert_one_owner, broker_proxy, was_covered},
+    service::{Service, assert_one_owner, broker_proxy, was_covered},
     timeline,
 };
 
@@ -19,7 +19,6 @@ const MAX_IN_FLIGHT: usize = 50;
 #[store_test(mongodb, rotating, serial, workers = 2)]
 async fn paused_instance_loses_its_lanes() {
     let service = Service::new().await.slow_heartbeat();
-    service.store.create_groups(&[GROUP]).await;
     let consumer = service.consume().await;
     // Latency keeps rows in flight when the pause starts.
     let (proxy, uri) = broker_proxy().await;

@@ -13,7 +13,6 @@ use crate::leases::scale;
 
 /// Slows the timers, so that leases survive a busy machine, and writes the first row.
 async fn prepare(fixture: Fixture) -> Fixture {
-    fixture.store.create_groups(&["amqp"]).await;
     fixture.write(1).await;
     fixture.with_timers(2000, 2000)
 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::leases::{
     process::Instance,
     scale,
-    service::{GROUP, Service, assert_one_owner, broker_proxy},
+    service::{Service, assert_one_owner, broker_proxy},
     timeline,
 };
 
@@ -56,7 +56,6 @@ impl Scenario {
     async fn new() -> Self {
         // After an eviction, the fast instance would deliver the whole backlog.
         let service = Service::new().await.slow_heartbeat();
-        service.store.create_groups(&[GROUP]).await;
         let (mongo_proxy, clock) = (service.store_proxy().await, BootClock::new());
         let (amqp_proxy, amqp) = broker_proxy().await;
         amqp_proxy.delay(Duration::from_millis(100));

@@ -72,7 +72,6 @@ impl App {
                 "[[sink]]\nname = '{name}'\nkind = 'http'\nurl = '{url}'\norder = '{order}'\n\
                  events = ['{namespace}.{component}.*']\n"
             );
-            fixture.store.create_groups(&[name]).await;
         }
         fixture.config = config;
         Self {

@@ -54,7 +54,6 @@ impl Library {
     pub async fn with_broker_at(mut self, uri: &str) -> Self {
         self.base = self.base.with("AMQP", uri);
         self.settings.amqp = vec![uri.to_owned()];
-        self.store.create_groups(&["amqp"]).await;
         self
     }
 

@@ -95,7 +95,6 @@ impl Library {
         let policy = RetryPolicy::schedule([DAY]).max_attempts(3);
 
         for (name, mock) in sinks {
-            self.store.create_groups(&[name]).await;
             let options = SinkOptions::new().retry(policy.clone());
             builder = builder.sink_with(name, &[pattern], (*mock).clone(), options);
         }

@@ -64,7 +64,6 @@ pub async fn rows_in_every_state() -> (Fixture, Sidecar) {
         .with_sink("hook", "")
         .with_default_timers()
         .with("INTERVAL", "1s");
-    fixture.store.create_groups(&["hook"]).await;
 
     let respond = |request: &Request| match request.header("toa-row") {
         "row-dead" | "row-skipped" => Reply::status(422),

@@ -38,7 +38,7 @@ impl Sink for PanickingSink {
 
 #[store_test(mongodb, sql)]
 async fn panicking_partition_fails_only_its_message() {
-    let mut fixture = library(&["none", "key", "commit", "audit"]).await;
+    let mut fixture = library().await;
     fixture.component = fixture.bare_component().ordered(true);
     fixture.settings = Settings::default();
     fixture.run(&["init", &fixture.outbox, "--ordered"]).await;
@@ -96,7 +96,7 @@ async fn panicking_partition_fails_only_its_message() {
 
 #[store_test(mongodb, sql)]
 async fn dead_relay_task_is_an_issue() {
-    let fixture = library(&["billing"]).await;
+    let fixture = library().await;
     let builder = fixture.builder().consume("billing", "*", async |_| Ok(()));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let outbox = runtime.spawn(builder.open()).await.unwrap().unwrap();
@@ -124,7 +124,6 @@ async fn dead_relay_task_is_an_issue() {
 #[store_test(mongodb, sqlite)]
 async fn expression_refuses_an_event_with_too_many_values() {
     let mut fixture = Fixture::new().await.with_default_timers();
-    fixture.store.create_groups(&["hook"]).await;
     fixture.add_sink("hook", "filter = 'payload.isWanted'");
     let text = doc! { "isWanted": true, "text": "0,".repeat(300_000) };
     let values = doc! { "isWanted": true, "values": vec![0; 300_000] };
@@ -140,7 +139,6 @@ async fn expression_refuses_an_event_with_too_many_values() {
 #[store_test(mongodb, sqlite)]
 async fn expression_over_its_budget_fails_only_its_message() {
     let mut fixture = Fixture::new().await.with_default_timers();
-    fixture.store.create_groups(&["linear", "nested"]).await;
     let linear = "filter = '!payload.items.exists(i, has(payload.vip) && i.qty > 5)'";
     let nested = "filter = 'payload.items.all(a, payload.items.all(b, a.qty == b.qty))'";
     fixture.add_sink("linear", linear);

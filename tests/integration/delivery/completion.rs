@@ -34,7 +34,7 @@ async fn drain(queue: &TestConsumer, rabbit: &Rabbit) -> HashSet<String> {
 #[store_test(mongodb, sql, nightly)]
 async fn published_rows_are_always_in_the_queue() {
     let rabbit = exclusive_rabbit().await;
-    let fixture = library(&[]).await.with_broker_at(&rabbit.uri()).await;
+    let fixture = library().await.with_broker_at(&rabbit.uri()).await;
     let queue = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
     let rows = 10_000;
     let seeded = seed(&fixture, rows).await;
@@ -59,7 +59,7 @@ async fn published_rows_are_always_in_the_queue() {
 #[store_test(mongodb, nightly, workers = 2)]
 async fn only_committed_rows_arrive_across_broker_restarts() {
     let rabbit = exclusive_rabbit().await;
-    let fixture = library(&[]).await.with_broker_at(&rabbit.uri()).await;
+    let fixture = library().await.with_broker_at(&rabbit.uri()).await;
     let queue = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
     let outbox = fixture.open_mongo().await;
     // Concurrent transactions that create the collection would conflict until they time out.
@@ -128,7 +128,7 @@ async fn only_committed_rows_arrive_across_broker_restarts() {
 /// One row is at the BSON size limit, so the update that marks it as published fails.
 #[store_test(mongodb)]
 async fn oversized_row_does_not_block_other_completions() {
-    let fixture = library(&[]).await.with_broker().await.with_long_lease();
+    let fixture = library().await.with_broker().await.with_long_lease();
     let created = fixture.consumer("created").await;
     let mut rows = created_rows(&fixture, 21);
     rows[7]
@@ -152,7 +152,7 @@ async fn oversized_row_does_not_block_other_completions() {
 /// The labels of a row are handled sequentially, and the sink timeout applies to each separately.
 #[store_test(mongodb)]
 async fn slow_handler_gets_each_label_once() {
-    let mut fixture = library(&["slow"]).await.with_long_lease();
+    let mut fixture = library().await.with_long_lease();
     fixture.settings.sink_timeout = Duration::from_secs(1);
     fixture.component = fixture
         .bare_component()

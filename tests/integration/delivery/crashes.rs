@@ -20,7 +20,6 @@ use crate::common::Library;
 #[store_test(mongodb, sql, every_store)]
 async fn relay_killed_during_delivery_loses_nothing() {
     let fixture = webhook_fixture(&["hook"]).await.with("HEARTBEAT", 500);
-    fixture.store.create_groups(&["hook"]).await;
     let mut committed = BTreeSet::new();
     for round in 0..3 {
         for index in 0..60 {
@@ -179,7 +178,6 @@ async fn failover_under_load_loses_nothing() {
 async fn appended_row_is_sent_only_once_a_majority_has_it() {
     let set = ReplicaSet::start(2).await;
     let mut fixture = Library::on(&Fixture::on_mongo(&set.uri()).await);
-    fixture.store.create_groups(&["billing"]).await;
     fixture.settings.interval = Duration::from_secs(5);
     let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     let outbox = fixture
@@ -224,7 +222,6 @@ async fn stalled_writes_end_on_the_server() {
     let fixture = with_broker(Fixture::on_mongo(&mongo.uri()).await)
         .await
         .with_timers(500, 300);
-    fixture.store.create_groups(&["amqp"]).await;
     let sidecar = fixture.start();
     commit_change(&fixture).await;
     fixture.wait_published().await;

@@ -36,7 +36,7 @@ async fn is_abandoned(fixture: &Fixture, sink: &str) -> bool {
 /// Every rejected delivery becomes a dead letter, and the broker still receives each row once.
 #[store_test(mongodb, sql)]
 async fn rejecting_sink_does_not_block_others() {
-    let mut fixture = library(&["no"]).await.with_broker().await.with_long_lease();
+    let mut fixture = library().await.with_broker().await.with_long_lease();
     fixture.settings.interval = Duration::from_millis(200);
     let created = fixture.consumer("created").await;
     let builder = fixture.builder().sink("no", &["*"], rejecting_sink());
@@ -59,7 +59,7 @@ async fn rejecting_sink_does_not_block_others() {
 /// Without `dead_letter_ttl`, a dead letter is kept until an operator discards it.
 #[store_test(mongodb, sql)]
 async fn dead_letter_retention_is_per_sink() {
-    let fixture = library(&["for-ever", "briefly"]).await;
+    let fixture = library().await;
     let short_retention =
         SinkOptions::new().retry(RetryPolicy::backoff().dead_letter_ttl(Duration::from_secs(1)));
     let builder = fixture
@@ -87,7 +87,7 @@ async fn dead_letter_retention_is_per_sink() {
 #[store_test(mongodb)]
 async fn returning_handler_stops_its_abandonment() {
     const ROWS: usize = 20_000;
-    let mut fixture = library(&[]).await.with_broker().await;
+    let mut fixture = library().await.with_broker().await;
     fixture.settings.interval = Duration::from_millis(200);
     let billing = "billing/created";
     let fields = state::outstanding_fields([billing]);
@@ -126,7 +126,7 @@ async fn returning_handler_stops_its_abandonment() {
 /// events never does.
 #[store_test(mongodb)]
 async fn abandonment_dead_letters_every_route_that_may_match() {
-    let mut fixture = library(&[]).await.with_broker().await;
+    let mut fixture = library().await.with_broker().await;
     fixture.settings.interval = Duration::from_millis(200);
     let routes = ["billing/created", "mailing/updated", "search/*"];
     let fields = state::outstanding_fields(routes);

@@ -171,10 +171,6 @@ async fn malformed_rows_are_reported_and_block_nothing() {
 #[store_test(postgres, mysql, mariadb, every_store)]
 async fn late_commit_with_lower_id_is_delivered() {
     let mut fixture = webhook_fixture(&["hook"]).await.with_default_timers();
-    fixture
-        .store
-        .create_groups(&["hook", "commit", "audit"])
-        .await;
     fixture.add_sink("commit", "order = 'commit'");
     fixture.add_sink("audit", "order = 'audit'");
     let _sidecar = fixture.start();

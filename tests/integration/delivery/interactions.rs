@@ -24,7 +24,6 @@ fn paused_sink() -> RecordingSink {
 #[store_test(mongodb, sqlite)]
 async fn disconnect_beside_busy_sink_loses_no_completions() {
     let (fixture, proxy, _) = proxied().await;
-    fixture.store.create_groups(&["busy"]).await;
     let mut busy = RecordingSink::accepting();
     busy.delay = Duration::from_millis(300);
     let outbox = open(&fixture, "busy", &busy).await;
@@ -44,7 +43,7 @@ async fn disconnect_beside_busy_sink_loses_no_completions() {
 
 #[store_test(mongodb)]
 async fn open_transaction_writes_its_events_for_a_new_sink() {
-    let mut fixture = library(&[]).await.with_broker().await;
+    let mut fixture = library().await.with_broker().await;
     // The transaction spans a whole startup.
     fixture.settings.transaction_timeout = TIMEOUT;
     let outbox = fixture.without_sinks().open_mongo().await;
@@ -64,7 +63,7 @@ async fn open_transaction_writes_its_events_for_a_new_sink() {
 /// Only on MongoDB does a writer omit the rows that no sink would get.
 #[store_test(mongodb)]
 async fn writer_may_start_before_consumer() {
-    let fixture = library(&[]).await.with_broker().await;
+    let fixture = library().await.with_broker().await;
     let outbox = fixture.without_sinks().open().await;
     commit(&outbox, 1).await;
     assert_eq!(
@@ -87,11 +86,7 @@ async fn writer_may_start_before_consumer() {
 /// send them to the broker again.
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn joining_during_sink_pause_causes_no_duplicates() {
-    let mut fixture = library(&["paused"])
-        .await
-        .with_broker()
-        .await
-        .with_long_lease();
+    let mut fixture = library().await.with_broker().await.with_long_lease();
     fixture.settings.interval = Duration::from_secs(2);
     let created = fixture.consumer("created").await;
     let outbox = open(&fixture, "paused", &paused_sink()).await;
@@ -121,7 +116,7 @@ async fn joining_during_sink_pause_causes_no_duplicates() {
 
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn paused_writer_sink_does_not_block_other_services() {
-    let mut fixture = library(&["other", "paused", "open"]).await;
+    let mut fixture = library().await;
     let (other, paused) = (RecordingSink::accepting(), paused_sink());
     let reader = open(&fixture, "other", &other).await;
     fixture.settings.interval = SLOW_INTERVAL;
@@ -140,7 +135,7 @@ async fn paused_writer_sink_does_not_block_other_services() {
 /// The first sends fail before the writer owns any lanes.
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn failed_first_sends_are_retried_once_writer_owns_lanes() {
-    let mut fixture = library(&["other", "fails-once"]).await;
+    let mut fixture = library().await;
     let reader = open(&fixture, "other", &RecordingSink::accepting()).await;
     fixture.settings.heartbeat = Duration::from_secs(1);
     let fails_once = RecordingSink::with_first(Duration::ZERO, Outcome::Retry("not now".into()));
@@ -155,11 +150,7 @@ async fn failed_first_sends_are_retried_once_writer_owns_lanes() {
 /// The writer picks a lane that it owns, so no other pump finds the row when it becomes due.
 #[store_test(mongodb)]
 async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
-    let mut fixture = library(&["slow"])
-        .await
-        .with_broker()
-        .await
-        .with_long_lease();
+    let mut fixture = library().await.with_broker().await.with_long_lease();
     fixture.settings.interval = Duration::from_secs(2);
     let handler = RecordingSink::with_first(Duration::from_secs(14), Outcome::Delivered);
     let first = open(&fixture, "slow", &handler).await;
@@ -176,7 +167,7 @@ async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
 /// The first call never returns or times out, so the rebalance must abort it.
 #[store_test(mongodb, postgres, mysql, mariadb)]
 async fn rebalance_repeats_only_the_in_flight_call() {
-    let mut fixture = library(&["slow"]).await;
+    let mut fixture = library().await;
     fixture.settings.interval = Duration::from_secs(1);
     fixture.settings.sink_timeout = DAY;
     let busy = RecordingSink::with_first(DAY, Outcome::Delivered);
@@ -202,7 +193,7 @@ async fn rebalance_repeats_only_the_in_flight_call() {
 /// The writing service has no sinks. Only another service has a handler for its events.
 #[store_test(mongodb, sql)]
 async fn service_without_sinks_writes_for_other_services() {
-    let mut fixture = library(&["billing"]).await;
+    let mut fixture = library().await;
     let billing = RecordingSink::accepting();
     let worker = open(&fixture, "billing", &billing).await;
     // A row reserved for its writer would be due only after `wait_for` has timed out.

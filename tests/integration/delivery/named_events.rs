@@ -43,7 +43,7 @@ fn recorder<T: DeserializeOwned>(
 
 #[store_test(mongodb, sql, every_store)]
 async fn named_event_needs_no_declaration() {
-    let fixture = library(&["billing"]).await.with_broker().await;
+    let fixture = library().await.with_broker().await;
     let placed = fixture.consumer("placed").await;
     let (name, pattern) = (fixture.exchange("placed"), fixture.exchange("*"));
     let received = Received::<Order>::default();
@@ -96,7 +96,7 @@ async fn named_event_needs_no_declaration() {
 /// An instance that serves one pattern of a sink must not complete rows for its other patterns.
 #[store_test(mongodb, sql)]
 async fn new_pattern_waits_for_serving_instance() {
-    let fixture = library(&["billing"]).await;
+    let fixture = library().await;
     let open = async |patterns: &[String]| {
         let received = Received::<i32>::default();
         let mut builder = fixture.builder();
@@ -130,7 +130,7 @@ async fn new_pattern_waits_for_serving_instance() {
 
 #[store_test(mongodb)]
 async fn transaction_emits_to_two_components() {
-    let fixture = library(&[]).await.with_broker().await;
+    let fixture = library().await.with_broker().await;
     let created = fixture.consumer("created").await;
     let cups = Component::new(&fixture.name, "cups");
     let exchange = format!("{}.cups.washed", fixture.name);

@@ -21,11 +21,10 @@ const ROWS: usize = 600;
 const MAX_FACTOR: usize = 3;
 const MARGIN: usize = 15;
 
-async fn ordered_fixture(sinks: &[&str]) -> Fixture {
+async fn ordered_fixture() -> Fixture {
     let mut fixture = Fixture::empty().await.with_default_timers();
     fixture.declare("");
     fixture.run(&["init", OUTBOX, "--ordered"]).await;
-    fixture.store.create_groups(sinks).await;
     fixture
 }
 
@@ -49,14 +48,10 @@ fn row_id(number: usize) -> String {
 
 /// Drains a backlog with one name and another with many, and compares their statements. Both relays
 /// run at the same time, so their timers cause equally many.
-async fn compare(
-    sinks: &[&str],
-    configure: impl Fn(&mut Fixture, usize),
-    meanwhile: impl AsyncFn(&[Fixture]),
-) {
+async fn compare(configure: impl Fn(&mut Fixture, usize), meanwhile: impl AsyncFn(&[Fixture])) {
     let (mut fixtures, mut counters) = (Vec::new(), Vec::new());
     for names in [1, NAMES] {
-        let mut fixture = ordered_fixture(sinks).await;
+        let mut fixture = ordered_fixture().await;
         configure(&mut fixture, names);
         write(&fixture, names, 0..ROWS).await;
         counters.push(Counter::intercept(&mut fixture).await);
@@ -79,14 +74,14 @@ async fn compare(
 #[store_test(mongodb, sql, every_store)]
 async fn statements_do_not_depend_on_names() {
     let configure = |it: &mut Fixture, _| it.add_sink("hook", "batch_size = 100");
-    compare(&["hook"], configure, async |_| {}).await;
+    compare(configure, async |_| {}).await;
 }
 
 #[store_test(mongodb, sql)]
 async fn statements_of_ordered_sinks_do_not_depend_on_names() {
     for order in ["key", "commit", "audit"] {
         let options = format!("batch_size = 100\norder = '{order}'");
-        compare(&[order], |it, _| it.add_sink(order, &options), async |_| {}).await;
+        compare(|it, _| it.add_sink(order, &options), async |_| {}).await;
     }
 }
 
@@ -115,7 +110,7 @@ async fn statements_of_failing_sinks_do_not_depend_on_names() {
             .sink("down", &options)
             .replace(&it.hook.url("/"), &down.url("/"));
     };
-    compare(&["flaky", "down"], configure, async |fixtures| {
+    compare(configure, async |fixtures| {
         eventually(TIMEOUT, "the flaky sink has every row", async || {
             let found: usize = fixtures.iter().map(|it| it.distinct("flaky")).sum();
             Progress::count(found as u64, (fixtures.len() * ROWS) as u64)
@@ -133,13 +128,13 @@ async fn statements_of_failing_sinks_do_not_depend_on_names() {
 async fn statements_for_unroutable_messages_do_not_depend_on_names() {
     let uri = shared_rabbit().await.uri();
     let configure = |it: &mut Fixture, _| drop(it.settings.insert("AMQP", uri.clone()));
-    compare(&["amqp"], configure, async |_| {}).await;
+    compare(configure, async |_| {}).await;
 }
 
 /// A batch in commit order spans exchanges. The loss of one must still block the later messages.
 #[store_test(mongodb, sql)]
 async fn commit_order_holds_across_exchanges() {
-    let mut fixture = ordered_fixture(&["amqp"]).await.with_broker().await;
+    let mut fixture = ordered_fixture().await.with_broker().await;
     fixture.config += "[[sink]]\nname = 'amqp'\nkind = 'amqp'\norder = 'commit'\n";
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
     let connection = Connection::connect(fixture.amqp(), ConnectionProperties::default())

@@ -20,7 +20,7 @@ use crate::common::Library;
 
 /// Returns a library that reaches the broker through a proxy, and a consumer that does not.
 pub(super) async fn proxied() -> (Library, Proxy, TestConsumer) {
-    let mut fixture = library(&[]).await.with_broker().await;
+    let mut fixture = library().await.with_broker().await;
     let created = fixture.consumer("created").await;
     let proxy = Proxy::start(shared_rabbit().await.port()).await;
     fixture.settings.amqp = vec![format!("amqp://127.0.0.1:{}", proxy.port())];
@@ -29,7 +29,7 @@ pub(super) async fn proxied() -> (Library, Proxy, TestConsumer) {
 
 #[store_test(mongodb, sql)]
 async fn failing_batch_does_not_block_later_rows() {
-    let mut fixture = library(&[]).await.with_broker().await;
+    let mut fixture = library().await.with_broker().await;
     let good = fixture.consumer("good").await;
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
     admin.declare_internal(&fixture.exchange("bad")).await;
@@ -80,7 +80,7 @@ async fn late_confirm_causes_no_duplicate() {
 /// A crashed writer's row is published between `gap` and `gap + interval` after it was written.
 #[store_test(mongodb)]
 async fn crashed_writer_row_is_recovered_after_gap() {
-    let mut fixture = library(&[]).await.with_broker().await;
+    let mut fixture = library().await.with_broker().await;
     fixture.settings.interval = Duration::from_secs(1);
     let gap = fixture.settings.gap();
     let created = fixture.consumer("created").await;
@@ -140,7 +140,7 @@ async fn pump_resends_rows_in_flight_on_lost_connection() {
 /// One failure makes the sink back off, which holds back the rows queued behind the failed one.
 #[store_test(mongodb, sql)]
 async fn pump_delivers_rows_held_back_by_handler_failure() {
-    let mut fixture = library(&["bills"]).await;
+    let mut fixture = library().await;
     fixture.settings.interval = Duration::from_secs(1);
     let (has_failed, handled) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
     let (failed, counts) = (has_failed.clone(), handled.clone());
@@ -174,7 +174,7 @@ async fn pump_delivers_rows_held_back_by_handler_failure() {
 /// After shutdown the writer no longer sends its rows, so other instances need not wait for it.
 #[store_test(mongodb, sql)]
 async fn rows_written_after_shutdown_are_due_immediately() {
-    let (mut fixture, sink) = (library(&["well"]).await, RecordingSink::accepting());
+    let (mut fixture, sink) = (library().await, RecordingSink::accepting());
     fixture.settings.interval = SLOW_INTERVAL;
     let open = || fixture.builder().sink("well", &["*"], sink.clone()).open();
     let outbox = open().await.unwrap();
@@ -188,7 +188,7 @@ async fn rows_written_after_shutdown_are_due_immediately() {
 /// One poll drains a backlog much larger than the batch size, without duplicates.
 #[store_test(mongodb, sql)]
 async fn backlog_drains_in_one_poll() {
-    let mut fixture = library(&[]).await.with_broker().await.with_long_lease();
+    let mut fixture = library().await.with_broker().await.with_long_lease();
     fixture.settings.batch = Some(50);
     fixture.settings.interval = Duration::from_secs(60);
     let rows = 5_000;

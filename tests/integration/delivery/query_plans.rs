@@ -37,7 +37,7 @@ async fn profile(
 /// An idle poll examines no documents. A busy poll is one index scan, with no sort or merge.
 #[store_test(mongodb)]
 async fn poll_examines_only_returned_rows() {
-    let mut fixture = library(&[]).await.with_broker().await;
+    let mut fixture = library().await.with_broker().await;
     fixture.open().await.shutdown().await;
 
     let published = if is_soak() { 2_000_000 } else { 50_000 };
@@ -118,11 +118,7 @@ fn plan_stages(plan: &Document) -> Vec<String> {
 /// A poll must not examine rows that are in backoff or whose label this instance does not serve.
 #[store_test(mongodb)]
 async fn poll_skips_undeliverable_rows() {
-    let mut fixture = library(&["well"])
-        .await
-        .with_broker()
-        .await
-        .with_long_lease();
+    let mut fixture = library().await.with_broker().await.with_long_lease();
     let builder =
         fixture
             .builder_without_polls()

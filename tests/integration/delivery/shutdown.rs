@@ -31,7 +31,6 @@ impl InFlight {
         // Missed AMQP heartbeats must not end the drain.
         let amqp = format!("amqp://127.0.0.1:{}/%2f?heartbeat=60", proxy.port());
         let fixture = fixture.with("AMQP", amqp).with_timers(2000, 2000);
-        fixture.store.create_groups(&["amqp"]).await;
         seed(&fixture, 1).await;
         let consumer = TestConsumer::bind(&rabbit.uri(), &fixture.exchange("created")).await;
         let sidecar = fixture.start();

@@ -1,5 +1,6 @@
 //! Starting a relay on a database in an unusual state.
 
+use bson::doc;
 use test_support::{
     Fixture, Mongo, OUTBOX, ReplicaSet, TIMEOUT, eventually, shared, state, store_test, unique,
 };
@@ -102,17 +103,43 @@ async fn check_passes_with_a_running_relay_and_an_empty_outbox() {
 }
 
 #[store_test(mongodb, sql, every_store)]
-async fn first_start_says_when_delivery_begins() {
+async fn first_start_waits_for_no_lease() {
+    // A lease would outlast the test.
+    let mut fixture = Fixture::new().await.with("HEARTBEAT", "1m");
+    for sink in ["hook", "added"] {
+        fixture.add_sink(sink, "");
+        let ids = fixture.write(1).await;
+        let sidecar = fixture.start().ready().await;
+        fixture.wait_received(sink, &ids).await;
+        fixture.wait_published().await;
+        assert_eq!(sidecar.logs("delivery begins"), [""; 0]);
+        assert_eq!(sidecar.logs("no lanes"), [""; 0]);
+        assert!(sidecar.stop().await.success());
+    }
+}
+
+#[store_test(mongodb, postgres)]
+async fn start_after_a_lost_membership_says_when_delivery_begins() {
     let fixture = Fixture::new().await.with_sink("hook", "");
     let fixture = fixture.with_short_lease();
+    assert!(fixture.start().ready().await.stop().await.success());
+    let is_mongo = fixture.store.is_mongo();
+    let table = if is_mongo {
+        "outbox_members"
+    } else {
+        "outbox_meta"
+    };
+    fixture
+        .store
+        .delete(table, doc! {}, "kind = 'members'")
+        .await;
+
     fixture.write(1).await;
     let sidecar = fixture.start();
     fixture.wait_published().await;
     sidecar.wait_for_log("delivery has begun").await;
-    // SQLite admits only one relay, so there is no earlier lease to wait for.
-    let waits = usize::from(!fixture.url.starts_with("sqlite"));
-    assert_eq!(sidecar.logs("delivery begins in about 3s").len(), waits);
-    assert_eq!(sidecar.logs("delivery begins").len(), waits);
+    assert_eq!(sidecar.logs("delivery begins in about 3s").len(), 1);
+    assert_eq!(sidecar.logs("delivery begins").len(), 1);
     assert_eq!(sidecar.logs("no lanes"), [""; 0]);
 }
 

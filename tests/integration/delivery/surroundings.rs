@@ -14,7 +14,6 @@ async fn assert_slow_commits_deliver(fixture: Fixture, slow_down: impl Future<Ou
     let fixture = fixture
         .with_sink("hook", "")
         .with_sink("log", "order = 'commit'");
-    fixture.store.create_groups(&["hook", "log"]).await;
     fixture.write(1).await;
     let _first = fixture.start().ready().await;
 
@@ -68,7 +67,6 @@ async fn renewed_mongodb_certificates_are_read_again() {
     let mut fixture = Fixture::on_mongo(&mongo.uri()).await.init().await;
     fixture.add_sink("hook", "");
     fixture.add_sink("log", "order = 'commit'");
-    fixture.store.create_groups(&["hook", "log"]).await;
     fixture.write(1).await;
     let _sidecar = fixture.clone().with_default_timers().start().ready().await;
 

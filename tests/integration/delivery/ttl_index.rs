@@ -21,7 +21,7 @@ async fn expiry(fixture: &Fixture) -> Option<Duration> {
 
 #[store_test(mongodb)]
 async fn foreign_ttl_index_is_not_modified() {
-    let mut fixture = library(&[]).await.with_broker().await;
+    let mut fixture = library().await.with_broker().await;
     let create_index = doc! {
         "createIndexes": &fixture.outbox,
         "indexes": [{ "key": { "publishedAt": 1 }, "name": "mine", "expireAfterSeconds": 5 }],
@@ -92,7 +92,7 @@ async fn refused_ttl_change_is_an_issue_until_it_succeeds() {
 
 #[store_test(mongodb)]
 async fn recreated_outbox_is_delivered_without_indexes_until_restart() {
-    let mut fixture = library(&[]).await.with_broker().await;
+    let mut fixture = library().await.with_broker().await;
     fixture.settings.interval = Duration::from_millis(500);
     let created = fixture.consumer("created").await;
     let outbox = fixture.open_mongo().await;

@@ -27,7 +27,6 @@ async fn wait_metric(sidecar: &Sidecar, prefix: &str, is_expected: impl Fn(f64) 
 async fn start(uri: &str) -> (Fixture, TestConsumer, Sidecar) {
     let fixture = Fixture::new().await.with("AMQP", uri);
     let fixture = fixture.with_timers(2000, 2000);
-    fixture.store.create_groups(&["amqp"]).await;
     // Without a queue, publishing the row would leave a warning about dropped messages.
     let consumer = fixture.consumer(EVENT).await;
     fixture.write(1).await;

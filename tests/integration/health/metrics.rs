@@ -85,7 +85,6 @@ async fn paused_sink_reports_backlog() {
     let metrics = PrometheusBuilder::new().install_recorder().unwrap();
     let library = Library::new().await;
     library.run(&["init", &library.outbox]).await;
-    library.store.create_groups(&["till"]).await;
     library.pause("till").await;
     // An orphaned route: registered, but not served by any instance.
     library.register("gone/*").await;

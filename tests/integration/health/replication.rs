@@ -7,7 +7,6 @@ use test_support::{Fixture, ReplicaSet, TIMEOUT, engine, eventually, sql::SqlSer
 async fn assert_stall_is_named(fixture: Fixture, stall: impl Future<Output = ()>, cause: &str) {
     let fixture = fixture.with_default_timers().with_sink("hook", "");
     let fixture = fixture.init().await;
-    fixture.store.create_groups(&["hook"]).await;
     fixture.write(1).await;
     let _sidecar = fixture.start();
     fixture.wait_published().await;

@@ -36,7 +36,6 @@ async fn trace_continues_across_processes() {
     };
 
     let library = Library::new().await;
-    library.store.create_groups(&["kitchen"]).await;
     // This instance writes rows, but does not deliver them.
     let mut deferring = library.clone();
     deferring.settings.defer = true;

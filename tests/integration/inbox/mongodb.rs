@@ -16,7 +16,6 @@ use toa_outbox::{Builder, Error, Event, Inbox, Outbox};
 use crate::common::Library;
 
 async fn builder(fixture: &Library) -> Builder<mongodb::Database> {
-    fixture.store.create_groups(&["billing"]).await;
     let (component, settings) = (fixture.component.clone(), fixture.settings.clone());
     Outbox::builder(fixture.mongo(), component, settings)
 }

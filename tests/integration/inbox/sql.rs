@@ -26,7 +26,6 @@ async fn consume_once_applies_effects_once() {
         database.execute("CREATE TABLE bills (total int)").await;
         let attempts = Arc::new(AtomicU32::new(0));
         let counter = attempts.clone();
-        fixture.store.create_groups(&["billing"]).await;
         let builder = SqlOutbox::builder(&pool, fixture.bare_component(), Settings::default());
         let builder = builder.consume_once("billing", fixture.exchange("placed"), move |tx, _| {
             let attempt = counter.fetch_add(1, Relaxed);

@@ -24,7 +24,6 @@ async fn commands_use_labels_registered_by_instances() {
     for outbox in [&cups, &pots] {
         outbox.insert(published(change("first", 1))).await;
     }
-    fixture.store.create_groups(&["amqp"]).await;
     let _both = fixture.start_with(&(pots.declaration("") + &cups.declaration("")));
     let _pots = fixture.start_with(&pots.declaration("[[component.label]]\nname = 'boiled'"));
     eventually(TIMEOUT, "both instances own lanes", async || {

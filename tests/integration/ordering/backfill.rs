@@ -13,7 +13,7 @@ use super::*;
 async fn backfill_misses_nothing_with_short_retention() {
     // The TTL monitor is off until the snapshot starts, so that no row expires during a slow setup.
     let set = ReplicaSet::start_with(1, &["--setParameter", "ttlMonitorEnabled=false"]).await;
-    let fixture = create_groups(Fixture::on_mongo(&set.uri()).await).await;
+    let fixture = Fixture::on_mongo(&set.uri()).await;
     let mut library = Library::on(&fixture).with_broker().await;
     let (rows, count) = (library.collection(), if is_soak() { 20_000 } else { 2_000 });
     library.settings.retention = Some(Retention::For(Duration::from_secs(15)));
@@ -144,7 +144,6 @@ async fn rows_written_during_startup_stay_in_order() {
     let fixture = Fixture::new().await.with_timers(4000, 2000);
     let fixture = fixture.with_sink(SINK, COMMIT).with_broker().await;
     let consumer = fixture.consumer(EVENT).await;
-    fixture.store.create_groups(&["amqp"]).await;
     let mut ids = insert_published(&fixture, events(1)).await;
     let sidecar = fixture.start();
     sidecar.wait_for_log(OWNER_LOG).await;

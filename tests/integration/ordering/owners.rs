@@ -144,7 +144,7 @@ async fn commit_order_survives_owner_changes() {
 #[store_test(mongodb, postgres, mysql, mariadb, workers = 2)]
 async fn commit_order_survives_owner_crash() {
     // An expired lease would abort a request and cause a second rewind.
-    let fixture = create_groups(with_sink(COMMIT).await.with("HEARTBEAT", 2000)).await;
+    let fixture = with_sink(COMMIT).await.with("HEARTBEAT", 2000);
     let first = fixture.write(1).await;
     let mut sidecars = vec![fixture.start(), fixture.start()];
     for sidecar in &sidecars {

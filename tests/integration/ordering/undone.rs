@@ -7,7 +7,7 @@ use test_support::store_test;
 use super::*;
 
 async fn declared(options: &str) -> Fixture {
-    let mut fixture = create_groups(with_sink(options).await.with_default_timers()).await;
+    let mut fixture = with_sink(options).await.with_default_timers();
     fixture.declare("");
     fixture
 }

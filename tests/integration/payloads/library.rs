@@ -21,7 +21,6 @@ struct Billing {
 impl Billing {
     /// With an `encoding`, a sink takes the place of the handler, which always gets JSON.
     async fn open(library: &Library, encoding: Option<Encoding>) -> Self {
-        library.store.create_groups(&["billing"]).await;
         let format = encoding.map(|encoding| Format::default().encoding(encoding));
         let received = Collector::new(format.unwrap_or_default());
         let (builder, sink) = (library.builder(), received.clone());

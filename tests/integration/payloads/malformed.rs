@@ -10,7 +10,6 @@ use super::named_row;
 /// and retry those with `failing`.
 async fn with_webhooks() -> Fixture {
     let mut fixture = Fixture::new().await.with_default_timers();
-    fixture.store.create_groups(&["hook", "log"]).await;
     fixture
         .hook
         .respond_with(|request| match request.header("toa-row") {

@@ -39,7 +39,6 @@ async fn with_stopped_handler() -> Library {
     let mut library = Library::new().await;
     library.component = library.bare_component();
     library.settings.consumer_grace = Duration::from_secs(3);
-    library.store.create_groups(&["billing"]).await;
     let worker = open_worker(&library, &Received::default()).await;
     worker.shutdown().await;
 

@@ -15,7 +15,6 @@ const START_NOW: &str = "order = 'commit'\nstart = 'now'";
 async fn shop_sales() -> Fixture {
     let fixture = Fixture::empty().await;
     fixture.run(&["init", OUTBOX, "--name", "shop.sales"]).await;
-    fixture.store.create_groups(&["hook", "log"]).await;
     fixture
 }
 

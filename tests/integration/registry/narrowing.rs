@@ -214,7 +214,6 @@ async fn open_handler(library: &Library, event: &str) -> Service {
 #[store_test(mongodb, sql)]
 async fn narrowing_a_handler_leaves_a_stopped_service_alone() {
     let library = Library::new().await;
-    library.store.create_groups(&["billing"]).await;
     let mut cups = library.clone();
     cups.base = library.sibling(&format!("{}_cups_outbox", library.name));
     cups.component = Component::new(&library.name, "cups");

@@ -85,7 +85,6 @@ async fn sidecar_registers_before_it_is_ready_without_any_outbox() {
     let has_outbox = names.iter().any(|name| name.ends_with("_outbox"));
     assert!(!has_outbox, "{names:?}");
 
-    fixture.store.create_groups(&["log"]).await;
     let _other = start_ready(&fixture, &fixture.sink("log", "")).await;
     let ids = fixture.write(5).await;
     fixture.wait_recorded("log").await;

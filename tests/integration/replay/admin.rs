@@ -42,7 +42,6 @@ impl Handler {
 
     /// Opens the outbox with this handler as its sink.
     async fn open(self: &Arc<Self>, library: &Library) -> Service {
-        library.store.create_groups(&[SINK, "shipping"]).await;
         let (mut builder, handler) = (library.builder(), self.clone());
         let options = if self.is_ordered {
             SinkOptions::key_order().retry(RetryPolicy::forever())

@@ -89,7 +89,6 @@ async fn replay_reaches_reregistered_start_now_sink() {
     let library = Library::new().await.with_cli_timers();
     let mock = MockSink::new(Behavior::Reject);
     let open = async || {
-        library.store.create_groups(&["till"]).await;
         let (builder, options) = (library.builder(), SinkOptions::commit_order().start_now());
         let builder = builder.sink_with("till", &["*"], mock.clone(), options);
         builder.open().await.unwrap()

@@ -151,7 +151,6 @@ async fn replayed_row_lags_only_since_the_replay() {
 #[store_test(mongodb, core)]
 async fn audit_replay_sends_full_event() {
     let (library, sink) = (Library::new().await, Collector::default());
-    library.store.create_groups(&["audit"]).await;
     let options = SinkOptions::audit().retry(RetryPolicy::backoff());
     let builder = library.builder();
     let builder = builder.sink_with("audit", &["*.created"], sink.clone(), options);

@@ -50,7 +50,6 @@ async fn assert_not_sent(fixture: &Fixture, sink: &str, discarded: usize) {
 async fn rate_limited_sinks_do_not_send_discarded_rows() {
     let orders = ["none", "key", "commit"];
     let mut fixture = ordered_outbox().await.with_default_timers();
-    fixture.store.create_groups(&orders).await;
     for order in orders {
         fixture.add_sink(order, &format!("order = '{order}'\n{RATE_LIMIT}"));
     }

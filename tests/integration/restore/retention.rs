@@ -133,7 +133,6 @@ async fn printed_ddl_stores_name_and_retention() {
 async fn running_relay_restores_the_manifest() {
     let fixture = initialized("--retention forever --name shop.sales").await;
     let fixture = fixture.with_short_lease();
-    fixture.store.create_groups(&["all"]).await;
     let (ids, sidecar) = (fixture.write(5).await, fixture.start());
     fixture.wait_received("all", &ids).await;
     finish_long_ago(&fixture).await;
@@ -160,7 +159,6 @@ async fn running_relay_restores_the_manifest() {
 async fn relay_restores_the_retention_that_it_has_just_stored() {
     let fixture = new_fixture().await.with("RETENTION", "forever");
     let fixture = fixture.with_short_lease();
-    fixture.store.create_groups(&["all"]).await;
     fixture.write(1).await;
     let sidecar = fixture.clone().with("INTERVAL", "5s").start();
     sidecar.wait_for_log("attached outboxes").await;

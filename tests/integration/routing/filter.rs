@@ -16,7 +16,6 @@ const FILTERED: &str = "--state skipped --reason filtered";
 async fn ordered_outbox(rows: impl IntoIterator<Item = Document>) -> Fixture {
     let fixture = Fixture::empty().await.with_default_timers();
     fixture.run(&["init", "--ordered", &fixture.outbox]).await;
-    fixture.store.create_groups(&ORDERS).await;
     for (index, row) in rows.into_iter().enumerate() {
         fixture.insert(numbered(row, "k", 3, index + 1)).await;
     }
@@ -123,7 +122,6 @@ async fn failing_filter_keeps_the_event() {
 async fn library_filter_sees_the_key_and_the_replay_count() {
     let (library, sink) = (Library::new().await.with_long_lease(), Collector::default());
     library.run(&["init", &library.outbox]).await;
-    library.store.create_groups(&["search"]).await;
     let rows = vec![
         keyed("a", EVENT, "kept", 1),
         keyed("b", EVENT, "late", 1),

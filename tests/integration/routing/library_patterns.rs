@@ -93,10 +93,7 @@ impl Sink for RecordingSink {
 }
 
 async fn setup() -> (Library, RecordingSink) {
-    let library = Library::new().await;
-    let sinks = ["hook", "other", "billing", "mail", "gone", "web"];
-    library.store.create_groups(&sinks).await;
-    (library, RecordingSink::default())
+    (Library::new().await, RecordingSink::default())
 }
 
 async fn place_order(outbox: &Service, number: i32) {

@@ -14,7 +14,6 @@ async fn write(fixture: &Fixture, tenant: &str) {
 /// Answers the tenant `hunter2` with `reply`, and waits until another's later events arrive.
 async fn assert_confined(order: &str, reply: Reply) -> Fixture {
     let mut fixture = Fixture::new().await.with_default_timers();
-    fixture.store.create_groups(&["hook"]).await;
     fixture.hook.respond_with(move |request| {
         if request.request_line.contains("hunter2") {
             reply.clone()

@@ -90,7 +90,6 @@ async fn batch_with_unencodable_message_publishes_nothing() {
     library.settings.amqp.clear();
     // Polled messages stay valid while the lanes are owned, not just for two intervals.
     library.settings.defer = true;
-    library.store.create_groups(&["hook"]).await;
     let sink = Collector::new(amqp.format());
     let builder = library.builder().sink("hook", &["*"], sink.clone());
     let orders = builder.open().await.unwrap();

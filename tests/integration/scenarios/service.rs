@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use bson::doc;
 use cucumber::{given, then, when};
 use futures::future::{join_all, try_join_all};
 use test_support::{Fixture, Mongo, shared};
 use toa_outbox::{Retention, ShutdownReport};
 
-use super::world::{BrokerState, TestWorld};
+use super::world::{BrokerState, TestWorld, consumer_sink};
 
 #[given("the service is running")]
 #[when("the service starts")]
@@ -17,7 +18,6 @@ async fn start(w: &mut TestWorld) {
 
 #[when("the service starts, expecting an error")]
 async fn start_fails(w: &mut TestWorld) {
-    w.create_groups().await;
     let result = w.open().await;
     w.check_result(result, "expecting an error");
 }
@@ -37,14 +37,18 @@ async fn restart_with_retention(w: &mut TestWorld, retention: Retention) {
 #[when(regex = r"^(\d+) instances start concurrently$")]
 async fn start_concurrently(w: &mut TestWorld, count: usize) {
     w.bind_consumer().await;
-    w.create_groups().await;
     w.services = try_join_all((0..count).map(|_| w.open())).await.unwrap();
 }
 
-#[given("no instance has ever run")]
-fn use_new_groups(w: &mut TestWorld) {
-    w.has_new_groups = true;
-    w.settings.heartbeat = Duration::from_millis(500);
+#[given("a crashed instance whose lease has not expired")]
+async fn insert_silent_member(w: &mut TestWorld) {
+    let epoch = doc! { "number": 1_i64, "nonce": "x" };
+    let member = doc! {
+        "id": "crashed.1", "heartbeat": 0_i64, "ackedEpoch": &epoch, "routes": [],
+        "lease": 600_000_i64,
+    };
+    let group = doc! { "_id": consumer_sink(), "protocol": 1, "epoch": epoch, "members": [member] };
+    w.fixture.store.insert_groups(vec![group]).await;
 }
 
 #[given(regex = r"^a heartbeat interval of (\d+) s$")]

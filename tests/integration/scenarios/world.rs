@@ -45,8 +45,6 @@ pub struct TestWorld {
     pub settings: Settings,
     /// If set, the pump polls once at startup and then only when a step triggers it.
     pub manual_pump: bool,
-    /// Whether the first instance has to create the membership groups, which takes one lease.
-    pub has_new_groups: bool,
 
     pub services: Vec<Instance>,
     /// Labels to bind the consumer to when a service starts.
@@ -124,7 +122,6 @@ impl TestWorld {
             broker: BrokerState::Up,
             spec: ComponentSpec::default(),
             manual_pump: false,
-            has_new_groups: false,
             services: Vec::new(),
             consumed: ConsumedLabels::None,
             consumer: None,
@@ -166,15 +163,6 @@ impl TestWorld {
         name.replace("tea", &self.namespace)
     }
 
-    /// Creates the membership groups, unless the scenario leaves that to the first instance.
-    pub async fn create_groups(&self) {
-        if !self.has_new_groups {
-            let sinks = self.sinks.iter().map(|sink| sink.name.as_str());
-            let sinks = Vec::from_iter(sinks.chain([consumer_sink()]));
-            self.fixture.store.create_groups(&sinks).await;
-        }
-    }
-
     /// Opens an outbox with new connections, as a separate process would.
     pub async fn open(&self) -> Result<Instance> {
         if !self.fixture.store.is_mongo() {
@@ -213,7 +201,6 @@ impl TestWorld {
         if idle {
             self.insert_rows(vec![probe.clone()]).await;
         }
-        self.create_groups().await;
         let outbox = self.open().await.unwrap();
         if idle {
             self.wait_published().await;

@@ -417,7 +417,6 @@ async fn documented_privileges_preserve_outstanding_deliveries() {
         builder.open().await.unwrap()
     };
     // Register the sink, then take it offline.
-    admin.store.create_groups(&["hook"]).await;
     open_with_hook().await.shutdown().await;
     let created = admin.consumer("created").await;
     let service = service_with(&admin, "listed", &documented_privileges(&admin.outbox)).await;

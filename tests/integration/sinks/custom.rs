@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use super::{
     emit,
     harness::{MockSink, SinkHarness, message_id},
-    library, retry_forever, seed,
+    retry_forever, seed,
 };
 use crate::common::{DAY, Library, PASSWORD, Service, start_auth_mongo};
 
@@ -137,7 +137,7 @@ async fn profile_polls(fixture: &Library, outbox: &Service) -> Vec<Document> {
 /// Otherwise every poll would read the throttled sink's whole backlog for the entire outage.
 #[store_test(mongodb)]
 async fn poll_skips_backlog_of_throttled_sink() {
-    let mut fixture = library(&["throttled"]).await.with_broker().await;
+    let mut fixture = Library::new().await.with_broker().await;
     let called = Arc::new(Notify::new());
     let open = async |fixture: &mut Library| {
         let (builder, sink) = (
@@ -177,7 +177,7 @@ async fn poll_skips_backlog_of_throttled_sink() {
 /// A poll waits for a hanging sink only while no other sink is available.
 #[store_test(mongodb, sql)]
 async fn hanging_sink_does_not_block_recovering_sink() {
-    let mut fixture = library(&["hung", "back"]).await;
+    let mut fixture = Library::new().await;
     fixture.settings.max_in_flight = Some(4);
     fixture.settings.interval = Duration::from_secs(3600);
     seed(&fixture, [0; 50]).await;
@@ -230,7 +230,7 @@ async fn open_fails_without_registry_privileges() {
 
 #[store_test(mongodb, sql)]
 async fn sink_continues_after_panic_on_abort() {
-    let mut fixture = library(&["panicking"]).await;
+    let mut fixture = Library::new().await;
     fixture.settings.sink_timeout = Duration::from_millis(300);
     let sink = PanicOnAbortSink::default();
     let delivered = sink.0.clone();
@@ -244,9 +244,9 @@ async fn sink_continues_after_panic_on_abort() {
     outbox.shutdown().await;
 }
 
-/// Returns a library in which `sink` can hang for the whole test, but not delay its end.
-async fn with_hanging(sink: &str) -> Library {
-    let mut fixture = library(&[sink]).await;
+/// Returns a library in which a sink can hang for the whole test, but not delay its end.
+async fn with_hanging() -> Library {
+    let mut fixture = Library::new().await;
     fixture.settings.sink_timeout = DAY;
     fixture.settings.shutdown_timeout = Duration::from_secs(1);
     fixture
@@ -254,11 +254,7 @@ async fn with_hanging(sink: &str) -> Library {
 
 #[store_test(mongodb, sql)]
 async fn hanging_sink_does_not_extend_shutdown() {
-    let fixture = with_hanging("hung")
-        .await
-        .with_long_lease()
-        .with_broker()
-        .await;
+    let fixture = with_hanging().await.with_long_lease().with_broker().await;
     let consumer = fixture.consumer(EVENT).await;
     let called = Arc::new(Notify::new());
     let sink = HangingSink(called.clone());
@@ -284,7 +280,7 @@ async fn hanging_sink_does_not_extend_shutdown() {
 /// Otherwise a restart or a new lane owner would repeat the labels that were already delivered.
 #[store_test(mongodb)]
 async fn partial_delivery_is_recorded_while_sink_hangs() {
-    let mut fixture = with_hanging("half").await.with_broker().await;
+    let mut fixture = with_hanging().await.with_broker().await;
     fixture.component = fixture
         .bare_component()
         .labels([Label::created(), Label::sync()]);
@@ -305,7 +301,7 @@ async fn partial_delivery_is_recorded_while_sink_hangs() {
 /// The two messages are labels of one row on MongoDB, and named events elsewhere.
 #[store_test(mongodb, sql, every_store)]
 async fn hanging_handler_does_not_block_same_name_handler() {
-    let mut fixture = with_hanging("both").await;
+    let mut fixture = with_hanging().await;
     fixture.component = fixture.bare_component();
     if fixture.store.is_mongo() {
         fixture.component = fixture.component.labels([Label::created(), Label::sync()]);
@@ -339,7 +335,6 @@ async fn hanging_handler_does_not_block_same_name_handler() {
 async fn paused_sink_receives_nothing_during_startup() {
     let mongo = exclusive_mongo().await;
     let fixture = Library::on(&Fixture::on_mongo(&mongo.uri()).await);
-    fixture.store.create_groups(&["hook"]).await;
     seed(&fixture, [0; 5]).await;
     fixture.pause("hook").await;
     // Slow registry reads let the first poll finish before the first refresh.

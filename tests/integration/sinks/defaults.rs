@@ -4,7 +4,7 @@ use bson::DateTime;
 use test_support::{TIMEOUT, eventually, store_test};
 use toa_outbox::{RetryPolicy, SinkOptions};
 
-use super::{emit, library};
+use super::emit;
 use crate::common::{AnyBuilder, Library};
 
 /// Returns `true` if a message that always fails is a dead letter after more than `attempts`.
@@ -38,7 +38,7 @@ async fn broker_with_key_order_retries_forever_unless_told_otherwise() {
 
 #[store_test(mongodb, sql)]
 async fn handler_with_key_order_keeps_its_ten_attempts() {
-    let fixture = library(&["billing"]).await;
+    let fixture = Library::new().await;
     let builder = fixture
         .builder()
         .consume("billing", "*", async |_| Err("no such account".into()))

@@ -138,7 +138,6 @@ async fn instance_that_cannot_write_gives_up_its_lanes() {
     fixture = fixture.with_default_timers().init().await;
     let declaration = fixture.declaration("");
     fixture.declare("");
-    fixture.store.create_groups(&["log"]).await;
     let [missing, full] = ["later/orders.jsonl", "full.jsonl"].map(|it| fixture.dir().join(it));
     symlink("/dev/full", &full).unwrap();
 

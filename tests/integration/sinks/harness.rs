@@ -14,8 +14,8 @@ use bson::doc;
 use test_support::{TIMEOUT, eventually};
 use toa_outbox::{BatchError, Message, Outcome, Sink};
 
-use super::{dead_letters, emit, library};
-use crate::common::{AnyBuilder, Service};
+use super::{dead_letters, emit};
+use crate::common::{AnyBuilder, Library, Service};
 
 /// Number of rows written for each behavior.
 const ROUND_SIZE: usize = 100;
@@ -63,7 +63,7 @@ pub fn is_poison(id: usize) -> bool {
 /// A sibling sink must receive everything during the fault, and the sink under test must catch up
 /// after it. Only rejected messages may be dead-lettered.
 pub async fn assert_conforms<H: SinkHarness>(harness: &H) {
-    let mut fixture = library(&["subject", "sibling"]).await;
+    let mut fixture = Library::new().await;
     // Short enough for a hanging sink to time out during the test.
     fixture.settings.sink_timeout = Duration::from_millis(500);
     let (sibling, pattern) = (MockSink::default(), fixture.exchange("*"));

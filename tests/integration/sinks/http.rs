@@ -36,7 +36,6 @@ fn one_attempt() -> SinkOptions {
 
 async fn open(fixture: &Library, sink: HttpBuilder, options: SinkOptions) -> Service {
     let (name, sink) = (&fixture.name, sink.build().unwrap());
-    fixture.store.create_groups(&[name]).await;
     let builder = fixture.builder().sink_with(name, &["*"], sink, options);
     builder.open().await.unwrap()
 }

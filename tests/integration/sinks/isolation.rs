@@ -15,7 +15,6 @@ use crate::common::seeded::keyed;
 
 async fn with_webhook(options: &str) -> Fixture {
     let fixture = Fixture::new().await.with_default_timers();
-    fixture.store.create_groups(&["hook"]).await;
     fixture.with_sink("hook", options)
 }
 
@@ -116,7 +115,6 @@ async fn keys_behind_a_failing_event_wait_and_then_keep_their_order() {
 async fn urls_of_a_template_share_the_concurrency() {
     const LATENCY: Duration = Duration::from_millis(100);
     let mut fixture = Fixture::new().await.with_default_timers();
-    fixture.store.create_groups(&["hook"]).await;
     let url = fixture.hook.url("/{payload.tenant}");
     fixture.config += &format!("[[sink]]\nname = 'hook'\nkind = 'http'\nurl = '{url}'\n");
     fixture.config += "concurrency = 4\n";

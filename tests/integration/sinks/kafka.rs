@@ -36,7 +36,6 @@ async fn shop() -> Fixture {
 /// default with no order.
 async fn with_sink(brokers: &[String], keys: &str) -> Fixture {
     let mut fixture = shop().await;
-    fixture.store.create_groups(&["events"]).await;
     fixture.config += &format!(
         "[[sink]]\nname = 'events'\nkind = 'kafka'\nbrokers = {brokers:?}\ntopic = '{}'\n{keys}\n",
         topic_of(&fixture, "{label}")

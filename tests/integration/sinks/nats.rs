@@ -44,7 +44,6 @@ async fn initialized(init: &str, keys: &str) -> Fixture {
     let mut fixture = fixture.with_default_timers().with("INTERVAL", 1000);
     configure(&mut fixture, keys);
     fixture.run(init).await;
-    fixture.store.create_groups(&["bus"]).await;
     fixture
 }
 

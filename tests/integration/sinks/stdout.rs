@@ -14,9 +14,9 @@ use toa_outbox::Stdout;
 use super::{
     count_logs, emit,
     harness::{Behavior, SinkHarness, assert_conforms},
-    library, number, retry_forever,
+    number, retry_forever,
 };
-use crate::common::{AnyBuilder, LogCapture};
+use crate::common::{AnyBuilder, Library, LogCapture};
 
 /// Tells the child process where its stdout goes.
 const OUTPUT_VAR: &str = "TEST_OUTPUT";
@@ -93,7 +93,7 @@ async fn closed_stdout_keeps_rows_outstanding() {
 }
 
 async fn write_without_reader() {
-    let (fixture, log) = (library(&["out"]).await, LogCapture::start());
+    let (fixture, log) = (Library::new().await, LogCapture::start());
     let builder = fixture
         .builder()
         .sink_with("out", &["*"], Stdout::new(), retry_forever());

@@ -252,7 +252,6 @@ async fn limit_fails_open_on_count_error() {
 #[store_test(mongodb, core)]
 async fn handler_emits_bypass_limit() {
     let mut fixture = Library::new().await;
-    fixture.store.create_groups(&["billing"]).await;
     fixture.settings.backlog_limit = Some(BacklogLimit::Rows(4));
     let gate = Arc::new(Semaphore::new(0));
     let (component, settings) = (fixture.component.clone(), fixture.settings.clone());

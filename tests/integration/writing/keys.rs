@@ -239,7 +239,6 @@ async fn cancel_finds_an_event_of_the_same_transaction() {
 #[store_test(mongodb, sql, core)]
 async fn key_ordered_handler_waits_for_a_failed_event() {
     let fixture = ordered_fixture().await;
-    fixture.store.create_groups(&["billing"]).await;
     let calls = Arc::new(Mutex::new(Vec::<i32>::new()));
     let log = calls.clone();
     let handler = move |message: Message| {

@@ -54,7 +54,6 @@ async fn idle_change_streams_hold_no_connections() {
     let database = Client::with_options(options)
         .unwrap()
         .database(&fixture.name);
-    fixture.store.create_groups(&["keyed", "commit"]).await;
     let (sink, mut outboxes, mut subscriptions) = (Collector::default(), Vec::new(), Vec::new());
     for number in 0..OUTBOXES {
         let component = Component::new("tea", format!("pots{number}")).ordered(true);
@@ -98,7 +97,6 @@ async fn idle_change_streams_hold_no_connections() {
 #[store_test(postgres)]
 async fn transactional_handlers_share_half_of_the_pool() {
     let fixture = Fixture::empty().await;
-    fixture.store.create_groups(&["billing", "search"]).await;
     let pool = PgPoolOptions::new().max_connections(4);
     let pool = pool.connect_lazy(&fixture.url).unwrap();
     let counts = Arc::new([0; 3].map(AtomicUsize::new));

@@ -317,15 +317,6 @@ pub struct TestDatabase {
 }
 
 impl TestDatabase {
-    /// Returns a copy with a pool of its own, for use on another runtime.
-    pub fn reconnect(&self) -> Self {
-        let options = AnyPoolOptions::new().max_connections(1);
-        Self {
-            pool: options.connect_lazy(&self.url).expect("a valid URL"),
-            ..self.clone()
-        }
-    }
-
     /// Returns a URL that connects through a proxy. Panics on SQLite.
     pub fn url_via(&self, proxy_port: u16) -> String {
         self.engine.server_url(proxy_port, &self.name)

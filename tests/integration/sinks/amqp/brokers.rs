@@ -7,7 +7,10 @@ use test_support::{
 };
 use toa_outbox::{Amqp, Settings, SinkOptions};
 
-use crate::sinks::{emit, library, with_slow_polls};
+use crate::{
+    common::Library,
+    sinks::{emit, with_slow_polls},
+};
 
 const DEFAULT_TABLE: &str = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\n";
 
@@ -117,7 +120,7 @@ async fn running_sink_without_outbox_is_shown_and_not_removed() {
 
 #[store_test(mongodb, sqlite)]
 async fn library_publishes_to_two_brokers() {
-    let fixture = library(&["replica"]).await.with_broker().await;
+    let fixture = Library::new().await.with_broker().await;
     let uri = shared_rabbit().await.create_vhost().await;
     let main = fixture.consumer(EVENT).await;
     let replica = TestConsumer::bind(&uri, &fixture.exchange(EVENT)).await;

@@ -7,7 +7,10 @@ use test_support::{TIMEOUT, eventually, kafka::shared, store_test, unique, with}
 use toa_outbox::{BatchError, Format, Kafka, Message, Outcome, Sink, Template};
 
 use super::{events, numbers, sorted_numbers, start, topic_of, with_sink};
-use crate::sinks::{emit, library, numbered};
+use crate::{
+    common::Library,
+    sinks::{emit, numbered},
+};
 
 /// Returns 200 events. That with the number 150 is `poison`.
 fn with_poison(poison: Document) -> Vec<Document> {
@@ -134,7 +137,7 @@ impl Sink for Impatient {
 /// Returns why the first message was abandoned.
 async fn assert_abandoned(timeout: Duration, patience: Duration) -> String {
     let (cluster, topic) = (shared().await, unique("t"));
-    let mut fixture = library(&["subject"]).await;
+    let mut fixture = Library::new().await;
     fixture.settings.sink_timeout = TIMEOUT;
     // This keeps the message in the client's queue until the topic exists.
     let kafka = Kafka::builder(cluster.brokers())

@@ -10,7 +10,6 @@ use crate::{common::seeded::keyed, sinks::numbered};
 async fn every_ordering_mode_delivers() {
     const ORDERS: [&str; 4] = ["none", "key", "commit", "audit"];
     let (kafka, mut fixture) = (shared().await, shop().await);
-    fixture.store.create_groups(&ORDERS).await;
     for order in ORDERS {
         let topic = topic_of(&fixture, order);
         kafka.create_topic(&topic, 1).await;

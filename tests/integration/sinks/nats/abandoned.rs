@@ -10,8 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use super::{STREAM, server};
 use crate::{
-    common::{Collector, Service},
-    sinks::{library, seed},
+    common::{Collector, Library, Service},
+    sinks::seed,
 };
 
 const MESSAGES: usize = 40;
@@ -28,7 +28,7 @@ struct Frozen {
 
 impl Frozen {
     async fn new(timeout: Duration) -> Self {
-        let fixture = library(&["subject"]).await;
+        let fixture = Library::new().await;
         let format = Format::default().destination("shop.orders.placed".parse().unwrap());
         let collector = Collector::new(format);
         let builder = fixture.builder().sink("subject", &["*"], collector.clone());

@@ -6,7 +6,8 @@ use test_support::{Fixture, nats::Nats, sql::Engine, store_test, with};
 use toa_outbox::Label;
 
 use super::{STREAM, SUBJECTS, event, initialized, payloads, server, url_key, with_sink};
-use crate::sinks::library;
+
+use crate::common::Library;
 
 /// Like [`with_sink`], with a SQL outbox that numbers its rows. On MongoDB, the writer does.
 async fn ordered(nats: &Nats, keys: &str) -> Fixture {
@@ -161,7 +162,7 @@ async fn replays_and_reused_ids_are_not_deduplicated() {
 #[store_test(mongodb, nightly, workers = 2)]
 async fn labels_and_sinks_that_share_a_subject_are_not_deduplicated() {
     let nats = server().await;
-    let mut fixture = library(&["a", "b"]).await;
+    let mut fixture = Library::new().await;
     fixture.component = fixture
         .component
         .labels([Label::new("first"), Label::new("second")]);
