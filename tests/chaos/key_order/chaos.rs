@@ -32,8 +32,9 @@ const COMMITS_PER_100_KEYS: usize = 220;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Faults {
+    /// With `max_in_flight_per_key = 1`, so that only the latest row of a key may be repeated.
     Kills,
-    /// Also a broker restart, which must cause no late repeats either, and then a broker freeze.
+    /// Also a broker restart, which may repeat no more than a kill, and then a broker freeze.
     #[cfg_attr(not(any(feature = "kafka", feature = "nats")), expect(dead_code))]
     Broker,
     /// Also a broker restart and an election.
@@ -65,7 +66,10 @@ async fn run(mongo: &ReplicaSet, broker: Broker<'_>, seed: u64, faults: Faults) 
     let outbox = KeyedOutbox::on_mongo(mongo).await;
     fail_randomly(&outbox.hook, seed);
     let destination = Destination::create(broker, &outbox.name).await;
-    let sink = destination.sink();
+    let mut sink = destination.sink();
+    if faults == Faults::Kills {
+        sink += "\nmax_in_flight_per_key = 1";
+    }
     let spawn = |instance: usize| {
         outbox.spawn(Config {
             instance,
@@ -118,7 +122,7 @@ async fn run(mongo: &ReplicaSet, broker: Broker<'_>, seed: u64, faults: Faults) 
         Faults::Broker | Faults::All => Repeats::Any,
     };
     assert_ordered(&commits, KEYS, logs, &outbox.hook, repeats, seed);
-    assert_no_late_repeats(&commits, logs_after_kills, seed);
+    assert_no_late_repeats(&commits, logs_after_kills, destination.limit(), seed);
 }
 
 /// The name of each sink, and the row ids that it has received, in arrival order.
@@ -150,10 +154,15 @@ fn assert_ordered(
     }
 }
 
-/// Checks logs that end before the writers stopped.
-fn assert_no_late_repeats(commits: &[Commit], logs: Logs, seed: u64) {
+/// Checks logs that end before the writers stopped. The broker may repeat `limit` rows of a key,
+/// and the webhook only the latest.
+fn assert_no_late_repeats(commits: &[Commit], logs: Logs, limit: usize, seed: u64) {
     for (sink, log) in logs {
-        let mut violations = oracle::check(commits, &log, Repeats::Latest);
+        let repeats = match sink {
+            SINK => Repeats::Run(limit),
+            _ => Repeats::Latest,
+        };
+        let mut violations = oracle::check(commits, &log, repeats);
         violations.retain(|violation| !matches!(violation, Violation::Missing(_)));
         assert_no_violations(&violations, sink, seed);
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use percent_encoding::percent_decode_str;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::{BrokerNode, kafka::Kafka, nats::Nats};
@@ -69,6 +69,14 @@ impl LogBroker {
                 nats.create_stream_with(&stream(log), config).await;
             }
         }
+    }
+
+    /// Changes the given fields of the NATS stream of `log`. Panics on Kafka.
+    pub async fn update_stream(&self, log: &str, changes: Value) {
+        let Self::Nats(nats) = self else {
+            panic!("only NATS has streams");
+        };
+        nats.update_stream(&stream(log), changes).await;
     }
 
     pub async fn count(&self, log: &str) -> usize {

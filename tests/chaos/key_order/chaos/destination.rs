@@ -1,11 +1,16 @@
 //! Where the broker sink of a run delivers.
 
+use lapin::types::FieldTable;
 use test_support::{LogBroker, Rabbit, TIMEOUT, TestConsumer, eventually};
 
 use crate::key_order::writers::EVENTS;
 
 /// The name of the sink.
 pub const SINK: &str = "broker";
+
+/// The defaults of `max_in_flight_per_key`.
+const RABBIT_LIMIT: usize = 50;
+const NATS_LIMIT: usize = 100;
 
 #[derive(Clone, Copy)]
 pub enum Broker<'a> {
@@ -23,13 +28,7 @@ pub enum Destination<'a> {
 impl<'a> Destination<'a> {
     pub async fn create(broker: Broker<'a>, namespace: &str) -> Self {
         match broker {
-            Broker::Rabbit(rabbit) => {
-                let exchanges = EVENTS.map(|name| format!("{namespace}.pots.{name}"));
-                let exchanges = exchanges.each_ref().map(String::as_str);
-                let queue =
-                    TestConsumer::queue_with_type(&rabbit.uri(), &exchanges, "classic").await;
-                Self::Queue(rabbit, Box::new(queue))
-            }
+            Broker::Rabbit(rabbit) => Self::queue(rabbit, namespace, FieldTable::default()).await,
             Broker::Log(broker) => {
                 let log = format!("{namespace}.pots");
                 broker.create(&log, 6).await;
@@ -38,7 +37,16 @@ impl<'a> Destination<'a> {
         }
     }
 
-    /// Returns the TOML table of a sink that sends one row of a key at a time.
+    /// Creates a classic queue with these arguments.
+    pub async fn queue(rabbit: &'a Rabbit, namespace: &str, arguments: FieldTable) -> Self {
+        let exchanges = EVENTS.map(|name| format!("{namespace}.pots.{name}"));
+        let exchanges = exchanges.each_ref().map(String::as_str);
+        let queue = TestConsumer::queue_with(&rabbit.uri(), &exchanges, arguments).await;
+        Self::Queue(rabbit, Box::new(queue))
+    }
+
+    /// Returns the TOML table of a sink that sends one row of a key at a time. RabbitMQ and NATS do
+    /// so by default.
     pub fn sink(&self) -> String {
         match self {
             Self::Queue(rabbit, _) => {
@@ -49,6 +57,15 @@ impl<'a> Destination<'a> {
                 broker.sink(SINK, "key", None) + "max_in_flight_per_key = 1"
             }
             Self::Log(broker, _) => broker.sink(SINK, "key", None),
+        }
+    }
+
+    /// Returns the `max_in_flight_per_key` of [`sink`](Self::sink).
+    pub fn limit(&self) -> usize {
+        match self {
+            Self::Queue(..) => RABBIT_LIMIT,
+            Self::Log(LogBroker::Kafka(_), _) => 1,
+            Self::Log(LogBroker::Nats(_), _) => NATS_LIMIT,
         }
     }
 
@@ -91,9 +108,13 @@ impl<'a> Destination<'a> {
     pub async fn wait_for_flow(&self) {
         const ROWS: usize = 50;
 
-        let before = self.count().await;
+        self.wait_for_count(self.count().await + ROWS).await;
+    }
+
+    /// Waits until at least `count` messages have arrived, including repeats.
+    pub async fn wait_for_count(&self, count: usize) {
         eventually(TIMEOUT * 2, "rows reach the broker", async || {
-            self.count().await >= before + ROWS
+            self.count().await >= count
         })
         .await;
     }

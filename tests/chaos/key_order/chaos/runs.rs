@@ -1,5 +1,6 @@
-//! Sinks that send several rows of a key at once, with hot keys, kills and refused messages.
+//! Sinks with several rows of a key in flight, with hot keys, kills and refused messages.
 
+mod brokers;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod webhook;
@@ -10,9 +11,9 @@ use bson::{DateTime, Document, doc};
 use futures::{StreamExt, stream};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use serde_json::Value;
-use test_support::{Progress, Sidecar, TIMEOUT, eventually, id, shared_rabbit, state, store_test};
+use test_support::{Progress, Sidecar, TIMEOUT, eventually, id, state, store_test};
 
-use super::{Broker, Destination, SINK, assert_no_violations, seeds};
+use super::{SINK, assert_no_violations, seeds};
 use crate::key_order::{
     oracle::{self, Repeats, Violation},
     outbox::{KeyedOutbox, key, numbered},
@@ -25,7 +26,7 @@ const KILLS: usize = 3;
 const HOT_KEYS: usize = KILLS + 1;
 const KEYS: usize = 30;
 
-/// The batch size of every sink, and so the default limit of a run.
+/// The batch size of files, Kafka and the webhook, and so their default limit of a run.
 const BATCH_SIZE: usize = 500;
 
 /// The padding of a row that is always rejected.
@@ -140,10 +141,7 @@ async fn for_each_seed(test: impl AsyncFn(KeyedOutbox, u64)) {
     stream::iter(seeds()).for_each_concurrent(5, run).await;
 }
 
-/// Kills sidecars that retry forever, so that any row which passes a rejected one is an overtake.
-/// The last sidecar gets the keys `give_up` instead, and dead-letters the rejected rows.
-///
-/// `log` returns the ids of the rows that `sink` has delivered. Returns the limit of a run.
+/// Calls [`run_with_limit`] with a limit that depends on the seed, and returns it.
 async fn run(
     outbox: &KeyedOutbox,
     sink: &str,
@@ -156,6 +154,23 @@ async fn run(
         BATCH_SIZE => sink.to_owned(),
         _ => format!("{sink}\nmax_in_flight_per_key = {limit}"),
     };
+    run_with_limit(outbox, &sink, limit, give_up, log, seed).await;
+    limit
+}
+
+/// Kills sidecars that retry forever, so that any row which passes a rejected one is an overtake.
+/// The last sidecar gets the keys `give_up` instead, and dead-letters the rejected rows.
+///
+/// `log` returns the ids of the rows that `sink` has delivered, and `limit` is its
+/// `max_in_flight_per_key`.
+async fn run_with_limit(
+    outbox: &KeyedOutbox,
+    sink: &str,
+    limit: usize,
+    give_up: &str,
+    log: impl AsyncFn() -> Vec<String>,
+    seed: u64,
+) {
     let mut writer = Writer::new(outbox, seed);
     let forever = format!("{sink}\nretry = 'forever'");
     for key in 0..KILLS {
@@ -193,7 +208,6 @@ async fn run(
         seed,
     );
     assert_sent_runs(outbox).await;
-    limit
 }
 
 /// Without runs, a row is sent only once its predecessor is stored as finished, so no update
@@ -231,34 +245,4 @@ async fn file_keeps_order() {
 
 fn row_id(message: &Value) -> String {
     message["row"].as_str().unwrap().to_owned()
-}
-
-/// The rows of a key alternate between three exchanges or subjects.
-async fn assert_raised_limit_keeps_order(broker: Broker<'_>) {
-    const LIMIT: usize = 50;
-
-    let outbox = KeyedOutbox::new().await;
-    let destination = Destination::create(broker, &outbox.name).await;
-    let sink = format!("{}\nmax_in_flight_per_key = {LIMIT}", destination.sink());
-    let mut writer = Writer::new(&outbox, 0);
-    let _sidecar = start(&outbox, &sink);
-    for _ in 0..2 {
-        writer.commit_wave(None).await;
-        outbox.wait_published().await;
-    }
-    let (commits, log) = (outbox.commits().await, destination.rows().await);
-    assert_eq!(oracle::check(&commits, &log, Repeats::Run(LIMIT)), []);
-    assert_sent_runs(&outbox).await;
-}
-
-#[store_test(mongodb, postgres)]
-async fn raised_limit_keeps_order_on_rabbitmq() {
-    assert_raised_limit_keeps_order(Broker::Rabbit(shared_rabbit().await)).await;
-}
-
-#[cfg(feature = "nats")]
-#[store_test(mongodb, postgres)]
-async fn raised_limit_keeps_order_on_nats() {
-    let nats = test_support::LogBroker::Nats(test_support::nats::Nats::start().await);
-    assert_raised_limit_keeps_order(Broker::Log(&nats)).await;
 }

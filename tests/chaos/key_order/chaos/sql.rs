@@ -1,7 +1,7 @@
 //! The randomized run on each SQL store, with plain `INSERT`s as the client.
 //!
-//! A run first only kills sidecars, which must cause no late repeats. It then freezes a sidecar and
-//! kills the broker and the database. SQLite has one sidecar and no server to kill.
+//! A run first only kills sidecars, which may repeat only the rows in flight. It then freezes a
+//! sidecar and kills the broker and the database. SQLite has one sidecar and no server to kill.
 
 use std::{sync::Arc, time::Duration};
 
@@ -92,7 +92,7 @@ pub async fn run(server: SqlServer, broker: Broker<'_>, seed: u64) {
     });
     let commits: Vec<Commit> = commits.collect();
     assert_ordered(&commits, SQL_KEYS, logs, webhook, Repeats::Any, seed);
-    assert_no_late_repeats(&commits, logs_after_kills, seed);
+    assert_no_late_repeats(&commits, logs_after_kills, destination.limit(), seed);
 }
 
 async fn freeze(sidecar: &Sidecar) {
