@@ -7,39 +7,43 @@ use test_support::{Reply, store_test};
 
 use super::{BATCH_SIZE, SINK, for_each_seed, row_id, run};
 
+/// The two receivers run together, because each run mostly waits for leases to expire.
 #[store_test(mongodb, postgres, nightly)]
-async fn refused_batches_keep_order() {
-    run_seeds(|batch, log| match batch.iter().find(|it| is_refused(it)) {
+async fn refused_batches_and_messages_keep_order() {
+    tokio::join!(run_seeds(refuse_batch), run_seeds(refuse_messages));
+}
+
+fn refuse_batch(batch: &[Value], log: &mut Vec<String>) -> Reply {
+    match batch.iter().find(|message| is_refused(message)) {
         Some(message) if message["data"]["verdict"] == "retry" => Reply::status(500),
         Some(_) => Reply::status(400),
         None => {
             log.extend(batch.iter().map(row_id));
             Reply::status(204)
         }
-    })
-    .await;
+    }
 }
 
-/// The receiver drops the rest of a run without listing it, so the relay must send that again.
-#[store_test(mongodb, postgres, nightly)]
-async fn refused_messages_keep_order() {
-    run_seeds(|batch, log| {
-        let mut refused: Vec<&Value> = Vec::new();
-        for message in batch {
-            if refused.iter().any(|it| it["entity"] == message["entity"]) {
-                continue;
-            }
-            if is_refused(message) {
-                refused.push(message);
-            } else {
-                log.push(row_id(message));
-            }
+/// Drops the rest of a run without listing it, so the relay must send that again.
+fn refuse_messages(batch: &[Value], log: &mut Vec<String>) -> Reply {
+    let mut refused: Vec<&Value> = Vec::new();
+    for message in batch {
+        let is_same_key = |earlier: &&Value| earlier["entity"] == message["entity"];
+        if refused.iter().any(is_same_key) {
+            continue;
         }
-        let entry = |it: &Value| json!({ "id": it["id"], "disposition": it["data"]["verdict"] });
-        let entries = Vec::from_iter(refused.into_iter().map(entry));
-        Reply::body(200, json!({ "dispositions": entries }).to_string())
-    })
-    .await;
+        if is_refused(message) {
+            refused.push(message);
+        } else {
+            log.push(row_id(message));
+        }
+    }
+
+    let entries: Vec<Value> = refused
+        .iter()
+        .map(|message| json!({ "id": message["id"], "disposition": message["data"]["verdict"] }))
+        .collect();
+    Reply::body(200, json!({ "dispositions": entries }).to_string())
 }
 
 fn is_refused(message: &Value) -> bool {
