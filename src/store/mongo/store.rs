@@ -112,7 +112,7 @@ impl Store for MongoStore {
             // As a negated range, this includes the rows whose `pending` is invalid.
             filter.insert("pending", doc! { "$not": { "$gt": until } });
 
-            let mut rows = self.poll(filter, kind.index(), 1).await?;
+            let mut rows = self.poll(filter, None, kind.index(), 1).await?;
             if rows
                 .next_batch()
                 .await?
