@@ -186,13 +186,13 @@ def chart(paths):
     y += ROW_HEIGHT + MARGIN // 2
     caption = "Events per second relative to Debezium: the median and range of the rounds"
     height = y + MARGIN
+    size = f'width="{WIDTH}" height="{height}"'
     lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" role="img" width="{WIDTH}" height="{height}"'
-        f' viewBox="0 0 {WIDTH} {height}">',
+        f'<svg xmlns="http://www.w3.org/2000/svg" role="img" {size} viewBox="0 0 {WIDTH} {height}">',
         "<title>Throughput of toa-outbox and Debezium</title>",
         f"<desc>{escape(describe(paths))}</desc>",
         f"<style>{STYLE}</style>",
-        f'<rect class="back" width="{WIDTH}" height="{height}" rx="6"/>',
+        f'<rect class="back" {size} rx="6"/>',
         *shapes,
         f'<text x="{MARGIN}" y="{y}">{caption}</text>',
         "</svg>",
