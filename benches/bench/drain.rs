@@ -238,12 +238,9 @@ pub async fn drain_with_sidecar<S: Store, D: Destination>(
     prepare_backlog(db, launch, rows, keys).await;
 
     let sidecar = launch.start(url).await;
+    sidecar.wait_for_lanes().await;
     let meter = sidecar_meter::<S, D>(store, db, launch, &sidecar);
-    let run = meter.drain(rows).await;
-    if !run.is_cut_off {
-        meter.wait_for(rows).await;
-    }
-    run
+    meter.drain(rows).await
 }
 
 fn sidecar_meter<'a, S: Store, D: Destination>(

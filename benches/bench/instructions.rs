@@ -68,6 +68,9 @@ async fn count<S: Store, D: Destination>(
 
     let path = output_path(&format!("{profile}-{rows}.callgrind"));
     let wrapper = vec![
+        // A default lease can expire while Valgrind translates the code.
+        "env".into(),
+        "TOA_ATOMICITY_INTERVAL=10s".into(),
         "valgrind".into(),
         "--quiet".into(),
         "--tool=callgrind".into(),

@@ -13,11 +13,11 @@ use crate::{
     store::{Store, Usage},
 };
 
-/// The longest that a slow drain runs before it is measured.
-const MAX_STARTUP: Duration = Duration::from_secs(2);
-
 /// The longest that a drain is measured.
-const MAX_DURATION: Duration = Duration::from_secs(8);
+const MAX_DURATION: Duration = Duration::from_secs(30);
+
+/// A relay that takes longer to deliver its first event has stalled, for example to reconnect.
+const MAX_STARTUP: Duration = Duration::from_secs(2);
 
 /// One measurement.
 #[derive(Clone, Copy)]
@@ -34,8 +34,6 @@ pub struct Run {
     pub relay_cpu: f64,
     /// Peak resident memory of the relay's process, in MiB.
     peak_memory: f64,
-    /// Whether the measurement ended at [`MAX_DURATION`].
-    pub is_cut_off: bool,
 }
 
 /// Returns the median costs of `runs`, as the figures of a metric.
@@ -93,17 +91,20 @@ impl<'a, S: Store, D: Destination> Meter<'a, S, D> {
         self
     }
 
-    /// Measures from 10 % to 90 % of a backlog of `rows`, which excludes startup and the final
-    /// batch. The rate is NaN if one batch spans both.
+    /// Measures a whole backlog of `rows`. The relay must be just about to read it.
+    ///
+    /// A window within the drain would omit the work on the thousands of rows that a relay reads
+    /// ahead, and so favour the relay with the larger buffers.
     pub async fn drain(&self, rows: usize) -> Run {
+        let start = self.read(0).await;
         self.wait_for(1).await;
-        let start = self.read_at(rows / 10, MAX_STARTUP).await;
-        let target = rows * 9 / 10;
-        let end = self.read_at(target, MAX_DURATION).await;
-        Run {
-            is_cut_off: end.events < target,
-            ..self.between(&start, &end)
+        let startup = start.at.elapsed();
+        if startup > MAX_STARTUP {
+            println!("warning: the first event took {startup:.1?}");
         }
+
+        let end = self.read_at(rows, MAX_DURATION).await;
+        self.between(&start, &end)
     }
 
     /// Measures for `duration`.
@@ -131,7 +132,8 @@ impl<'a, S: Store, D: Destination> Meter<'a, S, D> {
         loop {
             let current = self.events().await;
             if current >= events || (start.elapsed() > limit && current > previous) {
-                return self.read(current).await;
+                // Duplicates do not count.
+                return self.read(current.min(events)).await;
             }
             assert!(start.elapsed() < TIMEOUT, "stalled at {current} events");
             previous = current;
@@ -150,10 +152,7 @@ impl<'a, S: Store, D: Destination> Meter<'a, S, D> {
     }
 
     fn between(&self, start: &Reading, end: &Reading) -> Run {
-        let events = match end.events - start.events {
-            0 => f64::NAN,
-            events => events as f64,
-        };
+        let events = (end.events - start.events) as f64;
         let micros = |start, end: Duration| end.saturating_sub(start).as_secs_f64() * 1e6 / events;
         let (before, after) = (&start.database, &end.database);
         Run {
@@ -164,7 +163,6 @@ impl<'a, S: Store, D: Destination> Meter<'a, S, D> {
             broker_cpu: micros(start.broker_cpu, end.broker_cpu),
             relay_cpu: micros(start.relay_cpu, end.relay_cpu),
             peak_memory: peak_memory(self.pid) as f64 / 1024.0,
-            is_cut_off: false,
         }
     }
 }
