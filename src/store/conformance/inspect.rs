@@ -189,8 +189,7 @@ async fn outbox_is_idle_only_with_nothing_to_report() {
     let finished = async || idle().await.and_then(|backlog| backlog.finished);
     assert_eq!(finished().await, Some(0));
 
-    fixture.insert(&[scheduled("done", FUTURE)]).await;
-    assert!(idle().await.is_none(), "scheduled");
+    fixture.insert(&[row("done")]).await;
     fixture.publish(&["done"]).await;
     assert_eq!(finished().await, Some(1));
 

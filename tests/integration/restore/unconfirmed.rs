@@ -1,6 +1,7 @@
 //! A row that someone else has finished is not taken for delivered.
 
 use bson::{Document, doc};
+use futures::TryStreamExt;
 use serde_json::Value;
 use test_support::{Fixture, OUTBOX, Reply, Store, store_test};
 
@@ -144,7 +145,10 @@ async fn health_report_reads_no_history() {
     assert_eq!(issue(&fixture, "all").await, None);
     database.run_command(doc! { "profile": 0 }).await.unwrap();
     let profile = database.collection::<Document>("system.profile");
-    let search = profile.find_one(doc! { "command.hint": "toa_outbox_unconfirmed" });
-    let search = search.await.unwrap().expect("a search for such rows");
-    assert_eq!(search.get_i32("docsExamined").ok(), Some(0), "{search}");
+    let searches = profile.find(doc! { "command.hint": "toa_outbox_unconfirmed" });
+    let searches: Vec<_> = searches.await.unwrap().try_collect().await.unwrap();
+    assert!(!searches.is_empty());
+    for search in searches {
+        assert_eq!(search.get_i32("docsExamined").ok(), Some(0), "{search}");
+    }
 }

@@ -168,7 +168,8 @@ impl Backlog for MongoStore {
     async fn idle_backlog(&self, _: Option<u64>) -> Result<Option<LaneBacklog>> {
         let rows = &self.rows();
         let query = async {
-            // These indexes are partial, and the hint restricts the query to their entries.
+            // These indexes are partial, and the hint restricts the query to their entries. Asking
+            // only for the key examines no document.
             for index in [
                 ddl::DUE_INDEX,
                 ddl::DELIVERIES_INDEX,
@@ -177,7 +178,7 @@ impl Backlog for MongoStore {
                 ddl::UNCONFIRMED_INDEX,
             ] {
                 let first = rows.find_one(doc! {}).hint(Hint::Name(index.into()));
-                if first.projection(doc! { "_id": 1 }).await?.is_some() {
+                if first.return_key(true).await?.is_some() {
                     return Ok(None);
                 }
             }
