@@ -9,7 +9,7 @@
 //!
 //! { _id: { outbox },
 //!   name, renames, formerName, namespace, adopted, retention, version, minVersion,
-//!   ids, declared, embedded, discoveredBy, omitWindow }
+//!   ids, declared, embedded, discoveredBy, omitWindow, replayingUntil }
 //! ```
 //!
 //! For discovered outboxes, the label of each `route` is a [`Selector`] instead.

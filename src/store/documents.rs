@@ -45,6 +45,7 @@ pub(super) const REGISTRY_FIELDS: &[&str] = &[
     "embedded",
     "discoveredBy",
     "omitWindow",
+    "replayingUntil",
     "mandatory",
     "consumed",
     "events",
