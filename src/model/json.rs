@@ -22,17 +22,33 @@ pub(crate) fn parse(json: &[u8]) -> serde_json::Result<RawBson> {
 
 /// Removes the whitespace between the tokens of valid JSON, so that it fits on one line.
 pub(crate) fn minify(json: &mut Vec<u8>) {
+    // The first bytes usually give formatted JSON away.
+    let head = json.get(..32).unwrap_or_default();
+    if !may_have_whitespace(head) && !may_have_whitespace(json) {
+        return;
+    }
+
     let mut read = 0;
     let mut written = 0;
     while read < json.len() {
         let end = read + find_unquoted(&json[read..], u8::is_ascii_whitespace);
-        if read > written {
-            json.copy_within(read..end, written);
-        }
+        json.copy_within(read..end, written);
         written += end - read;
         read = end + 1;
     }
     json.truncate(written);
+}
+
+/// Returns `false` only if valid JSON has no whitespace outside its strings. Such whitespace is at
+/// an end, or next to punctuation. The loop has no branches, so that it is vectorized.
+fn may_have_whitespace(json: &[u8]) -> bool {
+    // Square brackets differ from braces in one bit.
+    let is_punctuation = |byte, brace| (byte | 0x20 == brace) | (byte == b',') | (byte == b':');
+    let is_padded = json.trim_ascii().len() < json.len();
+
+    json.array_windows().fold(is_padded, |found, &[a, b]| {
+        found | (is_punctuation(a, b'{') & (b <= b' ')) | ((a <= b' ') & is_punctuation(b, b'}'))
+    })
 }
 
 /// Counts the values of valid JSON. An empty array or object counts twice.
@@ -261,6 +277,20 @@ mod tests {
     fn minify_keeps_strings_and_numbers() {
         let json = concat!(r#" { "é \" \\" :"#, "\r\n\t[ 1.10 , 1e2 ] } ");
         assert_eq!(minified(json), r#"{"é \" \\":[1.10,1e2]}"#);
+    }
+
+    #[test]
+    fn minify_finds_whitespace_between_any_tokens() {
+        let tokens: Vec<_> = r#"{ "a" : [ 1 , [ ] , { } , null ] , "b" : "c" }"#
+            .split(' ')
+            .collect();
+        for position in 0..=tokens.len() {
+            for whitespace in [" ", "\t", "\n", "\r", "  "] {
+                let mut spaced = tokens.clone();
+                spaced.insert(position, whitespace);
+                assert_eq!(minified(&spaced.concat()), tokens.concat());
+            }
+        }
     }
 
     #[test]
