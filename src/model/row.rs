@@ -197,11 +197,10 @@ impl Date {
             return None;
         }
 
-        let millis = self.0.rem_euclid(1000);
-        let seconds = DateTime::from_millis(self.0 - millis)
-            .try_to_rfc3339_string()
-            .ok()?;
-        Some(format!("{}.{millis:03}Z", seconds.strip_suffix('Z')?))
+        // The library omits the trailing zeros of the fraction.
+        let text = DateTime::from_millis(self.0).try_to_rfc3339_string().ok()?;
+        let digits = text.strip_suffix('Z')?;
+        Some([digits, "0000-00-00T00:00:00.000Z".get(digits.len()..)?].concat())
     }
 }
 
