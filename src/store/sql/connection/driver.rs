@@ -122,7 +122,7 @@ impl Params {
 /// <https://www.postgresql.org/docs/current/sql-syntax-lexical.html#SQL-SYNTAX-STRINGS-ESCAPE>
 pub(super) fn postgres_literal(value: &str) -> String {
     let escaped = value.replace('\\', r"\\").replace('\'', "''");
-    format!("E'{}'", escaped.replace('\0', r"\000"))
+    ["E'", &escaped.replace('\0', r"\000"), "'"].concat()
 }
 
 /// SQL that is ready to be sent. Without parameters, it may have any number of statements.

@@ -86,8 +86,9 @@ impl Record {
                 .map(|column| column.name().to_owned())
                 .collect(),
         };
-        // MySQL returns a sum of integers as `DECIMAL`.
-        let is_integer = |name: &str| name.contains("INT") || name == "DECIMAL";
+        // MySQL returns a sum of integers as `DECIMAL`. For short names, `contains` is slower.
+        let is_integer =
+            |name: &str| name.as_bytes().windows(3).any(|part| part == b"INT") || name == "DECIMAL";
 
         let mut values = Vec::with_capacity(row.len());
         for column in 0..row.len() {
