@@ -4,6 +4,8 @@
 //! it costs more than the rest of a delivery. The relay therefore keeps events raw, and decodes
 //! them only for user code and CEL expressions.
 
+pub(crate) mod fields;
+
 use std::{
     borrow::Cow,
     fmt,
@@ -17,6 +19,7 @@ use bson::{
     raw::{CStr, cstr},
     spec::BinarySubtype,
 };
+use bytes::Bytes;
 
 use super::{
     entity_fields::EntityFields,
@@ -25,18 +28,31 @@ use super::{
         source_record::SourceRecord,
     },
     json,
-    payload::Payload,
+    payload::{Payload, to_shared},
 };
-use crate::util::{lock::lock, text::abbreviate};
+use crate::{
+    error::BoxError,
+    util::{lock::lock, text::abbreviate},
+};
+use fields::Fields;
 
 /// The assumed size of decoded headers, as a multiple of their BSON.
 const DECODED_SIZE_FACTOR: usize = 16;
+
+/// The largest event whose payload is converted to JSON when it is read. For a sink with another
+/// encoding, that copy only takes up memory.
+const MAX_CONVERTED_BYTES: usize = 16 << 10;
+
+/// Converts a value to plain JSON, and fails if [`validate`] would.
+type ToJson = fn(RawBsonRef<'_>) -> Result<Vec<u8>, BoxError>;
 
 /// A validated event. Only the fields that every delivery needs are decoded.
 pub(crate) struct RawEvent {
     /// `None` for an entity change.
     name: Option<Arc<str>>,
     payload: Payload,
+    /// The default payload of a [`Payload::Bson`] as plain JSON, if validating it has produced that.
+    json: Option<Bytes>,
     /// Null for a [`Payload::Bson`], which contains its key.
     key: RawBson,
     headers: Document,
@@ -85,40 +101,48 @@ impl RawEvent {
     }
 
     /// Validates and copies a row's `event` and `headers`. The error describes the problem.
+    ///
+    /// Parsing BSON is most of the cost of both validating and encoding a payload, and most sinks
+    /// send JSON. So a document is validated by converting it with `to_json`, and that is kept.
     pub(crate) fn parse(
-        fields: &RawDocument,
+        event: &RawDocument,
         headers: Option<&RawDocument>,
+        to_json: ToJson,
     ) -> Result<Self, String> {
-        validate(RawBsonRef::Document(fields))
-            .map_err(|error| format!("event is invalid BSON: {error}"))?;
+        let fields = Fields::read(event).map_err(invalid_bson)?;
+        let is_small = event.as_bytes().len() <= MAX_CONVERTED_BYTES;
+        let json = validate_fields(&fields, is_small.then_some(to_json)).map_err(invalid_bson)?;
+        let get = |name| fields.get(name).unwrap_or(RawBsonRef::Null);
 
         // An entity change has no name, but the entity's new `state` and, unless the entity is new,
-        // its previous one in `origin`. Anything else is a named event. `get` returns null for a
-        // missing field.
-        let name = match get(fields, "state") {
-            RawBsonRef::Document(_) => match get(fields, "origin") {
+        // its previous one in `origin`. Anything else is a named event.
+        let name = match get("state") {
+            RawBsonRef::Document(_) => match get("origin") {
                 RawBsonRef::Document(_) | RawBsonRef::Null => None,
                 _ => return Err("event.origin is neither a document nor null".into()),
             },
-            RawBsonRef::Null => Some(parse_name(get(fields, "name"))?),
+            RawBsonRef::Null => Some(parse_name(get("name"))?),
             _ => return Err("event.state is not a document".into()),
         };
 
         // Only a named event with bytes and a content type has a binary payload, and stores its key
         // separately. Any other event is kept as the whole document, which contains the key.
-        let binary = name.and_then(|_| get(fields, "payload").as_binary());
-        let (payload, key) = match (binary, get(fields, "contentType")) {
-            (None, _) | (_, RawBsonRef::Null) => (Payload::Bson(fields.to_owned()), RawBson::Null),
+        let binary = name.and_then(|_| get("payload").as_binary());
+        let (payload, key) = match (binary, get("contentType")) {
+            (None, _) | (_, RawBsonRef::Null) => (Payload::Bson(event.to_owned()), RawBson::Null),
             (Some(binary), RawBsonRef::String(content_type)) => {
                 let payload = Payload::binary(content_type, binary.bytes.to_vec())?;
-                (payload, get(fields, "key").into())
+                (payload, get("key").into())
             }
             (Some(_), _) => return Err("event.contentType is not a string".into()),
         };
 
         // The event is valid, so only the headers can fail.
-        Self::new(name, payload, key, headers)
-            .map_err(|error| format!("headers is invalid BSON: {error}"))
+        let mut event = Self::new(name, payload, key, headers)
+            .map_err(|error| format!("headers is invalid BSON: {error}"))?;
+        event.size += json.as_ref().map_or(0, Bytes::len);
+        event.json = json;
+        Ok(event)
     }
 
     /// Validates a named event whose headers are JSON. The error describes the problem.
@@ -169,6 +193,7 @@ impl RawEvent {
             name: name.map(Arc::from),
             size,
             payload,
+            json: None,
             key,
             headers: headers
                 .map(Document::try_from)
@@ -256,6 +281,14 @@ impl RawEvent {
 
     pub(crate) fn payload(&self) -> &Payload {
         &self.payload
+    }
+
+    /// Returns the default payload as plain JSON, if that needs no conversion.
+    pub(crate) fn json(&self) -> Option<&Bytes> {
+        match &self.payload {
+            Payload::Json(text) => Some(text),
+            Payload::Bson(_) | Payload::Binary { .. } => self.json.as_ref(),
+        }
     }
 
     /// Returns the event as the `event` document of a MongoDB row.
@@ -453,6 +486,34 @@ fn parse_name(name: RawBsonRef<'_>) -> Result<&str, String> {
         ),
         _ => Err("event.name is not a string".into()),
     }
+}
+
+/// Validates the `fields` of an event. Returns the default payload as JSON, if it is a document and
+/// `to_json` is given.
+fn validate_fields(
+    fields: &Fields<'_>,
+    to_json: Option<ToJson>,
+) -> Result<Option<Bytes>, BoxError> {
+    let payload = if fields.has("state") {
+        "state"
+    } else {
+        "payload"
+    };
+    let is_document = matches!(fields.get(payload), Ok(RawBsonRef::Document(_)));
+    let mut to_json = to_json.filter(|_| is_document);
+
+    let mut json = None;
+    for element in &fields.0 {
+        match to_json.take_if(|_| element.key() == payload) {
+            Some(to_json) => json = Some(to_shared(to_json(element.value()?)?)),
+            None => validate(element.value()?)?,
+        }
+    }
+    Ok(json)
+}
+
+fn invalid_bson(error: impl fmt::Display) -> String {
+    format!("event is invalid BSON: {error}")
 }
 
 /// Fails if decoding `value` would fail. The server limits the depth of the recursion.

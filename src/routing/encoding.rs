@@ -13,7 +13,7 @@ use crate::{
     model::{
         extended_json,
         payload::{Payload, to_shared},
-        raw_event::{RawEvent, to_raw},
+        raw_event::{RawEvent, to_raw, validate},
         row::Date,
     },
 };
@@ -80,11 +80,9 @@ impl Encoding {
 
     /// Encodes the default payload. Shares its buffer if it needs no conversion.
     pub(crate) fn encode_payload(self, event: &RawEvent) -> Result<Bytes, BoxError> {
-        match (event.payload(), self) {
-            (Payload::Binary { data, .. }, _) | (Payload::Json(data), Self::Json) => {
-                Ok(data.clone())
-            }
-            (payload, _) => {
+        match (event.payload(), event.json(), self) {
+            (Payload::Binary { data, .. }, ..) | (_, Some(data), Self::Json) => Ok(data.clone()),
+            (payload, ..) => {
                 let encode =
                     |value: RawBsonRef<'_>| self.encode_from(value, StoredFormat::of(payload));
                 event.with_bson_payload(encode).map(to_shared)
@@ -140,6 +138,11 @@ impl Encoding {
     }
 }
 
+/// Converts a value to [plain JSON](Encoding::Json). Fails if it is invalid BSON.
+pub(crate) fn to_json(value: RawBsonRef<'_>) -> Result<Vec<u8>, BoxError> {
+    Encoding::Json.encode_raw(value)
+}
+
 /// Formats a value for a header or routing key: a string unquoted, anything else as JSON.
 ///
 /// JSON has no non-finite numbers, so they become `NaN`, `Infinity` and `-Infinity`.
@@ -191,7 +194,11 @@ impl Serialize for PlainValue<'_> {
             RawBsonRef::String(text)
             | RawBsonRef::Symbol(text)
             | RawBsonRef::JavaScriptCode(text) => serializer.serialize_str(text),
-            RawBsonRef::JavaScriptCodeWithScope(code) => serializer.serialize_str(code.code),
+            RawBsonRef::JavaScriptCodeWithScope(code) => {
+                // Leaving out the scope must not hide that it is invalid.
+                validate(value).map_err(S::Error::custom)?;
+                serializer.serialize_str(code.code)
+            }
             RawBsonRef::Boolean(value) => serializer.serialize_bool(value),
             RawBsonRef::Int32(value) => serializer.serialize_i32(value),
             RawBsonRef::Int64(value) => serializer.serialize_i64(value),

@@ -239,10 +239,11 @@ impl Message {
 
     /// Returns the approximate memory use in bytes, including the row.
     pub(crate) fn size(&self) -> usize {
-        let mut size = self.row.event.size() + self.address.size();
+        let event = &self.row.event;
+        let mut size = event.size() + self.address.size();
 
-        let shares_payload = std::ptr::eq(self.body(), self.row.event.payload().as_bytes());
-        if !shares_payload {
+        let is_body = |bytes: &[u8]| std::ptr::eq(self.body(), bytes);
+        if !is_body(event.json().map_or(event.payload().as_bytes(), |json| json)) {
             size += self.body.len();
         }
         // A custom payload is kept twice, raw and encoded.

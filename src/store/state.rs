@@ -189,7 +189,11 @@ pub(super) fn parse_first_published_at(raw: &RawDocument) -> Option<Date> {
 
 /// Reads a number of any type, because other writers choose their own.
 pub(crate) fn get_i64(raw: &RawDocument, field: &str) -> Option<i64> {
-    match raw.get(field).ok()?? {
+    to_i64(raw.get(field).ok()??)
+}
+
+pub(super) fn to_i64(number: RawBsonRef<'_>) -> Option<i64> {
+    match number {
         RawBsonRef::Int32(number) => Some(number.into()),
         RawBsonRef::Int64(number) => Some(number),
         RawBsonRef::Double(number) if number.is_finite() => Some(number as i64),

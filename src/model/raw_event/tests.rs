@@ -2,6 +2,7 @@ use bson::{JavaScriptCodeWithScope, doc};
 use proptest::prelude::*;
 
 use super::*;
+use crate::routing::encoding::to_json;
 
 impl From<EventData> for RawEvent {
     fn from(event: EventData) -> Self {
@@ -28,7 +29,7 @@ impl PartialEq for RawEvent {
 }
 
 fn parse(fields: Document) -> RawEvent {
-    RawEvent::parse(&RawDocumentBuf::try_from(fields).unwrap(), None).unwrap()
+    RawEvent::parse(&RawDocumentBuf::try_from(fields).unwrap(), None, to_json).unwrap()
 }
 
 fn bytes() -> bson::Binary {
@@ -41,7 +42,7 @@ fn bytes() -> bson::Binary {
 fn only_bytes_with_a_content_type_are_binary() {
     let content_type = |mut fields: Document| {
         fields.insert("name", "placed");
-        let event = RawEvent::parse(&RawDocumentBuf::try_from(fields).unwrap(), None);
+        let event = RawEvent::parse(&RawDocumentBuf::try_from(fields).unwrap(), None, to_json);
         event.ok().map(|it| it.payload().content_type().is_some())
     };
     let binary = |content_type: bson::Bson| {
@@ -85,6 +86,21 @@ fn json_event_decodes_like_a_bson_event() {
 }
 
 #[test]
+fn converted_payload_is_the_default_one_and_counts_as_memory() {
+    for fields in [
+        doc! { "payload": { "b": 2 }, "state": { "a": 1 } },
+        doc! { "name": "placed", "state": null, "payload": { "a": 1 } },
+    ] {
+        let event = parse(fields);
+        assert_eq!(event.json().unwrap(), &br#"{"a":1}"#[..]);
+        assert!(event.size() >= event.payload().as_bytes().len() + 7);
+    }
+
+    let text = "x".repeat(MAX_CONVERTED_BYTES);
+    assert_eq!(parse(doc! { "state": { "a": text } }).json(), None);
+}
+
+#[test]
 fn decoded_copy_lives_as_long_as_its_handles() {
     let event = RawEvent::from(Change::created(doc! { "_id": 7 }));
     let outer = event.decoded();
@@ -119,7 +135,7 @@ proptest! {
         let index = index.index(bytes.len());
         bytes[index] = byte;
         if let Ok(fields) = RawDocument::from_bytes(&bytes) {
-            let problem = RawEvent::parse(fields, None).err().unwrap_or_default();
+            let problem = RawEvent::parse(fields, None, to_json).err().unwrap_or_default();
             let is_invalid = problem.starts_with("event is invalid BSON");
             prop_assert_eq!(is_invalid, Document::try_from(fields).is_err());
         }

@@ -13,14 +13,16 @@ use crate::{
     model::{
         canonical,
         lane::LANES,
-        raw_event::{RawEvent, validate},
+        raw_event::{RawEvent, fields::Fields, validate},
         row::{Date, MAX_KEY_LEN, Row, RowRef, Sequence, Stamp},
     },
+    routing::encoding::to_json,
     store::{
-        Defect, Fetched, Malformed, StoreOptions, StoredId,
+        Defect, Fetched, Malformed, RemainingRoutes, StoreOptions, StoredId,
         evidence::Evidence,
         fetched::{DIGEST_MISMATCH, DIGEST_MISSING, NOT_UTF8},
-        id, state,
+        id,
+        state::{self, to_i64},
     },
 };
 
@@ -96,10 +98,13 @@ pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
     let malformed = |defect, problem: &str| describe_malformed(raw, options, defect, problem);
     let invalid = |problem: &str| malformed(Defect::Invalid, problem);
 
+    let fields = Fields::read(raw).map_err(|_| invalid(NOT_UTF8))?;
+
     // `pending` is the time, in Unix milliseconds, until which only the writer may publish the row.
-    let pending = get_i64(raw, "pending").ok_or_else(|| invalid("pending is not a number"))?;
-    let not_before = decode_not_before(raw, pending).map_err(invalid)?;
-    let sequence = decode_sequence(raw).map_err(invalid)?;
+    let pending = fields.get("pending").ok().and_then(to_i64);
+    let pending = pending.ok_or_else(|| invalid("pending is not a number"))?;
+    let not_before = decode_not_before(&fields, pending).map_err(invalid)?;
+    let sequence = decode_sequence(&fields).map_err(invalid)?;
     let row = Row {
         id: stored_id(raw)
             .and_then(StoredId::into_valid)
@@ -112,23 +117,25 @@ pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
         // A stamp tells apart rows that reuse one id. MongoDB stores none, and `None` means that it
         // is derived from `pending` and `lane`.
         stamp: None,
-        event: decode_event(raw).map_err(|problem| invalid(&problem))?,
+        event: decode_event(&fields).map_err(|problem| invalid(&problem))?,
         // Whether the Toa framework delivers this row itself, so that we must not modify it.
-        is_toa_managed: is_toa_managed(raw, options.takes_over),
+        is_toa_managed: fields.has(OUTSTANDING) && is_toa_managed(raw, options.takes_over),
         // The calls and events that led Toa to write the row, by which Toa detects cycles.
-        trail: read_trail(raw),
+        trail: read_trail(&fields),
     };
 
-    match raw.get("digest") {
-        Ok(None | Some(RawBsonRef::Null)) if options.require_digest => {
-            return Err(invalid(DIGEST_MISSING));
-        }
-        Ok(None | Some(RawBsonRef::Null)) => {}
-        Ok(Some(RawBsonRef::Binary(digest))) if has_digest(&row.event, digest.bytes) => {}
+    match fields.get("digest") {
+        Ok(RawBsonRef::Null) if options.require_digest => return Err(invalid(DIGEST_MISSING)),
+        Ok(RawBsonRef::Null) => {}
+        Ok(RawBsonRef::Binary(digest)) if has_digest(&row.event, digest.bytes) => {}
         _ => return Err(malformed(Defect::Altered, DIGEST_MISMATCH)),
     }
 
-    let remaining = state::parse_remaining(raw).map_err(invalid)?;
+    let remaining = if fields.has("deliveries") {
+        state::parse_remaining(raw).map_err(invalid)?
+    } else {
+        RemainingRoutes::All
+    };
     Ok((Arc::new(row), remaining))
 }
 
@@ -151,8 +158,9 @@ fn describe_malformed(
     })
 }
 
-fn read_trail(raw: &RawDocument) -> Vec<String> {
-    raw.get_array("trail")
+fn read_trail(fields: &Fields<'_>) -> Vec<String> {
+    let trail = fields.get("trail").ok().and_then(RawBsonRef::as_array);
+    trail
         .into_iter()
         .flatten()
         .filter_map(|hop| Some(hop.ok()?.as_str()?.to_owned()))
@@ -224,26 +232,26 @@ pub(crate) fn read_stamp(raw: &RawDocument) -> Option<Stamp> {
     Stamp::derive(get_i64(raw, "pending")?, decode_lane(raw)?)
 }
 
-fn decode_not_before(raw: &RawDocument, pending: i64) -> Result<Option<i64>, &'static str> {
-    match raw.get("notBefore") {
-        Ok(None | Some(RawBsonRef::Null)) => Ok(None),
-        Ok(Some(RawBsonRef::DateTime(date))) if date.timestamp_millis() <= pending => {
+fn decode_not_before(fields: &Fields<'_>, pending: i64) -> Result<Option<i64>, &'static str> {
+    match fields.get("notBefore") {
+        Ok(RawBsonRef::Null) => Ok(None),
+        Ok(RawBsonRef::DateTime(date)) if date.timestamp_millis() <= pending => {
             Ok(Some(date.timestamp_millis()))
         }
-        Ok(Some(RawBsonRef::DateTime(_))) => Err("pending is earlier than notBefore"),
+        Ok(RawBsonRef::DateTime(_)) => Err("pending is earlier than notBefore"),
         _ => Err("notBefore is not a date"),
     }
 }
 
-pub(crate) fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'static str> {
-    if matches!(raw.get("seq"), Ok(None | Some(RawBsonRef::Null))) {
+pub(crate) fn decode_sequence(fields: &Fields<'_>) -> Result<Option<Sequence>, &'static str> {
+    if !fields.has("seq") {
         return Ok(None);
     }
 
-    let number = get_i64(raw, "seq").filter(|&number| number > 0);
-    let key = raw
-        .get_str("key")
-        .ok()
+    let get = |name| fields.get(name).ok();
+    let number = get("seq").and_then(to_i64).filter(|&number| number > 0);
+    let key = get("key")
+        .and_then(RawBsonRef::as_str)
         .filter(|key| (1..=MAX_KEY_LEN).contains(&key.len()));
 
     Ok(Some(Sequence {
@@ -261,8 +269,9 @@ pub(super) fn read_sequence(raw: &RawDocument) -> Option<Sequence> {
 }
 
 pub(crate) fn decode_lane(raw: &RawDocument) -> Option<u8> {
-    let lane = u8::try_from(get_i64(raw, "lane")?).ok()?;
-    let is_integer = match raw.get("lane").ok()?? {
+    let value = raw.get("lane").ok()??;
+    let lane = u8::try_from(to_i64(value)?).ok()?;
+    let is_integer = match value {
         RawBsonRef::Double(number) => number.fract() == 0.0,
         RawBsonRef::Decimal128(number) => number.to_string().parse::<f64>().ok()?.fract() == 0.0,
         _ => true,
@@ -270,13 +279,13 @@ pub(crate) fn decode_lane(raw: &RawDocument) -> Option<u8> {
     (is_integer && lane < LANES).then_some(lane)
 }
 
-fn decode_event(raw: &RawDocument) -> Result<RawEvent, String> {
-    let event = raw
-        .get_document("event")
-        .map_err(|_| "event is not a document")?;
-    match raw.get("headers") {
-        Ok(None | Some(RawBsonRef::Null)) => RawEvent::parse(event, None),
-        Ok(Some(RawBsonRef::Document(headers))) => RawEvent::parse(event, Some(headers)),
+fn decode_event(fields: &Fields<'_>) -> Result<RawEvent, String> {
+    let Ok(RawBsonRef::Document(event)) = fields.get("event") else {
+        return Err("event is not a document".into());
+    };
+    match fields.get("headers") {
+        Ok(RawBsonRef::Null) => RawEvent::parse(event, None, to_json),
+        Ok(RawBsonRef::Document(headers)) => RawEvent::parse(event, Some(headers), to_json),
         _ => Err("headers is neither a document nor null".into()),
     }
 }

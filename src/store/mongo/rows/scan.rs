@@ -177,7 +177,10 @@ impl RowCursor for Batches {
     async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>> {
         let raw = timed(&self.store.rows(), MORE_OPERATION, self.cursor.try_next()).await?;
         let store = self.store.clone();
-        Ok(raw.map(|raw| Box::new(Batch { store, raw }) as _))
+        Ok(raw.map(|raw| {
+            let len = documents(&raw).count();
+            Box::new(Batch { store, raw, len }) as _
+        }))
     }
 }
 
@@ -200,6 +203,7 @@ impl RowCursor for Peeked {
 struct Batch {
     store: MongoStore,
     raw: RawBatch,
+    len: usize,
 }
 
 impl RowBatch for Batch {
@@ -208,7 +212,7 @@ impl RowBatch for Batch {
     }
 
     fn len(&self) -> usize {
-        documents(&self.raw).count()
+        self.len
     }
 
     fn size(&self) -> usize {

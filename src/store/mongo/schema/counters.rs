@@ -21,6 +21,7 @@ use mongodb::{
 use super::ddl::KEYS_INDEX;
 use crate::{
     error::{NAMESPACE_EXISTS, Result},
+    model::raw_event::fields::Fields,
     store::{
         BATCH_SIZE,
         check::{Drift, DriftKind},
@@ -186,8 +187,9 @@ impl MongoStore {
 fn latest(rows: &[RawDocumentBuf]) -> Latest {
     let mut latest = Latest::new();
     for row in rows {
-        if let (Ok(Some(sequence)), Some(lane)) =
-            (codec::decode_sequence(row), codec::decode_lane(row))
+        if let Ok(fields) = Fields::read(row)
+            && let Ok(Some(sequence)) = codec::decode_sequence(&fields)
+            && let Some(lane) = codec::decode_lane(row)
         {
             let entry = latest.entry(sequence.key).or_default();
             *entry = (sequence.number, lane).max(*entry);
