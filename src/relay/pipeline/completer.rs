@@ -24,14 +24,10 @@
 
 mod rejected;
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    pin::pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures::future::join_all;
+use hashbrown::HashMap;
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,

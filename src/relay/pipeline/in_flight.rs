@@ -15,10 +15,11 @@
 //! same limit, counted separately for polled rows and all others. Reaching it applies backpressure.
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet, VecDeque},
+    collections::{BTreeSet, HashSet, VecDeque},
     sync::{Arc, Mutex, MutexGuard},
 };
 
+use hashbrown::HashMap;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{

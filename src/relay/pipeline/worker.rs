@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use tokio::{
     sync::mpsc,
     task::{JoinSet, yield_now},
@@ -218,7 +218,13 @@ impl Worker {
                 () = &mut stopped, if !jobs.is_closed() => jobs.close(),
                 // Never completes. Polling it keeps the driver's availability current.
                 () = &mut monitor => {}
-                Some(finished) = sending.next() => queues.finish(finished),
+                Some(finished) = sending.next() => {
+                    queues.finish(finished);
+                    // Batches often end together, and their outcomes are cheaper to pass on at once.
+                    while let Some(Some(finished)) = sending.next().now_or_never() {
+                        queues.finish(finished);
+                    }
+                }
                 // Render in slices, and yield to other tasks before each one.
                 () = yield_now(), if is_rendering => receive(&mut queues, None, &mut jobs),
                 first = jobs.recv(), if is_receiving && !is_rendering => {

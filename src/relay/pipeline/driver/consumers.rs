@@ -1,6 +1,8 @@
 //! Tracks which partitions and events of a sink have had a consumer. Performs no I/O.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+
+use hashbrown::HashMap;
 
 use crate::{registry::ConsumerHistory, routing::message::Message, sink::Outcome};
 

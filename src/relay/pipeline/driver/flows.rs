@@ -6,8 +6,9 @@
 //!
 //! A sink that sends batches has only one flow, because separate flows would not fill them.
 
-use std::{collections::HashMap, time::Duration};
+use std::time::Duration;
 
+use hashbrown::HashMap;
 use tokio::time::Instant;
 
 use crate::{routing::message::Message, sink::Limits, util::hash::hash_of};

@@ -3,8 +3,9 @@
 //! A *partition* is a part of a sink that fails independently, such as an exchange. `WHOLE_SINK` is
 //! the unnamed default. Within a partition, single event names can fail while the others work.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
+use hashbrown::HashMap;
 use tokio::time::Instant;
 
 use super::{WHOLE_SINK, call::SendResult, partition::Partition};
@@ -62,7 +63,7 @@ impl Partitions {
             self.evict();
         }
 
-        self.by_name.entry(name.to_owned()).or_insert_with(|| {
+        self.by_name.entry_ref(name).or_insert_with(|| {
             let mut new =
                 Partition::new(&self.limits, self.timeout, self.max_backoff, Instant::now());
 

@@ -78,6 +78,7 @@ impl SinkHandle {
         let _decoded = row.event.decoded();
         let name = row.event.name();
         let mut rendered = RenderedRow::default();
+        rendered.messages.reserve_exact(1);
         for route in attempts.routes.iter() {
             match self.render_route(row, route, attempts, deadline) {
                 Ok(Rendering::Message(message)) => match rendered.messages.first_mut() {

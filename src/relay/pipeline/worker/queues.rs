@@ -13,12 +13,13 @@
 
 use std::{
     cmp::Reverse,
-    collections::{HashMap, VecDeque},
+    collections::VecDeque,
     iter::{once, repeat},
     mem,
     time::Duration,
 };
 
+use hashbrown::HashMap;
 use tokio::time::Instant;
 
 use super::job::{Jobs, Reply, Run};
@@ -335,7 +336,7 @@ fn queue_for<'q>(
     driver: &Driver,
 ) -> &'q mut Queue {
     by_partition
-        .entry(message.partition().to_owned())
+        .entry_ref(message.partition())
         .or_default()
         .entry(driver.group(message))
         .or_default()
