@@ -184,7 +184,7 @@ def chart(paths):
             shapes += bar(result, y, BAR_LENGTH / longest)
 
     y += ROW_HEIGHT + MARGIN // 2
-    caption = "Events per second relative to Debezium: the median and range of the rounds"
+    caption = "Events per second relative to Debezium, median and range. Blue is toa-outbox."
     height = y + MARGIN
     size = f'width="{WIDTH}" height="{height}"'
     lines = [

@@ -1,8 +1,8 @@
 //! The sidecar's instructions and allocations per event, counted by Valgrind's Callgrind.
 //!
-//! The counts hardly depend on the machine's load. They cover all threads, but not the kernel. Each
-//! case drains two backlogs, and the difference cancels startup and shutdown. The profiles stay in
-//! `target/bench`, for `callgrind_annotate`.
+//! Each case drains two backlogs, and the difference cancels startup and shutdown. The counts cover
+//! all threads, but not the kernel. Valgrind slows the relay down, which inflates periodic work
+//! such as librdkafka's statistics. The profiles stay in `target/bench`, for `callgrind_annotate`.
 
 use std::fs;
 

@@ -94,7 +94,7 @@ impl Store for Mongo {
             format!("capture.target={}", db.rows().namespace()),
             format!("transforms.outbox.type={router}"),
             "transforms.outbox.collection.field.event.key=key".into(),
-            // Otherwise a document is sent as Extended JSON, with numbers like `{"$numberInt": "5"}`.
+            // An unexpanded document is sent as Extended JSON, such as `{"$numberInt": "5"}`.
             // Text must not be expanded, which would parse it.
             format!("transforms.outbox.collection.expand.json.payload={is_document}"),
         ]

@@ -223,11 +223,16 @@ struct Log {
 impl Sidecar {
     /// Waits until the sidecar has acquired lanes, and returns when it first did.
     pub async fn wait_for_lanes(&self) -> Instant {
-        eventually(TIMEOUT, "the sidecar owns lanes", async || {
+        // A drain is measured from here, so `eventually` would poll too slowly.
+        let start = Instant::now();
+        loop {
+            if let Some(&started_at) = self.log.started_at.get() {
+                return started_at;
+            }
             self.assert_running();
-            self.log.started_at.get().copied()
-        })
-        .await
+            assert!(start.elapsed() < TIMEOUT, "the sidecar owns no lanes");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
     }
 
     /// Returns the row updates so far. A row that is retried counts once for each update.
