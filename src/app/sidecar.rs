@@ -42,6 +42,9 @@ use crate::{
 
 const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Spaces out the checks for recreated outboxes, which read the definition of each.
+const ID_CHECKS_PER_ROUND: usize = 10;
+
 /// The log message for an outbox that was discovered, but is not attached.
 const NOT_RELAYED: &str = "cannot relay an outbox, its rows wait";
 
@@ -215,6 +218,7 @@ impl Sidecar {
         };
         let records = maintenance("recording the ids of outboxes");
         let advances = maintenance("advancing watermarks");
+        let mut id_checks = 0;
 
         loop {
             sleep(MIN_DISCOVERY_INTERVAL).await;
@@ -242,7 +246,11 @@ impl Sidecar {
             let registry = &self.relay.registry.registry;
             // A recreated outbox has a new collection id. Record it, to recognize the outbox if it
             // is renamed later.
-            records.set_error(registry.record_ids(&snapshot).await.err().as_ref());
+            id_checks += ID_CHECKS_PER_ROUND;
+            if id_checks >= self.relay.dispatchers.list().len() {
+                id_checks = 0;
+                records.record(registry.record_ids(&snapshot).await);
+            }
             // A watermark is the position in MongoDB's oplog from which an ordered sink will read
             // an outbox that is not discovered yet. The oplog drops its oldest entries, so the
             // watermark must keep advancing.

@@ -178,8 +178,8 @@ impl Database for MongoDatabase {
         Ok(())
     }
 
-    async fn list_outboxes(&self, _: &NameFilter<'_>) -> Result<Vec<(String, bool)>> {
-        catalog::list_outboxes(&self.database()).await
+    async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>> {
+        catalog::list_outboxes(&self.database(), is_known).await
     }
 
     async fn sample_contents(&self, name: &str, _: bool) -> Result<SampledContents> {

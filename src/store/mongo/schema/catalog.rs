@@ -8,10 +8,10 @@ use super::ddl;
 use crate::{
     error::{Error, Result},
     store::{
-        SampledContents,
+        NameFilter, SampledContents,
         mongo::{
             codec::REQUIRED_FIELDS,
-            connection::request::{fetch_all, majority_collection},
+            connection::request::{fetch_all, majority_collection, primary},
         },
     },
 };
@@ -91,12 +91,36 @@ pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
     sampled.into_iter().flatten().collect()
 }
 
-pub(crate) async fn list_outboxes(database: &Database) -> Result<Vec<(String, bool)>> {
-    let collections = list_collections(database, outbox_filter()).await?;
-    Ok(collections
+/// Reads the validators, which are large, only of the outboxes that are not `is_known`.
+pub(crate) async fn list_outboxes(
+    database: &Database,
+    is_known: &NameFilter<'_>,
+) -> Result<Vec<(String, bool)>> {
+    // The driver's own method drops `nameOnly` if the filter has a type.
+    let command = doc! { "listCollections": 1, "filter": outbox_filter(), "nameOnly": true };
+    let request = async {
+        let cursor = database.run_cursor_command(command);
+        cursor
+            .selection_criteria(primary())
+            .await?
+            .try_collect()
+            .await
+    };
+    let entries: Vec<Document> = request
+        .await
+        .map_err(|error: DriverError| Error::store(LIST_OPERATION, database.name(), error))?;
+
+    let (known, unknown): (Vec<&str>, Vec<&str>) = entries
         .iter()
-        .map(|info| (info.name.clone(), is_initialized(info)))
-        .collect())
+        .filter_map(|entry| entry.get_str("name").ok())
+        .partition(|name| is_known(name));
+    let mut outboxes: Vec<_> = known.iter().map(|&name| (name.to_owned(), true)).collect();
+    if !unknown.is_empty() {
+        for info in list_collections(database, doc! { "name": { "$in": unknown } }).await? {
+            outboxes.push((info.name.clone(), is_initialized(&info)));
+        }
+    }
+    Ok(outboxes)
 }
 
 /// Returns the names and UUIDs of the matching collections, or none if the user may not list them.
