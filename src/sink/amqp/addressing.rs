@@ -6,6 +6,7 @@ use std::{
 };
 
 use bson::{Bson, Document};
+use serde::{Deserialize, Serialize};
 
 use crate::{
     error::BoxError,
@@ -34,7 +35,7 @@ pub(super) const NO_QUEUE_NAME: &str =
     "the default exchange routes by queue name; set `routing_key` to the queue";
 
 /// The type of a RabbitMQ exchange, which determines how it routes messages to queues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Deserialize, serde::Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum ExchangeType {
@@ -53,13 +54,7 @@ pub enum ExchangeType {
 
 impl fmt::Display for ExchangeType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Fanout => "fanout",
-            Self::Topic => "topic",
-            Self::Direct => "direct",
-            Self::Headers => "headers",
-            Self::ConsistentHash => "x-consistent-hash",
-        })
+        self.serialize(f)
     }
 }
 
