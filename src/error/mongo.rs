@@ -16,13 +16,11 @@ const STREAMS_DISABLED: &str = "modifyChangeStreams has not been run";
 impl Error {
     /// Reports a feature that needs a replica set. `reason` continues "a standalone server ...".
     pub(crate) fn standalone(database: &mongodb::Database, reason: &str) -> Self {
-        Self::Unsupported {
-            database: database.name().to_owned(),
-            problem: format!(
-                "a standalone server {reason}; run MongoDB as a replica set (one member is enough): \
-                 mongod --replSet rs0, then rs.initiate()"
-            ),
-        }
+        let problem = format!(
+            "a standalone server {reason}; run MongoDB as a replica set (one member is enough): \
+             mongod --replSet rs0, then rs.initiate()"
+        );
+        Self::unsupported(database.name(), problem)
     }
 
     /// Returns the source of an [`Error::Store`] that comes from MongoDB.

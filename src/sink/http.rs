@@ -261,7 +261,7 @@ impl Http {
                 let address = self.address();
                 let status = response.status;
                 let reason = format!("{address} responded with {status} to outdated credentials");
-                return Err(BatchError::Unavailable(reason.into()));
+                return Err(BatchError::unavailable(reason));
             }
         }
 

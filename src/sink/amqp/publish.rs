@@ -104,7 +104,7 @@ impl Shared {
             .ok_or_else(|| BatchError::unavailable("not connected to the broker"))?;
         // A batch for several exchanges cannot use the connection of one, so have it bisected.
         if is_mixed(batch) && self.has_isolated_exchange(batch) {
-            return Err(BatchError::Failed(ISOLATED.into()));
+            return Err(BatchError::failed(ISOLATED));
         }
 
         let is_retry = batch.iter().any(|message| message.attempt > 1);
@@ -177,15 +177,15 @@ impl Shared {
             PublishError::Unsendable(outcome) => Ok(vec![outcome; batch.len()]),
             // One of several messages cannot be encoded. Publishing only the others would reorder
             // them, so have the batch bisected.
-            PublishError::Invalid(reason) => Err(BatchError::Failed(reason.into())),
+            PublishError::Invalid(reason) => Err(BatchError::failed(reason)),
             // The exchange cannot be used, whatever the messages are.
-            PublishError::Unavailable(reason) => Err(BatchError::Unavailable(reason.into())),
+            PublishError::Unavailable(reason) => Err(BatchError::unavailable(reason)),
 
             // The batch has several exchanges. Bisecting it will show which one is at fault.
             PublishError::Missing(reason) | PublishError::ChannelClosed(reason)
                 if is_mixed(batch) =>
             {
-                Err(BatchError::Failed(reason.into()))
+                Err(BatchError::failed(reason))
             }
             // The exchange no longer exists.
             PublishError::Missing(mut reason) => {
@@ -194,7 +194,7 @@ impl Shared {
                 if batch[0].has_had_consumer {
                     reason += &format!("; {}", restoration_hint(&batch[0].sink, exchange));
                 }
-                Err(BatchError::Unavailable(reason.into()))
+                Err(BatchError::unavailable(reason))
             }
 
             // The message was alone on its channel, so it is the cause.
@@ -205,7 +205,7 @@ impl Shared {
             // frames that it still has queued, and the broker answers those with a `CHANNEL_ERROR`.
             PublishError::ChannelClosed(reason) => {
                 self.isolation.isolate(exchange);
-                Err(BatchError::Failed(reason.into()))
+                Err(BatchError::failed(reason))
             }
 
             // A message made the broker close the connection. On the shared connection, it may have
@@ -213,9 +213,9 @@ impl Shared {
             PublishError::ConnectionClosed(reason) => {
                 self.isolation.isolate(exchange);
                 if is_isolated {
-                    Err(BatchError::Failed(reason.into()))
+                    Err(BatchError::failed(reason))
                 } else {
-                    Err(BatchError::Unavailable(reason.into()))
+                    Err(BatchError::unavailable(reason))
                 }
             }
             // No message explains the loss, as after a network failure or a broker shutdown.

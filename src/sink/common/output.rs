@@ -30,7 +30,7 @@ pub(crate) trait Output: Send + Sync + Sized + 'static {
         if self.status().set_error(Some(reason.clone())) {
             spawn(probe_until_ready(Arc::downgrade(self)));
         }
-        BatchError::Unavailable(reason.into())
+        BatchError::unavailable(reason)
     }
 }
 

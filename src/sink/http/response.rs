@@ -124,7 +124,7 @@ impl Response {
             // The body may hold a disposition that cannot be read. It may have been meant as a
             // refusal, so do not trust the 2xx.
             Err(reason) if self.status.is_success() => {
-                return Err(BatchError::Failed(format!("{reason}{excerpt}").into()));
+                return Err(BatchError::failed(format!("{reason}{excerpt}")));
             }
             Err(_) => (self.status_outcome(excerpt), HashMap::new()),
         };

@@ -382,7 +382,7 @@ impl<'a> BatchState<'a> {
     /// Fails if the reason `is_outage`, and the batch has ended without any outcome.
     pub(super) fn postpone(&mut self, reason: String, is_outage: bool) -> Result<(), BatchError> {
         if is_outage && self.is_done() && self.outcomes.iter().all(Option::is_none) {
-            return Err(BatchError::Unavailable(reason.into()));
+            return Err(BatchError::unavailable(reason));
         }
         self.default_outcome = Outcome::throttled(reason, None);
         Ok(())

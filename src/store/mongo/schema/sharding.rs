@@ -34,12 +34,11 @@ async fn shard_key(database: &Database, namespace: &str) -> Result<Option<Docume
     let query = catalog.find_one(doc! { "_id": namespace, "unsplittable": { "$ne": true } });
     match timed(&catalog, "reading the shard key", query).await {
         Ok(entry) => Ok(entry.map(|entry| entry.get_document("key").cloned().unwrap_or_default())),
-        Err(error) if error.is_unauthorized() => Err(Error::Unsupported {
-            database: database.name().to_owned(),
-            problem: "shard keys cannot be checked without privilege find on config.collections; \
-                      run db.grantRolesToUser(USER, [{ role: \"read\", db: \"config\" }])"
-                .into(),
-        }),
+        Err(error) if error.is_unauthorized() => Err(Error::unsupported(
+            database.name(),
+            "shard keys cannot be checked without privilege find on config.collections; \
+             run db.grantRolesToUser(USER, [{ role: \"read\", db: \"config\" }])",
+        )),
         Err(error) => Err(error),
     }
 }
