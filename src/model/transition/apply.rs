@@ -293,11 +293,6 @@ impl PendingDelivery {
     fn is_waiting(&self, now: Date) -> bool {
         self.error.is_some() && self.next_attempt_at > Some(now.0)
     }
-
-    fn back_off(&mut self, until: i64, error: &Reason) {
-        self.next_attempt_at = Some(until);
-        self.error = Some(error.clone());
-    }
 }
 
 impl DeadDelivery {
@@ -419,20 +414,19 @@ impl RowState {
                 attempt,
                 delay,
                 error,
-            } => {
-                if let Some(entry) = self.delivery_at(route, *attempt) {
-                    entry.back_off(now.0 + millis(*delay), error);
-                    entry.attempt = attempt.next();
-                }
             }
-            DeliveryUpdate::Postponed {
+            | DeliveryUpdate::Postponed {
                 attempt,
                 delay,
                 error,
                 ..
             } => {
                 if let Some(entry) = self.delivery_at(route, *attempt) {
-                    entry.back_off(now.0 + millis(*delay), error);
+                    entry.next_attempt_at = Some(now.0 + millis(*delay));
+                    entry.error = Some(error.clone());
+                    if update.uses_attempt() {
+                        entry.attempt = attempt.next();
+                    }
                 }
             }
 
