@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
-use mongodb::{ClientSession, Collection, Database, IndexModel, options::IndexOptions};
+use mongodb::{ClientSession, Collection, Database, IndexModel};
 
 use crate::{
     client::{
         dedup::{InboxMessage, dedup_key},
         outbox::commit::{Session, TransactionContext, run_transaction, start_session},
     },
-    error::{AsStdError, Error, NAMESPACE_NOT_FOUND, Result, code, is_refused},
-    store::mongo::connection::server::Hello,
+    error::{
+        AsStdError, Error, INDEX_OPTIONS_CONFLICT, NAMESPACE_NOT_FOUND, Result, code, is_refused,
+    },
+    store::mongo::{connection::server::Hello, ttl_index},
 };
 
 const DEFAULT_COLLECTION: &str = "inbox";
@@ -25,7 +27,6 @@ const RETENTION: Duration = Duration::from_hours(30 * 24);
 
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-const INDEX_OPTIONS_CONFLICT: i32 = 85;
 
 /// Makes consumers idempotent by recording the messages they have handled. Cheap to clone.
 ///
@@ -89,12 +90,7 @@ impl Inbox {
             return Err(Error::unsupported(database.name(), problem));
         }
 
-        // The TTL index expires each record `RETENTION` after its time `at`.
-        let options = IndexOptions::builder().expire_after(RETENTION).build();
-        let index = IndexModel::builder()
-            .keys(doc! { "at": 1 })
-            .options(options);
-        match inbox.records.create_index(index.build()).await {
+        match inbox.records.create_index(ttl_index(RETENTION)).await {
             // The index exists with other options, such as a custom retention period. Keep it.
             Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {}
             // This user may not create indexes, which is fine if an administrator has done it.

@@ -26,3 +26,4 @@ mod store;
 pub(crate) use collection::Interceptor;
 pub(crate) use collection::MongoStore;
 pub(crate) use connection::{clients::MongoDatabase, request::primary};
+pub(crate) use documents::ttl_index;

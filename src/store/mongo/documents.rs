@@ -344,7 +344,8 @@ fn query_time(document: &Document) -> Option<i64> {
     Some(document.get_datetime("now").ok()?.timestamp_millis())
 }
 
-fn ttl_index(retention: Duration) -> IndexModel {
+/// Returns an index that expires each document `retention` after its time `at`.
+pub(crate) fn ttl_index(retention: Duration) -> IndexModel {
     let expiry = IndexOptions::builder().expire_after(retention).build();
     ddl::index(doc! { "at": 1 }, expiry)
 }
