@@ -21,7 +21,7 @@ pub(crate) mod cache;
 mod consumers;
 pub(crate) mod cursors;
 pub(crate) mod discovery;
-mod edit;
+pub(crate) mod edit;
 mod health;
 mod issue;
 mod manifest;

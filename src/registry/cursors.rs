@@ -33,7 +33,9 @@ use std::{sync::Arc, time::Duration};
 
 use bson::{Bson, Document, Timestamp, doc};
 
-use super::{Registry, RegistrySnapshot, ReportedIssue, encode_pause, get_date, pause_id};
+use super::{
+    Registry, RegistrySnapshot, ReportedIssue, edit::set_optional, encode_pause, get_date, pause_id,
+};
 use crate::{
     error::Result,
     model::{
@@ -401,10 +403,7 @@ impl SinkCursor {
             ("deleted", cursor.deleted.clone().map(Bson::from)),
             ("at", Some(Date::now().into())),
         ] {
-            match value {
-                Some(value) => new.insert(field, value),
-                None => new.remove(field),
-            };
+            set_optional(&mut new, field, value);
         }
         new
     }

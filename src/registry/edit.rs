@@ -189,7 +189,7 @@ pub(super) fn is_listed(entry: &Document, routes: &[RouteId]) -> bool {
 }
 
 /// Accepts doubles and both integer types, in case the document was edited by hand.
-pub(super) fn get_number(document: &Document, field: &str) -> Option<i64> {
+pub(crate) fn get_number(document: &Document, field: &str) -> Option<i64> {
     match *document.get(field)? {
         Bson::Int32(number) => Some(number.into()),
         Bson::Int64(number) => Some(number),

@@ -13,6 +13,7 @@ use super::Outbox;
 use crate::{
     error::{Error, Result},
     model::{entity_fields::EntityFields, event::Change},
+    registry::edit::get_number,
     store::mongo::primary,
 };
 
@@ -103,7 +104,7 @@ impl Outbox {
 
             state.insert("_id", id.clone());
             let field = self.version_field();
-            state.insert(field, version(&origin, field) + 1);
+            state.insert(field, get_number(&origin, field).unwrap_or(0) + 1);
 
             let change = Change {
                 input: input.clone(),
@@ -303,15 +304,6 @@ fn version_filter(state: &Document, field: &str) -> Document {
 /// Compares literally. Without `$eq`, a document could be an operator, and a regex would be run.
 fn equals(field: &str, value: &Bson) -> Document {
     doc! { field: { "$eq": value } }
-}
-
-fn version(state: &Document, field: &str) -> i64 {
-    match state.get(field) {
-        Some(Bson::Int32(version)) => (*version).into(),
-        Some(Bson::Int64(version)) => *version,
-        Some(Bson::Double(version)) => *version as i64,
-        _ => 0,
-    }
 }
 
 /// Returns a random delay below a bound that doubles from 2 ms to 128 ms.
