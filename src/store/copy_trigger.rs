@@ -58,13 +58,9 @@ impl Identifier {
     pub(crate) fn as_str(&self) -> &str {
         &self.0
     }
-
-    /// Returns `true` if the name needs no quotes in an argument.
-    fn is_plain(&self) -> bool {
-        self.0.chars().all(is_plain)
-    }
 }
 
+/// Returns `true` if the character needs no quotes in an argument.
 fn is_plain(c: char) -> bool {
     c.is_alphanumeric() || "_- $".contains(c)
 }
@@ -83,7 +79,7 @@ impl FromStr for Identifier {
 /// The inverse of parsing.
 impl fmt::Display for Identifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_plain() {
+        if self.0.chars().all(is_plain) {
             return f.write_str(&self.0);
         }
         write!(f, "\"{}\"", self.0.replace('"', "\"\""))

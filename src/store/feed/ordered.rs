@@ -164,6 +164,8 @@ pub(crate) trait OrderedFeed: Send {
     async fn next(&mut self) -> Result<FeedEntry, FeedError>;
 }
 
+/// The default is the entry of an idle feed.
+#[derive(Default)]
 pub(crate) struct FeedEntry {
     /// The cursor enters this phase once it advances past the entry.
     pub(crate) phase: Phase,
@@ -205,13 +207,14 @@ pub(crate) enum StoredRow {
     Unfinished(Fetched),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// Existing rows are being made outstanding. Nothing is delivered yet.
     Snapshot,
     /// Existing rows are delivered in `_id` order.
     Backlog,
     /// New rows are delivered in commit order.
+    #[default]
     Stream,
 }
 

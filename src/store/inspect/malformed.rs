@@ -40,15 +40,6 @@ pub(crate) struct InvalidRows {
     pub(crate) examples: Vec<String>,
 }
 
-impl InvalidRows {
-    fn add(&mut self, problem: String) {
-        self.rows += 1;
-        if self.examples.len() < MAX_EXAMPLES {
-            self.examples.push(problem);
-        }
-    }
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct UnreadableReport {
     pub(crate) malformed: InvalidRows,
@@ -76,7 +67,11 @@ impl UnreadableReport {
             Defect::Invalid => &mut self.malformed,
             Defect::Altered => &mut self.altered,
         };
-        class.add(diagnosis.message);
+
+        class.rows += 1;
+        if class.examples.len() < MAX_EXAMPLES {
+            class.examples.push(diagnosis.message);
+        }
     }
 }
 

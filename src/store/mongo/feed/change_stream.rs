@@ -18,6 +18,7 @@ use crate::{
         feed::{
             Insert, InsertFeed, OutboxSet, Position,
             change_stream::{ChangeSource, ChangeStream, InsertEvent},
+            ordered::token_position,
         },
         mongo::{
             codec,
@@ -191,7 +192,7 @@ impl ChangeStream for InsertStream {
 
     fn cluster_time(&self) -> Option<Timestamp> {
         let token = self.resume_token()?;
-        let data = token.as_document()?.get_str("_data").ok()?;
+        let data = token_position(&token)?;
 
         // `_data` is hex: the timestamp type byte 0x82, then 4 bytes each of time and increment.
         let hex = data.strip_prefix("82")?;

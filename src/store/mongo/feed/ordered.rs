@@ -203,10 +203,7 @@ impl OrderedFeed for Feed<'_> {
                 .backlog
                 .as_ref()
                 .map(|rows| self.store.outbox.decode(rows.current())),
-            read_at: None,
-            is_deleted_toa_row: false,
-            token: None,
-            passed_rows: Vec::new(),
+            ..FeedEntry::default()
         })
     }
 }

@@ -456,16 +456,7 @@ impl OrderedFeed for Feed<'_> {
     /// After the last row of a poll, returns an entry without a row, which reports the due rows
     /// that bypass this feed. The next call polls again.
     async fn next(&mut self) -> Result<FeedEntry, FeedError> {
-        // `Stream` is the phase of normal delivery. The resume `token` and `is_deleted_toa_row`
-        // apply only to MongoDB.
-        let mut entry = FeedEntry {
-            phase: Phase::Stream,
-            row: None,
-            read_at: None,
-            is_deleted_toa_row: false,
-            token: None,
-            passed_rows: Vec::new(),
-        };
+        let mut entry = FeedEntry::default();
 
         loop {
             if let Some(record) = self.buffer.pop_front() {
