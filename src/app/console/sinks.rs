@@ -145,28 +145,28 @@ const COLUMNS: [&str; 7] = [
 /// Renders the status of one sink in one outbox, in the order of [`COLUMNS`].
 fn cells(health: &SinkHealth) -> Vec<Markup> {
     let sink = &health.status;
-    let rows_url = |state: &str| {
+    let count_link = |state: &str, count, is_truncated| {
         let fields = [
             ("sink", sink.sink.as_str()),
             ("outbox", &sink.outbox),
             ("state", state),
         ];
-        url("/rows", fields)
+        html! { a href=(url("/rows", fields)) { (format_count(count, is_truncated)) } }
     };
 
     vec![
         html! { (sink.title) },
         html! { (Vec::from_iter(sink.events.clone()).join(", ")) },
         state_badge(health.state),
-        html! { a href=(rows_url("backlog")) { (format_count(sink.backlog, sink.backlog_more)) } },
+        count_link("backlog", sink.backlog, sink.backlog_more),
         html! {
             @match &sink.oldest {
                 Some(oldest) => a href=(url("/row", [("id", oldest.row.as_str())])) { (format_millis(oldest.age.max(0))) },
                 None => "-",
             }
         },
-        html! { a href=(rows_url("retrying")) { (format_count(sink.retrying, sink.retrying_more)) } },
-        html! { a href=(rows_url("dead")) { (format_count(sink.dead, sink.dead_more)) } },
+        count_link("retrying", sink.retrying, sink.retrying_more),
+        count_link("dead", sink.dead, sink.dead_more),
     ]
 }
 
