@@ -125,9 +125,9 @@ impl SinkOptions {
     /// Delivers the events of each key in commit order, and different keys concurrently.
     ///
     /// The outbox's writers must number their rows; see
-    /// [`Component::ordered`](crate::Component::ordered). A key sends one *run* of consecutive rows
-    /// at a time, and the next once they are delivered or dead-lettered and that result is stored.
-    /// A crash therefore repeats at most one [run](Self::max_in_flight_per_key). A failing row
+    /// [`Component::ordered`](crate::Component::ordered). A key's next row is sent once the
+    /// previous one is accepted or dead-lettered, and the results are stored in batches. A crash
+    /// therefore repeats a key's [latest rows](Self::max_in_flight_per_key), in order. A failing row
     /// blocks only its key, until it is dead-lettered. With [`RetryPolicy::forever`], it never is.
     ///
     /// Replays, scheduled events and events without a key bypass the order. So do rows that have a

@@ -167,10 +167,11 @@ impl Plan<'_> {
                 self.registry = registry.load().await?;
             }
 
-            // Relays do not poll an outbox that rests. Tell them first, in case this process dies.
+            // Relays do not poll an outbox that rests, and even a discard can revive the deliveries
+            // to other sinks. Tell them first, in case this process dies.
             let outbox = item.store.outbox();
             let is_recent = |at: &Instant| at.elapsed() < ANNOUNCE_INTERVAL;
-            if is_replay && !dry_run && !announced.get(outbox).is_some_and(is_recent) {
+            if !dry_run && !announced.get(outbox).is_some_and(is_recent) {
                 announced.insert(outbox.to_owned(), Instant::now());
                 registry
                     .announce_replay(outbox, 2 * ANNOUNCE_INTERVAL)

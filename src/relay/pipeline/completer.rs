@@ -19,8 +19,8 @@
 //!   names. The *registry* stores the routes of all instances.
 //! - A *completion* holds the outcomes of one row on some of its routes.
 //! - The dispatcher *claims* a row's routes in memory, so that they are not sent twice at once.
-//! - A *run* is a sequence of rows that were sent in order, such as those of one key. Their
-//!   completions have equal `ack`s, and none is written before an earlier one.
+//! - A *chain* is the rows that a key or an ordered sink has in flight. Their completions have equal
+//!   `ack`s, and none is written before an earlier one.
 
 mod rejected;
 
@@ -301,7 +301,8 @@ impl Completer {
                 // The registry snapshot may have been stale, so repeat the update.
                 Ok(false) => chunks.push(chunk),
                 Err(error) if error.is_rejected_write() => {
-                    if let [Completion { row, .. }] = chunk {
+                    if let [completion @ Completion { row, .. }] = chunk {
+                        completion.reject();
                         self.rejections.report(row, &error);
                         refused.push((row.clone(), error.is_too_large()));
                     } else {
@@ -384,18 +385,20 @@ impl Completer {
         let mut by_outcome = HashMap::new();
         let mut by_plan = HashMap::new();
         let mut groups: Vec<(bool, UpdateGroup)> = Vec::new();
-        // The ack that identifies the run of the latest unfinished row.
-        let mut unfinished_run = &None;
+        // The ack that identifies the chain of the latest unfinished row.
+        let mut unfinished_chain = &None;
 
         for Completion {
             row, outcome, ack, ..
         } in batch
+            .iter()
+            .filter(|completion| !completion.follows_rejection())
         {
             // The cheap update is written first, so a row must not use it if an earlier row of its
-            // run needs the other update. A crash in between would leave only the earlier row
+            // chain needs the other update. A crash in between would leave only the earlier row
             // outstanding, and it would be sent again out of order. Nor can a row use it that is
             // *routed*, which means that it already lists its deliveries.
-            let follows_unfinished = ack.is_some() && ack == unfinished_run;
+            let follows_unfinished = ack.is_some() && ack == unfinished_chain;
             let may_finish = !outcome.is_routed && !follows_unfinished;
 
             let index = by_outcome.entry((outcome, may_finish)).or_insert_with(|| {
@@ -420,7 +423,7 @@ impl Completer {
             let (is_finished, group) = &mut groups[index];
             group.rows.push(row.clone());
             if !*is_finished {
-                unfinished_run = ack;
+                unfinished_chain = ack;
             }
         }
 
@@ -525,7 +528,9 @@ fn acknowledge(completions: Vec<Completion>, refused: &Refused) -> Vec<Rejected>
     let mut rejected = Vec::new();
     for mut completion in completions {
         let Some(&is_oversized) = refused.get(&completion.row) else {
-            if let Some(ack) = &completion.ack {
+            if let Some(ack) = &completion.ack
+                && !completion.follows_rejection()
+            {
                 ack.record(completion.written(false));
             }
             continue;
@@ -548,9 +553,9 @@ fn acknowledge(completions: Vec<Completion>, refused: &Refused) -> Vec<Rejected>
 /// Splits `completions` into rounds that must be written in sequence. A round has each id at most
 /// once, and a single value of [`by_writer`](RowOutcome::by_writer), which affects the routing.
 ///
-/// The completions of one run are adjacent within a round, and none precedes an earlier one.
+/// The completions of one chain are adjacent within a round, and none precedes an earlier one.
 fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
-    let ack_id = |completion: &Completion| completion.ack.as_ref().map(|ack| ack.order);
+    let ack_id = |completion: &Completion| completion.ack.as_ref().map(Ack::id);
     let mut rounds = BTreeMap::<_, Vec<_>>::new();
     // The first round that the next completion of each row id, and of each ack, may be in.
     let mut next_rounds = HashMap::with_capacity(completions.len());
@@ -576,14 +581,14 @@ fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
     rounds
 }
 
-/// Splits a round into concurrent updates. A run stays in one, or a crash could leave only its
+/// Splits a round into concurrent updates. A chain stays in one, or a crash could leave only its
 /// start outstanding, and the sink would end with an older row.
 fn chunks<'a>(round: &'a [&'a Completion]) -> impl Iterator<Item = &'a [&'a Completion]> {
     let mut len = 0;
     round.chunk_by(move |previous, next| {
         len += 1;
-        let is_same_run = previous.ack.is_some() && previous.ack == next.ack;
-        let continues = len < BATCH_SIZE || is_same_run;
+        let is_same_chain = previous.ack.is_some() && previous.ack == next.ack;
+        let continues = len < BATCH_SIZE || is_same_chain;
         if !continues {
             len = 0;
         }

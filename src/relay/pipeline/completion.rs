@@ -2,7 +2,7 @@
 
 use std::{
     mem,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -13,7 +13,7 @@ use crate::{
     model::{raw_event::RawEvent, row::RowRef},
     routing::routes::RouteSet,
     store::DeliveryUpdate,
-    util::{hash::hash_of, lock::lock},
+    util::lock::lock,
 };
 
 /// The part of an event that determines which routes match it.
@@ -57,9 +57,13 @@ pub(crate) struct Completion {
 /// Acks are equal if their completions must be written in the order of their arrival.
 #[derive(Clone)]
 pub(crate) struct Ack {
-    pub(super) order: u64,
     tally: Arc<Mutex<Tally>>,
+    chain: Option<Chain>,
 }
+
+/// Links the acks of the rows that one key has in flight. Holds the first of them whose update the
+/// server has rejected.
+pub(crate) type Chain = Arc<OnceLock<RowRef>>;
 
 struct Tally {
     unanswered: usize,
@@ -82,17 +86,15 @@ impl Ack {
             on_accepted: None,
             on_written: Some(sender),
         }));
-
-        let order = Arc::as_ptr(&tally).addr() as u64;
-        (Self { order, tally }, receiver)
+        (Self { tally, chain: None }, receiver)
     }
 
-    /// Makes the completions follow all earlier ones of `key`, and lets their updates linger. The
+    /// Makes the completions follow all earlier ones of `chain`, and lets their updates linger. The
     /// receiver fails unless the sink accepts every one of them.
-    pub(crate) fn follow_key(&mut self, key: &str) -> oneshot::Receiver<()> {
+    pub(crate) fn follow(&mut self, chain: Chain) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         lock(&self.tally).on_accepted = Some(sender);
-        self.order = hash_of(key);
+        self.chain = Some(chain);
         receiver
     }
 
@@ -122,11 +124,18 @@ impl Ack {
             let _ = sender.send(tally.worst);
         }
     }
+
+    pub(super) fn id(&self) -> usize {
+        match &self.chain {
+            Some(chain) => Arc::as_ptr(chain).addr(),
+            None => Arc::as_ptr(&self.tally).addr(),
+        }
+    }
 }
 
 impl PartialEq for Ack {
     fn eq(&self, other: &Self) -> bool {
-        self.order == other.order
+        self.id() == other.id()
     }
 }
 
@@ -156,6 +165,24 @@ impl Completion {
         self.ack
             .as_ref()
             .is_some_and(|ack| ack.answer(self.outstanding().is_empty()))
+    }
+
+    fn chain(&self) -> Option<&Chain> {
+        self.ack.as_ref()?.chain.as_ref()
+    }
+
+    /// Notes that the server has rejected the update.
+    pub(super) fn reject(&self) {
+        if let Some(chain) = self.chain() {
+            chain.get_or_init(|| self.row.clone());
+        }
+    }
+
+    /// Returns `true` if the update of another row of its key was rejected. This one must then stay
+    /// outstanding too, or a restart would end the key with that older row.
+    pub(super) fn follows_rejection(&self) -> bool {
+        let rejected = self.chain().and_then(|chain| chain.get());
+        rejected.is_some_and(|row| *row != self.row)
     }
 
     /// Returns `true` if this completion finishes the last of one sink's `routes`.

@@ -32,7 +32,7 @@ use crate::{
     model::{failure::Reason, row::RowRef},
     operations::{Operation, Operations},
     relay::pipeline::{
-        completion::{Ack, Completion, Written},
+        completion::{Ack, Chain, Completion, Written},
         dispatcher::Dispatcher,
         sendable::Sendable,
         sequencer::{
@@ -187,7 +187,7 @@ impl KeyOrderDelivery {
             // its rows again.
             if !is_available || !next.row.lease.deadline.is_valid() {
                 // The closure drops the run's first row unsent, and its `false` ends the run.
-                if let Some((key, len)) = keys.pop_run(|_| false) {
+                if let Some((key, len, _)) = keys.pop_run(|_| false) {
                     keys.stored(&key, len, Some(Setback::Retry));
                     keys.sent(key);
                 }
@@ -208,11 +208,11 @@ impl KeyOrderDelivery {
                 job.push(next.row);
                 job.admission.has_room()
             };
-            let Some((key, len)) = keys.pop_run(add_to_job) else {
+            let Some((key, len, chain)) = keys.pop_run(add_to_job) else {
                 break;
             };
 
-            let (ack, run) = self.follow_run(key, len, head);
+            let (ack, run) = self.follow_run(key, len, chain, head);
             job.end_run(len, &ack);
             sending.push(Box::pin(run));
         }
@@ -223,10 +223,16 @@ impl KeyOrderDelivery {
     }
 
     /// Returns the ack for a run of `len` rows, and a future that reports its progress to the keys.
-    fn follow_run(&self, key: Arc<str>, len: usize, head: Head) -> (Ack, impl Future<Output = ()>) {
+    fn follow_run(
+        &self,
+        key: Arc<str>,
+        len: usize,
+        chain: Chain,
+        head: Head,
+    ) -> (Ack, impl Future<Output = ()>) {
         let sequencer = &*self.sequencer;
         let (mut ack, written) = Ack::new(len);
-        let accepted = ack.follow_key(&key);
+        let accepted = ack.follow(chain);
         // Makes a rebalance wait for the run. The worker checks the lease again.
         let in_flight = &self.dispatcher.in_flight;
         let guard = in_flight.track_ordered(self.sink.routes, len);

@@ -118,7 +118,8 @@ enum PollKind {
     Fast,
 }
 
-/// Polls every interval, and earlier when woken, until cancelled. Polls never overlap.
+/// Polls every interval unless the outbox rests, and when woken, until cancelled. Polls never
+/// overlap.
 pub(crate) async fn run(pump: Arc<Mutex<Pump>>) {
     let mut schedule = {
         let pump = pump.lock().await;

@@ -14,7 +14,7 @@ use crate::{
     registry::Registry,
     relay::pipeline::{
         completion::{
-            Written,
+            Chain, Written,
             tests::{awaited, completion, dead, failed},
         },
         in_flight::Source,
@@ -391,6 +391,32 @@ async fn rejected_row_blocks_no_other_and_completes_once_it_is_allowed() {
     assert_eq!(b.try_recv(), Ok(Written::Finished));
     assert_eq!(outstanding().await.unwrap(), []);
     task.abort();
+}
+
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn rows_behind_a_rejected_row_of_their_key_stay_outstanding() {
+    let named = |id: &str| with(event("boiled", 1), doc! { "_id": id });
+    let (rows, store) = outbox_with(named("a")).await;
+    rows.insert_many(["b", "c", "d"].map(named)).await.unwrap();
+    reject(&rows, "b").await;
+    let (completer, _) = completer(|_| store).await;
+
+    // "c" shares the write of the rejected row, and "d" comes later.
+    let chain = Chain::default();
+    for ids in [&["a", "b", "c"][..], &["d"]] {
+        let completions = ids.iter().map(|id| {
+            let (mut ack, _) = Ack::new(1);
+            ack.follow(chain.clone());
+            let mut completion = completion(id, &[(1, DeliveryUpdate::Delivered)]);
+            completion.ack = Some(ack);
+            completion
+        });
+        completer.write(completions.collect()).await;
+    }
+
+    let outstanding = rows.distinct("_id", doc! { "published": false }).await;
+    assert_eq!(outstanding.unwrap(), ["b", "c", "d"].map(bson::Bson::from));
 }
 
 #[tokio::test]

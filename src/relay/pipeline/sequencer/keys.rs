@@ -37,7 +37,7 @@ use crate::{
         failure::Reason,
         row::{RowRef, Sequence},
     },
-    relay::pipeline::limit::WAIT_REFILL,
+    relay::pipeline::{completion::Chain, limit::WAIT_REFILL},
 };
 
 /// The number of active keys and rows to park at which offers are refused. As many idle keys are
@@ -122,6 +122,8 @@ struct ActiveKey<T> {
     /// The length of the next run. It is 1 after a failure, and doubles with each success.
     window: usize,
     in_flight: usize,
+    /// Links the rows in flight.
+    chain: Chain,
     is_resting: bool,
     /// Keeps the key from sending, and applies once it has no rows in flight.
     setback: Option<Setback>,
@@ -409,6 +411,7 @@ impl<T> Keys<T> {
             after: 0,
             window: self.max_run,
             in_flight: 0,
+            chain: Chain::default(),
             is_resting: false,
             setback: None,
             polled: Vec::new(),
@@ -601,13 +604,13 @@ impl<T> Keys<T> {
     }
 
     /// Passes the rows of the next run to `send`, which returns `false` to end the run early.
-    /// Returns the key and the number of rows.
+    /// Returns the key, the number of rows and the chain for their ack.
     ///
     /// The run must be passed to both [`sent`](Self::sent) and [`stored`](Self::stored).
     pub(crate) fn pop_run(
         &mut self,
         mut send: impl FnMut(Loaded<T>) -> bool,
-    ) -> Option<(Arc<str>, usize)> {
+    ) -> Option<(Arc<str>, usize, Chain)> {
         let name = self.ready.pop_front()?;
         let key = self.active.get_mut(&name)?;
         let max_len = key.window.min(self.max_in_flight - key.in_flight);
@@ -621,9 +624,13 @@ impl<T> Keys<T> {
             }
         }
 
+        // A rejected update concerns only the rows that are in flight with it.
+        if key.in_flight == 0 && key.chain.get().is_some() {
+            key.chain = Chain::default();
+        }
         key.in_flight += len;
         self.in_flight += len;
-        Some((name, len))
+        Some((name, len, key.chain.clone()))
     }
 
     /// Continues with the key. Call this once the sink has accepted its whole run, or else after
@@ -646,7 +653,10 @@ impl<T> Keys<T> {
         };
 
         key.in_flight -= len;
-        key.setback = key.setback.take().or(setback);
+        // The rows behind one that blocks the key may ask for a retry, before or after it.
+        if !matches!(key.setback, Some(Setback::Blocked { .. })) && setback.is_some() {
+            key.setback = setback;
+        }
         if mem::take(&mut key.is_resting) {
             self.advance(name.clone());
         }

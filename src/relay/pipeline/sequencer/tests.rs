@@ -90,7 +90,7 @@ fn offer(keys: &mut Keys<()>, key: usize, number: usize, read_at: Option<Instant
 
 fn pop_run(keys: &mut Keys<()>) -> Option<(Arc<str>, Vec<usize>)> {
     let mut run = Vec::new();
-    let (key, _) = keys.pop_run(|row| {
+    let (key, ..) = keys.pop_run(|row| {
         run.push(row.number as usize);
         true
     })?;
