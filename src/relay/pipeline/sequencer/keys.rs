@@ -45,7 +45,7 @@ use crate::{
 const MAX_KEYS: usize = 10_000;
 
 /// The number of rows in flight at which no key sends more. It lets the updates fill their batches.
-const MAX_IN_FLIGHT: usize = 6000;
+const MAX_IN_FLIGHT: usize = 4000;
 
 /// The most blocked keys that are remembered. Others only cost more lookups, and are not reported.
 const MAX_BLOCKED: usize = 1000;
@@ -710,6 +710,8 @@ impl<T> Keys<T> {
         }
         if key.in_flight > 0 {
             key.is_resting = true;
+            // Thousands of short keys rest at once.
+            key.queue.shrink_to_fit();
             if !may_send || key.has_more {
                 self.awaits_results = true;
             }
