@@ -375,6 +375,11 @@ impl Backlog for Table {
     }
 
     async fn idle_backlog(&self, max: Option<u64>) -> Result<Option<LaneBacklog>> {
+        // The query has no mark. Every row was new once, so that range shows if it would need one.
+        if self.marked_state(New).await?.mark.is_some() {
+            return Ok(None);
+        }
+
         let max = max.unwrap_or(u64::MAX).min(MAX_FINISHED);
         let sql = format!(
             "SELECT (SELECT count(*) FROM ({}) entries) FROM (SELECT 1) one \
