@@ -150,11 +150,11 @@ impl RegistrySnapshot {
     /// naming its outboxes alike.
     fn namespaces(&self) -> Vec<&str> {
         let manifests = self.outboxes.values().map(|record| &record.manifest);
-        let mut stored: BTreeSet<_> = manifests
-            .filter_map(|manifest| manifest.namespace.as_deref())
-            .collect();
         let current = &*self.naming.namespace;
-        stored.remove(current);
+        let stored: BTreeSet<_> = manifests
+            .filter_map(|manifest| manifest.namespace.as_deref())
+            .filter(|&namespace| namespace != current)
+            .collect();
         stored.into_iter().chain([current]).collect()
     }
 

@@ -104,9 +104,14 @@ impl MembershipSnapshot {
     /// Returns `true` if a live member sends the events of a route, perhaps under a wider pattern.
     pub(crate) fn is_covered(&self, outbox: &str, route: &RouteId) -> bool {
         let name = route_name(outbox, route);
-        self.live_in(&route.sink)
-            .flat_map(|member| member.routes.iter())
-            .any(|served| covers_route(served, &name))
+        self.live_in(&route.sink).any(|member| {
+            // A member lists the routes of all its outboxes, so try the cheap comparison first.
+            member.routes.contains(&*name)
+                || member
+                    .routes
+                    .iter()
+                    .any(|served| covers_route(served, &name))
+        })
     }
 
     /// Returns `false` if it is certain that no live instance runs `sink` for the outbox. A member

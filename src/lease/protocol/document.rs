@@ -90,19 +90,17 @@ impl GroupState {
     /// Ranking by id instead of by arrival gives an instance the same lanes in all its groups, so
     /// that one update usually completes a row for every sink.
     pub fn slot(&self, id: &str, route: &Route) -> Option<Slot> {
-        let serving = || {
-            self.members
-                .iter()
-                .filter(|member| member.routes.contains(route))
-                .take(LANES.into())
-        };
+        let serving: Vec<&str> = self
+            .members
+            .iter()
+            .filter(|member| member.routes.contains(route))
+            .take(LANES.into())
+            .map(|member| &*member.id)
+            .collect();
 
-        serving().find(|member| &*member.id == id)?;
-        let rank = serving().filter(|member| &*member.id < id).count();
-        Slot::new(
-            u8::try_from(rank).ok()?,
-            u8::try_from(serving().count()).ok()?,
-        )
+        serving.iter().find(|&&other| other == id)?;
+        let rank = serving.iter().filter(|&&other| other < id).count();
+        Slot::new(u8::try_from(rank).ok()?, u8::try_from(serving.len()).ok()?)
     }
 }
 

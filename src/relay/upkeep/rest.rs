@@ -84,7 +84,7 @@ fn is_watched(dispatcher: &Dispatcher) -> bool {
     let owned = dispatcher.lanes.lanes().list();
     let streamed = lock(&dispatcher.timer.streamed_lanes);
     !owned.is_empty()
-        && owned.iter().all(|lane| streamed.contains(lane))
+        && (owned == *streamed || owned.iter().all(|lane| streamed.contains(lane)))
         && dispatcher.progress.is_current(snapshot.now())
 }
 
