@@ -26,6 +26,9 @@ def enqueue(order, message):
 
 
 class EventConsumer(bootsteps.ConsumerStep):
+    # Celery's startup waits for a second without messages, so begin to consume only after it.
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
     def get_consumers(self, channel):
         return [Consumer(channel, queues=[placed], callbacks=[enqueue], accept=["json"])]
 
