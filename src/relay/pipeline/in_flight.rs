@@ -110,7 +110,8 @@ pub(crate) struct InFlight {
 
 #[derive(Default)]
 struct State {
-    rows: HashMap<RowRef, InFlightEntry>,
+    /// Boxed, because a table with constant turnover grows to about four slots per entry.
+    rows: HashMap<RowRef, Box<InFlightEntry>>,
     counts: Counts,
     /// The rows in flight to each ordered sink, keyed by the sink's routes.
     ordered: HashMap<RouteSet, usize>,
@@ -208,7 +209,7 @@ impl InFlight {
             is_held: true,
             ..InFlightEntry::default()
         };
-        state.rows.insert(id.clone(), entry);
+        state.rows.insert(id.clone(), Box::new(entry));
         Some(HoldGuard {
             in_flight: self.clone(),
             id,
@@ -358,7 +359,7 @@ impl InFlight {
         // Watch all rows at once, because a postponed row is soon claimed again.
         self.wait_until(|_| {
             let rows = &lock(&self.state).rows;
-            ids.retain(|id| rows.get(id).is_some_and(InFlightEntry::is_claimed));
+            ids.retain(|id| rows.get(id).is_some_and(|entry| entry.is_claimed()));
             ids.is_empty()
         })
         .await;

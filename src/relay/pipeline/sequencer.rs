@@ -34,6 +34,9 @@ use keys::{Keys, Loaded};
 const MAX_BYTES: usize = 8 << 20;
 const MIN_BYTES: usize = 512 << 10;
 
+/// The memory that a queued row needs besides its event.
+const ROW_OVERHEAD: usize = size_of::<Row>() + size_of::<Loaded<Sendable>>();
+
 /// Keys that make no progress hold up a poll for at most one interval divided by this.
 const WAIT_DIVISOR: u32 = 5;
 
@@ -100,7 +103,7 @@ pub(crate) fn load(
 
     Ok(Loaded {
         number,
-        bytes: row.event.size(),
+        bytes: row.event.size() + ROW_OVERHEAD,
         has_failed: error.is_some(),
         row: Sendable {
             row: row.clone(),

@@ -290,7 +290,8 @@ impl<T> Keys<T> {
     pub(crate) fn is_ready(&self, name: &str) -> bool {
         let is_open =
             |key: &ActiveKey<T>| key.queue.len() < key.capacity() && key.may_lead(self.polled);
-        let has_bytes = self.bytes + SHARE_BYTES <= self.budget / 2;
+        // Reading further ahead only takes memory.
+        let has_bytes = self.bytes <= self.budget / 4;
         let has_room = has_bytes && self.active.get(name).is_none_or(is_open);
         self.has_capacity() && (has_room || self.wait_deadline().is_none())
     }

@@ -443,6 +443,21 @@ async fn poll_waits_for_a_full_key_only_while_keys_progress() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn poll_reads_ahead_by_a_quarter_of_the_budget() {
+    // Each row takes one byte.
+    let mut keys = Keys::new(1, 1, 40, MAX_WAIT);
+    let read_at = Some(Instant::now());
+    for number in 1..=11 {
+        assert!(keys.is_ready("0"));
+        offer(&mut keys, 0, number, read_at);
+    }
+    assert!(!keys.is_ready("new"));
+
+    finish_run(&mut keys).unwrap();
+    assert!(keys.is_ready("new"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn poll_waits_in_proportion_to_the_queued_rows() {
     for (count, expected) in [(1, MAX_WAIT / 8), (100, MAX_WAIT)] {
         let mut keys = Keys::new(1, 1, BUDGET, MAX_WAIT);
