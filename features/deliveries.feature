@@ -137,7 +137,7 @@ Feature: Retries and dead letters
       And a consumer of every label
       And a sink "bad" subscribed to "tea.pots.created", which requests a pause
       When 2 instances start concurrently
-      And every lane has an owner
+      And the instances share the lanes
       And each instance creates 20 pots
       Then the sink "bad" is paused by the circuit "closed-for-tea"
       And no route other than "bad/created" is outstanding

@@ -24,7 +24,7 @@ Feature: Lane assignment
     @concurrent-relays
     Scenario: The lanes of a stopped instance are reassigned
       When 2 instances start concurrently
-      And every lane has an owner
+      And the instances share the lanes
       And one instance is shut down
       And a crashed writer leaves 300 rows
       Then "created" arrives exactly once for each of the 300 pots

@@ -67,7 +67,7 @@ Feature: Ordered sinks
       And a sink "warehouse" subscribed to "tea.pots.created"
       And the sink "warehouse" uses commit order
       When 2 instances start concurrently
-      And every lane has an owner
+      And the instances share the lanes
       And each instance creates 20 pots
       Then the sink "warehouse" accepts "created" for 40 pots once
       When one instance is shut down

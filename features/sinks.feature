@@ -113,7 +113,7 @@ Feature: Sinks
       Given a heartbeat interval of 2 s
       And a sink "search" subscribed to "tea.pots.*"
       When 2 instances start concurrently
-      And every lane has an owner
+      And the instances share the lanes
       And a crashed writer leaves 300 rows
       And each instance creates 40 pots
       Then the sink "search" accepts "created" for 380 pots once

@@ -2,7 +2,7 @@
 
 use bson::{Bson, Document, doc};
 use cucumber::{given, when};
-use test_support::{Store, now_millis, state};
+use test_support::{Store, TIMEOUT, eventually, now_millis, state};
 
 use super::{
     json,
@@ -160,4 +160,23 @@ async fn wait_all_lanes_polled(w: &mut TestWorld) {
     let rows: Vec<Document> = (0..128).map(|lane| probe_row(w, lane)).collect();
     w.insert_rows(rows).await;
     w.wait_published().await;
+}
+
+/// The first instance owns all lanes until the others have joined, which can take a heartbeat.
+#[when("the instances share the lanes")]
+async fn wait_lanes_shared(w: &mut TestWorld) {
+    let is_complete = |group: &Document| {
+        let members = group.get_array("members").unwrap();
+        let acknowledged = members
+            .iter()
+            .filter_map(Bson::as_document)
+            .filter(|member| member.get("ackedEpoch") == group.get("epoch"));
+        acknowledged.count() == w.services.len()
+    };
+    eventually(TIMEOUT, "every instance has joined", async || {
+        w.fixture.store.groups().await.iter().all(is_complete)
+    })
+    .await;
+
+    wait_all_lanes_polled(w).await;
 }
