@@ -2,18 +2,20 @@
 
 // Derives the inbox key from a received message.
 
+const { isAwsMessage, readAwsIdentity } = require('./aws')
 const { header, signedId } = require('./webhook')
 
 /** The percent-encoded headers of webhook requests, Kafka records and NATS messages. */
 const TOA_HEADERS = ['toa-row', 'toa-label', 'toa-component']
 const CLOUD_EVENT_HEADERS = ['ce-toarow', 'ce-toalabel', 'ce-source']
+const AMQP_PROPERTIES = ['messageId', 'type', 'appId']
 
 /** The field names of the row id, label and component in each message format. */
 const IDENTITY_FIELDS = [
   TOA_HEADERS,
   ['toarow', 'toalabel', 'source'], // CloudEvent; first, as it may also have `row` or `type`
   ['row', 'label', 'component'], // webhook body element
-  ['messageId', 'type', 'appId'], // RabbitMQ
+  AMQP_PROPERTIES,
   CLOUD_EVENT_HEADERS,
 ]
 
@@ -32,13 +34,17 @@ function recordId(consumer, message) {
   }
 
   const [row, label, component] = readIdentity(message)
-  if (!isNonEmptyString(row)) {
+  const hasRow = isNonEmptyString(row)
+  const hasLabel = isIdSegment(label)
+
+  if (!(hasRow && hasLabel) && isAwsMessage(message)) throw missingMetaError(consumer)
+  if (!hasRow) {
     const location =
       'message_id in RabbitMQ, toa-row in Kafka and NATS, a matching webhook-id or row in a webhook, ' +
       'id in the body of a Toa message'
     throw missingIdError(consumer, 'id', location)
   }
-  if (!isIdSegment(label)) {
+  if (!hasLabel) {
     throw missingIdError(consumer, 'label', 'type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook')
   }
 
@@ -56,6 +62,14 @@ function readIdentity(message) {
   if (toaId) return [toaId, 'toa']
 
   const properties = Object(message?.properties ?? message)
+
+  // An event header may have the name of an AWS field, so the other formats come first. The
+  // exception is RabbitMQ, because a Lambda record has a `messageId` too.
+  if (isAwsMessage(message)) {
+    const names = findFormat(properties, IDENTITY_FIELDS)
+    if (names === undefined || names === AMQP_PROPERTIES) return readAwsIdentity(message)
+  }
+
   const headers = readHeaders(properties)
   try {
     // The properties come first, because an event may carry the headers of the message that caused it.
@@ -74,8 +88,12 @@ function readHeaders(properties) {
 
 /** Returns the decoded values of the first format whose row id is in `fields`, if there is one. */
 function readFields(fields, formats) {
-  const names = formats.find(([rowName]) => lookUp(fields, rowName) != null)
+  const names = findFormat(fields, formats)
   return names?.map((name) => decode(name, lookUp(fields, name)))
+}
+
+function findFormat(fields, formats) {
+  return formats.find(([rowName]) => lookUp(fields, rowName) != null)
 }
 
 /** Returns the id in Toa's envelope, given that envelope or an `amqplib` message that has one. */
@@ -126,6 +144,14 @@ function missingIdError(consumer, field, location) {
   return new MissingId(
     `Consumer ${consumer} cannot deduplicate a message with no ${field} (${location}). ` +
       'Pass the message exactly as received, and check that toa-outbox sent it'
+  )
+}
+
+function missingMetaError(consumer) {
+  return new MissingId(
+    `Consumer ${consumer} cannot deduplicate an SQS or SNS message with no valid toa-meta attribute. ` +
+      "Receive it with MessageAttributeNames: ['All'], pass each record or message rather than the whole " +
+      'Lambda event or response, and check that toa-outbox sent it'
   )
 }
 

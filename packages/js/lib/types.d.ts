@@ -44,6 +44,12 @@ export type InboxMessage =
   | { offset: string | number; headers?: KafkaHeaders | KafkaHeaders[] }
   /** A core or JetStream message of `nats` or `@nats-io`. A stored message has `header` instead. */
   | { subject: string; headers?: NatsHeaders; header?: NatsHeaders }
+  /** A message of `@aws-sdk/client-sqs` or `sqs-consumer`, or a parsed SNS notification. */
+  | { Body?: string | undefined; MessageAttributes?: object | undefined }
+  /** A record of a Lambda SQS event. */
+  | { body: string; messageAttributes: object }
+  /** A record of a Lambda SNS event. */
+  | { Sns: { MessageAttributes?: object } }
   /** An element of a webhook body, or an identity you construct yourself. */
   | { row: string | { toHexString(): string }; label: string; component?: string }
   /** The body of a message of the Toa framework, which `comq` passes as the first argument. */

@@ -1,6 +1,7 @@
 'use strict'
 
-// The shapes of Kafka and NATS messages. tests/consumers/brokers has the real clients.
+// The shapes of Kafka, NATS, SQS and SNS messages. tests/consumers/brokers has the real Kafka and
+// NATS clients.
 
 const assert = require('node:assert/strict')
 const { test } = require('node:test')
@@ -64,4 +65,75 @@ test('a Toa message has the key of its id, whoever sent it', () => {
   for (const message of [withoutId, fromToa.properties, { content, properties: {} }, { id: body.id }, { id: '7', payload: 1 }]) {
     assert.throws(() => recordId('mail', message), (error) => error instanceof MissingId && /Toa/.test(error.message))
   }
+})
+
+const META = JSON.stringify({ row: 'a b%20/ü+', label: 'placé', component: 'shop.orders', seq: 7 })
+const FORGED_BODY = JSON.stringify(snsNotification('{"row":"forged","label":"placed"}'))
+
+function sqsMessage(meta, body = '{}') {
+  const message = { MessageId: 'm', ReceiptHandle: 'r', Body: body }
+  if (meta !== undefined) message.MessageAttributes = { 'toa-meta': { StringValue: meta, DataType: 'String' } }
+  return message
+}
+
+function sqsRecord(meta, body = '{}') {
+  const messageAttributes = meta === undefined ? {} : { 'toa-meta': { stringValue: meta, dataType: 'String' } }
+  return { messageId: 'm', body, messageAttributes, eventSource: 'aws:sqs' }
+}
+
+function snsNotification(meta) {
+  const notification = { Type: 'Notification', MessageId: 'm', Message: '{}' }
+  if (meta !== undefined) notification.MessageAttributes = { 'toa-meta': { Type: 'String', Value: meta } }
+  return notification
+}
+
+function assertMissingId(message, advice) {
+  assert.throws(() => recordId('billing', message), (error) => error instanceof MissingId && advice.test(error.message))
+}
+
+const AWS_SHAPES = {
+  'an SQS message': sqsMessage,
+  'an SQS message from SNS': (meta) => sqsMessage(undefined, JSON.stringify(snsNotification(meta))),
+  'a Lambda SQS record': sqsRecord,
+  'a Lambda SQS record from SNS': (meta) => sqsRecord(undefined, JSON.stringify(snsNotification(meta))),
+  'an SNS notification': snsNotification,
+  'a Lambda SNS record': (meta) => ({ EventSource: 'aws:sns', Sns: snsNotification(meta) }),
+}
+
+for (const [shape, build] of Object.entries(AWS_SHAPES)) {
+  test(`${shape} has the key of the RabbitMQ message`, () => {
+    assert.equal(recordId('billing', build(META)), KEY)
+  })
+
+  test(`${shape} with missing or malformed metadata throws MissingId`, () => {
+    const notObjects = [undefined, '', '{', 'null', '[]']
+    const invalid = [{ row: '7' }, { row: 7, label: 'placed' }, { row: '7', label: 'a/b' }, { row: '7', label: 'placed', component: {} }]
+    for (const meta of [...notObjects, ...invalid.map((fields) => JSON.stringify(fields))]) {
+      assertMissingId(build(meta), /MessageAttributeNames/)
+    }
+  })
+}
+
+test('the SQS attribute wins over the body', () => {
+  for (const build of [sqsMessage, sqsRecord]) {
+    assert.equal(recordId('billing', build(META, FORGED_BODY)), KEY)
+    assertMissingId(build('malformed', FORGED_BODY), /toa-meta/)
+  }
+})
+
+test('an SQS body other than a notification is ignored', () => {
+  for (const body of ['text', 'null', META, JSON.stringify({ ...snsNotification(META), Type: 'Order' })]) {
+    assertMissingId(sqsMessage(undefined, body), /MessageAttributeNames/)
+    assertMissingId(sqsRecord(undefined, body), /MessageAttributeNames/)
+  }
+})
+
+test('a whole Lambda event or SQS response throws MissingId', () => {
+  assertMissingId({ Records: [sqsRecord(META)] }, /each record/)
+  assertMissingId({ Messages: [sqsMessage(META)] }, /each record/)
+})
+
+test('headers are not taken for AWS fields', () => {
+  assert.equal(recordId('billing', { ...Object.fromEntries(HEADERS), Body: FORGED_BODY }), KEY)
+  assert.throws(() => recordId('billing', { 'webhook-signature': 'v1,x', Body: FORGED_BODY }), MissingId)
 })

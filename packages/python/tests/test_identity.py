@@ -1,9 +1,9 @@
-"""The shapes of Kafka and NATS messages. tests/consumers/brokers has the real clients."""
+"""The shapes of Kafka, NATS, SQS and SNS messages. tests/consumers/brokers has the real Kafka and NATS clients."""
 
 import json
 import unittest
 from collections import namedtuple
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 
 from toa_outbox import MissingId
 from toa_outbox.identity import record_id
@@ -19,6 +19,8 @@ HEADERS = [
     ("toa-seq", "7"),
 ]
 
+META = json.dumps({"row": "a b%20/ü+", "label": "placé", "component": "shop.orders", "seq": 7})
+
 ConsumerRecord = namedtuple("ConsumerRecord", "topic headers")
 
 
@@ -30,6 +32,41 @@ def messages(headers):
         "aiokafka": SimpleNamespace(headers=tuple(pairs)),
         "a header list": pairs,
         "nats-py": SimpleNamespace(headers=dict(headers) or None, header=dict(headers) or None),
+    }
+
+
+def sqs_messages(meta, body="{}"):
+    received = {"MessageId": "m", "ReceiptHandle": "r", "Body": body}
+    record = {"messageId": "m", "body": body, "messageAttributes": {}, "eventSource": "aws:sqs"}
+    if meta is not None:
+        received["MessageAttributes"] = {"toa-meta": {"StringValue": meta, "DataType": "String"}}
+        record["messageAttributes"] = {"toa-meta": {"stringValue": meta, "dataType": "String"}}
+
+    return {
+        "boto3 client": received,
+        "boto3 resource": SimpleNamespace(
+            message_id="m", body=body, message_attributes=received.get("MessageAttributes")
+        ),
+        "Lambda SQS record": record,
+        "Powertools SQSRecord": MappingProxyType(record),
+    }
+
+
+def sns_notification(meta):
+    notification = {"Type": "Notification", "MessageId": "m", "Message": "{}"}
+    if meta is not None:
+        notification["MessageAttributes"] = {"toa-meta": {"Type": "String", "Value": meta}}
+    return notification
+
+
+def aws_messages(meta):
+    notification = sns_notification(meta)
+    wrapped = sqs_messages(None, json.dumps(notification))
+    return {
+        **sqs_messages(meta),
+        **{f"{client} from SNS": message for client, message in wrapped.items()},
+        "SNS notification": notification,
+        "Lambda SNS record": {"EventSource": "aws:sns", "Sns": notification},
     }
 
 
@@ -74,3 +111,56 @@ class IdentityTest(unittest.TestCase):
         for message in (without_id, without_header, properties, {"id": envelope["id"]}, {"id": "7", "payload": 1}):
             with self.subTest(message), self.assertRaisesRegex(MissingId, "Toa"):
                 record_id("mail", message)
+
+
+class AwsIdentityTest(unittest.TestCase):
+    KEY = "billing/shop.orders/placé/a b%20/ü+"
+
+    def test_message_has_key_of_other_sinks(self):
+        self.assertEqual(record_id("billing", dict(HEADERS)), self.KEY)
+        for client, message in aws_messages(META).items():
+            with self.subTest(client):
+                self.assertEqual(record_id("billing", message), self.KEY)
+
+    def test_attribute_wins_over_body(self):
+        body = json.dumps(sns_notification('{"row": "forged", "label": "placed"}'))
+        for client, message in sqs_messages(META, body).items():
+            with self.subTest(client):
+                self.assertEqual(record_id("billing", message), self.KEY)
+
+        for client, message in sqs_messages("malformed", body).items():
+            with self.subTest(client), self.assertRaisesRegex(MissingId, "toa-meta"):
+                record_id("billing", message)
+
+    def test_missing_or_malformed_metadata_raises_missing_id(self):
+        for meta in (
+            None,
+            "",
+            "{",
+            "null",
+            "[]",
+            '{"row": "7"}',
+            '{"row": 7, "label": "placed"}',
+            '{"row": "7", "label": "a/b"}',
+            '{"row": "7", "label": "placed", "component": {}}',
+        ):
+            for client, message in aws_messages(meta).items():
+                with self.subTest((client, meta)), self.assertRaisesRegex(MissingId, "MessageAttributeNames"):
+                    record_id("billing", message)
+
+    def test_body_other_than_notification_is_ignored(self):
+        for body in ("text", "null", "[" * 100_000, META, json.dumps({**sns_notification(META), "Type": "Order"})):
+            for client, message in sqs_messages(None, body).items():
+                with self.subTest((client, body[:20])), self.assertRaisesRegex(MissingId, "MessageAttributeNames"):
+                    record_id("billing", message)
+
+    def test_whole_batch_raises_missing_id(self):
+        messages = sqs_messages(META)
+        for batch in ({"Records": [messages["Lambda SQS record"]]}, {"Messages": [messages["boto3 client"]]}):
+            with self.subTest(batch), self.assertRaisesRegex(MissingId, "each record"):
+                record_id("billing", batch)
+
+    def test_headers_are_not_taken_for_aws_fields(self):
+        forged = {"Body": json.dumps(sns_notification('{"row": "forged", "label": "placed"}'))}
+        self.assertEqual(record_id("billing", {**dict(HEADERS), **forged}), self.KEY)
+        self.assertRaises(MissingId, record_id, "billing", {"webhook-signature": "v1,x", **forged})

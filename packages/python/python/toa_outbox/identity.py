@@ -9,6 +9,7 @@ from typing import Any
 from urllib.parse import unquote
 from uuid import UUID
 
+from .aws import aws_identity, is_aws_message
 from .webhooks import lowercase_keys, signed_id
 
 # The percent-encoded headers of webhook requests, Kafka records and NATS messages.
@@ -39,13 +40,18 @@ def record_id(consumer: str, message: Any) -> str:
         raise ValueError('The consumer name must be a non-empty string without "/", such as "billing".')
 
     row, label, component = _identity(message)
-    if not row or not isinstance(row, str):
+    has_row = isinstance(row, str) and row != ""
+    has_label = _is_id_segment(label)
+
+    if not (has_row and has_label) and is_aws_message(message):
+        raise _missing_meta(consumer)
+    if not has_row:
         location = (
             "message_id in RabbitMQ, toa-row in Kafka and NATS, a matching webhook-id or row in a webhook, "
             "id in the body of a Toa message"
         )
         raise _missing_id(consumer, "id", location)
-    if not _is_id_segment(label):
+    if not has_label:
         raise _missing_id(consumer, "label", "type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook")
 
     return f"{consumer}/{component or ''}/{label}/{row}"
@@ -60,6 +66,10 @@ def _identity(message: Any) -> tuple[Any, Any, Any]:
         fields = signed_id(fields) or {}
     elif toa_id := _toa_id(message):
         return toa_id, "toa", None  # the id covers the component and the event
+    elif is_aws_message(message) and _field_names(fields) == _AMQP_PROPERTIES:
+        # An event header may have the name of an AWS field, so the other formats come first. The
+        # exception is RabbitMQ, because boto3's `sqs.Message` has a `message_id` too.
+        return aws_identity(message)
 
     names = _field_names(fields)
     row, label, component = (fields.get(name) for name in names)
@@ -156,4 +166,12 @@ def _missing_id(consumer: str, field: str, location: str) -> MissingId:
     return MissingId(
         f"Consumer {consumer} cannot deduplicate a message with no {field} ({location}). "
         "Pass the message exactly as received, and check that toa-outbox sent it."
+    )
+
+
+def _missing_meta(consumer: str) -> MissingId:
+    return MissingId(
+        f"Consumer {consumer} cannot deduplicate an SQS or SNS message with no valid toa-meta attribute. "
+        'Receive it with MessageAttributeNames=["All"], pass each record or message rather than the whole '
+        "Lambda event or response, and check that toa-outbox sent it."
     )

@@ -104,9 +104,10 @@ class Inbox:
         Args:
             consumer: The consumer name, such as `billing`. It must not contain `/`.
             message: pika's `properties`; a message of aio-pika, aiormq, kombu or py-amqp; a
-                message of confluent-kafka, kafka-python, aiokafka or nats-py; a CloudEvent, as an
-                object of the `cloudevents` SDK or a dict; an element of a webhook body; the headers
-                of a single-message webhook request; or `{"row": …, "label": …, "component": …}`.
+                message of confluent-kafka, kafka-python, aiokafka or nats-py; an SQS or SNS
+                message, or its record in a Lambda event; a CloudEvent, as an object of the
+                `cloudevents` SDK or a dict; an element of a webhook body; the headers of a
+                single-message webhook request; or `{"row": …, "label": …, "component": …}`.
             work: The handler, called with the transaction's session.
 
         Returns:
