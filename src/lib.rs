@@ -3,7 +3,7 @@
 //! A service that updates its database and then publishes an event loses the event if it crashes
 //! in between. A *transactional outbox* avoids this by inserting the event as a *row* of an outbox
 //! collection, in the same transaction as the state change. A *relay* then delivers each committed
-//! row to its *sinks*: RabbitMQ, Kafka, NATS, webhooks, files or your own code.
+//! row to its *sinks*: RabbitMQ, Kafka, NATS, SQS, SNS, webhooks, files or your own code.
 //!
 //! The relay runs inside your service, or as the `toa-outbox run` sidecar for services in other
 //! languages. Instances share the work through the database and need no other coordinator.
@@ -87,6 +87,7 @@
 //! - `kafka`: the Kafka sink, `Kafka`. Compiles librdkafka and links the system's OpenSSL.
 //!   `kafka-vendored` compiles OpenSSL too, and links it statically.
 //! - `nats`: the NATS JetStream sink, `Nats`.
+//! - `aws`: the Amazon SQS and SNS sinks, `Aws`.
 //! - `cel`: CEL expressions in a [`Template`].
 //! - `mongodb` (default): [`Outbox`] and [`Inbox`], and the MongoDB driver.
 //! - `mongodb-cloud-auth`: `MONGODB-AWS` and, in the binary, `MONGODB-OIDC` on Azure and GCP.
@@ -160,6 +161,10 @@ mod util;
 // The crates whose types appear in this API.
 #[cfg(feature = "nats")]
 pub use async_nats;
+#[cfg(feature = "aws")]
+pub use aws_config;
+#[cfg(feature = "aws")]
+pub use aws_sdk_sqs;
 pub use bson;
 #[cfg(feature = "amqp")]
 pub use lapin;
@@ -176,7 +181,7 @@ pub use uuid;
 pub use client::sql::{SqlDatabase, SqlInbox, SqlOutbox};
 pub use client::{
     builder::Builder,
-    dedup::{InboxMessage, ToaMessage, WebhookId},
+    dedup::{InboxMessage, LambdaRecord, ToaMessage, WebhookId},
     event::{Cancellation, Event},
     health::HealthReport,
     subscription::{Subscription, SubscriptionEvent},
@@ -209,6 +214,8 @@ pub use routing::{
 pub use settings::Settings;
 #[cfg(feature = "amqp")]
 pub use sink::amqp::{Amqp, ExchangeType};
+#[cfg(feature = "aws")]
+pub use sink::aws::{Aws, AwsBuilder};
 #[cfg(feature = "http")]
 pub use sink::http::{Http, HttpBuilder};
 #[cfg(feature = "kafka")]

@@ -6,6 +6,8 @@
 
 #[cfg(feature = "amqp")]
 pub(crate) mod amqp;
+#[cfg(feature = "aws")]
+pub(crate) mod aws;
 mod common;
 #[cfg(feature = "cli")]
 pub(crate) mod config;

@@ -34,7 +34,7 @@ use crate::{
     sink::{
         Consumer, DEFAULT_SINK, DynSink, Handler, MANDATORY_REQUIRED, Sink, default_selector,
         name_error,
-        options::{START_NEEDS_CURSOR, SinkOptions},
+        options::{OrderSupport, START_NEEDS_CURSOR, SinkOptions},
     },
     store::{DatabaseRef, RelayRole, Store, StoreRef},
 };
@@ -42,9 +42,10 @@ use crate::{
 #[cfg(feature = "amqp")]
 use crate::sink::amqp::Amqp;
 
-const ORDER_REQUIRED: &str = "this sink requires an order, because sharing a partition does not \
-    order events; add it with `sink_with` and `SinkOptions::key_order()` for the order of each \
-    key, `commit_order()` for that of the whole outbox, or `new()` if consumers accept any order";
+const ORDER_REQUIRED: &str = "this sink requires an order, because sharing a partition or a \
+    message group does not order events; add it with `sink_with` and `SinkOptions::key_order()` \
+    for the order of each key, `commit_order()` for that of the whole outbox, or `new()` if \
+    consumers accept any order";
 
 /// Configures an outbox in `D`, a `mongodb::Database` or a sqlx pool; see
 /// [`Outbox::builder`](crate::Outbox::builder). Sinks cannot be changed after opening.
@@ -84,6 +85,8 @@ struct SinkSpec {
     patterns: Vec<String>,
     sink: Arc<dyn DynSink>,
     options: SinkOptions,
+    /// Why the sink cannot have the order of `options`.
+    order_error: Option<&'static str>,
 }
 
 pub(super) struct StartedRelay {
@@ -164,10 +167,16 @@ impl<D> Builder<D> {
         sink: impl Sink,
         options: SinkOptions,
     ) -> Self {
+        let defaults = sink.default_options();
+        // Options that leave the choice of an order open are the sink's defaults.
+        let is_chosen = options.order_support != OrderSupport::Required;
+        let chosen = is_chosen.then_some(options.order);
+
         self.sinks.push(SinkSpec {
             name: name.into().into(),
             patterns: patterns.into_iter().map(Into::into).collect(),
-            options: options.or(sink.default_options()),
+            order_error: defaults.order_support.error(chosen, ORDER_REQUIRED),
+            options: options.or(defaults),
             sink: Arc::new(sink),
         });
         self
@@ -338,6 +347,7 @@ impl<D> Builder<D> {
             patterns,
             sink: Arc::new(consumer),
             options,
+            order_error: None,
         });
         Ok(())
     }
@@ -373,8 +383,8 @@ impl<D> Builder<D> {
             if sink.patterns.is_empty() {
                 return invalid("expected at least one event pattern");
             }
-            if sink.options.requires_order {
-                return invalid(ORDER_REQUIRED);
+            if let Some(problem) = sink.order_error {
+                return invalid(problem);
             }
 
             for pattern in &sink.patterns {

@@ -1,6 +1,7 @@
 //! The keys by which inboxes recognize a redelivered message.
 
-#[cfg(feature = "broker")]
+mod aws;
+#[cfg(any(feature = "kafka", feature = "nats"))]
 mod headers;
 
 use std::borrow::Cow;
@@ -12,15 +13,19 @@ use crate::{
     routing::message::Message,
 };
 
+pub use aws::LambdaRecord;
+
 const MISSING_ROW_ID: &str = "it has no row id (`message_id` in RabbitMQ, `toa-row` in Kafka and \
-    NATS); check that toa-outbox sent it, or pass a message of Toa as a `ToaMessage`";
+    NATS, `toa-meta` in SQS, which must be asked for its attributes); check that toa-outbox sent \
+    it, or pass a message of Toa as a `ToaMessage`";
 const MISSING_LABEL: &str = "it has no label (`type` in RabbitMQ, `toa-label` in Kafka and NATS); \
     check that toa-outbox sent it";
 
 /// A received message, identified by its component, row id and label.
 ///
 /// An event has the same identity whichever sink delivered it. Kafka and NATS messages carry it in
-/// percent-encoded headers, which are decoded. The last of a repeated header wins.
+/// percent-encoded headers, which are decoded. The last of a repeated header wins. SQS and SNS
+/// messages carry it in the attribute `toa-meta`; see also [`LambdaRecord`].
 pub trait InboxMessage {
     /// Returns the sending component (AMQP `app_id`, header `toa-component`), if known.
     fn component(&self) -> Option<Cow<'_, str>>;

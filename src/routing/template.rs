@@ -168,7 +168,7 @@ impl Template {
     }
 
     /// Returns the template as text, with `{}` for a function.
-    pub(super) fn outline(&self) -> String {
+    pub(crate) fn outline(&self) -> String {
         let outline = |segment: &Segment| match segment {
             Segment::Literal(text) => text.clone(),
             Segment::Namespace => "{namespace}".into(),

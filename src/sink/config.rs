@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::{
     DynSink,
     findings::{Finding, NodeStatus},
+    options::OrderSupport,
 };
 use crate::{
     error::Result,
@@ -23,9 +24,6 @@ pub(super) trait Table: DeserializeOwned {
 
     /// For a message broker, its word for a destination, such as `exchange`.
     const DESTINATION: Option<&'static str> = None;
-
-    /// Whether `order` has no default, because the destination's users would assume one.
-    const REQUIRES_ORDER: bool = false;
 
     /// The `tracing` targets of a client library that logs secrets. Their events are dropped, so
     /// the sink must log the relevant errors itself.
@@ -55,6 +53,11 @@ pub(crate) trait Target: Send + Sync {
 
     /// Returns what [`Sink::format`](super::Sink::format) will.
     fn format(&self) -> Format;
+
+    /// Returns which values the key `order` may have.
+    fn order_support(&self) -> OrderSupport {
+        OrderSupport::Optional
+    }
 
     /// Returns the value of [`SinkOptions::mandatory`](crate::SinkOptions::mandatory), if the kind
     /// has that setting.

@@ -26,7 +26,10 @@ use std::{borrow::Cow, fmt, sync::Arc};
 use tokio::sync::{Mutex, watch};
 
 use self::{monitor::Monitor, producer::Producer, settings::KafkaConfig};
-use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
+use super::{
+    BatchError, Limits, Outcome, Sink,
+    options::{OrderSupport, SinkOptions},
+};
 use crate::{
     error::Error,
     model::sink::HealthIssue,
@@ -116,7 +119,7 @@ impl Sink for Kafka {
 
     fn default_options(&self) -> SinkOptions {
         SinkOptions {
-            requires_order: true,
+            order_support: OrderSupport::Required,
             ..SinkOptions::for_kind(self.kind())
         }
     }

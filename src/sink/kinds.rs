@@ -26,10 +26,20 @@ pub(crate) const KINDS: &[Kind] = &[
     Kind::of::<super::kafka::settings::KafkaConfig>(),
     #[cfg(feature = "nats")]
     Kind::of::<super::nats::settings::NatsConfig>(),
+    #[cfg(feature = "aws")]
+    Kind::of::<super::aws::config::SqsTable>(),
+    #[cfg(feature = "aws")]
+    Kind::of::<super::aws::config::SnsTable>(),
 ];
 
-/// The kinds that are Cargo features of the same name.
-pub(crate) const OPTIONAL_KINDS: &[&str] = &["amqp", "kafka", "nats"];
+/// The kinds that a build may leave out, each with its Cargo feature.
+pub(crate) const OPTIONAL_KINDS: &[(&str, &str)] = &[
+    ("amqp", "amqp"),
+    ("kafka", "kafka"),
+    ("nats", "nats"),
+    ("sqs", "aws"),
+    ("sns", "aws"),
+];
 
 const GROUPS: &[Group] = &[
     Group::of::<Content>("<content>"),
@@ -71,8 +81,6 @@ pub(crate) struct Kind {
     pub(crate) name: &'static str,
     /// See [`Table::DESTINATION`].
     pub(crate) destination: Option<&'static str>,
-    /// See [`Table::REQUIRES_ORDER`].
-    pub(crate) requires_order: bool,
     /// See [`Table::SECRET_LOG_TARGETS`].
     pub(crate) secret_log_targets: &'static [&'static str],
     pub(crate) keys: fn() -> Vec<&'static str>,
@@ -85,7 +93,6 @@ impl Kind {
         Self {
             name: T::KIND,
             destination: T::DESTINATION,
-            requires_order: T::REQUIRES_ORDER,
             secret_log_targets: T::SECRET_LOG_TARGETS,
             keys: keys::<T>,
             load: load::<T>,

@@ -33,8 +33,8 @@ pub struct SinkOptions {
     /// Whether `retry` was chosen. Otherwise the sink's default replaces it.
     pub(crate) has_retry: bool,
     pub(crate) order: Order,
-    /// Set in the default options of a sink whose user has to choose the order.
-    pub(crate) requires_order: bool,
+    /// Set in the default options of a sink.
+    pub(crate) order_support: OrderSupport,
     pub(crate) max_in_flight_per_key: Option<usize>,
     /// Set by the relay from [`Sink::kind`](crate::Sink::kind).
     pub(crate) kind: &'static str,
@@ -45,6 +45,33 @@ pub struct SinkOptions {
     pub(crate) after_outage: AfterOutage,
     pub(crate) mandatory: Option<bool>,
     pub(crate) filter: Option<Condition>,
+}
+
+/// Which orders a sink may be given.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum OrderSupport {
+    #[default]
+    Optional,
+    /// The user has to choose one, if only "none", because the destination suggests an order.
+    Required,
+    /// The destination cannot keep an order. The text says why, and what to do.
+    #[cfg_attr(not(feature = "aws"), expect(dead_code))]
+    Refused(&'static str),
+}
+
+impl OrderSupport {
+    /// Returns why the `chosen` order is invalid. `required` is the error if one must be chosen.
+    pub(crate) fn error(
+        self,
+        chosen: Option<Order>,
+        required: &'static str,
+    ) -> Option<&'static str> {
+        match (self, chosen) {
+            (Self::Required, None) => Some(required),
+            (Self::Refused(reason), Some(order)) if order != Order::None => Some(reason),
+            _ => None,
+        }
+    }
 }
 
 /// What a sink does with its backlog after an outage. See [`SinkOptions::after_outage`].
@@ -102,7 +129,7 @@ impl SinkOptions {
     /// Returns the defaults for a [kind](crate::Sink::kind) of sink, in Rust and in TOML.
     pub(crate) fn for_kind(kind: &str) -> Self {
         Self::new().retry(match kind {
-            "amqp" | "kafka" | "nats" => RetryPolicy::forever(),
+            "amqp" | "kafka" | "nats" | "sqs" | "sns" => RetryPolicy::forever(),
             "handler" => RetryPolicy::backoff().max_attempts(HANDLER_MAX_ATTEMPTS),
             _ => RetryPolicy::backoff(),
         })
@@ -197,7 +224,7 @@ impl SinkOptions {
     /// Sets the retry policy.
     ///
     /// Except in commit and audit order, it defaults to that of [`Sink::default_options`]:
-    /// [`RetryPolicy::forever`] for RabbitMQ, Kafka and NATS, and otherwise
+    /// [`RetryPolicy::forever`] for RabbitMQ, Kafka, NATS, SQS and SNS, and otherwise
     /// [`RetryPolicy::backoff`], with 10 attempts for handlers.
     ///
     /// [`Sink::default_options`]: crate::Sink::default_options

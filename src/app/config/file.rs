@@ -172,7 +172,10 @@ mod tests {
     use crate::{
         app::config::{ProcessConfig, Tables, component, sinks},
         settings::{Settings, de, section::Section},
-        sink::{default_selector, kinds::KINDS},
+        sink::{
+            default_selector,
+            kinds::{KINDS, OPTIONAL_KINDS},
+        },
     };
 
     /// The documents that contain configuration snippets.
@@ -188,6 +191,7 @@ mod tests {
         include_str!("../../../docs/sinks/kafka.md"),
         include_str!("../../../docs/guides/debezium.md"),
         include_str!("../../../docs/sinks/nats.md"),
+        include_str!("../../../docs/sinks/aws.md"),
         include_str!("../../../docs/sinks/webhooks.md"),
         include_str!("../../../docs/sinks/files-and-handlers.md"),
         include_str!("../../../docs/operations/console.md"),
@@ -209,13 +213,10 @@ mod tests {
 
     /// Returns `true` if `snippet` has a kind of sink that this build leaves out.
     fn needs_disabled_feature(snippet: &str) -> bool {
-        let optional = [
-            ("kafka", cfg!(feature = "kafka")),
-            ("nats", cfg!(feature = "nats")),
-        ];
-        optional
-            .iter()
-            .any(|(kind, is_enabled)| !is_enabled && snippet.contains(&format!("kind = {kind:?}")))
+        OPTIONAL_KINDS.iter().any(|(name, _)| {
+            let is_enabled = KINDS.iter().any(|kind| kind.name == *name);
+            !is_enabled && snippet.contains(&format!("kind = {name:?}"))
+        })
     }
 
     #[test]

@@ -47,10 +47,10 @@ const DEFAULT_KIND: &str = "amqp";
 
 const DEFAULT_RATE_WINDOW: Duration = Duration::from_secs(60);
 
-const ORDER_REQUIRED: &str = "this kind of sink requires `order`, because sharing a partition \
-    does not order events; set \"key\" for the order of each key (needs an ordered outbox), \
-    \"commit\" for the order of the whole outbox (one instance sends), \"audit\" for that without \
-    dead letters, or \"none\" if consumers accept any order (the fastest)";
+const ORDER_REQUIRED: &str = "this sink requires `order`, because sharing a partition or a \
+    message group does not order events; set \"key\" for the order of each key (needs an ordered \
+    outbox), \"commit\" for the order of the whole outbox (one instance sends), \"audit\" for that \
+    without dead letters, or \"none\" if consumers accept any order (the fastest)";
 
 /// A validated `[[sink]]` table.
 pub(crate) struct SinkConfig {
@@ -237,11 +237,11 @@ fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<
 
     let kind = KINDS.iter().find(|kind| kind.name == common.kind);
     // The kind exists, but its Cargo feature is disabled.
-    if kind.is_none() && OPTIONAL_KINDS.contains(&&*common.kind) {
+    let optional = OPTIONAL_KINDS.iter().find(|(name, _)| *name == common.kind);
+    if let (None, Some((name, feature))) = (kind, optional) {
         let problem = format!(
-            "this build does not include the {0} sink; use a released binary, or build with \
-             `--features {0}`",
-            common.kind
+            "this build does not include the {name} sink; use a released binary, or build with \
+             `--features {feature}`"
         );
         return Err(section.error("kind", problem));
     }
@@ -325,10 +325,8 @@ impl SinkTable {
             settings,
         };
         let target = (kind.load)(table, &context)?;
-        // Users of a partitioned broker such as Kafka tend to assume an order, so they must choose
-        // one.
-        if kind.requires_order && self.order.is_none() {
-            return Err(section.error("order", ORDER_REQUIRED));
+        if let Some(problem) = target.order_support().error(self.order, ORDER_REQUIRED) {
+            return Err(section.error("order", problem));
         }
 
         let start = self.start(section)?;

@@ -1,4 +1,4 @@
-//! The headers that Kafka and NATS messages share. Neither protocol has other message properties.
+//! What the sinks for Kafka, NATS, SQS and SNS share. Headers are their only message properties.
 
 use std::borrow::Cow;
 
@@ -51,6 +51,39 @@ pub(crate) fn headers<'a>(
 pub(crate) fn is_reserved(name: &str) -> bool {
     let prefix = name.get(..METADATA_PREFIX.len()).unwrap_or_default();
     prefix.eq_ignore_ascii_case(METADATA_PREFIX) || name.eq_ignore_ascii_case(CONTENT_TYPE)
+}
+
+/// Returns an id that only a retry of the same delivery shares, since the broker drops the second.
+///
+/// Row ids repeat after a failover or truncation, and across databases, and two sinks may render
+/// one row differently. The hash therefore covers the row's stamp and everything that is sent.
+/// A `nonce` yields another id for the same delivery.
+#[cfg(any(feature = "aws", feature = "nats"))]
+pub(crate) fn deduplication_id(
+    message: &Message,
+    headers: &[Header<'_>],
+    nonce: Option<u64>,
+) -> String {
+    use aws_lc_rs::digest::{Context, SHA256};
+
+    let mut hash = Context::new(&SHA256);
+    let mut add = |field: &[u8]| {
+        hash.update(&(field.len() as u64).to_be_bytes());
+        hash.update(field);
+    };
+
+    let stamp = message.row.to_ref().stamp;
+    add(&stamp.map_or(0, |stamp| stamp.0).to_be_bytes());
+    add(&message.replays().to_be_bytes());
+    add(&nonce.unwrap_or_default().to_be_bytes());
+    add(message.destination().as_bytes());
+    add(message.routing_key().unwrap_or_default().as_bytes());
+    add(message.body());
+    for (name, value) in headers.iter().filter(|(name, _)| name != "ce-toaattempt") {
+        add(name.as_bytes());
+        add(value.as_bytes());
+    }
+    hex::encode(&hash.finish().as_ref()[..16])
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ use crate::{
         common::broker,
         config::{Check, Context, Table, Target, template},
         findings::{Finding, NodeStatus},
+        options::OrderSupport,
     },
     util::clock::format_duration,
 };
@@ -33,7 +34,6 @@ use crate::{
 impl Table for KafkaConfig {
     const KIND: &'static str = "kafka";
     const DESTINATION: Option<&'static str> = Some("topic");
-    const REQUIRES_ORDER: bool = true;
 
     /// Validates the sink's table, compiles its templates, and turns it into a builder.
     fn build(mut self, context: &Context<'_>) -> Result<Box<dyn Target>> {
@@ -156,6 +156,10 @@ impl Target for KafkaBuilder {
 
     fn format(&self) -> Format {
         self.format.clone()
+    }
+
+    fn order_support(&self) -> OrderSupport {
+        OrderSupport::Required
     }
 
     fn validate(&self) -> Result<()> {

@@ -1,7 +1,6 @@
 //! Builds the headers of a message, and keeps event data from controlling the server.
 
 use async_nats::{HeaderMap, header::NATS_MESSAGE_ID};
-use aws_lc_rs::digest::{Context, SHA256};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::{
@@ -43,7 +42,8 @@ impl Encoder {
         }
 
         let mut headers = HeaderMap::new();
-        headers.insert(NATS_MESSAGE_ID, message_id(message, &fields, nonce));
+        let id = broker::deduplication_id(message, &fields, nonce);
+        headers.insert(NATS_MESSAGE_ID, id);
         for (name, mut value) in fields {
             if self.is_cloud_events && name.starts_with(CLOUD_EVENTS_PREFIX) {
                 value = utf8_percent_encode(&value, ATTRIBUTE).to_string().into();
@@ -60,30 +60,6 @@ impl Encoder {
 pub(super) fn is_directive(name: &str) -> bool {
     let prefix = name.get(..5);
     prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case("nats-"))
-}
-
-/// Returns an id that only a retry of the same delivery shares, since the stream drops the second.
-///
-/// Row ids repeat after a failover or truncation, and across databases, and two sinks may render
-/// one row differently. The hash therefore covers the row's stamp and everything that is sent.
-fn message_id(message: &Message, headers: &[broker::Header<'_>], nonce: Option<u64>) -> String {
-    let mut hash = Context::new(&SHA256);
-    let mut add = |field: &[u8]| {
-        hash.update(&(field.len() as u64).to_be_bytes());
-        hash.update(field);
-    };
-
-    let stamp = message.row.to_ref().stamp;
-    add(&stamp.map_or(0, |stamp| stamp.0).to_be_bytes());
-    add(&message.replays().to_be_bytes());
-    add(&nonce.unwrap_or_default().to_be_bytes());
-    add(message.destination().as_bytes());
-    add(message.body());
-    for (name, value) in headers.iter().filter(|(name, _)| name != "ce-toaattempt") {
-        add(name.as_bytes());
-        add(value.as_bytes());
-    }
-    hex::encode(&hash.finish().as_ref()[..16])
 }
 
 /// Returns why no event may be published to `subject`.
@@ -145,13 +121,14 @@ mod tests {
 
         assert_eq!(id(|_| {}), id(|it| it.attempt = 2));
 
-        let changes: [fn(&mut Message); 9] = [
+        let changes: [fn(&mut Message); 10] = [
             |_| {},
             |it| it.row_id = "2".into(),
             |it| it.replays = 1,
             |it| it.replays = 2,
             |it| it.body = "[]".into(),
             |it| it.address.destination = "other".into(),
+            |it| it.address.routing_key = Some("other".into()),
             |it| Arc::make_mut(&mut it.row).stamp = Some(Stamp(7)),
             |it| Arc::make_mut(&mut it.message_type).label = "other".into(),
             |it| Arc::make_mut(&mut it.message_type).component = "tea.cups".into(),

@@ -81,6 +81,8 @@ fn start(
 
     let system = match kinds.get(sink).copied().unwrap_or_default() {
         "amqp" => "rabbitmq",
+        "sqs" => "aws_sqs",
+        "sns" => "aws.sns",
         kind => kind,
     };
     span.set_attributes([
