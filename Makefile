@@ -4,7 +4,7 @@ support := tests/support/scripts
 
 # The Cargo features that are off by default, except `mongodb-cloud-auth`. It adds about 30 crates,
 # so only `test-features` builds it.
-optional := kafka,nats,opentelemetry
+optional := aws,kafka,nats,opentelemetry
 
 .PHONY: help demo test test-gate test-all test-suite test-doc build-tests release-check test-third-party \
 	test-features test-downstream soak mutants lint lint-rust lint-sources lint-clients lint-features \
@@ -29,7 +29,7 @@ run_tier = ulimit -Sn "$$(ulimit -Hn)"; unset TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP
 
 # The groups of install.sh that each tier needs.
 gate_groups := rust python nextest clients browser promtool sql
-all_groups := $(gate_groups) kafka nats collector nestjs frameworks
+all_groups := $(gate_groups) aws kafka nats collector nestjs frameworks
 third_party_groups := $(all_groups) writers examples kafka-tools broker-clients debezium latest-clients \
 	migration-tools
 
@@ -123,7 +123,7 @@ lint-features:
 	@! cargo tree --no-default-features --features sidecar,postgres --edges normal --prefix none | grep '^mongodb ' || { echo 'only the mongodb feature may depend on the MongoDB driver'; exit 1; }
 	cargo clippy --no-default-features --features sqlite,kafka -- -D warnings
 	cargo clippy --no-default-features --features sqlite,nats,cel -- -D warnings
-	cargo clippy --no-default-features --features mongodb-cloud-auth -- -D warnings
+	cargo clippy --no-default-features --features aws,mongodb-cloud-auth -- -D warnings
 	cargo clippy --no-default-features -- -D warnings
 	cargo clippy --lib --bins --examples --benches --test '*' -- -D warnings
 
@@ -150,11 +150,12 @@ packages: ## build and check the archive and the npm and PyPI packages for this 
 	@packages/check.sh
 
 bench_servers := $(if $(filter pg-%,$(or $(BENCH),pg-drain)),sql)
-bench_kafka := $(if $(findstring kafka,$(BENCH)),kafka)
+# Each is both a Cargo feature and a group of install.sh.
+bench_sinks := $(if $(findstring kafka,$(BENCH)),kafka) $(if $(findstring sqs,$(BENCH)),aws)
 
 bench: ## compare with the bare clients; BENCH=drain runs one
-	@$(support)/install.sh rust $(bench_servers) $(bench_kafka)
-	cargo bench $(bench_kafka:%=--features %) --bench bench
+	@$(support)/install.sh rust $(bench_servers) $(bench_sinks)
+	cargo bench $(bench_sinks:%=--features %) --bench bench
 
 bench_output := $(or $(CARGO_TARGET_DIR),target)/bench
 
@@ -167,8 +168,8 @@ bench-compare: ## compare with Debezium, which needs a JDK: target/bench/compari
 
 bench-full: ## run all benchmarks at full size; installs Debezium if there is a JDK
 	@$(support)/prerequisites.sh valgrind
-	@$(support)/install.sh rust debezium kafka $(bench_servers)
-	FULL=1 cargo bench --features kafka --bench bench
+	@$(support)/install.sh rust aws debezium kafka $(bench_servers)
+	FULL=1 cargo bench --features aws,kafka --bench bench
 
 instructions: ## count the relay's instructions and allocations per event with Valgrind
 	@$(support)/prerequisites.sh valgrind

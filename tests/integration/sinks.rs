@@ -1,6 +1,8 @@
 //! Every kind of sink against a real or faulty destination, and the conformance suite.
 
 mod amqp;
+#[cfg(feature = "aws")]
+pub mod aws;
 mod conformance;
 mod custom;
 mod declared;

@@ -4,6 +4,7 @@
 //! a server starts its own.
 
 mod authority;
+pub mod aws;
 mod broker_node;
 pub(crate) mod child_process;
 mod collector;

@@ -9,6 +9,8 @@ mod destination;
 mod log_brokers;
 mod runs;
 mod sql;
+#[cfg(feature = "aws")]
+mod sqs;
 
 use std::{collections::HashSet, ops::Range, sync::Mutex};
 
@@ -35,7 +37,10 @@ enum Faults {
     /// With `max_in_flight_per_key = 1`, so that only the latest row of a key may be repeated.
     Kills,
     /// Also a broker restart, which may repeat no more than a kill, and then a broker freeze.
-    #[cfg_attr(not(any(feature = "kafka", feature = "nats")), expect(dead_code))]
+    #[cfg_attr(
+        not(any(feature = "aws", feature = "kafka", feature = "nats")),
+        expect(dead_code)
+    )]
     Broker,
     /// Also a broker restart and an election.
     All,
@@ -63,7 +68,8 @@ fn seeds() -> Range<u64> {
 
 async fn run(mongo: &ReplicaSet, broker: Broker<'_>, seed: u64, faults: Faults) {
     println!("SEED={seed}, faults: {faults:?}");
-    let outbox = KeyedOutbox::on_mongo(mongo).await;
+    let mut outbox = KeyedOutbox::on_mongo(mongo).await;
+    outbox.add_settings(broker.settings());
     fail_randomly(&outbox.hook, seed);
     let destination = Destination::create(broker, &outbox.name).await;
     let mut sink = destination.sink();

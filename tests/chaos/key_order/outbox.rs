@@ -102,6 +102,11 @@ impl KeyedOutbox {
         }
     }
 
+    /// Adds environment variables for later sidecars, named as for [`Sidecar::start`].
+    pub fn add_settings(&mut self, settings: Vec<(&'static str, String)>) {
+        self.fixture.settings.extend(settings);
+    }
+
     /// Starts a sidecar without waiting for it.
     pub fn spawn(&self, config: Config<'_>) -> Sidecar {
         self.start_with(&config.render(self))

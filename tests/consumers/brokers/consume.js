@@ -1,6 +1,6 @@
 'use strict'
 
-// Passes the messages of every Kafka or NATS client to every inbox. Usage: consume.js kafka|nats
+// Passes the messages of every client of a broker to every inbox. Usage: consume.js aws|kafka|nats
 // tests/integration/clients/brokers.rs describes the environment.
 
 const assert = require('node:assert/strict')
@@ -67,6 +67,8 @@ function natsReaders(library, connect, openManager) {
 }
 
 const CLIENTS = {
+  // The JavaScript SDK returns the same objects as boto3.
+  aws: { sdk: () => require(SOURCE) },
   kafka: {
     kafkajs() {
       const kafka = new kafkajs.Kafka({ brokers: [ADDRESS], logLevel: kafkajs.logLevel.NOTHING })
@@ -91,7 +93,7 @@ async function check(name, messages, claim, listKeys) {
     try {
       outcomes[(await claim(message)) ? 'new' : 'duplicate']++
     } catch (error) {
-      if (!(error instanceof MissingId && error.message.includes('toa-row'))) throw error
+      if (!(error instanceof MissingId && error.message.includes(process.argv[2] === 'aws' ? 'toa-meta' : 'toa-row'))) throw error
       outcomes.foreign++
     }
   }

@@ -1,4 +1,4 @@
-"""Passes the messages of every Kafka or NATS client to every inbox. Usage: consume.py kafka|nats
+"""Passes the messages of every client of a broker to every inbox. Usage: consume.py aws|kafka|nats
 
 tests/integration/clients/brokers.rs describes the environment.
 """
@@ -12,6 +12,7 @@ import sys
 from collections import Counter
 from functools import partial
 from itertools import islice
+from pathlib import Path
 
 import aiokafka
 import confluent_kafka
@@ -57,6 +58,10 @@ async def read_nats_stream():
         return [await connection.jetstream().get_msg(SOURCE, index + 1) for index in range(COUNT)]
 
 
+async def read_boto3():
+    return json.loads(await asyncio.to_thread(Path(SOURCE).read_text))
+
+
 async def resolve(value):
     return await value if inspect.isawaitable(value) else value
 
@@ -68,7 +73,7 @@ async def check(name, messages, claim, list_keys):
         try:
             outcomes["new" if await resolve(claim(message)) else "duplicate"] += 1
         except MissingId as error:
-            assert "toa-row" in str(error), error
+            assert ("toa-meta" if sys.argv[1] == "aws" else "toa-row") in str(error), error
             outcomes["foreign"] += 1
     keys = sorted(await resolve(list_keys()))
     assert keys == KEYS, (name, keys, KEYS)
@@ -107,6 +112,7 @@ async def check_async_sql(name, messages):
 
 
 CLIENTS = {
+    "aws": [read_boto3],
     "kafka": [read_confluent_kafka, read_kafka_python, read_aiokafka],
     "nats": [read_nats_consumer, read_nats_stream],
 }

@@ -389,6 +389,9 @@ fn missing_kind_names_its_feature() {
     if !cfg!(feature = "nats") {
         assert_errors(sink, &format!("nats => {origin} | `--features nats`"));
     }
+    if !cfg!(feature = "aws") {
+        assert_errors(sink, &format!("sqs => {origin} | `--features aws`"));
+    }
 }
 
 #[test]

@@ -62,3 +62,9 @@ fn kafka() {
 fn nats() {
     assert_cases("nats");
 }
+
+#[cfg(feature = "aws")]
+#[test]
+fn aws() {
+    assert_cases("aws");
+}

@@ -1,9 +1,11 @@
-//! The inboxes of every language accept the messages of real Kafka and NATS clients.
+//! The inboxes of every language accept the messages of real Kafka, NATS and SQS clients.
 //!
 //! The packages write events, and the sidecar sends them to RabbitMQ, a webhook and the broker
 //! under test. All three must yield the same inbox keys. The scripts are in
 //! `tests/consumers/brokers`, and `install.sh clients broker-clients` installs their libraries.
 
+#[cfg(feature = "aws")]
+mod aws;
 #[cfg(feature = "kafka")]
 mod kafka;
 #[cfg(feature = "nats")]
@@ -32,9 +34,15 @@ struct Relayed {
 impl Relayed {
     /// Writes the events and relays them, also to `sinks`, which is a part of the configuration.
     async fn to(sinks: &str) -> Self {
+        Self::with_settings(sinks, Vec::new()).await
+    }
+
+    /// Like [`to`](Self::to), with further environment variables for the sidecar.
+    async fn with_settings(sinks: &str, settings: Vec<(&'static str, String)>) -> Self {
         let fixture = Fixture::empty().await.with_broker().await;
         let mut fixture = fixture.with_default_timers().with_sink("hook", "");
         fixture.config += sinks;
+        fixture.settings.extend(settings);
         let (name, database) = (&fixture.name, fixture.mongo());
         let exchanges = ["orders", "parcels"].map(|outbox| format!("{name}.{outbox}.placé"));
         let exchanges = exchanges.each_ref().map(String::as_str);

@@ -7,6 +7,7 @@
 # into .servers/node-brokers and .servers/python-brokers instead. The merge gate does not need them.
 # Nor does it need `clients.sh latest`, which installs the libraries that need Node.js 22 or later,
 # or `clients.sh nestjs`, which installs those of examples/nestjs for two major versions of Nest.
+# `clients.sh aws` installs moto and boto3 into .servers/python-aws.
 set -euo pipefail
 # Resolve symlinks, in case `tests` is a link into the project.
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../../.."
@@ -18,6 +19,7 @@ requirements=(packages/python/tests/requirements.txt tests/consumers/requirement
 node_brokers=.servers/node-brokers python_brokers=.servers/python-brokers
 brokers=tests/consumers/brokers
 node_latest=.servers/node-latest latest=packages/js/test/latest/libraries.json
+python_aws=.servers/python-aws aws=tests/support/scripts/aws/requirements.txt
 nestjs=examples/nestjs/package.json
 previous_nestjs=(@nestjs/{common,core,microservices,platform-express}@11.2.16 mongoose@8.24.12)
 
@@ -109,6 +111,10 @@ if [[ ${1-} == brokers ]]; then
     install_into "$node_brokers" "$(node --version) $PWD $(<"$brokers/package.json")" install_node_brokers
     install_into "$python_brokers" "$(python3 --version) $(<"$brokers/requirements.txt")" \
         pip_install --target "$python_brokers" --requirement "$brokers/requirements.txt"
+    exit
+elif [[ ${1-} == aws ]]; then
+    install_into "$python_aws" "$(python3 --version) $(<"$aws")" \
+        pip_install --target "$python_aws" --no-warn-conflicts --requirement "$aws"
     exit
 elif [[ ${1-} == latest ]]; then
     install_into "$node_latest" "$(<"$latest")" install_node_latest

@@ -13,7 +13,7 @@
 # those for Go and Java, and `latest-clients` a newer Node.js, with the libraries that need it.
 # `collector` builds an OpenTelemetry Collector with Go, and `mutants` cargo-mutants. `browser`
 # installs axe-core, and `nestjs` the libraries of the NestJS example. `frameworks` builds the
-# consumers of examples/frameworks.
+# consumers of examples/frameworks. `aws` installs ElasticMQ from Maven Central, and moto and boto3.
 #
 # MONGODB_VERSION, RABBITMQ_VERSION, KAFKA_VERSION and NATS_VERSION select the versions. The links
 # .servers/current, .servers/kafka and .servers/nats point to the latest selection. Tests also read
@@ -44,12 +44,13 @@ install_servers() {
     echo "$prefix" >"$prefix/.installed"
 }
 
-install_debezium() {
-    local folder=$PWD/.servers/debezium
-    [[ ! $folder/.installed -nt tests/support/scripts/debezium/pom.xml ]] || return 0
-    echo "Installing .servers/debezium" >&2
+# Copies the jars that a Maven project depends on. Usage: install_jars FOLDER POM
+install_jars() {
+    local folder=$PWD/.servers/$1 pom=tests/support/scripts/$2
+    [[ ! $folder/.installed -nt $pom ]] || return 0
+    echo "Installing .servers/$1" >&2
     rm -rf "$folder"
-    mvn --quiet --batch-mode --file tests/support/scripts/debezium/pom.xml dependency:copy-dependencies \
+    mvn --quiet --batch-mode --file "$pom" dependency:copy-dependencies \
         -DincludeScope=runtime "-DoutputDirectory=$folder" >&2
     touch "$folder/.installed"
 }
@@ -178,7 +179,11 @@ if [[ " $* " == *" migration-tools "* ]]; then
     tests/examples/migration_tools/install.sh
 fi
 if [[ " $* " == *" debezium "* ]] && command -v javac >/dev/null; then
-    install_debezium
+    install_jars debezium debezium/pom.xml
+fi
+if [[ " $* " == *" aws "* ]]; then
+    install_jars elasticmq aws/pom.xml
+    tests/support/scripts/clients.sh aws
 fi
 if [[ " $* " == *" kafka "* ]]; then
     install_kafka

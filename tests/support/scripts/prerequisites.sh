@@ -4,7 +4,7 @@
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
 #                         [deny] [release] [promtool] [sql] [writers] [examples] [kafka] [nats]
 #                         [broker-clients] [kafka-tools] [latest-clients] [migration-tools]
-#                         [collector] [nextest] [mutants] [nestjs] [frameworks]
+#                         [collector] [nextest] [mutants] [nestjs] [frameworks] [aws]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../../.."
 
@@ -70,6 +70,11 @@ for group in "$@"; do
     kafka | kafka-tools)
         has_version javac 17 || package 'a JDK, version 17 or later' default-jdk-headless
         has mvn || package Maven maven
+        ;;
+    aws)
+        has_version java 17 || package 'Java 17 or later' default-jre-headless
+        has mvn || package Maven maven
+        python3 -m pip --version >/dev/null 2>&1 || package 'Python 3 with pip' python3-pip
         ;;
     nats | collector)
         # From 1.21, Go downloads the toolchain that the server asks for.

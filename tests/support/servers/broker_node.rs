@@ -1,4 +1,4 @@
-//! One process of a Kafka or NATS cluster, or an OpenTelemetry Collector.
+//! One process of a Kafka or NATS cluster, an AWS emulator, or an OpenTelemetry Collector.
 
 use std::{path::PathBuf, process::Command, time::Duration};
 
@@ -81,7 +81,7 @@ impl BrokerNode {
         eventually(START_TIMEOUT, "the broker is ready", async || {
             assert!(
                 self.process.is_running(),
-                "the broker exited (has `install.sh kafka nats` been run?): {}",
+                "the broker exited (has `install.sh aws kafka nats` been run?): {}",
                 self.log()
             );
             self.handshake().await.map_err(|_| self.log())

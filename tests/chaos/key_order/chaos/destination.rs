@@ -1,8 +1,12 @@
 //! Where the broker sink of a run delivers.
 
 use lapin::types::FieldTable;
+#[cfg(feature = "aws")]
+use test_support::aws::Emulator;
 use test_support::{LogBroker, Rabbit, TIMEOUT, TestConsumer, eventually};
 
+#[cfg(feature = "aws")]
+use super::sqs::FifoQueue;
 use crate::key_order::writers::EVENTS;
 
 /// The name of the sink.
@@ -17,12 +21,27 @@ pub enum Broker<'a> {
     Rabbit(&'a Rabbit),
     #[cfg_attr(not(any(feature = "kafka", feature = "nats")), expect(dead_code))]
     Log(&'a LogBroker),
+    #[cfg(feature = "aws")]
+    Sqs(&'a Emulator),
+}
+
+impl Broker<'_> {
+    /// Returns the environment variables that a sidecar needs to reach the broker.
+    pub fn settings(self) -> Vec<(&'static str, String)> {
+        match self {
+            Self::Rabbit(_) | Self::Log(_) => Vec::new(),
+            #[cfg(feature = "aws")]
+            Self::Sqs(emulator) => emulator.env(),
+        }
+    }
 }
 
 /// The queue, topic or stream that gets all events of the component `pots`.
 pub enum Destination<'a> {
     Queue(&'a Rabbit, Box<TestConsumer>),
     Log(&'a LogBroker, String),
+    #[cfg(feature = "aws")]
+    Fifo(FifoQueue<'a>),
 }
 
 impl<'a> Destination<'a> {
@@ -34,6 +53,8 @@ impl<'a> Destination<'a> {
                 broker.create(&log, 6).await;
                 Self::Log(broker, log)
             }
+            #[cfg(feature = "aws")]
+            Broker::Sqs(emulator) => Self::Fifo(FifoQueue::create(emulator, namespace).await),
         }
     }
 
@@ -45,8 +66,8 @@ impl<'a> Destination<'a> {
         Self::Queue(rabbit, Box::new(queue))
     }
 
-    /// Returns the TOML table of a sink that sends one row of a key at a time. RabbitMQ and NATS do
-    /// so by default.
+    /// Returns the TOML table of a sink that sends one row of a key at a time. RabbitMQ, NATS and
+    /// SQS do so by default.
     pub fn sink(&self) -> String {
         match self {
             Self::Queue(rabbit, _) => {
@@ -57,15 +78,20 @@ impl<'a> Destination<'a> {
                 broker.sink(SINK, "key", None) + "max_in_flight_per_key = 1"
             }
             Self::Log(broker, _) => broker.sink(SINK, "key", None),
+            #[cfg(feature = "aws")]
+            Self::Fifo(queue) => queue.sink(),
         }
     }
 
-    /// Returns the `max_in_flight_per_key` of [`sink`](Self::sink).
+    /// Returns the `max_in_flight_per_key` of [`sink`](Self::sink), or 1 for a FIFO queue, which
+    /// drops repeats.
     pub fn limit(&self) -> usize {
         match self {
             Self::Queue(..) => RABBIT_LIMIT,
             Self::Log(LogBroker::Kafka(_), _) => 1,
             Self::Log(LogBroker::Nats(_), _) => NATS_LIMIT,
+            #[cfg(feature = "aws")]
+            Self::Fifo(_) => 1,
         }
     }
 
@@ -80,6 +106,8 @@ impl<'a> Destination<'a> {
             Self::Log(broker, log) => {
                 Vec::from_iter(broker.read(log).await.into_iter().map(|it| it.row))
             }
+            #[cfg(feature = "aws")]
+            Self::Fifo(queue) => queue.rows().await,
         }
     }
 
@@ -94,14 +122,25 @@ impl<'a> Destination<'a> {
             Self::Log(broker, log) => {
                 broker.kill_leader(log).await;
             }
+            // ElasticMQ would lose its messages.
+            #[cfg(feature = "aws")]
+            Self::Fifo(_) => {}
         }
     }
 
-    /// Suspends the leader of a log for a while, when rows flow. Does nothing to RabbitMQ.
+    /// Suspends ElasticMQ or the leader of a log while rows flow. Does nothing to RabbitMQ.
     pub async fn freeze(&self) {
-        if let Self::Log(broker, log) = self {
-            self.wait_for_flow().await;
-            broker.freeze_leader(log).await;
+        match self {
+            Self::Queue(..) => {}
+            Self::Log(broker, log) => {
+                self.wait_for_flow().await;
+                broker.freeze_leader(log).await;
+            }
+            #[cfg(feature = "aws")]
+            Self::Fifo(queue) => {
+                self.wait_for_flow().await;
+                queue.freeze().await;
+            }
         }
     }
 
@@ -123,6 +162,8 @@ impl<'a> Destination<'a> {
         match self {
             Self::Queue(..) => self.rows().await.len(),
             Self::Log(broker, log) => broker.count(log).await,
+            #[cfg(feature = "aws")]
+            Self::Fifo(queue) => queue.rows().await.len(),
         }
     }
 }

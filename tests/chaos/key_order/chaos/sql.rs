@@ -37,7 +37,8 @@ async fn sql_faults_keep_order() {
 
 pub async fn run(server: SqlServer, broker: Broker<'_>, seed: u64) {
     println!("SEED={seed}");
-    let outbox = KeyedOutbox::on(Fixture::on_sql_server(&server).await).await;
+    let mut outbox = KeyedOutbox::on(Fixture::on_sql_server(&server).await).await;
+    outbox.add_settings(broker.settings());
     let (is_sqlite, webhook) = (outbox.store.is_sqlite(), &outbox.hook);
     let keys: Vec<String> = (0..SQL_KEYS).map(key_name).collect();
     let ledger = Ledger::create(outbox.sql().clone(), &outbox.url, &outbox.outbox, &keys);
