@@ -30,6 +30,8 @@ mod sharded;
 mod sidecar;
 mod sink_outage;
 mod sinks;
+#[cfg(feature = "aws")]
+mod sqs;
 mod store;
 mod takeover;
 mod webhook;
@@ -168,6 +170,10 @@ const BENCHES: &[Bench] = &[
     full("console", |size| Box::pin(console::pages(size))),
     full("console-drain", |size| Box::pin(console::drain(size))),
     full("many", |size| Box::pin(components::run(size))),
+    #[cfg(feature = "aws")]
+    quick("sqs", |size| Box::pin(sqs::run::<Mongo>(size))),
+    #[cfg(feature = "aws")]
+    full("pg-sqs", |size| Box::pin(sqs::run::<Postgres>(size))),
     // Last, because the broker then keeps running and would disturb the others.
     #[cfg(feature = "kafka")]
     quick("kafka-drain", |size| {

@@ -32,6 +32,14 @@ pub enum Sink {
         brokers: String,
         order: Option<&'static str>,
     },
+    /// An SQS sink with default settings.
+    #[cfg(feature = "aws")]
+    Sqs {
+        queue_url: String,
+        /// The SDK's environment variables.
+        env: Vec<(&'static str, String)>,
+        order: Option<&'static str>,
+    },
     File {
         path: &'static str,
         order: Option<&'static str>,
@@ -46,6 +54,8 @@ impl Sink {
             Self::Amqp | Self::OrderedAmqp(_) => "amqp",
             #[cfg(feature = "kafka")]
             Self::Kafka { .. } => "kafka",
+            #[cfg(feature = "aws")]
+            Self::Sqs { .. } => "sqs",
             Self::File { .. } => "file",
             Self::Hook(_) => "hook",
         }
@@ -56,6 +66,8 @@ impl Sink {
             Self::OrderedAmqp(order) => Some(order),
             #[cfg(feature = "kafka")]
             Self::Kafka { order, .. } => *order,
+            #[cfg(feature = "aws")]
+            Self::Sqs { order, .. } => *order,
             Self::File { order, .. } => *order,
             Self::Amqp | Self::Hook(_) => None,
         }
@@ -67,6 +79,8 @@ impl Sink {
             Self::OrderedAmqp(_) => "kind = 'amqp'".into(),
             #[cfg(feature = "kafka")]
             Self::Kafka { brokers, .. } => format!("kind = 'kafka'\nbrokers = ['{brokers}']"),
+            #[cfg(feature = "aws")]
+            Self::Sqs { queue_url, .. } => format!("kind = 'sqs'\nqueue_url = '{queue_url}'"),
             Self::File { path, .. } => format!("kind = 'file'\npath = '{path}'"),
             Self::Hook(url) => format!("kind = 'http'\nurl = '{url}'"),
         };
@@ -184,6 +198,12 @@ impl Launch {
             command.env("TOA_OUTBOX_AMQP", broker().await.rabbit.uri());
         } else {
             command.env_remove("TOA_OUTBOX_AMQP");
+        }
+        #[cfg(feature = "aws")]
+        for sink in &self.sinks {
+            if let Sink::Sqs { env, .. } = sink {
+                command.envs(env.clone());
+            }
         }
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let child = command.stderr(Stdio::piped()).spawn();
