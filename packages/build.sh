@@ -10,7 +10,7 @@ set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/.."
 
 # Added to the default features. examples/deploy/Dockerfile has the same list.
-features=kafka-vendored,mongodb-cloud-auth,nats,opentelemetry
+features=aws,kafka-vendored,mongodb-cloud-auth,nats,opentelemetry
 
 # The oldest glibc that Rust supports. zig links against it regardless of the host's version.
 glibc=2.17

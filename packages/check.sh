@@ -46,9 +46,15 @@ name = "nats"
 kind = "nats"
 events = ["*"]
 url = "nats://localhost:4222"
+
+[[sink]]
+name = "sqs"
+kind = "sqs"
+events = ["*"]
+queue_url = "http://localhost:9324/1/orders"
 END
 if ! env -i ./toa-outbox config >/dev/null; then
-    echo 'check.sh: the binary lacks the Kafka or NATS sink, or a feature of librdkafka' >&2
+    echo 'check.sh: the binary lacks the Kafka, NATS or SQS sink, or a feature of librdkafka' >&2
     exit 1
 fi
 

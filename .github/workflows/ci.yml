@@ -50,7 +50,7 @@ jobs:
         with:
           cache-bin: false
           save-if: ${{ github.ref == 'refs/heads/main' }}
-      - run: cargo check --locked --package toa-outbox --features kafka-vendored,mongodb-cloud-auth,nats,opentelemetry
+      - run: cargo check --locked --package toa-outbox --features aws,kafka-vendored,mongodb-cloud-auth,nats,opentelemetry
 
   # The test servers run only on Linux, so `make test` runs only the tests that need none.
   macos:
@@ -66,7 +66,7 @@ jobs:
           cache-bin: false
           save-if: ${{ github.ref == 'refs/heads/main' }}
       # Also compiles librdkafka and OpenSSL, as packages/build.sh does.
-      - run: cargo check --locked --package toa-outbox --features kafka-vendored,mongodb-cloud-auth,nats,opentelemetry
+      - run: cargo check --locked --package toa-outbox --features aws,kafka-vendored,mongodb-cloud-auth,nats,opentelemetry
         env:
           PKG_CONFIG: 'false'
       - if: ${{ !cancelled() }}

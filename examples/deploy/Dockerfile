@@ -5,7 +5,7 @@ WORKDIR /src
 COPY . .
 # Added to the default features. packages/build.sh has the same list. OpenSSL is linked statically,
 # so the final image needs no libssl.
-ARG FEATURES=kafka-vendored,mongodb-cloud-auth,nats,opentelemetry
+ARG FEATURES=aws,kafka-vendored,mongodb-cloud-auth,nats,opentelemetry
 RUN cargo build --release --locked --features "$FEATURES" --bin toa-outbox
 RUN python3 packages/licenses.py "$(rustc --print host-tuple)" "$FEATURES" >THIRD-PARTY.txt
 

@@ -87,6 +87,8 @@ volumeMounts: []
 
 # Passed to the Pod unchanged.
 podAnnotations: {}
+# An existing ServiceAccount, such as one with an IAM role for an SQS or SNS sink.
+serviceAccountName: ''
 nodeSelector: {}
 tolerations: []
 affinity: {}
