@@ -49,6 +49,7 @@ nav:
       - RabbitMQ: sinks/rabbitmq.md
       - Kafka: sinks/kafka.md
       - NATS JetStream: sinks/nats.md
+      - Amazon SQS and SNS: sinks/aws.md
       - Webhooks: sinks/webhooks.md
       - Files and handlers: sinks/files-and-handlers.md
   - Operations:
