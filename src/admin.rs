@@ -30,6 +30,7 @@
 //! }
 //! ```
 
+mod action;
 pub(crate) mod audit_log;
 pub(crate) mod causes;
 pub(crate) mod delivery;
@@ -61,10 +62,11 @@ use crate::{
 };
 
 pub use self::{
+    action::Action,
     delivery::Delivery,
     details::RowDetails,
     filter::Filter,
-    handle::{Action, Admin},
+    handle::Admin,
     limits::ActionLimits,
     replay::Summary,
     reports::{ListedRow, OutboxStatus, RowList, SinkSummary},

@@ -1,25 +1,17 @@
 //! [`Admin`], through which a service operates its own outbox.
 
-use std::{collections::BTreeSet, fmt, slice, sync::Arc};
+use std::{fmt, slice, sync::Arc};
 
-use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ActionLimits, Filter, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause, RowDetails,
-    RowList, Summary, Terms,
-    audit_log::Actor,
-    details::row_details,
-    preview::Preview,
-    replay::{Plan, RowAction, SkipReason},
-    rows::Listing,
-    sinks,
-    status::load_status,
+    Action, ActionLimits, Filter, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause,
+    RowDetails, RowList, Terms, audit_log::Actor, details::row_details, preview::Preview,
+    replay::RowAction, rows::Listing, sinks, status::load_status,
 };
 use crate::{
     error::{Error, Result},
     health::{assess, sink::MAX_COUNT},
-    model::route::RouteId,
     relay::pipeline::worker::Worker,
     routing::{component::Component, message::Message, routes::Routes},
     store::{DatabaseRef, open_store},
@@ -51,7 +43,7 @@ const TERMS: Terms = Terms {
 pub struct Admin {
     database: DatabaseRef,
     outbox: Arc<OutboxHandle>,
-    actor: Actor,
+    pub(super) actor: Actor,
 }
 
 impl Admin {
@@ -163,9 +155,9 @@ impl Admin {
     /// - A retrying delivery only has its backoff cleared, and so has its sink.
     ///
     /// A replayed event can arrive after later events of its key, even on an ordered sink.
-    /// [`Summary::warnings`] says so. See [`Action`] for errors and cancel safety.
+    /// [`Summary::warnings`](super::Summary::warnings) says so. See [`Action`] for errors and cancel safety.
     pub fn replay(&self, filter: Filter) -> Action {
-        self.action(RowAction::Replay, filter)
+        Action::new(self, RowAction::Replay, filter)
     }
 
     /// Marks the selected deliveries as skipped. They can be replayed until their rows expire.
@@ -178,7 +170,7 @@ impl Admin {
     ///
     /// See [`Action`] for errors and cancel safety.
     pub fn discard(&self, filter: Filter) -> Action {
-        self.action(RowAction::Discard, filter)
+        Action::new(self, RowAction::Discard, filter)
     }
 
     /// Pauses a sink or handler, and returns the pause in effect. An existing one is kept.
@@ -253,21 +245,11 @@ impl Admin {
         }
     }
 
-    fn operator(&self) -> Operator<'_> {
+    pub(super) fn operator(&self) -> Operator<'_> {
         Operator {
             database: &self.database,
             outboxes: slice::from_ref(&*self.outbox),
             terms: &TERMS,
-        }
-    }
-
-    fn action(&self, operation: RowAction, filter: Filter) -> Action {
-        Action {
-            admin: self.clone(),
-            operation,
-            filter,
-            limits: ActionLimits::default(),
-            dry_run: false,
         }
     }
 }
@@ -278,84 +260,6 @@ impl fmt::Debug for Admin {
             .field("outbox", &self.outbox.name())
             .field("actor", &self.actor.name)
             .finish_non_exhaustive()
-    }
-}
-
-/// A [replay](Admin::replay) or a [discard](Admin::discard). Await it to get its [`Summary`].
-///
-/// All rows are selected before any is changed. A delivery whose state changes in between is left
-/// as it is, so concurrent actions on a dead letter change it once.
-///
-/// **`Ok` does not mean that anything was changed.** An id that is unknown, belongs to another
-/// outbox or does not match is only a [warning](Summary::warnings), although the command fails for
-/// it. Check [`Summary::rows`] and [`Summary::truncated`].
-///
-/// # Errors
-///
-/// - [`Error::Setting`], and nothing is changed, if the filter has no id, sink or state, if it is
-///   invalid as for [`Admin::list`], if a discard selects delivered rows, or if a replay needs an
-///   [approval](ActionLimits::approval).
-/// - [`Error::Unsupported`] if a newer release has upgraded the outbox's format.
-/// - [`Error::ActionFailed`] if the [canary](ActionLimits::canary) is not delivered.
-/// - [`Error::Store`] if the database fails. Some deliveries may have been changed.
-///
-/// # Cancel safety
-///
-/// Deliveries are changed one by one. Dropping the future leaves the rest as they are, and an entry
-/// in the audit log without its result.
-#[derive(Debug)]
-#[must_use = "an action does nothing unless it is awaited"]
-pub struct Action {
-    admin: Admin,
-    operation: RowAction,
-    filter: Filter,
-    limits: ActionLimits,
-    dry_run: bool,
-}
-
-impl Action {
-    /// Only reports what would change, which needs no approval. Defaults to `false`.
-    pub fn dry_run(mut self, dry_run: bool) -> Self {
-        self.dry_run = dry_run;
-        self
-    }
-
-    /// Sets the limits. A discard needs no approval and has no canary, so it ignores those two.
-    pub fn limits(mut self, limits: ActionLimits) -> Self {
-        self.limits = limits;
-        self
-    }
-
-    async fn run(self) -> Result<Summary> {
-        let admin = &self.admin;
-        let filter = self.filter.validate()?;
-        let mut plan = Plan::new(admin.operator(), self.operation, filter).await?;
-        let mut warnings = plan.warnings().await?;
-        warnings.extend(plan.order_warning().await);
-
-        let mut reasons = BTreeSet::new();
-        let report = |_: &str, route: &RouteId, skipped: Option<&SkipReason>| {
-            reasons.extend(skipped.map(|reason| format!("{route}: unchanged: {reason}")));
-        };
-        let actor = Some(&admin.actor);
-        let stop = CancellationToken::new();
-        plan.run(&self.limits, self.dry_run, actor, &stop, report)
-            .await?;
-
-        warnings.extend(reasons.into_iter().chain(plan.unchanged()));
-        Ok(Summary {
-            warnings,
-            ..plan.summary
-        })
-    }
-}
-
-impl IntoFuture for Action {
-    type Output = Result<Summary>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
     }
 }
 

@@ -8,6 +8,7 @@ mod cache;
 mod causes;
 mod chart;
 mod failures;
+mod find;
 mod form;
 mod issues;
 mod overview;
@@ -85,7 +86,7 @@ impl Console {
             .merge(view_routes::<actions::Actions>("/actions", "/api/actions"))
             .merge(view_routes::<review::Review>("/review", "/api/review"))
             .route("/review", post(page_handler::<review::Review>))
-            .route("/search", get(search::find_row_or_key))
+            .route("/search", get(find::find_row_or_key))
             .route("/actions", post(actions::handle_action))
             .route("/api/actions", post(actions::handle_action))
             .route("/login", get(auth::login_form).post(auth::login))

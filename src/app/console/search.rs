@@ -1,24 +1,12 @@
 //! The row filter that lists, confirmation pages and actions share.
 
-use std::sync::Arc;
-
-use axum::{extract::State, response::Redirect};
-
-use super::{
-    Console,
-    auth::Session,
-    form::{Fields, url},
-    response::HttpError,
-};
+use super::form::Fields;
 use crate::{
     admin::{Date, OutboxHandle, invalid_arg},
     app::{outboxes::Outboxes, parse},
     error::Result,
     model::route::RouteId,
-    store::{
-        StoredId,
-        inspect::{RowQuery, StateFilter},
-    },
+    store::inspect::{RowQuery, StateFilter},
 };
 
 /// The parameters of a search. `older_than` is an input only, and is resolved into `until`.
@@ -222,32 +210,6 @@ fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
     let (text, label) = text.rsplit_once('/').unwrap_or_default();
     let (row, sink) = text.rsplit_once('|').unwrap_or_default();
     (outbox.to_owned(), row.to_owned(), RouteId::new(sink, label))
-}
-
-/// Handles the search box: redirects to the row whose id is `q`, or else to the rows with that key.
-pub(super) async fn find_row_or_key(
-    State(console): State<Arc<Console>>,
-    _: Session,
-    fields: Fields,
-) -> Result<Redirect, HttpError> {
-    let text = fields.get("q").unwrap_or_default();
-    let is_key = console.privacy.show_payloads && !has_row(&console, text).await?;
-    Ok(Redirect::to(&if is_key {
-        url("/rows", [("key", text)])
-    } else {
-        url("/row", [("id", text)])
-    }))
-}
-
-async fn has_row(console: &Console, id: &str) -> Result<bool> {
-    let outboxes = console.outboxes().await?;
-    let ids = StoredId::candidates(id);
-    for outbox in &outboxes.handles {
-        if !outbox.store.summaries(&ids).await?.is_empty() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 #[cfg(test)]
