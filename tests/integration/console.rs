@@ -1,16 +1,21 @@
 //! The console, through HTTP and in a real browser.
 
 mod access;
+mod actions;
 mod browser;
+mod canary;
 mod chart;
 mod consistency;
 mod dead_letters;
 mod demo;
+mod errors;
+mod find;
 mod http;
 mod links;
 mod logins;
 mod overview;
 mod pages;
+mod paging;
 mod pause;
 mod privacy;
 mod proxy;

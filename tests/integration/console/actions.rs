@@ -1,0 +1,1 @@
+//! Actions do what was reviewed, once, and report their true result.

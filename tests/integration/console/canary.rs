@@ -1,0 +1,1 @@
+//! Resuming a sink with a canary.

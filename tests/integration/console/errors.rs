@@ -1,0 +1,1 @@
+//! Errors, numbers and names are shown as they are.

@@ -1,0 +1,1 @@
+//! Lists are complete while rows change.
