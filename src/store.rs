@@ -11,6 +11,7 @@ mod conformance;
 pub(crate) mod connect;
 pub(crate) mod copy_trigger;
 pub(crate) mod database;
+mod delivery_time;
 pub(crate) mod documents;
 pub(crate) mod evidence;
 pub(crate) mod feed;

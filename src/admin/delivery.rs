@@ -210,7 +210,7 @@ impl Delivery {
     pub(super) fn add_history(&mut self, row: &RowSummary, route: &RouteId, written: &Row) {
         let history = history(row, route);
         self.count_attempts(&history);
-        self.timeline = timeline::build(written, &history);
+        self.timeline = timeline::build(written, &history, has_own_time(row, route));
 
         let mut last_error = None;
         for entry in &mut self.timeline {
@@ -303,6 +303,17 @@ fn explain(cause: SkipCause) -> String {
     format!("{}: {details}", cause.as_str())
 }
 
+/// Returns `true` if the first step of `route` was stored when it happened. A replay stores a
+/// first success afterwards, with the time at which the row finished or else with its own.
+fn has_own_time(row: &RowSummary, route: &RouteId) -> bool {
+    let history = row.history.get(route).map(Vec::as_slice);
+    let Some((first, later)) = history.and_then(<[_]>::split_first) else {
+        return false;
+    };
+    first.at.map(Date::from) != row.first_finished_at()
+        && later.first().is_none_or(|next| next.at != first.at)
+}
+
 /// Returns the stored history of `route`, followed by the step that only its state tells.
 fn history(row: &RowSummary, route: &RouteId) -> Vec<HistoryEntry> {
     let mut history = row.history.get(route).cloned().unwrap_or_default();
@@ -315,13 +326,7 @@ fn history(row: &RowSummary, route: &RouteId) -> Vec<HistoryEntry> {
             Some(dead.at),
         ),
         RouteState::Skipped(skipped) => HistoryEntry::skipped(skipped),
-        RouteState::Delivered => {
-            // A route that was reopened may have been delivered after the row first finished.
-            let first = row
-                .first_published_at
-                .filter(|_| row.replays(route).is_none());
-            attempt(TimelineKind::Delivered, None, first.or(row.published_at))
-        }
+        RouteState::Delivered => attempt(TimelineKind::Delivered, None, row.delivered_at(route)),
         RouteState::Outstanding(PendingDelivery {
             error: Some(error), ..
         }) if history.is_empty() => attempt(TimelineKind::Failed, Some(&**error), None),

@@ -48,8 +48,9 @@ impl TimelineEntry {
         self.error.as_deref()
     }
 
-    /// Returns `true` if it may have happened before [`at`](Self::at). A delivery that succeeds at
-    /// once stores no time, so it has that of the row's last sink.
+    /// Returns `true` if it may have happened before [`at`](Self::at). A first-time success that
+    /// finishes its row stores no time. It has the row's, which it shares with the sinks whose
+    /// results were recorded together.
     pub fn is_approximate(&self) -> bool {
         self.is_approximate
     }
@@ -67,7 +68,9 @@ impl TimelineEntry {
 }
 
 /// Returns the timeline of a delivery of `row`. It shows where `history` has dropped entries.
-pub(super) fn build(row: &Row, history: &[HistoryEntry]) -> Vec<TimelineEntry> {
+///
+/// Unless it `has_own_time`, a first-time success has an approximate one.
+pub(super) fn build(row: &Row, history: &[HistoryEntry], has_own_time: bool) -> Vec<TimelineEntry> {
     // Without a time in the id, use `pending`, which a writer may have set somewhat ahead.
     let first_step = history.first().and_then(|entry| entry.at);
     let estimate = Date(row.pending).min(first_step.map_or_else(Date::now, Date::from));
@@ -97,7 +100,9 @@ pub(super) fn build(row: &Row, history: &[HistoryEntry]) -> Vec<TimelineEntry> {
             last_at: entry.last_at.map(Date::from),
             count: entry.count,
             error: entry.detail.clone(),
-            is_approximate: entry.kind == TimelineKind::Delivered && entry.total == 1,
+            is_approximate: entry.kind == TimelineKind::Delivered
+                && entry.total == 1
+                && !has_own_time,
             ..TimelineEntry::new(entry.kind, entry.at.map(Date::from))
         });
     }

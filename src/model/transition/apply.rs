@@ -83,11 +83,7 @@ impl Transition<'_> {
             // `Publish` means that every route was delivered, so none stays outstanding.
             Self::Publish { .. } => row.deliveries = None,
             // Some routes have a result, such as a success or a failed attempt.
-            Self::Complete { updates, .. } => {
-                for (route, update) in updates {
-                    row.record(route, update, now);
-                }
-            }
+            Self::Complete { updates, .. } => row.complete(updates, now),
             // No instance has run the route's handler for its grace period, so the delivery becomes
             // a dead letter.
             Self::DeadLetterAbandoned { route, .. } => row.abandon(route, now),
@@ -336,6 +332,17 @@ impl RowState {
         self.delivery(route).is_some() || self.is_dead(route)
     }
 
+    /// Returns `true` if any delivery is outstanding, dead or waiting.
+    fn has_work(&self) -> bool {
+        self.deliveries.iter().flatten().next().is_some()
+            || !self.dead.is_empty()
+            || self.skipped.iter().any(|entry| entry.waits_in().is_some())
+    }
+
+    fn was_reopened(&self, route: &RouteId) -> bool {
+        self.reopened.iter().any(|(other, _)| other == route)
+    }
+
     fn is_dead(&self, route: &RouteId) -> bool {
         self.dead.iter().any(|dead| dead.route == *route)
     }
@@ -415,6 +422,27 @@ impl RowState {
                 // A cursor skips scheduled rows, so the pump must find those.
                 let is_polled = !entry.has_cursor || self.not_before.is_some();
                 self.push_delivery(&entry.route, is_polled.then_some(due), 0);
+            }
+        }
+    }
+
+    /// Records `updates`. A success gets its own time in the history, unless the time at which the
+    /// row first finishes tells it.
+    fn complete(&mut self, updates: &[(RouteId, DeliveryUpdate)], now: Date) {
+        let mut succeeded = Vec::new();
+        for (route, update) in updates {
+            if *update == DeliveryUpdate::Delivered && self.is_unfinished(route) {
+                succeeded.push(route);
+            }
+            self.record(route, update, now);
+        }
+
+        let finishes = !self.has_work();
+        for route in succeeded {
+            let is_told = finishes && !self.was_reopened(route);
+            if !is_told && !self.history.contains_key(route) {
+                let entry = HistoryEntry::new(TimelineKind::Delivered, None, Some(now), true);
+                self.note(route, entry);
             }
         }
     }
@@ -517,7 +545,7 @@ impl RowState {
         }
 
         let routed = self.routed.as_deref().unwrap_or_default();
-        let at = if self.reopened.iter().any(|(other, _)| other == route) {
+        let at = if self.was_reopened(route) {
             // It was backfilled, perhaps after the row first finished.
             self.published_at
         } else if routed.contains(&route.fingerprint()) {
@@ -606,7 +634,7 @@ impl RowState {
 
         self.clear(route);
         self.push_delivery(route, None, 0);
-        if self.reopened.iter().all(|(other, _)| other != route) {
+        if !self.was_reopened(route) {
             self.reopened.push((route.clone(), 0));
         }
     }
@@ -626,7 +654,7 @@ impl RowState {
                 ..entry.clone()
             };
             self.deliveries.get_or_insert_default().push(copy);
-            if self.reopened.iter().all(|(other, _)| other != route) {
+            if !self.was_reopened(route) {
                 self.reopened.push((route.clone(), entry.attempt.replays));
             }
             if let Some(entries) = self.history.get(from).cloned() {
@@ -689,8 +717,6 @@ impl RowState {
         self.deliveries.take_if(|deliveries| deliveries.is_empty());
         self.has_malformed_dead = false;
         self.is_published = self.deliveries.is_none();
-
-        let waits = self.skipped.iter().any(|entry| entry.waits_in().is_some());
-        self.published_at = (self.is_published && self.dead.is_empty() && !waits).then_some(now);
+        self.published_at = (!self.has_work()).then_some(now);
     }
 }

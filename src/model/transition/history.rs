@@ -1,7 +1,7 @@
 //! The bounded history of a row's deliveries, which transitions write along with the state.
 //!
-//! It holds only what the state does not tell. So a delivery that succeeds at once has none, and a
-//! skip enters it only when its entry in `skipped` is replaced.
+//! It holds only what the state does not tell. So a delivery that succeeds at once has none if it
+//! finishes the row, and a skip enters it only when its entry in `skipped` is replaced.
 
 use std::collections::BTreeMap;
 

@@ -28,12 +28,14 @@ async fn first_success_stores_no_history_and_keeps_its_time() {
     fixture
         .complete(&ids[1..], "a", DeliveryUpdate::Parked)
         .await;
-    fixture
-        .complete(&ids[1..2], "b", DeliveryUpdate::Delivered)
-        .await;
     fixture.complete(&ids[2..], "b", filtered).await;
+    let registry = &registry(&["a", "b"]);
+    let updates = &["a", "b"].map(|sink| (route(sink), DeliveryUpdate::Delivered));
     fixture
-        .complete(&ids[1..], "a", DeliveryUpdate::Delivered)
+        .apply(&ids[1..2], Transition::Complete { registry, updates })
+        .await;
+    fixture
+        .complete(&ids[2..], "a", DeliveryUpdate::Delivered)
         .await;
 
     let rows = fixture.summaries(&ids).await;
@@ -53,6 +55,38 @@ async fn first_success_stores_no_history_and_keeps_its_time() {
         assert_eq!(kinds(entries), [Delivered, Replayed]);
         assert_eq!(entries[0].at.map(Date::from), before.published_at);
     }
+}
+
+#[store_test(mongodb, sql, quick, every_store)]
+async fn each_success_keeps_its_time_whatever_the_other_routes_do() {
+    let fixture = Fixture::new().await;
+    fixture.insert(&ID.map(row)).await;
+    let sinks = ["a", "b", "c"];
+    let routes = sinks.map(route);
+    let times = async || {
+        let row = summary(&fixture).await;
+        routes.each_ref().map(|route| row.delivered_at(route))
+    };
+
+    // The first leaves the row unfinished, the second finishes it, and the third is backfilled.
+    let mut expected = [None; 3];
+    for (index, sink) in sinks.into_iter().enumerate() {
+        if sink == "c" {
+            let registry = &registry(&sinks);
+            let routes = &routes[index..];
+            fixture
+                .apply(&ID, Transition::AddRoutes { routes, registry })
+                .await;
+        }
+        fixture.complete(&ID, sink, DeliveryUpdate::Delivered).await;
+        expected[index] = times().await[index];
+        tick().await;
+    }
+    assert!(expected[0].is_some() && expected.is_sorted_by(|a, b| a < b));
+
+    fixture.apply(&ID, Transition::RenewTtl).await;
+    assert_eq!(times().await, expected);
+    assert!(!summary(&fixture).await.history.contains_key(&routes[1]));
 }
 
 #[store_test(mongodb, sql, quick, every_store)]

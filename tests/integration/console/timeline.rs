@@ -79,3 +79,36 @@ async fn scheduled_row_can_be_discarded_on_its_page() {
     browser.wait_for("1 discarded").await;
     assert_eq!(console.list_ids("--state skipped").await, [id]);
 }
+
+#[store_test(mongodb, sql)]
+async fn each_sink_keeps_its_own_time() {
+    let base = Fixture::new().await.with_sink("quick", "");
+    let console = Console::start(base.with_sink("slow", "")).await;
+    console.hook.respond_with(|request| {
+        let is_slow = request.request_line.contains("/slow");
+        Reply::status(if is_slow { 422 } else { 204 })
+    });
+    let ids = console.write(2).await;
+    console.wait_dead(2).await;
+    console.wait_published().await;
+
+    let browser = console.sign_in(WRITE_TOKEN).await;
+    let step = async |id: &str| {
+        browser.open(&console.page(&format!("/row?id={id}"))).await;
+        let step = browser.texts(".timeline .delivered").await.remove(0);
+        let at = browser.texts(".timeline .delivered time").await;
+        let at = at.first().unwrap_or_else(|| panic!("no time: {step}"));
+
+        let shown = console.run(&["show", id]).await.stdout;
+        assert!(shown.contains(&format!("{at}  delivered\n")), "{shown}");
+        step
+    };
+    let before = [step(&ids[0]).await, step(&ids[1]).await];
+
+    console.hook.respond_with(|_| Reply::status(204));
+    for (command, id) in ["replay", "discard"].into_iter().zip(&ids) {
+        console.run(&[command, id, "--sink", "slow"]).await;
+    }
+    console.wait_finished().await;
+    assert_eq!([step(&ids[0]).await, step(&ids[1]).await], before);
+}

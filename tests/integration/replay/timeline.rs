@@ -171,7 +171,7 @@ async fn replays_and_discards_keep_the_story_of_each_sink() {
     let first = show(&fixture, id, "good").await;
     assert_eq!(kinds(&first), ["created", "delivered"]);
     assert_eq!(first["attempts"], 1);
-    assert_eq!(first["timeline"][1]["approximate"], true);
+    assert_eq!(first["timeline"][1]["approximate"], false);
 
     fixture.hook.respond_with(|_| Reply::status(204));
     for (sink, state) in [("bad", "skipped"), ("good", "delivered")] {

@@ -544,10 +544,8 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
         let is_delivered = matches_any(&delivered);
         notes.push(note_skipped(&is_delivered));
 
-        // Only a route that has a history gets an entry for its delivery.
-        let histories = doc! { "$concatArrays": ["$history", format!("${NOTES_FIELD}")] };
-        let entry = history::entry(TimelineKind::Delivered, None, true);
-        let mut change = add_notes([note(histories, &is_delivered, entry)]);
+        let successes = history::note_delivered(&is_delivered, &waiting::is_waiting());
+        let mut change = add_notes([successes]);
         change.extend(doc! {
             "deliveries": without("$deliveries", &is_delivered),
             "dead": without("$dead", &is_delivered),
@@ -803,7 +801,7 @@ fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) ->
     let target = doc! { "$let": {
         "vars": { "keys": entry_keys(&matching) },
         "in": { "$concatArrays": [
-            without(&format!("${to}"), &is_replaced),
+            without(format!("${to}"), &is_replaced),
             map_array(&matching, entry),
         ] },
     } };
@@ -986,7 +984,7 @@ fn new_entry(registered: &RegisteredRoute) -> Document {
     route_entry(&registered.route, doc! { "nextAttemptAt": due })
 }
 
-fn without(list: &str, condition: &Document) -> Document {
+fn without(list: impl Into<Bson>, condition: &Document) -> Document {
     filter_array(list, &doc! { "$not": [condition] })
 }
 

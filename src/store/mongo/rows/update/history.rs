@@ -4,7 +4,7 @@
 
 use bson::{Bson, Document, doc};
 
-use super::{entry_key, literal, without};
+use super::{entry_key, entry_keys, literal, without};
 use crate::{
     model::transition::{
         SkipCause,
@@ -54,6 +54,24 @@ pub(super) fn note_skipped(condition: &Document) -> Document {
         "detail": "$$this.reason", "at": "$$this.at", "attempts": { "$toInt": is_attempt },
     });
     note("$skipped", condition, entry)
+}
+
+/// Returns notes of the successes on the routes that meet `is_delivered`, whose entries are about to
+/// be removed. A route without a history gets none if the time at which the row finishes tells it.
+pub(super) fn note_delivered(is_delivered: &Document, is_waiting: &Document) -> Document {
+    let unfinished = doc! { "$concatArrays": ["$deliveries", "$dead"] };
+    let waiting = filter_array("$skipped", is_waiting);
+    let work = doc! { "$concatArrays": [&unfinished, waiting] };
+    let finishes = doc! { "$eq": [without(work, is_delivered), []] };
+
+    let was_reopened = doc! { "$in": [entry_key(), entry_keys("$reopened")] };
+    let untold = doc! { "$cond": [finishes, filter_array(&unfinished, &was_reopened), unfinished] };
+    let routes = doc! { "$concatArrays": ["$history", format!("${NOTES_FIELD}"), untold] };
+    note(
+        routes,
+        is_delivered,
+        entry(TimelineKind::Delivered, None, true),
+    )
 }
 
 /// Returns the fields of the stage that moves the notes to `history`.

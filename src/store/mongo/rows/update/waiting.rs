@@ -75,7 +75,8 @@ pub(super) fn finished_at() -> Document {
     doc! { "$cond": [{ "$eq": ["$publishedAt", NEVER] }, "$$REMOVE", "$publishedAt"] }
 }
 
-fn is_waiting() -> Document {
+/// Returns whether `$$this`, an entry of `skipped`, waits for a consumer.
+pub(super) fn is_waiting() -> Document {
     doc! { "$and": [
         { "$eq": ["$$this.reason", SkipCause::Unroutable.as_str()] },
         has_type("$$this.partition", "string"),
