@@ -9,11 +9,13 @@
 //! A response is untrusted and may contain sensitive data, so reasons quote it only on request.
 
 use std::{
+    borrow::Cow,
     collections::HashMap,
     io,
     time::{Duration, SystemTime},
 };
 
+use encoding_rs::{Encoding, UTF_8};
 use reqwest::{
     StatusCode,
     header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, RETRY_AFTER, TRANSFER_ENCODING},
@@ -26,6 +28,7 @@ use crate::{
     model::{failure::Reason, pause::is_valid_circuit},
     routing::{cloud_event::message_id, message::Message},
     sink::{BatchError, Outcome},
+    util::text::{is_visible, unescape},
 };
 
 const MAX_BODY_BYTES: usize = 64 * 1024;
@@ -93,13 +96,12 @@ impl Response {
 
     /// Returns the start of the body as a one-line suffix for a reason, without `redactions`.
     pub(super) fn excerpt(&self, redactions: &[String]) -> String {
-        let mut text = String::from_utf8_lossy(&self.body).into_owned();
+        // Escapes would use up six times the room, and could hide a secret.
+        let mut text = unescape(&self.text());
         for secret in redactions {
-            text = text.replace(secret, "…");
+            text = text.replace(&unescape(secret), "…");
         }
 
-        // An allowlist, which also excludes terminal escapes and bidirectional overrides.
-        let is_visible = |c: char| c.is_ascii_graphic() || c.is_alphanumeric() || c == '…';
         let words = text
             .split(|c| !is_visible(c))
             .filter(|word| !word.is_empty());
@@ -110,6 +112,20 @@ impl Response {
             return excerpt;
         }
         format!("{EXCERPT_PREFIX}{excerpt}")
+    }
+
+    /// Decodes the body. The declared charset is often a server's default, so UTF-8 goes first.
+    fn text(&self) -> Cow<'_, str> {
+        // Only an error without a length is a character that was cut off.
+        let is_utf8 = str::from_utf8(&self.body)
+            .err()
+            .is_none_or(|error| error.error_len().is_none());
+        let declared = self.header(CONTENT_TYPE.as_str()).and_then(|content_type| {
+            let (_, label) = content_type.split_once("charset=")?;
+            Encoding::for_label(label.split(';').next()?.trim_matches('"').as_bytes())
+        });
+        let encoding = declared.filter(|_| !is_utf8).unwrap_or(UTF_8);
+        encoding.decode(&self.body).0
     }
 
     /// Returns one outcome per message. A disposition in the response body takes precedence over

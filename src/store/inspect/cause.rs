@@ -3,7 +3,13 @@
 //! Errors are free text from sinks and destinations, so this is a heuristic. It runs when rows are
 //! read: each row keeps its own error, and the rules can change without a migration.
 
+mod brief;
+mod words;
+
 use crate::store::state::MAX_ERROR_LEN;
+use words::{MAX_ID_LEN, SEPARATORS, find_word, first_word, is_name, is_value, is_word_char};
+
+pub(crate) use brief::brief;
 
 /// Stands for a value.
 const WILDCARD: char = '*';
@@ -16,16 +22,6 @@ const RESPONSE_MARKER: &str = "; response:";
 
 /// Precedes the status code of a webhook's response.
 pub(crate) const HTTP_STATUS_PREFIX: &str = "the destination returned HTTP ";
-
-/// The fields in which JSON APIs describe an error, most specific first.
-const MESSAGE_FIELDS: [&str; 6] = [
-    "detail",
-    "message",
-    "error_description",
-    "error",
-    "reason",
-    "title",
-];
 
 /// A short number after one of these words names the kind of an error, as in `HTTP 422`.
 const CODE_WORDS: [&str; 7] = [
@@ -41,18 +37,23 @@ const MAX_CODE_LEN: usize = 6;
 
 /// Returns `error` with `*` in place of ids, numbers, times, email addresses and quoted values.
 pub(crate) fn of(error: &str) -> String {
+    // An empty cause would be no filter at all.
+    if error.is_empty() {
+        return WILDCARD.into();
+    }
+
     // A stored error is cut at `MAX_ERROR_LEN`. It is also trimmed, so it may be one shorter.
     let is_truncated = error.chars().count() >= MAX_ERROR_LEN - 1;
-    let mut rest = error;
-    if is_truncated {
-        // Drop the last word: it may be the start of an id, too short to be recognized as one.
-        rest = rest.trim_end_matches(|c| is_word_char(c) || c == ELLIPSIS);
-    }
+    let mut rest = if is_truncated {
+        without_fragment(error)
+    } else {
+        error
+    };
 
     let mut cause = String::new();
     // The word before the current one. It can show that a word is a value, or an error code.
     let mut previous = "";
-    while let Some(start) = rest.find(is_word_char) {
+    while let Some(start) = find_word(rest) {
         let (gap, text) = rest.split_at(start);
         cause.push_str(gap);
 
@@ -60,8 +61,10 @@ pub(crate) fn of(error: &str) -> String {
         // words. Or it is one word that looks like a value, unless it is a code, as in `HTTP 422`.
         let word = first_word(text);
         let value_len = delimited_value(&cause, previous, gap, text);
-        if value_len.is_some() || (is_value(word) && !is_code(previous, gap, text)) {
+        if value_len.is_some() {
             push_wildcard(&mut cause);
+        } else if is_value(word) && !is_code(previous, gap, text) {
+            push_masked(&mut cause, word);
         } else {
             cause.push_str(word);
         }
@@ -75,31 +78,16 @@ pub(crate) fn of(error: &str) -> String {
     cause
 }
 
-/// Shortens `error` for a list. Of a webhook's error, it keeps the status and the message in the
-/// response, as in `HTTP 422: unknown carrier`.
-pub(crate) fn brief(error: &str) -> String {
-    let Some((before, rest)) = error.split_once(HTTP_STATUS_PREFIX) else {
-        return error.to_owned();
-    };
-    let (head, body) = rest.split_once(RESPONSE_MARKER).unwrap_or((rest, ""));
-    let status = head.split(';').next().unwrap_or(head);
-    let body = body.trim();
-
-    // The body may be truncated or contain wildcards, so only the one string is parsed.
-    let field = |name: &&str| {
-        let (_, value) = body.split_once(&format!("\"{name}\":"))?;
-        let mut strings = serde_json::Deserializer::from_str(value).into_iter::<String>();
-        strings.next()?.ok()
-    };
-    let is_text = !body.is_empty() && !body.starts_with(['{', '[', '<']);
-
-    if let Some(message) = MESSAGE_FIELDS.iter().find_map(field) {
-        format!("{before}HTTP {status}: {message}")
-    } else if is_text {
-        format!("{before}HTTP {status}: {body}")
-    } else {
-        format!("{before}HTTP {status}")
+/// Drops the last word or escape of a truncated error. It may be the start of an id, too short to be
+/// recognized as one.
+fn without_fragment(error: &str) -> &str {
+    let error = error.trim_end_matches(ELLIPSIS);
+    let stem = error.trim_end_matches(is_word_char);
+    let fragment_len = error[stem.len()..].chars().count();
+    if fragment_len > MAX_ID_LEN {
+        return error;
     }
+    stem.trim_end_matches('\\')
 }
 
 /// Returns the status code of the webhook's response that `error` reports.
@@ -107,17 +95,22 @@ pub(crate) fn http_status(error: &str) -> Option<&str> {
     Some(first_word(error.split_once(HTTP_STATUS_PREFIX)?.1))
 }
 
-/// Returns `true` if `other` is the same cause, or continues where `cause` was truncated. Values of
-/// different lengths move the point of truncation.
-pub(crate) fn covers(cause: &str, other: &str) -> bool {
+/// Returns `true` if `other` is the same cause, or continues where `cause` was truncated.
+pub(crate) fn leads_to(cause: &str, other: &str) -> bool {
     let stem = cause.strip_suffix(ELLIPSIS);
     stem.map_or(cause == other, |stem| other.starts_with(stem))
 }
 
+/// Returns `true` if `other` belongs to the group of `cause`: it is the same, or was only truncated
+/// later. Values of different lengths move the point of truncation.
+pub(crate) fn covers(cause: &str, other: &str) -> bool {
+    cause.ends_with(ELLIPSIS) == other.ends_with(ELLIPSIS) && leads_to(cause, other)
+}
+
 /// Returns a key by which a cause sorts directly before those that it [`covers`].
-pub(super) fn sort_key(cause: &str) -> (&str, bool) {
+pub(super) fn sort_key(cause: &str) -> (bool, &str) {
     let stem = cause.strip_suffix(ELLIPSIS);
-    (stem.unwrap_or(cause), stem.is_none())
+    (stem.is_some(), stem.unwrap_or(cause))
 }
 
 /// Returns the text that all errors with this cause start with, or `None` if it has only one error.
@@ -125,23 +118,12 @@ pub(crate) fn literal_prefix(cause: &str) -> Option<&str> {
     Some(cause.split_once([WILDCARD, ELLIPSIS])?.0)
 }
 
-fn is_word_char(c: char) -> bool {
-    c.is_alphanumeric() || "-_.@".contains(c)
-}
-
-/// Leaves out a full stop, unless there is nothing else.
-fn first_word(text: &str) -> &str {
-    let word = text.split(|c| !is_word_char(c)).next().unwrap_or(text);
-    let trimmed = word.trim_end_matches('.');
-    if trimmed.is_empty() { word } else { trimmed }
-}
-
 /// Returns the length of the value that `text` starts with, if its context shows that it is one.
 fn delimited_value(cause: &str, previous: &str, gap: &str, text: &str) -> Option<usize> {
     let until = |is_end: fn(char) -> bool| Some(text.find(is_end).unwrap_or(text.len()));
     let is_assigned = gap.contains([':', '=']) && gap.chars().all(|c| ":= \\\"'".contains(c));
     if is_assigned && is_id_field(previous) {
-        return until(|c| " \\\"',;&<)]}".contains(c));
+        return until(|c| " \\\"',;&<)]}".contains(c) || !(c.is_ascii() || is_word_char(c)));
     }
 
     // Rust and CEL quote values like this. A response is as likely to quote the name of a field.
@@ -161,13 +143,20 @@ fn is_id_field(name: &str) -> bool {
         || (name.ends_with("ID") && name.contains(char::is_lowercase))
 }
 
-fn is_value(word: &str) -> bool {
-    word.contains(|c: char| c.is_ascii_digit() || c == '@') || is_random(word)
-}
-
 /// Returns `true` if `text` starts with a status or an error code.
 fn is_code(previous: &str, gap: &str, text: &str) -> bool {
+    // Text in a script without spaces, or in escapes, is part of the gap.
+    if gap.contains(char::is_alphabetic) {
+        return false;
+    }
+
     let word = first_word(text);
+    let is_short = word.len() <= MAX_CODE_LEN;
+    // Nothing else tells such errors apart.
+    let is_whole_error = word == text && ["", "response"].contains(&previous);
+    if is_short && is_whole_error {
+        return true;
+    }
     if previous.is_empty() {
         return word
             .parse()
@@ -176,20 +165,29 @@ fn is_code(previous: &str, gap: &str, text: &str) -> bool {
 
     let name = previous.to_ascii_lowercase().replace(['_', '-'], "");
     // In `"error": "17 is unknown"`, the number only starts a sentence.
-    let is_whole = gap == " " || !text[word.len()..].starts_with(' ');
-    CODE_WORDS.contains(&&*name) && word.len() <= MAX_CODE_LEN && is_whole
+    let starts_sentence = text[word.len()..].starts_with(|c: char| c == ' ' || c.is_alphabetic());
+    CODE_WORDS.contains(&&*name) && is_short && (gap == " " || !starts_sentence)
 }
 
-/// Recognizes the random ids that happen to have no digit. Unlike those, names in camel case have
-/// few capitals, and words have letters beyond `f`.
-fn is_random(word: &str) -> bool {
-    word.split(['_', '-', '.']).any(|part| {
-        let is_hex = part.chars().all(|c| c.is_ascii_hexdigit());
-        let capitals = part.chars().filter(char::is_ascii_uppercase).count();
-        // Over a third are capitals, but not all.
-        let is_mixed = capitals < part.len() && capitals >= 3 && capitals * 3 > part.len();
-        (is_hex && part.len() >= 6) || (is_mixed && part.len() >= 8)
-    })
+/// Adds a wildcard for `word`. Of a compound such as `shop.v2.OrderNotFound`, it keeps the names.
+fn push_masked(cause: &mut String, word: &str) {
+    let names = word.split(SEPARATORS).filter(|part| is_name(part)).count();
+    if names < 2 || word.contains('@') {
+        return push_wildcard(cause);
+    }
+
+    for piece in word.split_inclusive(SEPARATORS) {
+        let part = piece.trim_end_matches(SEPARATORS);
+        let joined = cause.trim_end_matches(SEPARATORS);
+        if is_name(part) {
+            cause.push_str(part);
+        } else if joined.ends_with(WILDCARD) {
+            cause.truncate(joined.len());
+        } else {
+            cause.push(WILDCARD);
+        }
+        cause.push_str(&piece[part.len()..]);
+    }
 }
 
 /// Adjacent values, such as the parts of a time or the items of a list, share one wildcard.
@@ -240,6 +238,20 @@ mod tests {
                 r#"when: cannot add String("*")"#,
             ),
             ("error 0198c0de7f00", "error *"),
+            ("订单404不存在，id=a7已过期", "订单*不存在，id=*已过期"),
+            (
+                r#"{"error":"订单17","reason":"17件"}"#,
+                r#"{"error":"订单*","reason":"*件"}"#,
+            ),
+            (r#"{"error":"17件"}"#, r#"{"error":"*件"}"#),
+            ("주문17을 찾을 수 없음", "주문*을 찾을 수 없음"),
+            (
+                r"\u041d\u0435\u0442 17\u0027",
+                r"\u041d\u0435\u0442 *\u0027",
+            ),
+            ("jürgen7@example.com", "*"),
+            ("shop.v2.OrderNotFound", "shop.*.OrderNotFound"),
+            ("order_line_0198c0de-7f00-abcd-8def", "order_line_*"),
             ("17 is unknown", "* is unknown"),
             (
                 r#"{"error":"A-17 is unknown","zip_code":10115}"#,
@@ -255,8 +267,10 @@ mod tests {
     #[test]
     fn words_that_tell_causes_apart_are_kept() {
         for error in [
-            "",
             "503",
+            "; response: E1001",
+            "InvalidOAuth2Token",
+            &"Ledger7".repeat(20),
             "the destination returned HTTP 500",
             "Connection refused (os error 111)",
             r#"; response: {"error": "missing field", "type": "InvalidRequestError"}"#,
@@ -278,29 +292,25 @@ mod tests {
         assert!(sort_key(&short) < sort_key(&long));
         assert!(!covers(&short, &cause("1", "no cup ")));
         assert!(!covers("no tea", "no tea left"));
+        assert!(!covers("no tea…", "no tea left") && leads_to("no tea…", "no tea left"));
     }
 
     #[test]
-    fn brief_keeps_status_and_message() {
-        for (rest, expected) in [
-            ("503", "HTTP 503"),
-            (
-                "422; see the logs; response: no stock",
-                "HTTP 422: no stock",
-            ),
-            ("502; response: <html>…", "HTTP 502"),
-            (
-                r#"500; response: {"id":*,"error": "a \"b\""}"#,
-                r#"HTTP 500: a "b""#,
-            ),
-            (
-                r#"400; response: {"error":{"message":"no"},"#,
-                "HTTP 400: no",
-            ),
-            (r#"400; response: {"error":"trunc"#, "HTTP 400"),
+    fn truncation_keeps_what_tells_causes_apart() {
+        let cause = |text: &str| of(&sanitize_error(&format!("17: {}", text.repeat(300))));
+        for (one, other) in [
+            ("a", "b"),
+            ("Tea7", "Cup7"),
+            ("没茶", "没杯"),
+            (r"\u041d", r"\u0416"),
         ] {
-            assert_eq!(brief(&format!("{HTTP_STATUS_PREFIX}{rest}")), expected);
+            assert!(cause(one).contains(&one.repeat(9)), "{}", cause(one));
+            assert!(!covers(&cause(one), &cause(other)), "{one}");
         }
-        assert_eq!(brief("timed out; retrying"), "timed out; retrying");
+    }
+
+    #[test]
+    fn cause_is_never_empty() {
+        assert_eq!(of(""), "*");
     }
 }

@@ -297,3 +297,23 @@ fn excerpt_is_one_short_line() {
     assert_eq!(excerpt("a\r\n\x1b[0m\u{202e}ü\0"), "; response: a [0m ü");
     assert_eq!(excerpt(&"ü".repeat(999)).matches('ü').count(), 256);
 }
+
+#[test]
+fn excerpt_keeps_every_script() {
+    for text in ["订单不存在，请重试。", "ไม่พบคำสั่งซื้อ", "क्रम नहीं", "«€5» 🫖"]
+    {
+        assert_eq!(
+            response(400, text).excerpt(&[]),
+            format!("{EXCERPT_PREFIX} {text}")
+        );
+    }
+
+    let escaped = response(400, r#""\u041d\u0435\u0442 a\u002bb""#);
+    assert_eq!(escaped.excerpt(&["a+b".into()]), r#"; response: "Нет …""#);
+
+    let content_type = "text/plain; charset=windows-1251";
+    let mut legacy = with_header(response(400, "Нет"), "content-type", content_type);
+    assert_eq!(legacy.excerpt(&[]), "; response: Нет");
+    legacy.body = b"\xcd\xe5\xf2".into();
+    assert_eq!(legacy.excerpt(&[]), "; response: Нет");
+}
