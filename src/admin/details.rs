@@ -6,6 +6,7 @@
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
+use bson::Bson;
 use serde_json::{Value, json};
 
 use super::{
@@ -13,12 +14,15 @@ use super::{
     delivery::{CONDITION_UNMET, Delivery, FILTER_UNMET, delivery_status},
     diff::{FieldChange, diff},
     load_registry,
-    preview::{Rendered, body_json, render},
+    preview::{Rendered, body_json, render, written_json},
 };
 use crate::{
     error::Result,
     lease::group::snapshot::MembershipSnapshot,
-    model::{route::RouteId, sink::IssueScope, transition::SkipCause},
+    model::{
+        json::exact::ExactJson, raw_event::RawEvent, route::RouteId, sink::IssueScope,
+        transition::SkipCause,
+    },
     registry::RegistrySnapshot,
     routing::{outbox_name::OutboxName, routes::matches_name},
     store::{
@@ -40,7 +44,9 @@ pub struct RowDetails {
     /// Whether the row is numbered, or is a named event with a key.
     pub(crate) is_keyed: bool,
     /// The stored document, as relaxed Extended JSON.
-    pub(crate) row: Value,
+    pub(crate) fields: Value,
+    /// The same for display, with its numbers as they were written.
+    pub(crate) row: ExactJson,
     /// Why the row is unreadable, if it is.
     pub(crate) problem: Option<String>,
     pub(crate) routes: Vec<(Delivery, Rendered)>,
@@ -51,9 +57,10 @@ impl RowDetails {
     /// MongoDB row, with the event under `event`.
     ///
     /// That is `{ name, key, payload }` for a named event, and `{ origin, state, trailers, input }`
-    /// for a change. Fields were [redacted](crate::Redact) before they were stored.
+    /// for a change. Fields were [redacted](crate::Redact) before they were stored. A [`Value`]
+    /// rounds the numbers of a SQL payload to 64 bits.
     pub fn fields(&self) -> &Value {
-        &self.row
+        &self.fields
     }
 
     /// Returns why the row is unreadable, if it is.
@@ -71,7 +78,7 @@ impl RowDetails {
 
     /// Returns the changed fields, or `None` if the event is not an entity change.
     pub(crate) fn changes(&self) -> Option<Vec<FieldChange>> {
-        let event = self.row.get("event")?;
+        let event = self.fields.get("event")?;
         let before = event.get("origin").unwrap_or(&Value::Null);
         let after = event.get("state").filter(|state| state.is_object())?;
         Some(diff(before, after))
@@ -79,24 +86,25 @@ impl RowDetails {
 
     /// Returns the trace id from the W3C `traceparent` header.
     pub(crate) fn trace_id(&self) -> Option<&str> {
-        let parent = self.row.get("headers")?.get("traceparent")?.as_str()?;
+        let parent = self.fields.get("headers")?.get("traceparent")?.as_str()?;
         parent.split('-').nth(1)
     }
 
-    pub(crate) fn to_json(&self) -> Value {
-        let messages: Vec<_> = self.routes.iter().map(message_json).collect();
-        json!({
+    pub(crate) fn to_json(&self) -> ExactJson {
+        let mut json = ExactJson::from(json!({
             "component": self.outbox.name,
             "outbox": self.outbox.table,
-            "row": self.row,
             "problem": self.problem,
-            "messages": messages,
-        })
+        }));
+        let messages = self.routes.iter().map(message_json).collect();
+        json.set(&["messages"], ExactJson::Array(messages));
+        json.set(&["row"], self.row.clone());
+        json
     }
 }
 
 /// Returns a delivery with its message, or with the reason why it has none.
-fn message_json((delivery, rendered): &(Delivery, Rendered)) -> Value {
+fn message_json((delivery, rendered): &(Delivery, Rendered)) -> ExactJson {
     let mut value = json!({ "delivery": delivery });
     if delivery.is_parked {
         value["delivery"]["nextAttemptAt"] = Value::Null;
@@ -108,14 +116,18 @@ fn message_json((delivery, rendered): &(Delivery, Rendered)) -> Value {
             let destination = Some(message.destination()).filter(|name| !name.is_empty());
             value["destination"] = json!(destination);
             value["properties"] = rendered.properties.clone();
-            value["body"] = body_json(message);
         }
         Rendered::Unmatched => value["skipped"] = json!(CONDITION_UNMET),
         Rendered::Filtered => value["skipped"] = json!(FILTER_UNMET),
         Rendered::Failed(problem) => value["problem"] = json!(problem),
         Rendered::Unknown | Rendered::Hidden => {}
     }
-    value
+
+    let mut json = ExactJson::from(value);
+    if let Rendered::Message(rendered) = rendered {
+        json.set(&["body"], body_json(&rendered.message));
+    }
+    json
 }
 
 /// Loads every row whose id prints as `id`. There can be several, across outboxes and id types.
@@ -189,6 +201,11 @@ fn describe_row(
 
     confirm_sole_delivery(&mut deliveries);
 
+    let mut row = ExactJson::from(stored.fields.clone());
+    if let Some(decoded) = &decoded {
+        restore_numbers(&mut row, &decoded.event);
+    }
+
     RowDetails {
         outbox: registry
             .names([outbox.component.table_and_name()])
@@ -200,9 +217,32 @@ fn describe_row(
         // first. `seq` is the row's position within its key, which only an ordered outbox assigns.
         is_keyed: summary.seq.is_some() || (summary.name.is_some() && summary.key.is_some()),
         name: summary.name,
-        row: stored.fields,
+        row,
+        fields: stored.fields,
         problem: stored.problem,
         routes: deliveries,
+    }
+}
+
+/// Puts back the numbers of `event` that were rounded when the JSON columns of its `row` were read.
+fn restore_numbers(row: &mut ExactJson, event: &RawEvent) {
+    if let Some(payload) = written_json(event) {
+        row.set(&["event", "payload"], payload);
+    }
+
+    for (name, value) in event.headers() {
+        let shown = row.get("headers").and_then(|headers| headers.get(name));
+        let digits = match value {
+            Bson::Decimal128(number) => number.to_string(),
+            // A number that no decimal can hold is decoded as text.
+            Bson::String(text) => text.clone(),
+            _ => continue,
+        };
+        if matches!(shown, Some(ExactJson::Scalar(Value::Number(_))))
+            && let Some(number) = ExactJson::parse(digits.as_bytes())
+        {
+            row.set(&["headers", name], number);
+        }
     }
 }
 

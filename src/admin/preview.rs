@@ -10,7 +10,9 @@ use serde_json::Value;
 
 use super::OutboxHandle;
 use crate::{
-    model::{route::RouteId, row::Row},
+    model::{
+        json::exact::ExactJson, payload::Payload, raw_event::RawEvent, route::RouteId, row::Row,
+    },
     routing::{
         format::Renderer,
         message::Message,
@@ -106,11 +108,19 @@ pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Ren
 }
 
 /// Returns the body as JSON, or as a base64 string if it is binary or not valid JSON.
-pub(crate) fn body_json(message: &Message) -> Value {
+pub(crate) fn body_json(message: &Message) -> ExactJson {
     if !message.is_binary()
-        && let Ok(json) = serde_json::from_slice(&message.body)
+        && let Some(json) = ExactJson::parse(&message.body)
     {
         return json;
     }
-    BASE64.encode(&message.body).into()
+    Value::from(BASE64.encode(&message.body)).into()
+}
+
+/// Returns the payload of `event`, if that is stored as JSON text.
+pub(crate) fn written_json(event: &RawEvent) -> Option<ExactJson> {
+    match event.payload() {
+        Payload::Json(text) => ExactJson::parse(text),
+        Payload::Bson(_) | Payload::Binary { .. } => None,
+    }
 }

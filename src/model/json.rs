@@ -1,5 +1,7 @@
 //! The plain JSON of SQL payloads and headers, in which keys such as `$date` have no meaning.
 
+pub(crate) mod exact;
+
 use std::{fmt, ops::Range};
 
 use bson::{Decimal128, RawArrayBuf, RawBson, RawDocumentBuf, raw::CString};

@@ -52,7 +52,7 @@ impl Output {
     }
 
     /// Prints a value as indented JSON, followed by `suffix`.
-    pub(super) fn pretty(&mut self, value: &Value, suffix: &str) -> io::Result<()> {
+    pub(super) fn pretty(&mut self, value: &impl Display, suffix: &str) -> io::Result<()> {
         let text = format!("{value:#}{suffix}");
         text.lines().try_for_each(|line| self.line(line))
     }

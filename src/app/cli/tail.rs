@@ -2,7 +2,6 @@
 
 use clap::Args;
 use serde::Serialize;
-use serde_json::Value;
 
 use super::{
     failure::{CliError, CliResult, print_stderr},
@@ -12,10 +11,10 @@ use super::{
     target::Target,
 };
 use crate::{
-    admin::Date,
+    admin::{Date, preview::written_json},
     app::{config::Config, outboxes::Outboxes},
     error::{Error, Result},
-    model::extended_json,
+    model::{extended_json, json::exact::ExactJson},
     registry::Registry,
     routing::component::Component,
     store::{
@@ -113,7 +112,7 @@ struct CommittedRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     /// The entity's new state or the named event's payload, if requested.
-    state: Option<Value>,
+    state: Option<ExactJson>,
     /// The content type of `state`, if that is a binary payload.
     #[serde(rename = "contentType", skip_serializing_if = "Option::is_none")]
     content_type: Option<String>,
@@ -172,7 +171,10 @@ impl RowTail {
         // The payload is included only on request, and only if the row can be decoded.
         let decoded = inserted.row.ok().filter(|_| self.with_state);
         let event = decoded.as_ref().map(|(row, _)| &row.event);
-        let payload = event.map(|event| event.payload_value()).unwrap_or_default();
+        let state = event.and_then(written_json).unwrap_or_else(|| {
+            let payload = event.map(|event| event.payload_value());
+            extended_json::relaxed(payload.unwrap_or_default()).into()
+        });
         let content_type = event.and_then(|event| event.payload().content_type());
 
         let row = inserted.summary;
@@ -183,7 +185,7 @@ impl RowTail {
             pending: row.pending,
             name: row.name,
             key: row.key,
-            state: self.with_state.then(|| extended_json::relaxed(payload)),
+            state: self.with_state.then_some(state),
             content_type: content_type.map(str::to_owned),
         }))
     }

@@ -22,7 +22,7 @@ use crate::{
     },
     app::timeline::{self, Line},
     error::Result,
-    model::transition::SkipCause,
+    model::{json::exact::ExactJson, transition::SkipCause},
 };
 
 /// The rows that match an id. There is usually one.
@@ -53,8 +53,8 @@ impl View for RowPage {
         format!("Row {}", self.id)
     }
 
-    fn to_json(&self) -> Value {
-        self.rows.iter().map(RowDetails::to_json).collect()
+    fn to_json(&self) -> ExactJson {
+        ExactJson::Array(self.rows.iter().map(RowDetails::to_json).collect())
     }
 
     fn render(&self, session: &Session) -> Markup {
@@ -158,13 +158,13 @@ fn whole_row_state(row: &RowDetails) -> Option<&'static str> {
 }
 
 fn render_summary(row: &RowDetails) -> Markup {
-    let key = row.row["key"].as_str();
-    let seq = row.row["seq"].as_i64();
+    let key = row.fields["key"].as_str();
+    let seq = row.fields["seq"].as_i64();
     let fields = [
         ("Outbox", Some(html! { (row.outbox) })),
         ("Created", row.written_at.map(relative_time)),
         ("Finished", row.finished_at.map(relative_time)),
-        ("Lane", row.row.get("lane").map(|lane| html! { (lane) })),
+        ("Lane", row.fields.get("lane").map(|lane| html! { (lane) })),
         ("Key", key.map(|key| row_key(Some(key)))),
         ("Sequence number", seq.map(|seq| html! { (seq) })),
         ("Not before", row.not_before.map(relative_time)),

@@ -1,16 +1,24 @@
 //! The [`View`] trait, the navigation and shared HTML helpers.
 
-use std::sync::Arc;
+use std::{fmt::Display, sync::Arc};
 
-use axum::{Router, extract::State, http::StatusCode, response::Response, routing::get};
+use axum::{
+    Router,
+    extract::State,
+    http::{
+        StatusCode,
+        header::{CACHE_CONTROL, CONTENT_TYPE},
+    },
+    response::Response,
+    routing::get,
+};
 use maud::{Markup, html};
-use serde_json::Value;
 
 use super::{
     Console,
     auth::Session,
     form::{Fields, url},
-    response::{HttpError, json_response, layout},
+    response::{HttpError, layout},
 };
 use crate::{
     admin::{Date, DeliveryState},
@@ -47,7 +55,8 @@ pub(super) trait View: Sized + Send {
 
     fn render(&self, session: &Session) -> Markup;
 
-    fn to_json(&self) -> Value;
+    /// Returns what displays as JSON. A `Value` would round the numbers of a payload.
+    fn to_json(&self) -> impl Display;
 
     /// The auto-refresh interval, or `None` to disable it.
     fn refresh_secs(&self) -> Option<u32> {
@@ -61,7 +70,11 @@ pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Ar
         let view = load::<V>(&console, &fields)
             .await
             .map_err(HttpError::into_json)?;
-        Ok::<_, Response>(json_response(&view.to_json()))
+        let headers = [
+            (CONTENT_TYPE, "application/json"),
+            (CACHE_CONTROL, "no-store"),
+        ];
+        Ok::<_, Response>((headers, format!("{}\n", view.to_json())))
     };
     Router::new()
         .route(path, get(page_handler::<V>))
