@@ -2,6 +2,11 @@
 //!
 //! Pages are rendered on the server and work without JavaScript.
 
+#![expect(
+    refining_impl_trait_internal,
+    reason = "each view names the type of its JSON"
+)]
+
 mod actions;
 mod auth;
 mod cache;
@@ -20,11 +25,13 @@ mod search;
 mod sinks;
 mod view;
 
-use std::sync::Arc;
+use std::{convert::Infallible, sync::Arc};
 
 use axum::{
     Router,
+    extract::{Request, State},
     http::header::{CACHE_CONTROL, CONTENT_TYPE},
+    middleware::map_request_with_state,
     response::IntoResponse,
     routing::{get, post},
 };
@@ -48,6 +55,8 @@ pub(crate) struct Console {
     auth: Authenticator,
     /// Must be applied to everything that a page loads from rows, the registry or the audit log.
     privacy: Privacy,
+    /// Spaces out the attempts to load the key of the masks.
+    mask_key: Cached<()>,
     audit_log: AuditLog,
     running: RunningActions,
     last_hour: Cached<LastHour>,
@@ -64,6 +73,7 @@ impl Console {
             privacy: Privacy::new(config.process.console_payloads),
             auth: Authenticator::new(tokens, config.process.console_links, port),
             config,
+            mask_key: Cached::default(),
             audit_log: AuditLog::new(database),
             running: RunningActions::default(),
             last_hour: Cached::default(),
@@ -74,6 +84,7 @@ impl Console {
 
     /// Returns the routes. The server must provide `ConnectInfo<SocketAddr>`.
     pub(crate) fn router(self) -> Router {
+        let console = Arc::new(self);
         Router::new()
             .merge(view_routes::<overview::Overview>("/", "/api/status"))
             .merge(view_routes::<failures::Failures>(
@@ -89,12 +100,14 @@ impl Console {
             .route("/search", get(find::find_row_or_key))
             .route("/actions", post(actions::handle_action))
             .route("/api/actions", post(actions::handle_action))
+            // Applies to the routes above, which are all that show or accept a mask.
+            .route_layer(map_request_with_state(console.clone(), share_masks))
             .route("/login", get(auth::login_form).post(auth::login))
             .route("/logout", post(auth::logout))
             .route("/style.css", get(async || asset("text/css", STYLE)))
             .route("/script.js", get(async || asset("text/javascript", SCRIPT)))
             .route("/icon.svg", get(async || asset("image/svg+xml", ICON)))
-            .with_state(Arc::new(self))
+            .with_state(console)
     }
 
     async fn last_hour(&self) -> Result<Arc<LastHour>> {
@@ -117,6 +130,15 @@ impl Console {
         };
         self.status.get(load).await
     }
+}
+
+async fn share_masks(State(console): State<Arc<Console>>, request: Request) -> Request {
+    let load = async {
+        console.privacy.share_masks(&console.database).await;
+        Ok::<_, Infallible>(())
+    };
+    let Ok(_) = console.mask_key.get(load).await;
+    request
 }
 
 const STYLE: &str = include_str!("console/assets/style.css");

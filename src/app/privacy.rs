@@ -4,7 +4,7 @@
 //! requests, and health issues name keys. Such text cannot be cleaned reliably, so it is replaced
 //! with a mask. Errors with one cause have one mask, so they can still be grouped and selected.
 
-use std::sync::LazyLock;
+mod key;
 
 use aws_lc_rs::hmac;
 use serde_json::Value;
@@ -17,15 +17,14 @@ use crate::{
     error::Result,
     health::{Observations, probe::Probe},
     model::failure::Reason,
-    store::inspect::{
-        RowQuery, StateFilter,
-        cause::{self, HTTP_STATUS_PREFIX},
+    store::{
+        DatabaseRef,
+        inspect::{
+            RowQuery, StateFilter,
+            cause::{self, HTTP_STATUS_PREFIX},
+        },
     },
 };
-
-/// Masks are keyed, so that a reader cannot confirm a guessed value by hashing it.
-static MASK_KEY: LazyLock<hmac::Key> =
-    LazyLock::new(|| hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()));
 
 /// The bytes of the HMAC that a mask shows.
 const MASK_BYTES: usize = 6;
@@ -55,6 +54,13 @@ pub(crate) struct Privacy {
 impl Privacy {
     pub(crate) fn new(show_payloads: bool) -> Self {
         Self { show_payloads }
+    }
+
+    /// Makes masks equal to those of every other console of `database`, past and future.
+    pub(crate) async fn share_masks(self, database: &DatabaseRef) {
+        if !self.show_payloads {
+            key::load(database).await;
+        }
     }
 
     /// Returns `value` without event data, unless payloads may be shown.
@@ -122,7 +128,7 @@ pub(crate) trait Conceal {
 }
 
 fn mask(text: &str) -> String {
-    let tag = hmac::sign(&MASK_KEY, text.as_bytes());
+    let tag = hmac::sign(key::get(), text.as_bytes());
     format!("[hidden {}]", hex::encode(&tag.as_ref()[..MASK_BYTES]))
 }
 
@@ -233,10 +239,11 @@ impl Conceal for Page {
 
 impl Conceal for RowDetails {
     fn conceal(&mut self) {
-        match &mut self.row {
+        match &mut self.fields {
             Value::Object(row) => row.retain(|name, _| ROW_METADATA.contains(&name.as_str())),
             unreadable => *unreadable = Value::Null,
         }
+        self.row = self.fields.clone().into();
 
         self.problem.conceal();
         for (delivery, rendered) in &mut self.routes {
