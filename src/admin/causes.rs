@@ -22,8 +22,11 @@ use crate::{
     },
     store::inspect::cause,
     telemetry::command::CliCommand,
-    util::text::at_least,
+    util::text::{at_least, counted},
 };
+
+/// How many groups of failed deliveries a [`Shortlist`] has.
+const MAX_LISTED_FAILURES: usize = 20;
 
 pub(crate) struct Cause<'a> {
     pub(crate) health: &'a Report,
@@ -38,6 +41,38 @@ pub(crate) struct Summary<'a> {
     #[serde(flatten)]
     pub(crate) headline: Issue,
     pub(crate) details: Vec<&'a Issue>,
+}
+
+/// The causes that fit in a report.
+pub(crate) struct Shortlist<'c, 'a> {
+    pub(crate) causes: Vec<&'c Cause<'a>>,
+    /// The number of the others, which are all groups of failed deliveries.
+    pub(crate) omitted: usize,
+}
+
+impl<'c, 'a> Shortlist<'c, 'a> {
+    /// Keeps the first groups of failed deliveries among `all`, every sink that is blocked, and
+    /// every other issue.
+    pub(crate) fn new(all: &'c [Cause<'a>]) -> Self {
+        let mut causes = Vec::new();
+        let mut failures = 0;
+        for cause in all {
+            let may_omit = cause.failure.is_some_and(|failure| !failure.is_blocked);
+            failures += usize::from(may_omit);
+            if !may_omit || failures <= MAX_LISTED_FAILURES {
+                causes.push(cause);
+            }
+        }
+
+        let omitted = all.len() - causes.len();
+        Self { causes, omitted }
+    }
+
+    /// Returns a sentence that counts the omitted causes, if there are any.
+    pub(crate) fn omission(&self) -> Option<String> {
+        let count = counted(self.omitted, "cause of failure is", "causes of failure are");
+        (self.omitted > 0).then(|| format!("Another {count} not shown."))
+    }
 }
 
 /// Groups the delivery failures and the health issues by root cause, and returns the most urgent
@@ -81,10 +116,11 @@ pub(crate) fn find_causes<'a>(
 
 /// Adds `issue` to each cause that it belongs to, or else as a cause of its own.
 fn assign<'a>(issue: &'a Issue, causes: &mut Vec<Cause<'a>>, health: &'a Report) {
+    let quote = Quote::new(issue);
     let mut related: Vec<_> = causes
         .iter_mut()
         .filter(|cause| match cause.failure {
-            Some(failure) => explains(failure, issue),
+            Some(failure) => explains(failure, issue, &quote),
             None => leads_to(cause.issues[0], issue, health) || is_alike(cause.issues[0], issue),
         })
         .collect();
@@ -99,7 +135,7 @@ fn assign<'a>(issue: &'a Issue, causes: &mut Vec<Cause<'a>>, health: &'a Report)
 
     // An issue that quotes the error of some failures belongs only to those.
     let is_quoted =
-        |cause: &&mut Cause<'_>| cause.failure.is_some_and(|failure| quotes(issue, failure));
+        |cause: &&mut Cause<'_>| cause.failure.is_some_and(|failure| quote.is_of(failure));
     if related.iter().any(is_quoted) {
         related.retain(is_quoted);
     }
@@ -141,7 +177,7 @@ fn leads_to(cause: &Issue, issue: &Issue, health: &Report) -> bool {
 }
 
 /// Returns `true` if `issue` reports the deliveries of `failure`, or follows from them.
-fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
+fn explains(failure: &FailureSummary, issue: &Issue, quote: &Quote<'_>) -> bool {
     use IssueKind::*;
 
     if issue.kind == UnreadableRows || issue.fault == Some(Fault::Row) {
@@ -158,7 +194,7 @@ fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
     match issue.kind {
         Paused => is_paused,
         SinkFailing | PollFailing | RecordingFailing => failure.is_blocked && !is_paused,
-        PartitionFailing => quotes(issue, failure),
+        PartitionFailing => quote.is_of(failure),
         // This process has run into the same problem as the relay.
         Broker => {
             issue.probed_sink.is_some()
@@ -175,10 +211,25 @@ fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
     }
 }
 
-/// Returns `true` if the text of `issue` contains the error of `failure`.
-fn quotes(issue: &Issue, failure: &FailureSummary) -> bool {
-    let stats = &failure.reason;
-    issue.cause.contains(&stats.error) || cause::of(&issue.cause).contains(&stats.cause)
+/// The text of an issue, prepared for comparing it with thousands of failures.
+struct Quote<'a> {
+    text: &'a str,
+    cause: String,
+}
+
+impl<'a> Quote<'a> {
+    fn new(issue: &'a Issue) -> Self {
+        Self {
+            text: &issue.cause,
+            cause: cause::of(&issue.cause),
+        }
+    }
+
+    /// Returns `true` if the text contains the error of `failure`.
+    fn is_of(&self, failure: &FailureSummary) -> bool {
+        let stats = &failure.reason;
+        self.text.contains(&stats.error) || self.cause.contains(&stats.cause)
+    }
 }
 
 /// Returns `true` if two issues differ only in values, such as counts and ids.
@@ -256,7 +307,7 @@ impl<'a> Cause<'a> {
 /// Returns `true` if `issue` has the values, such as a topic, that the error of `failure` masks.
 fn is_example(issue: &Issue, failure: &FailureSummary) -> bool {
     let error = cause::brief(&failure.reason.error);
-    quotes(issue, failure) && !cause::brief(&issue.cause).ends_with(&error)
+    Quote::new(issue).is_of(failure) && !cause::brief(&issue.cause).ends_with(&error)
 }
 
 /// Describes `failure` as an issue, and removes the `details` that this repeats.

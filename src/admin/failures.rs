@@ -1,5 +1,7 @@
 //! Groups failed deliveries by sink and cause, to distinguish poison messages from outages.
 
+mod page;
+
 use std::collections::BTreeSet;
 
 use serde::Serialize;
@@ -19,6 +21,8 @@ use crate::{
     store::inspect::{FailureStats, StateFilter, cause, merge_by_cause},
     util::text::plural,
 };
+
+pub(crate) use page::{FailureCursor, FailurePage};
 
 /// Deliveries with the same sink, cause and state, across all outboxes. At most [`MAX_COUNT`]
 /// failed rows are counted per outbox.
@@ -91,6 +95,17 @@ pub(crate) async fn failure_groups(
     Ok(groups)
 }
 
+/// Returns a warning if counting stopped before the last failed row, so that causes may be missing.
+pub(crate) fn uncounted_note(failures: &[FailureSummary]) -> Option<String> {
+    let is_cut = |group: &FailureSummary| group.truncated && !group.is_blocked;
+    failures.iter().any(is_cut).then(|| {
+        format!(
+            "Only {MAX_COUNT} dead and {MAX_COUNT} retrying rows of an outbox are counted. The \
+             others may have further causes, which appear as these are resolved."
+        )
+    })
+}
+
 /// Summarizes the failures of one outbox. Returns a group for each sink that is paused or down,
 /// followed by one for each of the `reasons` recorded in rows that no such group accounts for.
 ///
@@ -146,12 +161,13 @@ fn outbox_groups(
         let covers_reason = |group: &FailureSummary| {
             let is_alike = group.likely_cause == likely_cause
                 && (status.is_none() || status == cause::http_status(&group.reason.error));
-            is_alike || cause::covers(&cause, &group.reason.cause)
+            is_alike || cause::leads_to(&cause, &group.reason.cause)
         };
         // A sink-wide group counts only outstanding rows, so dead letters always get their own.
         let blocked = groups
             .iter_mut()
-            .find(|group| group.is_blocked && group.reason.sink == reason.sink)
+            .take_while(|group| group.is_blocked)
+            .find(|group| group.reason.sink == reason.sink)
             .filter(|_| !reason.is_dead);
         if !blocked.as_deref().is_some_and(covers_reason) {
             // Count each delivery for one failure.
@@ -225,6 +241,7 @@ fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureSt
         deliveries: sink.backlog,
         was_attempted: false,
         labels: sink.events.clone(),
+        has_more_labels: false,
         since,
         last: None,
         next_attempt: None,
@@ -314,6 +331,7 @@ mod tests {
             deliveries,
             was_attempted: true,
             labels: ["created".to_owned()].into(),
+            has_more_labels: false,
             since: at.map(|(first, _)| Date(first)),
             last: at.map(|(_, last)| Date(last)),
             next_attempt: None,

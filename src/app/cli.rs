@@ -89,7 +89,7 @@ enum Command {
     Status {
         #[command(flatten)]
         target: Target,
-        /// List every outbox, sink, instance and broker node, including those without an issue
+        /// List every cause of failure, and every outbox, sink, instance and broker node
         #[arg(long)]
         all: bool,
     },

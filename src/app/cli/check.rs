@@ -10,7 +10,7 @@ use super::{
     options::Options,
     output::Output,
     run::listen,
-    status::{print_cause, severity_label, tally},
+    status::{print_causes, severity_label, tally},
     target::Target,
 };
 use crate::{
@@ -52,9 +52,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         let text = format!("{subject}: {message}");
         output.labeled(&document, (AnsiColor::Green, "ok"), text)?;
     }
-    for cause in &causes {
-        print_cause(&mut output, cause, target)?;
-    }
+    print_causes(&mut output, &causes, target, false)?;
     for note in report.notes() {
         output.labeled(note, severity_label(note), note)?;
     }

@@ -15,8 +15,8 @@ use super::{
 };
 use crate::{
     admin::{
-        causes::{Cause, find_causes},
-        failures::FailureSummary,
+        causes::{Cause, Shortlist, find_causes},
+        failures::{FailureSummary, uncounted_note},
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
     app::outboxes::Outboxes,
@@ -27,6 +27,7 @@ use crate::{
     },
     sink::findings::{NodeState, NodeStatus},
     store::inspect::cause::brief,
+    telemetry::command::CliCommand,
     util::{
         clock::format_millis,
         text::{counted, plural},
@@ -134,12 +135,38 @@ fn print_json(
     Ok(())
 }
 
-/// Prints `cause` and its remedy as one line, and indents its details below.
-pub(super) fn print_cause(
+/// Prints the most urgent `causes`, and says how many others there are. JSON always has them `all`.
+pub(super) fn print_causes(
     output: &mut Output,
-    cause: &Cause<'_>,
+    causes: &[Cause<'_>],
     target: &Target,
+    all: bool,
 ) -> io::Result<()> {
+    if all || output.is_json {
+        return causes
+            .iter()
+            .try_for_each(|cause| print_cause(output, cause, target));
+    }
+
+    let shortlist = Shortlist::new(causes);
+    for cause in &shortlist.causes {
+        print_cause(output, cause, target)?;
+    }
+    if let Some(omission) = shortlist.omission() {
+        let status = target
+            .names
+            .iter()
+            .fold(CliCommand::new("status"), |status, name| {
+                status.option("--outbox", name)
+            })
+            .flags("--all");
+        output.line(format_args!("{omission} Run `{status}` to see everything."))?;
+    }
+    Ok(())
+}
+
+/// Prints `cause` and its remedy as one line, and indents its details below.
+fn print_cause(output: &mut Output, cause: &Cause<'_>, target: &Target) -> io::Result<()> {
     let summary = cause.summarize(&target.names);
     let headline = &summary.headline;
     output.labeled(&summary, severity_label(headline), headline)?;
@@ -185,7 +212,12 @@ fn describe_deliveries(failure: &FailureSummary) -> String {
         Some(_) => "; retry due",
         None => "",
     };
-    format!("events: {events}; likely cause: {likely_cause}{retry}")
+    let more = if failure.reason.has_more_labels {
+        " and more"
+    } else {
+        ""
+    };
+    format!("events: {events}{more}; likely cause: {likely_cause}{retry}")
 }
 
 /// Counts the `causes` by severity: `1 error and 2 warnings`. Empty if there are none.
@@ -332,8 +364,9 @@ fn print_report(
         output.line(note)?;
     }
 
-    for cause in &causes {
-        print_cause(output, cause, target)?;
+    print_causes(output, &causes, target, all)?;
+    if let Some(note) = uncounted_note(&status.failures) {
+        output.line(note)?;
     }
     let notes: Vec<_> = health.notes().collect();
     for note in limiter.select(&notes, MAX_LINES, |_| false) {

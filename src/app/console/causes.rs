@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     admin::{
-        causes::{Cause, find_causes},
-        failures::FailureSummary,
+        causes::{Cause, Shortlist, find_causes},
+        failures::{FailureSummary, uncounted_note},
         status::Status,
     },
     model::issue::{Issue, IssueKind, Severity, SinkState},
@@ -84,12 +84,17 @@ impl Cause<'_> {
 /// Renders the causes, and then the notes, which are folded into one line.
 pub(super) fn render_causes(status: &Status, session: &Session) -> Markup {
     let causes = find_causes(&status.health, &status.failures);
+    let shortlist = Shortlist::new(&causes);
     let notes: Vec<_> = status.health.notes().collect();
 
     html! {
         @if !causes.is_empty() {
             h2 { (plural(causes.len(), "cause")) }
-            ol.causes { @for cause in &causes { (cause.render(session)) } }
+            ol.causes { @for cause in &shortlist.causes { (cause.render(session)) } }
+            @if let Some(omission) = shortlist.omission() {
+                p.omission { (omission) " " a href="/failures" { "See all failures" } }
+            }
+            @if let Some(note) = uncounted_note(&status.failures) { p.omission { (note) } }
         }
         (fold_issues("notes", "note", &notes))
     }

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     admin::{
         Date,
-        failures::{FailureSummary, LikelyCause},
+        failures::{FailureCursor, FailurePage, FailureSummary, LikelyCause, uncounted_note},
         status::Status,
     },
     error::Result,
@@ -24,7 +24,16 @@ use crate::{
     model::issue::IssueKind,
 };
 
-pub(super) struct Failures(Arc<Status>);
+pub(super) struct Failures {
+    status: Arc<Status>,
+    after: Option<FailureCursor>,
+}
+
+impl Failures {
+    fn page(&self) -> FailurePage<'_> {
+        FailurePage::new(&self.status.failures, self.after.as_ref())
+    }
+}
 
 const COLUMNS: [&str; 7] = [
     "Deliveries",
@@ -39,8 +48,10 @@ const COLUMNS: [&str; 7] = [
 impl View for Failures {
     const PAGE: &str = "/failures";
 
-    async fn load(console: &Console, _: &Fields) -> Result<Self> {
-        Ok(Self(console.status().await?))
+    async fn load(console: &Console, fields: &Fields) -> Result<Self> {
+        let after = fields.parse_field("after", str::parse)?;
+        let status = console.status().await?;
+        Ok(Self { status, after })
     }
 
     fn refresh_secs(&self) -> Option<u32> {
@@ -48,12 +59,12 @@ impl View for Failures {
     }
 
     fn to_json(&self) -> Value {
-        json!(self.0.failures)
+        json!(self.page())
     }
 
     fn render(&self, session: &Session) -> Markup {
-        let failures = &self.0.failures;
-        let health = &self.0.health;
+        let page = self.page();
+        let health = &self.status.health;
         // These explain why an outbox's failures are missing.
         let gaps: Vec<_> = health
             .issues
@@ -63,11 +74,29 @@ impl View for Failures {
 
         html! {
             @if !gaps.is_empty() { div.error { (render_issues(&gaps)) } }
-            @if !failures.is_empty() {
+            @if !page.failures.is_empty() {
                 p.lead { "Failed deliveries are counted by cause. Select a count to see each row and its error." }
-                (list(&COLUMNS, failures.iter().map(|group| cells(group, health, session))))
+                (list(&COLUMNS, page.failures.iter().map(|group| cells(group, health, session))))
+            } @else if page.total > 0 {
+                (empty_state("No more causes."))
             } @else if gaps.is_empty() {
                 (empty_state("No failed deliveries or paused sinks."))
+            }
+            @if page.failures.len() < page.total { (pagination(&page)) }
+            @if let Some(note) = uncounted_note(&self.status.failures) { p.omission { (note) } }
+        }
+    }
+}
+
+fn pagination(page: &FailurePage<'_>) -> Markup {
+    html! {
+        nav.pagination aria-label="Pagination" {
+            @if !page.failures.is_empty() {
+                span { "Causes " (page.offset + 1) " to " (page.offset + page.failures.len()) " of " (page.total) }
+            }
+            @if page.offset > 0 { a href="/failures" { "First page" } }
+            @if let Some(next) = &page.next {
+                a href=(url("/failures", [("after", next.as_str())])) rel="next" { "Next" }
             }
         }
     }
@@ -77,7 +106,10 @@ impl View for Failures {
 fn cells(group: &FailureSummary, health: &Report, session: &Session) -> Vec<Markup> {
     let stats = &group.reason;
     let (cause, evidence) = describe_likely_cause(group.likely_cause);
-    let events = Vec::from_iter(stats.labels.clone()).join(", ");
+    let mut events = Vec::from_iter(stats.labels.clone()).join(", ");
+    if stats.has_more_labels {
+        events += ", and more";
+    }
     let components = Vec::from_iter(group.components.clone()).join(", ");
 
     vec![

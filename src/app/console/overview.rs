@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     admin::{
-        causes::find_causes,
+        causes::{Shortlist, find_causes},
         format_secs,
         stats::LastHour,
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
@@ -55,10 +55,12 @@ impl View for Overview {
         };
 
         let causes = find_causes(&self.status.health, &self.status.failures);
+        let Shortlist { causes, omitted } = Shortlist::new(&causes);
         let causes: Vec<_> = causes.iter().map(|cause| cause.summarize(&[])).collect();
 
         json!({
             "causes": causes,
+            "omittedCauses": omitted,
             "issues": self.status.health.issues,
             "outboxes": self.status.outboxes,
             "sinks": self.status.health.sinks,

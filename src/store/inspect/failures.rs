@@ -7,9 +7,6 @@ use serde::Serialize;
 use super::cause;
 use crate::model::{failure::Fault, row::Date};
 
-/// The maximum number of groups per outbox and state.
-const MAX_GROUPS: usize = 100;
-
 /// The maximum number of labels listed per group. Writers can use any number of event names.
 pub(crate) const MAX_LABELS: usize = 50;
 
@@ -33,6 +30,9 @@ pub(crate) struct FailureStats {
     /// Labels and event names.
     #[serde(rename = "events")]
     pub(crate) labels: BTreeSet<String>,
+    /// Whether there are more than the [`MAX_LABELS`] that are listed.
+    #[serde(rename = "eventsMore")]
+    pub(crate) has_more_labels: bool,
     /// The time of the earliest dead letter, or the start of the sink's outage.
     pub(crate) since: Option<Date>,
     pub(crate) last: Option<Date>,
@@ -60,6 +60,7 @@ impl FailureStats {
             .cloned()
             .collect();
         self.labels.extend(added);
+        self.has_more_labels |= other.has_more_labels || !other.labels.is_subset(&self.labels);
 
         self.since = self.since.into_iter().chain(other.since).min();
         self.last = self.last.max(other.last);
@@ -95,14 +96,9 @@ pub(crate) fn merge_by_cause<T>(
     groups.sort_by_key(|group| Reverse(stats(group).deliveries));
 }
 
-/// Returns the largest groups of the `failures` of one outbox, dead letters first.
+/// Groups the `failures` of one outbox: dead letters first, and then the largest group first.
 pub(crate) fn group_by_cause(mut failures: Vec<FailureStats>) -> Vec<FailureStats> {
     merge_by_cause(&mut failures, |stats| stats, FailureStats::merge);
-
-    let (mut dead, mut outstanding): (Vec<_>, Vec<_>) =
-        failures.into_iter().partition(|stats| stats.is_dead);
-    dead.truncate(MAX_GROUPS);
-    outstanding.truncate(MAX_GROUPS);
-    dead.extend(outstanding);
-    dead
+    failures.sort_by_key(|stats| !stats.is_dead);
+    failures
 }

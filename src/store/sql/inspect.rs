@@ -115,6 +115,7 @@ impl Table {
                 // A delivery also has an error if it was postponed without being attempted.
                 was_attempted: record.int(2)? > 0,
                 labels: [name.to_owned()].into(),
+                has_more_labels: false,
                 since: dead_at,
                 last: dead_at,
                 next_attempt: due.map(Date),

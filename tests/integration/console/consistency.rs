@@ -52,7 +52,7 @@ async fn console_cli_and_database_agree() {
         assert_eq!(cli[1][field], count, "{cli:?}");
     }
     let failures = eventually(TIMEOUT, "the failures are up to date", async || {
-        let failures = console.json("/api/failures").await;
+        let failures = console.json("/api/failures").await["failures"].take();
         let is_current = failures[1]["deliveries"] == 3;
         is_current.then_some(failures)
     })
@@ -101,6 +101,7 @@ async fn capped_counts_are_marked() {
     browser.open(&console.page("/failures")).await;
     browser.wait_for("5\u{202f}001+").await;
     browser.wait_for("4\u{202f}999+").await;
+    browser.wait_for("may have further causes").await;
 }
 
 /// An API client requests pages until `hasMore` is false, so repeating a page would loop forever.

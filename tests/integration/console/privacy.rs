@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bson::{Document, doc};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-use test_support::{Fixture, Reply, event, eventually, row, store_test, with};
+use test_support::{Fixture, Reply, Sidecar, event, eventually, row, store_test, with};
 
 use super::{Console, TIMEOUT, WRITE_TOKEN, http::Client};
 use crate::common::seeded::keyed;
@@ -124,9 +124,54 @@ async fn no_response_contains_event_data() {
     // A mask selects its failure group. The text does not, because that would confirm a guess.
     let text = errors.iter().find(|it| it.contains("HTTP 400")).unwrap();
     assert_eq!(discard(&client, text).await, 0);
-    let groups: Vec<Value> = serde_json::from_str(&groups).unwrap();
+    let page: Value = serde_json::from_str(&groups).unwrap();
+    let groups = page["failures"].as_array().unwrap();
     let mut masks = groups.iter().filter_map(|group| group["reason"].as_str());
     let mask = masks.find(|mask| mask.contains("HTTP 400")).unwrap();
     assert_eq!(discard(&client, mask).await, 1);
     crawl(&client).await;
+}
+
+#[store_test(mongodb, sql)]
+async fn saved_link_survives_a_restart_but_means_nothing_to_another_database() {
+    let start = async || {
+        let console = Console::start(Fixture::new().await.with("CONSOLE_PAYLOADS", 0)).await;
+        console.publish_row().await;
+        console.seed_dead(2).await;
+        let browser = console.browse("/failures").await;
+        browser.wait_for("[hidden ").await;
+        let link = "document.querySelector('a.count').getAttribute('href')";
+        let link = browser.eval(link).await.unwrap();
+        (console, link.as_str().unwrap().to_owned())
+    };
+    let (Console { base, sidecar, .. }, link) = start().await;
+    assert!(sidecar.stop().await.success());
+
+    let console = Console::start(base).await;
+    let browser = console.browse(&link).await;
+    let mut listed = browser.row_ids().await;
+    let mut dead = console.list_ids("--state dead").await;
+    listed.sort();
+    dead.sort();
+    assert_eq!(listed, dead);
+
+    // The tokens and the error are the same, so the mask depends on something else.
+    assert_ne!(start().await.1, link);
+}
+
+#[store_test(mongodb, postgres)]
+async fn replicas_show_the_same_masks() {
+    let console = Console::start(Fixture::new().await.with("CONSOLE_PAYLOADS", 0)).await;
+    let replica = console.base.start();
+    console.publish_row().await;
+    console.seed_dead(1).await;
+
+    let mask = async |sidecar: &Sidecar| {
+        let body = sidecar
+            .wait_page("/api/rows?state=dead", 200, "[hidden ")
+            .await;
+        serde_json::from_str::<Value>(&body).unwrap()["rows"][0]["dead"][0]["error"].take()
+    };
+    let (first, second) = tokio::join!(mask(&console.sidecar), mask(&replica));
+    assert!(first.is_string() && first == second, "{first} {second}");
 }

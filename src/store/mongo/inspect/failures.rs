@@ -71,7 +71,10 @@ fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
             "next": { "$min": path("nextAttemptAt") },
             "row": { "$first": "$_id" },
         } },
-        doc! { "$set": { "labels": { "$slice": ["$labels", MAX_LABELS as i64] } } },
+        doc! { "$set": {
+            "labels": { "$slice": ["$labels", MAX_LABELS as i64] },
+            "hasMoreLabels": { "$gt": [{ "$size": "$labels" }, MAX_LABELS as i64] },
+        } },
     ]
 }
 
@@ -104,6 +107,7 @@ impl FailureStats {
             deliveries: codec::get_i64(group, "deliveries")?.unsigned_abs(),
             was_attempted: codec::get_i64(group, "attempts").is_some_and(|attempts| attempts > 0),
             labels: labels.collect(),
+            has_more_labels: group.get_bool("hasMoreLabels").ok()?,
             since: get_date("first"),
             last: get_date("last"),
             next_attempt: next_attempt.map(Date),
