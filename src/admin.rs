@@ -3,7 +3,7 @@
 //! Get an [`Admin`] from `Outbox::admin` or `SqlOutbox::admin`. The `toa-outbox` commands and the
 //! console run the same code, with the same safety rules:
 //!
-//! - A replay or discard needs row ids, a sink or a state, and by default selects at most 100 rows.
+//! - A replay or discard needs row ids, a sink or a state, and selects every row that matches.
 //! - Replaying or resuming more than 100 rows needs an [approval](ActionLimits::approval).
 //! - A sink that no outbox of the database has is an error, not an empty result.
 //! - Actions are recorded in the audit log, which the console shows. If that fails, one that would
@@ -31,6 +31,7 @@
 //! ```
 
 mod action;
+pub(crate) mod audit;
 pub(crate) mod audit_log;
 pub(crate) mod causes;
 pub(crate) mod delivery;

@@ -1,51 +1,98 @@
-//! The audit log of operator actions, from the console, the CLI and the library. Entries expire
-//! after 90 days.
+//! The stored audit log of operator actions, from the console, the CLI and the library. Entries
+//! expire after 90 days.
 
-use std::{fmt::Display, sync::Arc};
+use std::{fmt::Display, time::Duration};
 
 use bson::{DateTime, Document};
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
+use super::invalid_arg;
 use crate::{
     error::{Error, Result},
     store::{
         DatabaseRef,
         documents::{AUDIT_COLLECTION, Key, NO_DEADLINE, Query},
     },
-    util::text::abbreviate,
+    util::clock::millis,
 };
 
-const MAX_ENTRIES: i64 = 100;
+const PAGE_SIZE: usize = 100;
 
-/// Bounds a subject, which can list any number of row ids.
-const MAX_SUBJECT_CHARS: usize = 1000;
+/// An action without a heartbeat for this long counts as interrupted.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct AuditEntry {
+    /// A UUIDv7, so that ids sort by the start of their actions.
     #[serde(rename = "_id")]
     pub(crate) id: String,
     pub(crate) actor: String,
     /// The kind of action, such as `replay`.
     pub(crate) action: String,
     pub(crate) subject: String,
+    /// The ids of the rows that were named.
+    #[serde(default)]
+    pub(crate) rows: Vec<String>,
+    pub(crate) approval: Option<String>,
     pub(crate) at: DateTime,
-    /// `None` while the action runs, or if the process exited before it finished.
+    /// The last heartbeat, by the server's clock.
+    pub(crate) seen_at: Option<DateTime>,
+    pub(crate) progress: Option<AuditProgress>,
+    #[serde(default)]
+    pub(crate) is_stoppable: bool,
+    /// Who has asked the action to stop. It may have finished all the same.
+    pub(crate) stopped_by: Option<String>,
+    /// `None` while the action runs. Reading an entry supplies that of an interrupted one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) result: Option<AuditResult>,
 }
 
 impl AuditEntry {
-    pub(crate) fn new(actor: &str, action: &str, subject: &str) -> Self {
-        Self {
-            id: Uuid::now_v7().simple().to_string(),
-            actor: actor.to_owned(),
-            action: action.to_owned(),
-            subject: abbreviate(subject, MAX_SUBJECT_CHARS).into_owned(),
-            at: DateTime::now(),
-            result: None,
-        }
+    pub(crate) fn status(&self) -> ActionStatus {
+        self.result
+            .as_ref()
+            .map_or(ActionStatus::Running, AuditResult::status)
     }
+
+    /// Gives the entry a result if its process has stopped renewing it by `now`.
+    fn detect_interruption(&mut self, now: i64) {
+        let seen_at = self.seen_at.unwrap_or(self.at);
+        if self.result.is_some() || now - seen_at.timestamp_millis() < millis(HEARTBEAT_TIMEOUT) {
+            return;
+        }
+
+        let mut outcome = "its process ended or lost the database".to_owned();
+        if let Some(AuditProgress { changed, selected }) = self.progress {
+            outcome += &format!(" after changing at least {changed} of {selected} deliveries");
+        }
+        let affected = self.progress.map_or(0, |progress| progress.changed);
+        self.result = Some(AuditResult {
+            at: seen_at,
+            ..AuditResult::new(affected, outcome).with_status(ActionStatus::Interrupted)
+        });
+    }
+}
+
+/// How many of its deliveries a replay or discard has changed. It lags by at most one batch.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) struct AuditProgress {
+    pub(crate) changed: u64,
+    pub(crate) selected: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum ActionStatus {
+    Running,
+    Completed,
+    /// Some of the replayed deliveries failed again.
+    PartlyFailed,
+    Failed,
+    /// Someone has stopped it.
+    Stopped,
+    /// Its process ended before it could record a result.
+    Interrupted,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -56,76 +103,56 @@ pub(crate) struct AuditResult {
     pub(crate) outcome: String,
     #[serde(rename = "failed")]
     pub(crate) has_failed: bool,
+    /// Stored entries may have only `failed`.
+    status: Option<ActionStatus>,
 }
 
 impl AuditResult {
-    pub(crate) fn new(affected: u64, outcome: Result<String, impl Display>) -> Self {
+    pub(crate) fn new(affected: u64, outcome: impl Into<String>) -> Self {
         Self {
             at: DateTime::now(),
             affected,
-            has_failed: outcome.is_err(),
-            outcome: outcome.unwrap_or_else(|error| error.to_string()),
+            outcome: outcome.into(),
+            has_failed: false,
+            status: Some(ActionStatus::Completed),
         }
     }
-}
 
-/// Who performs an action.
-#[derive(Clone)]
-pub(crate) struct Actor {
-    pub(crate) name: Arc<str>,
-    /// Tells them that the action was not recorded.
-    pub(crate) warn: fn(&str),
-}
+    pub(crate) fn failed(error: impl Display) -> Self {
+        Self::new(0, error.to_string()).with_status(ActionStatus::Failed)
+    }
 
-/// The record of a running action.
-///
-/// Without an actor, nothing is written. That is for the console, which needs the id of its entry
-/// before the action starts, and so makes its own.
-pub(crate) struct Audit(Option<(AuditLog, Actor, AuditEntry)>);
+    pub(crate) fn with_status(self, status: ActionStatus) -> Self {
+        use ActionStatus::{Failed, Interrupted, PartlyFailed};
+        Self {
+            has_failed: matches!(status, PartlyFailed | Failed | Interrupted),
+            status: Some(status),
+            ..self
+        }
+    }
 
-impl Audit {
-    /// Records the start of an action that drops events, and so must not run without a record.
-    pub(crate) async fn require(
-        database: &DatabaseRef,
-        actor: Option<&Actor>,
-        action: &str,
-        subject: &str,
-    ) -> Result<Self> {
-        let Some(actor) = actor else {
-            return Ok(Self(None));
+    /// Adds the error of `result`, if any, to what the action had done by then.
+    pub(crate) fn unless_failed(mut self, result: &Result<()>) -> Self {
+        let Err(error) = result else {
+            return self;
         };
-
-        let log = AuditLog::new(database);
-        let entry = AuditEntry::new(&actor.name, action, subject);
-        log.begin(&entry).await?;
-        Ok(Self(Some((log, actor.clone(), entry))))
+        self.outcome = format!("{}; {error}", self.outcome);
+        self.with_status(ActionStatus::Failed)
     }
 
-    /// Like [`require`](Self::require), but only warns if that fails. A missing privilege must not
-    /// prevent a repair.
-    pub(crate) async fn begin(
-        database: &DatabaseRef,
-        actor: Option<&Actor>,
-        action: &str,
-        subject: &str,
-    ) -> Self {
-        let audit = Self::require(database, actor, action, subject).await;
-        if let (Err(error), Some(actor)) = (&audit, actor) {
-            (actor.warn)(&format!("this {action} is not recorded: {error}"));
-        }
-        audit.unwrap_or(Self(None))
+    pub(crate) fn status(&self) -> ActionStatus {
+        self.status.unwrap_or(if self.has_failed {
+            ActionStatus::Failed
+        } else {
+            ActionStatus::Completed
+        })
     }
+}
 
-    /// Records `outcome`, or else the error in `result`. The action has taken effect, so a failure
-    /// to record it is only a warning.
-    pub(crate) async fn end<T>(self, affected: u64, outcome: &str, result: &Result<T>) {
-        let result = AuditResult::new(affected, result.as_ref().map(|_| outcome.to_owned()));
-        if let Some((log, actor, entry)) = self.0
-            && let Err(error) = log.end(&entry.id, &result).await
-        {
-            (actor.warn)(&format!("the result is not recorded: {error}"));
-        }
-    }
+/// Entries of the audit log, newest first.
+pub(crate) struct AuditPage {
+    pub(crate) entries: Vec<AuditEntry>,
+    pub(crate) has_more: bool,
 }
 
 #[derive(Clone)]
@@ -137,69 +164,104 @@ impl AuditLog {
     }
 
     /// Records the start of an action.
-    pub(crate) async fn begin(&self, entry: &AuditEntry) -> Result<()> {
+    pub(crate) async fn insert(&self, entry: &AuditEntry) -> Result<()> {
         let operation = "writing an audit log entry";
-        let new = self.encode(operation, entry)?;
-        self.swap(operation, &entry.id, None, &new).await
-    }
+        let key = Key::Audit(&entry.id);
+        let (_, now) = self.0.get_document(operation, key).await?;
+        let mut new = self.encode(operation, entry)?;
+        new.insert("seenAt", DateTime::from_millis(now));
 
-    /// Sets the result of an entry, if that exists.
-    pub(crate) async fn end(&self, id: &str, result: &AuditResult) -> Result<()> {
-        let operation = "updating an audit log entry";
-        let (Some(old), _) = self.0.get_document(operation, Key::Audit(id)).await? else {
-            return Ok(());
-        };
-        let mut new = old.clone();
-        new.insert("result", self.encode(operation, result)?);
-        self.swap(operation, id, Some(&old), &new).await
-    }
-
-    /// Returns the entry with `id`, or else the latest entries, newest first.
-    pub(crate) async fn list(&self, id: Option<&str>) -> Result<Vec<AuditEntry>> {
-        let operation = "reading the audit log";
-        let documents = match id {
-            Some(id) => self
-                .0
-                .get_document(operation, Key::Audit(id))
-                .await?
-                .0
-                .into_iter()
-                .collect(),
-            None => {
-                self.0
-                    .list_documents(operation, Query::Audit(MAX_ENTRIES))
-                    .await?
-                    .0
-            }
-        };
-        Ok(documents
-            .into_iter()
-            .filter_map(|entry| bson::deserialize_from_document(entry).ok())
-            .collect())
-    }
-
-    /// Each entry has one writer, so a conflict is an error.
-    async fn swap(
-        &self,
-        operation: &'static str,
-        id: &str,
-        old: Option<&Document>,
-        new: &Document,
-    ) -> Result<()> {
         let swap = self
             .0
-            .swap_document(operation, Key::Audit(id), old, Some(new), NO_DEADLINE);
+            .swap_document(operation, key, None, Some(&new), NO_DEADLINE);
         if swap.await? {
             return Ok(());
         }
-        Err(self.error(operation, format!("another process wrote entry {id}")))
+        Err(self.error(operation, format!("entry {} exists", entry.id)))
     }
 
-    fn encode(&self, operation: &'static str, value: &impl Serialize) -> Result<Document> {
-        bson::serialize_to_document(value).map_err(|error| self.error(operation, error.to_string()))
+    /// Applies `edit` to an entry and the server's time, and returns the entry afterwards, or `None`
+    /// if it does not exist.
+    pub(crate) async fn update(
+        &self,
+        id: &str,
+        edit: impl Fn(&mut AuditEntry, i64),
+    ) -> Result<Option<AuditEntry>> {
+        let operation = "updating an audit log entry";
+        let key = Key::Audit(id);
+        loop {
+            let (Some(old), now) = self.0.get_document(operation, key).await? else {
+                return Ok(None);
+            };
+            let Some(mut entry) = decode(old.clone()) else {
+                return Ok(None);
+            };
+            edit(&mut entry, now);
+
+            // Keep the fields that a newer release has written.
+            let mut new = old.clone();
+            new.extend(self.encode(operation, &entry)?);
+            let swap = self
+                .0
+                .swap_document(operation, key, Some(&old), Some(&new), NO_DEADLINE);
+            if swap.await? {
+                return Ok(Some(entry));
+            }
+        }
+    }
+
+    /// Asks a running action to stop, in whichever process it runs.
+    pub(crate) async fn request_stop(&self, id: &str, actor: &str) -> Result<()> {
+        let Some(entry) = self.get(id).await? else {
+            return Err(invalid_arg("stop", id, "expected the id of an action"));
+        };
+        if entry.result.is_some() || !entry.is_stoppable {
+            let problem = "this action has already ended, or cannot be stopped";
+            return Err(Error::action_failed(problem));
+        }
+
+        let stop = |entry: &mut AuditEntry, _| {
+            entry.stopped_by.get_or_insert_with(|| actor.to_owned());
+        };
+        self.update(id, stop).await.map(drop)
+    }
+
+    pub(crate) async fn get(&self, id: &str) -> Result<Option<AuditEntry>> {
+        let read = self.0.get_document("reading the audit log", Key::Audit(id));
+        let (document, now) = read.await?;
+
+        let mut entry = document.and_then(decode);
+        if let Some(entry) = &mut entry {
+            entry.detect_interruption(now);
+        }
+        Ok(entry)
+    }
+
+    /// Returns the latest entries, or those that precede the entry with the id `before`.
+    pub(crate) async fn page(&self, before: Option<&str>) -> Result<AuditPage> {
+        let operation = "reading the audit log";
+        let limit = PAGE_SIZE as i64 + 1;
+        let query = Query::Audit { before, limit };
+        let (documents, now) = self.0.list_documents(operation, query).await?;
+
+        let has_more = documents.len() > PAGE_SIZE;
+        let documents = documents.into_iter().take(PAGE_SIZE);
+        let mut entries: Vec<_> = documents.filter_map(decode).collect();
+        for entry in &mut entries {
+            entry.detect_interruption(now);
+        }
+        Ok(AuditPage { entries, has_more })
+    }
+
+    fn encode(&self, operation: &'static str, entry: &AuditEntry) -> Result<Document> {
+        bson::serialize_to_document(entry).map_err(|error| self.error(operation, error.to_string()))
     }
 
     fn error(&self, operation: &'static str, problem: String) -> Error {
         Error::store(operation, self.0.qualified_name(AUDIT_COLLECTION), problem)
     }
+}
+
+fn decode(document: Document) -> Option<AuditEntry> {
+    bson::deserialize_from_document(document).ok()
 }

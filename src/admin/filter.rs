@@ -2,9 +2,10 @@
 
 use std::time::SystemTime;
 
-use super::{StateFilter, invalid_arg, replay::MAX_ROWS};
+use super::{StateFilter, invalid_arg};
 use crate::{error::Result, store::inspect};
 
+const MAX_ROWS: u32 = 100_000;
 const DEFAULT_LIMIT: u32 = 100;
 
 /// Selects rows, and deliveries within them. All conditions must hold.

@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Action, ActionLimits, Filter, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause,
-    RowDetails, RowList, Terms, audit_log::Actor, details::row_details, preview::Preview,
+    RowDetails, RowList, Terms, audit::Actor, details::row_details, preview::Preview,
     replay::RowAction, rows::Listing, sinks, status::load_status,
 };
 use crate::{

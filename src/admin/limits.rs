@@ -9,7 +9,7 @@ use crate::{
     util::text::at_least,
 };
 
-const MAX_APPROVAL_LEN: usize = 128;
+pub(crate) const MAX_APPROVAL_CHARS: usize = 128;
 
 /// Applies unless `max_time` is set.
 const CANARY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,8 +63,8 @@ impl ActionLimits {
         self
     }
 
-    /// Records an approval, such as a ticket id, which is required to send more than 100 rows. It
-    /// must be 1 to 128 ASCII letters, digits or punctuation marks.
+    /// Records an approval, such as a ticket id or a name, which is required to send more than 100
+    /// rows. It must be one line of 1 to 128 characters.
     pub fn approval(mut self, id: impl Into<String>) -> Self {
         self.approval = Some(id.into());
         self
@@ -72,6 +72,11 @@ impl ActionLimits {
 
     pub(super) fn canary_timeout(&self) -> Duration {
         self.max_time.unwrap_or(CANARY_TIMEOUT)
+    }
+
+    /// Returns `true` if sending this many `rows` takes an approval.
+    pub(crate) fn needs_approval(rows: u64) -> bool {
+        rows > APPROVAL_THRESHOLD
     }
 
     /// Fails if the approval is invalid, or if `rows` needs one and none was given. The error names
@@ -87,7 +92,7 @@ impl ActionLimits {
             let result = parse_approval(approval).map(drop);
             return result.map_err(|expected| invalid_arg(option, approval, expected));
         }
-        if rows <= APPROVAL_THRESHOLD {
+        if !Self::needs_approval(rows) {
             return Ok(());
         }
 
@@ -101,11 +106,13 @@ impl ActionLimits {
 }
 
 pub(crate) fn parse_approval(text: &str) -> Result<String, String> {
-    if (1..=MAX_APPROVAL_LEN).contains(&text.len()) && text.chars().all(|c| c.is_ascii_graphic()) {
+    let text = text.trim();
+    if (1..=MAX_APPROVAL_CHARS).contains(&text.chars().count()) && !text.contains(char::is_control)
+    {
         Ok(text.to_owned())
     } else {
         Err(format!(
-            "expected 1 to {MAX_APPROVAL_LEN} letters, digits or punctuation marks"
+            "expected a ticket id or a name, as one line of 1 to {MAX_APPROVAL_CHARS} characters"
         ))
     }
 }
@@ -138,11 +145,16 @@ mod tests {
     }
 
     #[test]
-    fn approval_id_is_a_single_word() {
-        for valid in ["OPS-17", "https://tickets/7", "anna"] {
+    fn approval_is_any_short_line() {
+        for valid in [
+            "OPS-17",
+            "https://tickets/7",
+            "Jürgen Müller",
+            &"李".repeat(128),
+        ] {
             assert!(parse_approval(valid).is_ok(), "{valid}");
         }
-        for invalid in ["", "a b", "a\n", &"x".repeat(129)] {
+        for invalid in ["", " ", "a\nb", &"x".repeat(129)] {
             assert!(parse_approval(invalid).is_err(), "{invalid:?}");
         }
     }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Operator, OutboxHandle, Terms,
-    audit_log::{Actor, Audit},
+    audit::{Actor, Audit, Intent},
     invalid_arg,
     limits::{ActionLimits, POLL_INTERVAL},
     load_registry,
@@ -86,7 +86,7 @@ pub(crate) async fn pause(
     let requested = Pause::new(None, reason.take(MAX_REASON_LEN).collect(), None);
 
     let subject = format!("sink {name}, reason {}", requested.reason);
-    let audit = Audit::begin(database, actor, "pause", &subject).await;
+    let audit = Audit::begin(database, actor, Intent::new("pause", subject)).await;
     let result = store_pause(&registry, name, &requested).await;
     let is_new = matches!(result, Ok((_, true)));
     let outcome = if is_new {
@@ -148,7 +148,7 @@ pub(crate) async fn forget(
         .collect();
 
     let subject = format!("sink {name}, exchange {}", targets.join(" "));
-    let audit = Audit::begin(database, Some(actor), "forget", &subject).await;
+    let audit = Audit::begin(database, Some(actor), Intent::new("forget", subject)).await;
     let result = registry.forget_consumers(name, &partitions).await;
     audit.end(1, "consumers forgotten", &result).await;
     result
@@ -231,7 +231,12 @@ pub(crate) async fn resume(
         Vec::new()
     };
 
-    let audit = Audit::begin(database, actor, "resume", &format!("sink {name}")).await;
+    let audit = Audit::begin(
+        database,
+        actor,
+        Intent::new("resume", format!("sink {name}")),
+    )
+    .await;
     let result = resumption.run(limits, &canaries).await;
     let is_resumed = matches!(result, Ok(true));
     let outcome = if is_resumed {

@@ -119,8 +119,8 @@ enum Command {
     /// Also ends the backoff of the selected sinks on all instances, such as a Retry-After delay.
     #[command(after_help = "Examples:
   toa-outbox replay 0190163d-8694-739b-8f0c-1d3a9d2b6c11 --sink amqp
-  toa-outbox replay --sink billing --since 2h --limit 0 --canary --approval OPS-17
-  toa-outbox replay --sink billing --state retrying --limit 0")]
+  toa-outbox replay --sink billing --since 2h --canary --approval OPS-17
+  toa-outbox replay --sink billing --state retrying")]
     Replay {
         #[command(flatten)]
         args: replay::ReplayArgs,

@@ -7,6 +7,7 @@
     reason = "each view names the type of its JSON"
 )]
 
+mod action_log;
 mod actions;
 mod auth;
 mod cache;
@@ -17,6 +18,8 @@ mod find;
 mod form;
 mod issues;
 mod overview;
+mod perform;
+mod request;
 mod response;
 mod review;
 mod row;
@@ -43,7 +46,7 @@ use crate::{
     health::sink::MAX_COUNT,
     store::DatabaseRef,
 };
-use actions::RunningActions;
+use actions::Submissions;
 use auth::Authenticator;
 use cache::Cached;
 use view::{page_handler, view_routes};
@@ -58,7 +61,7 @@ pub(crate) struct Console {
     /// Spaces out the attempts to load the key of the masks.
     mask_key: Cached<()>,
     audit_log: AuditLog,
-    running: RunningActions,
+    submissions: Submissions,
     last_hour: Cached<LastHour>,
     outboxes: Cached<Outboxes>,
     status: Cached<Status>,
@@ -75,7 +78,7 @@ impl Console {
             config,
             mask_key: Cached::default(),
             audit_log: AuditLog::new(database),
-            running: RunningActions::default(),
+            submissions: Submissions::default(),
             last_hour: Cached::default(),
             outboxes: Cached::default(),
             status: Cached::default(),
@@ -94,7 +97,10 @@ impl Console {
             .merge(view_routes::<rows::Rows>("/rows", "/api/rows"))
             .merge(view_routes::<row::RowPage>("/row", "/api/row"))
             .merge(view_routes::<sinks::Sinks>("/sinks", "/api/sinks"))
-            .merge(view_routes::<actions::Actions>("/actions", "/api/actions"))
+            .merge(view_routes::<action_log::ActionLog>(
+                "/actions",
+                "/api/actions",
+            ))
             .merge(view_routes::<review::Review>("/review", "/api/review"))
             .route("/review", post(page_handler::<review::Review>))
             .route("/search", get(find::find_row_or_key))

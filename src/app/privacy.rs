@@ -41,8 +41,9 @@ const ROW_METADATA: [&str; 7] = [
 ];
 
 /// The first words of the parts of an audit log subject that reveal nothing about an event.
-const SUBJECT_METADATA: [&str; 10] = [
-    "all", "row", "rows", "state", "sink", "event", "label", "outbox", "since", "until",
+const SUBJECT_METADATA: [&str; 12] = [
+    "the", "at", "all", "row", "rows", "state", "sink", "event", "label", "outbox", "since",
+    "until",
 ];
 
 /// Whether event data may be served.

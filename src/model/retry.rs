@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The most rows that an operator can send again without an approval. Equals the default `--limit`.
+/// The most rows that an operator can send again without an approval.
 pub(crate) const APPROVAL_THRESHOLD: u64 = 100;
 
 const MIN_DELAY: Duration = Duration::from_secs(1);

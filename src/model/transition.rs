@@ -84,10 +84,11 @@ pub(crate) enum Transition<'a> {
     RenewTtl,
     /// Makes a delivery due now, because an ordered sink's cursor has passed it without sending it.
     Schedule(&'a RouteId),
-    /// Makes a dead letter outstanding again, unless it has changed since it was read.
-    Replay(&'a DeadDelivery),
-    /// Skips a dead letter, unless it has changed since it was read.
-    Discard(&'a DeadDelivery),
+    /// Makes a dead letter outstanding again, if it dates from one of these times. They are those
+    /// that were read, so that a row that was dead-lettered again since does not match.
+    Replay(&'a RouteId, &'a [Date]),
+    /// Skips a dead letter. Matches like [`Replay`](Self::Replay).
+    Discard(&'a RouteId, &'a [Date]),
     /// Makes [waiting](SkippedDelivery::waits_in) deliveries due now. That is not a replay.
     Resume(Waiting<'a>),
     /// Ends the wait of deliveries that nobody wants. They stay skipped as unroutable.

@@ -79,8 +79,8 @@ pub(crate) enum Query<'a> {
     Registry,
     /// Like `Registry`, but possibly only the documents that decide the routes of this outbox.
     Routes(&'a str),
-    /// At most this many of the latest entries of the audit log, newest first.
-    Audit(i64),
+    /// At most `limit` entries of the audit log, by descending id, from the last id `before` one.
+    Audit { before: Option<&'a str>, limit: i64 },
     /// At least the [`SinkMinute`]s that start at this time or later, unsorted. The counts of
     /// different instances may be separate documents.
     Stats(i64),
@@ -101,7 +101,8 @@ pub(crate) trait Documents: Send + Sync {
         key: Key<'_>,
     ) -> Result<(Option<Document>, i64)>;
 
-    /// Returns the documents, and the time of the read if they are from the registry.
+    /// Returns the documents, and the time of the read if they are from the registry or the
+    /// audit log.
     async fn list_documents(
         &self,
         operation: &'static str,

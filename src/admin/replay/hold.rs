@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::future::join;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -67,6 +68,34 @@ impl Hold {
         self.extend(database, notice + DURATION).await?;
         stop.run_until_cancelled(sleep(notice)).await;
         Ok(notice)
+    }
+
+    /// Keeps renewing the hold while `write` runs.
+    pub(super) async fn during(
+        &mut self,
+        database: &DatabaseRef,
+        write: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let written = CancellationToken::new();
+        let write = async {
+            let _guard = written.drop_guard_ref();
+            write.await
+        };
+        let renew = async {
+            let pause = || written.run_until_cancelled(sleep(DURATION - MIN_REMAINING));
+            while pause().await.is_some() {
+                // After a lapse, the next batch begins the hold again.
+                let ended_at = self.ends_at;
+                self.extend(database, DURATION).await?;
+                if Instant::now() >= ended_at {
+                    self.ends_at = ended_at;
+                }
+            }
+            Ok(())
+        };
+
+        let (written, renewed) = join(write, renew).await;
+        written.and(renewed)
     }
 
     async fn extend(&mut self, database: &DatabaseRef, duration: Duration) -> Result<()> {

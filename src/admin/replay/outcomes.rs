@@ -1,24 +1,25 @@
 //! Waits for what becomes of replayed deliveries.
 //!
-//! A plan has an *item* for each row, whose `changed` lists the routes (to sinks) that were
-//! replayed. Such a delivery counts as `pending` until its first attempt, and as `retrying` if
-//! that failed.
+//! Such a delivery counts as `pending` until its first attempt, and as `retrying` if that failed.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
 
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{Plan, PlanItem};
+use super::{Plan, item::PlanItem, spool::Spool};
 use crate::{
     admin::{Terms, limits::POLL_INTERVAL},
     error::{Error, Result},
-    store::inspect::{RouteState, RowSummary},
+    store::{
+        StoreRef,
+        inspect::{RouteState, RowSummary},
+    },
     util::clock::format_duration,
 };
-
-/// The number of rows polled per query.
-const POLL_SIZE: usize = 1000;
 
 /// The number of replayed deliveries in each state.
 #[derive(Default)]
@@ -34,61 +35,62 @@ pub(crate) struct Outcomes {
 }
 
 impl Plan<'_> {
-    /// Polls the replayed deliveries, and returns how many are in each state. Stops once all were
-    /// attempted, `stop` is cancelled, or no row has made progress for `idle_timeout`.
+    /// Makes [`apply`](Self::apply) keep the changed rows, for [`outcomes`](Self::outcomes).
+    pub(crate) fn track_outcomes(&mut self) {
+        self.changed = Some(Spool::default());
+    }
+
+    /// Returns how many replayed deliveries are in each state. Waits until all were attempted,
+    /// `stop` is cancelled, or no row has made progress for `idle_timeout`. Reads every row at least
+    /// once.
     pub(crate) async fn outcomes(
-        &self,
+        &mut self,
         idle_timeout: Duration,
         stop: &CancellationToken,
     ) -> Result<Outcomes> {
-        let mut pending: Vec<_> = self
-            .items
-            .iter()
-            .filter(|item| !item.changed.is_empty())
-            .collect();
-        // One query reads one outbox, so keep the items of each together.
-        pending.sort_by_key(|item| item.store.outbox());
-
+        let mut changed = self.changed.take().unwrap_or_default();
         let mut total = Outcomes::default();
         let mut last_progress = Instant::now();
-        while !pending.is_empty() && !stop.is_cancelled() && last_progress.elapsed() < idle_timeout
-        {
-            sleep(POLL_INTERVAL).await;
+        let mut is_waiting = true;
 
-            // Poll the first items of one outbox. Those that are not attempted yet go to the back.
-            let store = pending[0].store;
-            let size = pending
-                .iter()
-                .take(POLL_SIZE)
-                .take_while(|item| item.store.outbox() == store.outbox())
-                .count();
-            let batch: Vec<_> = pending.drain(..size).collect();
-            let ids: Vec<_> = batch.iter().map(|item| item.stored.id.clone()).collect();
-            let rows = store.summaries(&ids).await?;
+        while let Some(mut page) = changed.pop()? {
+            let store = &self.operator.outboxes[page[0].outbox].store;
+            loop {
+                is_waiting &= !stop.is_cancelled() && last_progress.elapsed() < idle_timeout;
+                let ids: Vec<_> = page.iter().map(|item| item.stored.id.clone()).collect();
+                let rows = store.summaries(&ids).await?;
+                let rows: HashMap<_, _> = rows.iter().map(|row| (&row.id, row)).collect();
 
-            for item in batch {
-                let row = rows.iter().find(|row| row.id == item.id);
-                // Count the row on its own first. It joins the total only once all of its
-                // deliveries were attempted. A row that is gone was delivered and has expired.
-                if Outcomes::default().add(item, row).pending > 0 {
-                    pending.push(item);
-                } else {
-                    total = total.add(item, row);
-                    last_progress = Instant::now();
+                // A row joins the total once all of its deliveries were attempted.
+                page.retain(|item| {
+                    let row = rows.get(&item.id).copied();
+                    let is_awaited = is_waiting && Outcomes::of(item, row).pending > 0;
+                    if !is_awaited {
+                        total.add(item, row);
+                        last_progress = Instant::now();
+                    }
+                    is_awaited
+                });
+                if page.is_empty() {
+                    break;
                 }
+                sleep(POLL_INTERVAL).await;
             }
         }
-
-        // The wait ended early for these rows, so count all of their deliveries as pending.
-        total.pending = pending.iter().map(|item| item.changed.len() as u64).sum();
         Ok(total)
     }
 }
 
 impl Outcomes {
+    fn of(item: &PlanItem, row: Option<&RowSummary>) -> Self {
+        let mut outcomes = Self::default();
+        outcomes.add(item, row);
+        outcomes
+    }
+
     /// Counts the changed deliveries of `item`. A missing row was delivered and has expired.
-    fn add(mut self, item: &PlanItem<'_>, row: Option<&RowSummary>) -> Self {
-        for route in &item.changed {
+    fn add(&mut self, item: &PlanItem, row: Option<&RowSummary>) {
+        for route in item.changed_routes() {
             match row.map_or(RouteState::Delivered, |row| row.state(route)) {
                 RouteState::Delivered => self.delivered += 1,
                 RouteState::Dead(dead) => {
@@ -103,7 +105,6 @@ impl Outcomes {
                 RouteState::Unattempted | RouteState::Outstanding(_) => self.pending += 1,
             }
         }
-        self
     }
 }
 
@@ -112,7 +113,8 @@ impl Outcomes {
 ///
 /// The canary is the first row of a replay, which tests the sink before the other rows follow.
 pub(super) async fn await_canary(
-    item: &PlanItem<'_>,
+    store: &StoreRef,
+    item: &PlanItem,
     timeout: Duration,
     stop: &CancellationToken,
     terms: &Terms,
@@ -123,8 +125,8 @@ pub(super) async fn await_canary(
         |problem| Error::action_failed(format!("replay stopped: canary row {} {problem}", item.id));
 
     while !stop.is_cancelled() {
-        let rows = item.store.summaries(ids).await?;
-        let outcomes = Outcomes::default().add(item, rows.first());
+        let rows = store.summaries(ids).await?;
+        let outcomes = Outcomes::of(item, rows.first());
         if let Some(problem) = outcomes.problem {
             return Err(failed(problem));
         }

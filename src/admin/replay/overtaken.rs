@@ -3,9 +3,11 @@
 use std::{
     collections::{HashMap, HashSet},
     slice,
+    sync::Arc,
     time::Duration,
 };
 
+use super::steps::Step;
 use crate::{
     admin::{
         Date, OutboxHandle,
@@ -26,33 +28,90 @@ const CLOCK_SKEW_MS: i64 = 60_000;
 
 /// The place of an event among those of its key.
 #[derive(Clone, Copy)]
-pub(super) struct Position {
+struct Position {
     seq: Option<i64>,
     due: Option<Date>,
 }
 
 impl Position {
-    pub(super) fn of(row: &RowSummary) -> Self {
+    fn of(row: &RowSummary) -> Self {
         Self {
             seq: row.seq,
             due: row.pending,
         }
     }
+}
 
-    fn is_after(self, other: Self) -> bool {
-        match (self.seq, other.seq) {
-            (Some(ours), Some(theirs)) => ours > theirs,
-            _ => self.due > other.due,
+/// The latest of some events of one key. Two events compare by number if both have one, and
+/// otherwise by time.
+#[derive(Default)]
+struct Latest {
+    seq: Option<i64>,
+    due: Option<Date>,
+    unnumbered_due: Option<Date>,
+}
+
+impl Latest {
+    fn add(&mut self, event: Position) {
+        self.seq = self.seq.max(event.seq);
+        self.due = self.due.max(event.due);
+        if event.seq.is_none() {
+            self.unnumbered_due = self.unnumbered_due.max(event.due);
+        }
+    }
+
+    fn is_after(&self, event: Position) -> bool {
+        if event.seq.is_some() {
+            self.seq > event.seq || self.unnumbered_due > event.due
+        } else {
+            self.due > event.due
         }
     }
 }
 
+/// How far one sink has come with one key.
+#[derive(Default)]
+struct KeyProgress {
+    received: Latest,
+    under_way: Latest,
+}
+
 /// A keyed event that is about to be sent again.
-pub(super) struct Replayed<'a> {
-    pub(super) id: &'a str,
-    pub(super) key: &'a str,
-    pub(super) position: Position,
-    pub(super) sinks: Vec<&'a str>,
+struct Replayed {
+    id: String,
+    key: String,
+    position: Position,
+    sinks: Vec<Arc<str>>,
+}
+
+/// The keyed events that a replay sends again from one outbox.
+#[derive(Default)]
+pub(super) struct ReplayedEvents {
+    /// The first [`SCAN_WINDOW`] events. The history that is read could not include more.
+    examined: Vec<Replayed>,
+    others: u64,
+}
+
+impl ReplayedEvents {
+    /// Adds `row` if it has a key, and one of its `steps` sends it again.
+    pub(super) fn add(&mut self, row: &RowSummary, steps: &[(RouteId, Step)]) {
+        let sends = steps.iter().filter(|(_, step)| step.sends_again());
+        let sinks: Vec<_> = sends.map(|(route, _)| route.sink.clone()).collect();
+        let Some(key) = row.key.as_ref().filter(|_| !sinks.is_empty()) else {
+            return;
+        };
+
+        if self.examined.len() == SCAN_WINDOW {
+            self.others += 1;
+            return;
+        }
+        self.examined.push(Replayed {
+            id: row.id.clone(),
+            key: key.clone(),
+            position: Position::of(row),
+            sinks,
+        });
+    }
 }
 
 /// The number of replayed events that arrive after later events of their keys.
@@ -76,8 +135,10 @@ impl Overtaken {
         &mut self,
         outbox: &OutboxHandle,
         registry: &RegistrySnapshot,
-        events: &[Replayed<'_>],
+        events: &ReplayedEvents,
     ) {
+        self.possible += events.others;
+        let events = &events.examined;
         if events.is_empty() {
             return;
         }
@@ -91,11 +152,7 @@ impl Overtaken {
                 History::default()
             });
 
-        let routes: Vec<_> = registry.route_ids(outbox.name()).collect();
-        let replayed: HashSet<_> = events
-            .iter()
-            .flat_map(|event| event.sinks.iter().map(|sink| (event.id, *sink)))
-            .collect();
+        let progress = history.progress(registry.route_ids(outbox.name()).collect(), events);
         // Finished rows from before this time may have been deleted. `None` means that none are.
         let expired_before = match registry.retention(outbox.name()) {
             Some(Retention::For(period)) => Some(Date(registry.now() - period.as_millis() as i64)),
@@ -103,34 +160,16 @@ impl Overtaken {
         };
 
         for event in events {
-            // The deliveries of the key's later events to the sinks that get this one again.
-            let mut deliveries = history.after(event).flat_map(|later| {
-                routes
-                    .iter()
-                    .filter(move |route| {
-                        event.sinks.contains(&&*route.sink)
-                            && later.is_carried_by(route)
-                            && !later.later_routes.contains(route)
-                    })
-                    .map(move |route| (&later.row, *route))
-            });
-
-            let is_received = |(row, route): (&RowSummary, &RouteId)| {
-                matches!(row.state(route), RouteState::Delivered)
-            };
-            let is_under_way = |(row, route): (&RowSummary, &RouteId)| match row.state(route) {
-                // A new row is about to be sent, unless it is scheduled for later.
-                RouteState::Unattempted => row.scheduled_for().is_none(),
-                RouteState::Outstanding(_) => true,
-                // A later event that has ended is under way again if it is part of this replay,
-                // because replays are not ordered among themselves.
-                _ => replayed.contains(&(&*row.id, &*route.sink)),
-            };
+            let mut sinks = event
+                .sinks
+                .iter()
+                .filter_map(|sink| progress.get(&(&*event.key, &**sink)));
+            let position = event.position;
 
             // A later event may also be among the rows that were not read, or that have expired.
-            if deliveries.clone().any(is_received) {
+            if sinks.clone().any(|sink| sink.received.is_after(position)) {
                 self.certain += 1;
-            } else if deliveries.any(is_under_way)
+            } else if sinks.any(|sink| sink.under_way.is_after(position))
                 || !history.is_complete
                 || event.position.due < expired_before
             {
@@ -165,18 +204,47 @@ impl Overtaken {
 /// The rows of some keys.
 #[derive(Default)]
 struct History {
-    rows: HashMap<String, Vec<RowMatch>>,
+    rows: Vec<RowMatch>,
     is_complete: bool,
 }
 
 impl History {
-    /// Returns the rows that follow `event` in its key.
-    fn after(&self, event: &Replayed<'_>) -> impl Iterator<Item = &RowMatch> + Clone {
-        self.rows
-            .get(event.key)
-            .into_iter()
-            .flatten()
-            .filter(|other| Position::of(&other.row).is_after(event.position))
+    /// Returns how far each sink of `routes` has come, by key and sink, once `events` are replayed.
+    fn progress<'a>(
+        &'a self,
+        routes: Vec<&'a RouteId>,
+        events: &[Replayed],
+    ) -> HashMap<(&'a str, &'a str), KeyProgress> {
+        let replayed: HashSet<_> = events
+            .iter()
+            .flat_map(|event| event.sinks.iter().map(|sink| (&*event.id, &**sink)))
+            .collect();
+
+        let mut progress = HashMap::<_, KeyProgress>::new();
+        for matched in &self.rows {
+            let row = &matched.row;
+            let key = row.key.as_deref().unwrap_or_default();
+            let carriers = routes
+                .iter()
+                .filter(|route| matched.is_carried_by(route))
+                .filter(|route| !matched.later_routes.contains(route));
+
+            for route in carriers {
+                let sink = progress.entry((key, &*route.sink)).or_default();
+                let latest = match row.state(route) {
+                    RouteState::Delivered => &mut sink.received,
+                    // A new row is about to be sent, unless it is scheduled for later.
+                    RouteState::Unattempted if row.scheduled_for().is_some() => continue,
+                    RouteState::Unattempted | RouteState::Outstanding(_) => &mut sink.under_way,
+                    // An event that has ended is under way again if it is part of this replay,
+                    // because replays are not ordered among themselves.
+                    _ if replayed.contains(&(&*row.id, &*route.sink)) => &mut sink.under_way,
+                    _ => continue,
+                };
+                latest.add(Position::of(row));
+            }
+        }
+        progress
     }
 
     /// Reads the rows that share a key with one of `events`, from the time of the earliest event.
@@ -184,12 +252,9 @@ impl History {
     async fn load(
         outbox: &OutboxHandle,
         registry: &RegistrySnapshot,
-        events: &[Replayed<'_>],
+        events: &[Replayed],
     ) -> Result<Self> {
-        let mut rows: HashMap<_, _> = events
-            .iter()
-            .map(|event| (event.key.to_owned(), Vec::new()))
-            .collect();
+        let keys: HashSet<_> = events.iter().map(|event| &event.key).collect();
         // `None` if an event has no due time, in which case the scan has no lower bound.
         let earliest = events
             .iter()
@@ -201,7 +266,7 @@ impl History {
             // Start earlier, because a later event's writer may have a clock that is behind.
             since: earliest.map(|due| Date(due.0.saturating_sub(CLOCK_SKEW_MS))),
             // A filter takes only one key. With several, read all rows and pick them out below.
-            key: rows.keys().next().filter(|_| rows.len() == 1).cloned(),
+            key: (keys.len() == 1).then(|| events[0].key.clone()),
             limit: SCAN_WINDOW as u32,
             // Examine at most `SCAN_WINDOW` index entries, even if few of them match.
             is_bounded: true,
@@ -211,10 +276,16 @@ impl History {
 
         let outboxes = slice::from_ref(outbox);
         let mut examined = 0;
+        let mut rows = Vec::new();
         let mut matches = scan(outboxes, registry, &filter).await?;
         while let Some((_, matched)) = matches.next().await? {
             examined += 1;
-            if let Some(rows) = matched.row.key.as_ref().and_then(|key| rows.get_mut(key)) {
+            if matched
+                .row
+                .key
+                .as_ref()
+                .is_some_and(|key| keys.contains(key))
+            {
                 rows.push(matched);
             }
         }
@@ -223,5 +294,34 @@ impl History {
         let is_complete = examined < SCAN_WINDOW
             && coverage(outboxes, registry, &filter).await? == Coverage::Complete;
         Ok(Self { rows, is_complete })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{Rng, SeedableRng, rngs::StdRng};
+
+    use super::*;
+
+    #[test]
+    fn latest_is_after_an_event_if_any_of_its_events_is() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut position = || Position {
+            seq: rng.random_bool(0.7).then(|| rng.random_range(0..5)),
+            due: rng.random_bool(0.9).then(|| Date(rng.random_range(0..5))),
+        };
+
+        for size in (0..4).cycle().take(2000) {
+            let event = position();
+            let others: Vec<_> = (0..size).map(|_| position()).collect();
+            let mut latest = Latest::default();
+            others.iter().for_each(|other| latest.add(*other));
+
+            let is_later = |other: &Position| match (other.seq, event.seq) {
+                (Some(theirs), Some(ours)) => theirs > ours,
+                _ => other.due > event.due,
+            };
+            assert_eq!(latest.is_after(event), others.iter().any(is_later));
+        }
     }
 }

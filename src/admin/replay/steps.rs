@@ -9,26 +9,28 @@
 //! again, and `Unskip` a skipped one. `Dead` and `Unconfirmed` replay or discard a delivery in that
 //! state, depending on the operation. `Skip` changes nothing, and tells the operator why.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
+
+use serde::{Deserialize, Serialize};
 
 use super::RowAction;
 use crate::{
     admin::{OutboxHandle, Terms, preview::render},
-    error::Result,
-    model::{route::RouteId, transition::SkipCause},
+    model::{route::RouteId, row::Row, transition::SkipCause},
     registry::RegistrySnapshot,
-    store::{
-        DeadDelivery,
-        inspect::{DeliveryState, RouteState, RowMatch, RowQuery, StateFilter},
-    },
+    store::inspect::{DeliveryState, RouteState, RowMatch, RowQuery, StateFilter},
 };
 
-/// The time that is allowed for the update of one row.
-const UPDATE_MILLIS: i64 = 1000;
+/// The time that is allowed for the update of one batch.
+const UPDATE_MILLIS: i64 = 10_000;
 
+#[derive(Clone, Deserialize, Serialize)]
 pub(super) enum Step {
     /// Replay or discard a dead letter.
-    Dead(DeadDelivery),
+    Dead {
+        /// When it was dead-lettered, in Unix milliseconds.
+        at: i64,
+    },
     /// Make a delivered delivery outstanding again.
     Resend,
     /// Make a skipped delivery outstanding again.
@@ -67,13 +69,18 @@ impl Step {
     pub(super) fn sends_again(&self) -> bool {
         matches!(
             self,
-            Self::Dead(_) | Self::Resend | Self::Unskip | Self::Unconfirmed
+            Self::Dead { .. } | Self::Resend | Self::Unskip | Self::Unconfirmed
         )
+    }
+
+    /// Returns `true` if the step reopens a delivered or skipped delivery.
+    pub(super) fn is_resend(&self) -> bool {
+        matches!(self, Self::Resend | Self::Unskip)
     }
 }
 
 /// Why a selected delivery is left unchanged.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
 pub(crate) enum SkipReason {
     #[error("already in the backlog; it is not due yet, or its sink is paused or has no relay")]
     Outstanding,
@@ -87,9 +94,9 @@ pub(crate) enum SkipReason {
     #[error(
         "scheduled and not due yet; cancel the event, or discard it for all sinks by omitting {0}"
     )]
-    Scheduled(&'static str),
+    Scheduled(String),
     #[error("the row is unreadable or too large; discard it for all sinks by omitting {0}")]
-    NeedsWholeRow(&'static str),
+    NeedsWholeRow(String),
     #[error(
         "the row belongs to Toa; once Toa has published it, unset its `outstanding` field and try again"
     )]
@@ -98,25 +105,16 @@ pub(crate) enum SkipReason {
     Conflict,
 }
 
-/// Splits the `steps` of a row by delivery. An event with a `name` has a step for each pattern of
-/// a sink that it is listed under.
-pub(super) fn by_delivery<'a>(
-    steps: &'a [(RouteId, Step)],
-    name: Option<&'a str>,
-) -> impl Iterator<Item = &'a [(RouteId, Step)]> {
-    steps.chunk_by(move |(a, _), (b, _)| a.for_event(name) == b.for_event(name))
-}
-
 /// Plans what `operation` does to `row`: one step for each delivery that `filter` selects. A
 /// delivery that is selected but cannot be changed gets [`Step::Skip`].
-pub(super) async fn select_steps(
+pub(super) fn select_steps(
     operation: RowAction,
     filter: &RowQuery,
     outbox: &OutboxHandle,
     row: &RowMatch,
     registry: &RegistrySnapshot,
     terms: &Terms,
-) -> Result<Vec<(RouteId, Step)>> {
+) -> Vec<(RouteId, Step)> {
     let routes = row_routes(row, registry);
     let mut steps: Vec<_> = routes
         .iter()
@@ -139,22 +137,9 @@ pub(super) async fn select_steps(
     // The Toa framework wrote this row and delivers it itself, so only Toa may change it.
     if row.is_toa_managed {
         let refuse = |(route, _)| (route, Step::Skip(SkipReason::ToaManaged));
-        return Ok(steps.into_iter().map(refuse).collect());
+        return steps.into_iter().map(refuse).collect();
     }
-    if operation == RowAction::Discard {
-        return Ok(steps);
-    }
-
-    // Remove the steps that would resend nothing, because the event fails the label's condition or
-    // the sink's filter.
-    drop_empty_resends(&mut steps, outbox, row).await?;
-    // If the filter names no state, sink or label, and the row has skipped deliveries, replay just
-    // those. `Resend` would give duplicates to the sinks that have received the event.
-    let is_skipped = |step: &Step| matches!(step, Step::Unskip | Step::Unconfirmed);
-    if !is_explicit(filter) && steps.iter().any(|(_, step)| is_skipped(step)) {
-        steps.retain(|(_, step)| !matches!(step, Step::Resend));
-    }
-    Ok(steps)
+    steps
 }
 
 /// Returns `true` if the filter selects deliveries, rather than only rows.
@@ -215,7 +200,7 @@ fn discard_step(
         RouteState::Dead(dead) => {
             let is_selected = selects(StateFilter::Dead)
                 && filter.dead_deliveries(stored).any(|other| other == dead);
-            is_selected.then(|| Step::Dead(dead.clone()))
+            is_selected.then_some(Step::Dead { at: dead.at.0 })
         }
         RouteState::Outstanding(entry) => {
             let error = entry.error.as_deref();
@@ -230,7 +215,7 @@ fn discard_step(
         // if all sinks are selected. Otherwise the operator is told to omit the sink.
         RouteState::Unattempted if row.scheduled_for().is_some() => {
             let is_selected = selects(StateFilter::Scheduled) && filter.matches(row, route, None);
-            is_selected.then_some(Step::Skip(SkipReason::Scheduled(terms.sink)))
+            is_selected.then_some(Step::Skip(SkipReason::Scheduled(terms.sink.to_owned())))
         }
         RouteState::Unattempted => {
             let is_selected = selects(StateFilter::Pending) && filter.matches(row, route, None);
@@ -333,7 +318,7 @@ fn replay_step(
     let is_registered = registry.sinks_named(&route.sink).next().is_some();
     Some(match row.state(route) {
         RouteState::Dead(_) if is_orphaned && is_registered => Step::Skip(SkipReason::Orphaned),
-        RouteState::Dead(dead) => Step::Dead(dead.clone()),
+        RouteState::Dead(dead) => Step::Dead { at: dead.at.0 },
         // The delivery has failed and is backing off, so make it due now.
         RouteState::Outstanding(entry)
             if entry.error.is_some()
@@ -383,30 +368,30 @@ fn replays(filter: &RowQuery, stored: &RowMatch, route: &RouteId) -> bool {
     }
 }
 
-/// Removes the resends whose label condition the event does not meet. The relay would complete
-/// them without sending anything, which would also pass for a successful canary. An unconfirmed
-/// or abandoned delivery is kept, because it would otherwise remain an issue.
-async fn drop_empty_resends(
+/// Removes the resends that would send nothing or an unwanted duplicate. `event` is the decoded row.
+pub(super) fn drop_empty_resends(
     steps: &mut Vec<(RouteId, Step)>,
+    filter: &RowQuery,
     outbox: &OutboxHandle,
     stored: &RowMatch,
-) -> Result<()> {
-    let is_resend = |step: &Step| matches!(step, Step::Resend | Step::Unskip);
-    if !steps.iter().any(|(_, step)| is_resend(step)) {
-        return Ok(());
+    event: Option<&Arc<Row>>,
+) {
+    // If the event fails the label's condition or the sink's filter, the relay would complete the
+    // delivery without sending anything, which would also pass for a successful canary. An
+    // abandoned delivery is kept, because it would otherwise remain an issue.
+    if let Some(event) = event {
+        let is_abandoned = |route: &RouteId| match stored.row.state(route) {
+            RouteState::Skipped(skipped) => skipped.cause == SkipCause::Abandoned,
+            _ => false,
+        };
+        let is_empty = |route: &RouteId| render(outbox, event, route).is_empty();
+        steps.retain(|(route, step)| !step.is_resend() || is_abandoned(route) || !is_empty(route));
     }
 
-    let is_abandoned = |route: &RouteId| match stored.row.state(route) {
-        RouteState::Skipped(skipped) => skipped.cause == SkipCause::Abandoned,
-        _ => false,
-    };
-
-    let ids = std::slice::from_ref(&stored.stored.id);
-    if let Some(described) = outbox.store.describe(ids).await?.pop()
-        && let Ok((row, _)) = described.fetched
-    {
-        let is_empty = |route: &RouteId| render(outbox, &row, route).is_empty();
-        steps.retain(|(route, step)| !is_resend(step) || is_abandoned(route) || !is_empty(route));
+    // If the filter names no state, sink or label, and the row has skipped deliveries, replay just
+    // those. `Resend` would give duplicates to the sinks that have received the event.
+    let is_skipped = |step: &Step| matches!(step, Step::Unskip | Step::Unconfirmed);
+    if !is_explicit(filter) && steps.iter().any(|(_, step)| is_skipped(step)) {
+        steps.retain(|(_, step)| !matches!(step, Step::Resend));
     }
-    Ok(())
 }

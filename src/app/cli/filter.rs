@@ -70,9 +70,9 @@ pub(super) struct FilterArgs {
     /// Only rows with this field, such as payload.orderId=42, or that match a MongoDB filter
     #[arg(long = "where", value_name = "PATH=VALUE|JSON", value_parser = parse::filter)]
     condition: Option<Document>,
-    /// Maximum number of rows, or 0 for no limit; ignored if ids are given
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    limit: u32,
+    /// Maximum number of rows, or 0 for all; ignored if ids are given. `list` defaults to 100
+    #[arg(long, value_name = "N")]
+    pub(super) limit: Option<u32>,
     /// Start with the newest row
     #[arg(long)]
     newest: bool,
@@ -92,7 +92,7 @@ impl From<FilterArgs> for RowQuery {
             lane: args.lane,
             key: args.key,
             condition: args.condition,
-            limit: args.limit,
+            limit: args.limit.unwrap_or(0),
             newest: args.newest,
             ..Self::default()
         }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{failure::print_stderr, output::format_plain};
 use crate::{
-    admin::audit_log::Actor,
+    admin::audit::Actor,
     app::config::{Config, sinks::validate_files},
     error::Result,
     settings::{

@@ -44,7 +44,7 @@ pub(super) struct LimitArgs {
     /// Fail unless a first row is delivered within 60s, or within --max-time
     #[arg(long)]
     canary: bool,
-    /// Approval to record, such as a ticket id; required for more than 100 rows
+    /// Approval to record, such as a ticket id or a name; required for more than 100 rows
     #[arg(long, value_name = "ID", value_parser = parse_approval)]
     approval: Option<String>,
 }
@@ -115,13 +115,8 @@ impl ReplayArgs {
         }
 
         // Warn first, so that the operator does not wait for a canary that cannot be delivered.
-        for warning in plan
-            .warnings()
-            .await?
-            .into_iter()
-            .chain(plan.order_warning().await)
-        {
-            print_stderr(&warning);
+        for warning in plan.warnings.iter().chain(&plan.order_warning) {
+            print_stderr(warning);
         }
 
         execute(&mut plan, limits, self.dry_run, options).await?;
@@ -160,19 +155,22 @@ async fn execute(
         let _ = bar.suspend(|| output.print(&line, text));
     };
 
-    // The first signal asks the plan to stop, and the second one abandons it.
     let stop = CancellationToken::new();
-    let mut signals = Signals::new();
-    let interrupt = async {
-        signals.next().await;
-        stop.cancel();
-        signals.second().await;
-    };
-
     let actor = actor();
-    let result = tokio::select! {
-        result = plan.run(limits, dry_run, Some(&actor), &stop, report) => result,
-        () = interrupt => Ok(()),
+    let result = if dry_run {
+        plan.dry_run(limits, report)
+    } else {
+        let mut signals = Signals::new();
+        // The first signal asks the plan to stop, and the second one abandons it.
+        let interrupt = async {
+            signals.next().await;
+            stop.cancel();
+            signals.second().await;
+        };
+        tokio::select! {
+            result = plan.run(limits, &actor, &stop, report) => result,
+            () = interrupt => Ok(()),
+        }
     };
     bar.finish_and_clear();
 
@@ -183,7 +181,8 @@ async fn execute(
     result?;
     if stop.is_cancelled() {
         return Err(CliError::Failed(
-            "interrupted; the remaining deliveries are unchanged".into(),
+            "interrupted by a signal or from the console; the remaining deliveries are unchanged"
+                .into(),
         ));
     }
     Ok(())
@@ -192,7 +191,7 @@ async fn execute(
 /// Explains the effects of `plan` that its summary does not show.
 fn print_hints(plan: &Plan<'_>, dry_run: bool) {
     let summary = &plan.summary;
-    if !dry_run && summary.deliveries > 0 && plan.unblocks_key() {
+    if !dry_run && summary.deliveries > 0 && plan.unblocks_key {
         print_stderr(
             "a key that was blocked continues within 12 poll intervals, by default a minute",
         );
@@ -205,8 +204,6 @@ fn print_hints(plan: &Plan<'_>, dry_run: bool) {
         }
     }
     if summary.truncated {
-        print_stderr(
-            "more rows match than were selected; raise --limit, or continue with a narrower filter",
-        );
+        print_stderr("more rows match than --limit allows; omit it to select them all");
     }
 }

@@ -37,6 +37,9 @@ pub(super) struct Selector {
     pub(super) target: Target,
 }
 
+/// The number of rows that `list` prints without `--limit`.
+const DEFAULT_LIMIT: u32 = 100;
+
 const ROW_COLUMNS: [Column<RowMatch>; 7] = [
     ("ID", |item| item.row.id.clone()),
     ("OUTBOX", |item| item.component.clone()),
@@ -67,7 +70,11 @@ async fn open(target: &Target, options: &Options) -> Result<Outboxes> {
     Ok(outboxes)
 }
 
-pub(super) async fn list(Selector { filter, target }: Selector, options: &Options) -> CliResult {
+pub(super) async fn list(
+    Selector { mut filter, target }: Selector,
+    options: &Options,
+) -> CliResult {
+    filter.limit.get_or_insert(DEFAULT_LIMIT);
     let filter = &RowQuery::from(filter);
     let outboxes = open(&target, options).await?;
 

@@ -120,7 +120,12 @@ impl Session {
         fields: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Markup {
         let token = self.login.as_ref().map(|login| login.csrf_token.expose());
-        html! { input type="hidden" name="csrf_token" value=[token]; (hidden_inputs(fields)) }
+        html! {
+            input type="hidden" name="csrf_token" value=[token];
+            // However often the form is submitted, it starts one action.
+            input type="hidden" name="request_id" value=(hex::encode(rand::random::<[u8; 16]>()));
+            (hidden_inputs(fields))
+        }
     }
 
     /// Checks write access, the CSRF token and the origin. Returns the user's name.

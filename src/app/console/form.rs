@@ -9,16 +9,17 @@ use maud::{Markup, html};
 
 use crate::{admin::invalid_arg, error::Result};
 
-/// Ordered name-value pairs. Names may repeat, and blank values are dropped.
+/// Ordered name-value pairs. Names may repeat, and a pair with a blank value counts as absent.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fields(Vec<(String, String)>);
 
 impl Fields {
     pub(super) fn parse(input: &str) -> Self {
-        let fields = form_urlencoded::parse(input.as_bytes())
-            .into_owned()
-            .filter(|(_, value)| !value.trim().is_empty());
-        Self(fields.collect())
+        Self(
+            form_urlencoded::parse(input.as_bytes())
+                .into_owned()
+                .collect(),
+        )
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
@@ -46,6 +47,11 @@ impl Fields {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.submitted().filter(|(_, value)| !value.is_empty())
+    }
+
+    /// Like [`iter`](Self::iter), but includes the pairs with a blank value.
+    pub(super) fn submitted(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0
             .iter()
             .map(|(name, value)| (name.as_str(), value.trim()))
@@ -60,15 +66,28 @@ impl Fields {
 
     /// Returns a copy with only the fields in `names`.
     pub(super) fn only(&self, names: &[&str]) -> Self {
-        let fields = self
-            .0
-            .iter()
-            .filter(|(key, _)| names.contains(&key.as_str()));
-        Self(fields.cloned().collect())
+        self.filter(|name, _| names.contains(&name))
+    }
+
+    /// Returns a copy with only the pairs that `keep` accepts.
+    pub(super) fn filter(&self, keep: impl Fn(&str, &str) -> bool) -> Self {
+        let pairs = self.submitted();
+        pairs.filter(|(name, value)| keep(name, value)).collect()
     }
 
     pub(super) fn url(&self, path: &str) -> String {
         url(path, self.iter())
+    }
+}
+
+impl<'a> FromIterator<(&'a str, &'a str)> for Fields {
+    fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(pairs: I) -> Self {
+        let pairs = pairs.into_iter();
+        Self(
+            pairs
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
+        )
     }
 }
 

@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 
 use super::{
     Console,
-    actions::{ActionKind, deliveries_name, describe_subject, parse_search, select},
     auth::Session,
     form::Fields,
+    perform::select,
+    request::{ActionKind, ActionRequest, RowsRequest},
     search::Search,
     view::{
         View, empty_state, error_cell, event_name, format_count, list, relative_time, row_key,
@@ -15,24 +16,47 @@ use super::{
     },
 };
 use crate::{
-    admin::{Date, replay::SelectedDeadLetter, status::Status},
+    admin::{
+        ActionLimits, Date,
+        limits::MAX_APPROVAL_CHARS,
+        load_registry,
+        replay::{
+            SelectedDeadLetter,
+            subject::{deliveries_name, describe_selection},
+        },
+        sinks::{sink_backlog, store_with_rows},
+    },
     error::Result,
-    health::sink::MAX_COUNT,
+    health::sink::{MAX_COUNT, is_truncated},
     model::retry::APPROVAL_THRESHOLD,
     registry::Registry,
     store::inspect::StateFilter,
     util::text::{counted, plural},
 };
 
-/// The number of dead letters that are previewed.
-const MAX_EXAMPLES: usize = 10;
+/// The parameters that the form has its own inputs for, or that only mark where a request is from.
+const OWN_PARAMS: [&str; 7] = [
+    "csrf_token",
+    "request_id",
+    "selection",
+    "reviewed",
+    "canary",
+    "max_rows",
+    "approval",
+];
 
 pub(super) struct Review {
-    kind: ActionKind,
-    search: Search,
+    request: ActionRequest,
     params: Fields,
+    preview: Preview,
+}
+
+/// What an action would apply to now.
+#[derive(Default)]
+struct Preview {
     count: u64,
     truncated: bool,
+    needs_approval: bool,
     examples: Vec<SelectedDeadLetter>,
     warnings: Vec<String>,
 }
@@ -41,35 +65,27 @@ impl View for Review {
     const PAGE: &str = "/actions";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
-        let kind = ActionKind::from_fields(fields)?;
-        let mut search = parse_search(console, kind, fields)?;
-
-        // An unreadable row may have no valid time, and that of a scheduled one is in the future.
-        let has_time = !matches!(
-            search.filter().state(),
-            StateFilter::Unreadable | StateFilter::Scheduled
-        );
-        if matches!(kind, ActionKind::Replay | ActionKind::Discard) && has_time {
-            // Exclude deliveries that are dead-lettered after this preview.
-            let now = Registry::new(&console.database).load().await?.now();
-            search = search.before(Date(now + 1))?;
+        let mut request = ActionRequest::parse(fields, console.privacy.show_payloads)?;
+        if let ActionRequest::Rows(rows) = request {
+            request = ActionRequest::Rows(cut_off(console, rows).await?);
         }
 
-        let mut review = Self {
-            kind,
-            search,
-            params: fields.clone(),
-            count: 0,
-            truncated: false,
-            examples: Vec::new(),
-            warnings: Vec::new(),
+        let preview = match &request {
+            ActionRequest::Rows(rows) => preview_rows(console, rows).await?,
+            ActionRequest::Pause { sink, .. } => preview_backlog(console, sink).await?,
+            ActionRequest::Resume { sink, .. } => {
+                let preview = preview_backlog(console, sink).await?;
+                Preview {
+                    needs_approval: ActionLimits::needs_approval(preview.count),
+                    ..preview
+                }
+            }
         };
-        if kind.targets_rows() {
-            review.preview_rows(console).await
-        } else {
-            review.count_backlog(&*console.status().await?);
-            Ok(review)
-        }
+        Ok(Self {
+            request,
+            params: fields.clone(),
+            preview,
+        })
     }
 
     fn title(&self) -> String {
@@ -77,47 +93,100 @@ impl View for Review {
     }
 
     fn to_json(&self) -> Value {
-        json!({ "count": self.count, "truncated": self.truncated, "examples": self.examples, "warnings": self.warnings })
+        let preview = &self.preview;
+        json!({
+            "count": preview.count,
+            "truncated": preview.truncated,
+            "examples": preview.examples,
+            "warnings": preview.warnings,
+        })
     }
 
     /// Renders the confirmation page: what the action will do, its warnings, the form that starts
     /// it, and a preview of the affected rows.
     fn render(&self, session: &Session) -> Markup {
         let wording = self.wording();
-        let [_, deliveries] = deliveries_name(&self.search);
-        // The form repeats the request, with the parsed search in place of the raw search fields.
-        // That turns an age such as `5m` into a fixed time, so the action uses the previewed
-        // cutoff. `selection` only marked the request as coming from a form with checkboxes.
-        let params = self
-            .params
-            .iter()
-            .filter(|(name, _)| *name != "selection" && !Search::is_param(name))
-            .chain(self.search.params().iter());
+        let preview = &self.preview;
+        let kind = self.request.kind();
 
         html! {
+            @if let Some(objection) = self.objection() { p.error role="alert" { (objection) } }
             p.lead { (wording.summary) }
-            @for warning in &self.warnings { p.error { (warning) } }
+            @for warning in &preview.warnings { p.error { (warning) } }
             // Pause and resume apply to a sink, so they are offered even if it has no rows.
-            @if self.count == 0 && self.kind.targets_rows() {
+            @if let Some(search) = self.search().filter(|_| preview.count == 0) {
+                @let [_, deliveries] = deliveries_name(search.filter().state());
                 (empty_state(&format!("No matching {deliveries}.")))
             } @else if session.can_write {
                 form.card method="post" action="/actions" {
-                    (session.action_inputs(params))
+                    (session.action_inputs(self.hidden_params().iter()))
                     // These two can release many messages, so offer safeguards such as a canary: a
                     // trial message that must be delivered before the rest are sent.
-                    @if matches!(self.kind, ActionKind::Replay | ActionKind::Resume) { (self.limit_inputs()) }
-                    button.primary.danger[self.kind == ActionKind::Discard] { (wording.button) }
+                    @if matches!(kind, ActionKind::Replay | ActionKind::Resume) { (self.limit_inputs()) }
+                    button.primary.danger[kind == ActionKind::Discard] { (wording.button) }
                     " " a.button href=(session.referer.as_deref().unwrap_or("/failures")) { "Cancel" }
                 }
             } @else {
                 p { "This action requires a write token." }
             }
-            @if !self.examples.is_empty() {
+            @if !preview.examples.is_empty() {
                 h2 { "Preview" }
-                (list(&["Row", "Event", "Key", "Delivery", "Dead-lettered", "Last error"], self.examples.iter().map(example_cells)))
+                (list(&["Row", "Event", "Key", "Delivery", "Dead-lettered", "Last error"], preview.examples.iter().map(example_cells)))
             }
         }
     }
+}
+
+/// Excludes the deliveries that reach the selected state after the preview.
+async fn cut_off(console: &Console, mut request: RowsRequest) -> Result<RowsRequest> {
+    // An unreadable row may have no valid time, and that of a scheduled one is in the future.
+    let has_time = !matches!(
+        request.search.filter().state(),
+        StateFilter::Unreadable | StateFilter::Scheduled
+    );
+    if request.kind != ActionKind::Retry && has_time {
+        let now = Registry::new(&console.database).load().await?.now();
+        request.search = request.search.before(Date(now + 1))?;
+    }
+
+    request.search = request.search.resolve(&*console.outboxes().await?)?;
+    Ok(request)
+}
+
+/// Plans the action without running it.
+async fn preview_rows(console: &Console, request: &RowsRequest) -> Result<Preview> {
+    let outboxes = console.outboxes().await?;
+    let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
+    let plan = select(console, &outboxes, request, limit).await?;
+
+    let needs_approval = plan.needs_approval(&request.limits);
+    let warnings = plan.warnings.into_iter();
+    let warnings = warnings.map(|warning| console.privacy.message(warning));
+    Ok(Preview {
+        count: plan.selected,
+        truncated: plan.summary.truncated,
+        needs_approval,
+        examples: console.privacy.apply(plan.examples),
+        warnings: warnings.chain(plan.order_warning).collect(),
+    })
+}
+
+/// Counts the outstanding rows of a sink in all its outboxes, as a resume does.
+async fn preview_backlog(console: &Console, sink: &str) -> Result<Preview> {
+    let outboxes = console.outboxes().await?;
+    let registry = load_registry(&console.database, &outboxes.handles).await?;
+
+    let mut count = 0;
+    for record in registry.sinks_named(sink) {
+        if let Some(store) = store_with_rows(&console.database, record).await? {
+            count += sink_backlog(&store, record).await?.rows;
+        }
+    }
+    Ok(Preview {
+        count,
+        truncated: is_truncated(count),
+        ..Preview::default()
+    })
 }
 
 /// The texts of a [`Review`].
@@ -128,49 +197,86 @@ struct Wording {
 }
 
 impl Review {
-    /// Plans the action without running it, for the count, the examples and the warnings.
-    async fn preview_rows(mut self, console: &Console) -> Result<Self> {
-        let outboxes = console.outboxes().await?;
-        self.search = self.search.resolve(&outboxes)?;
-        let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
-        let plan = select(console, &outboxes, self.kind, &self.search, limit).await?;
-
-        self.count = plan.selected;
-        self.truncated = plan.summary.truncated;
-        self.examples = plan
-            .dead_letters()
-            .take(MAX_EXAMPLES)
-            .map(|example| console.privacy.apply(example))
-            .collect();
-
-        for warning in plan.warnings().await? {
-            self.warnings.push(console.privacy.message(warning));
+    /// Returns `true` if the form in `fields` must be shown again instead of starting its action.
+    pub(super) async fn objects_to(console: &Console, fields: &Fields) -> Result<bool> {
+        let request = ActionRequest::parse(fields, console.privacy.show_payloads)?;
+        if matches!(request.kind(), ActionKind::Pause | ActionKind::Retry) {
+            return Ok(false);
         }
-        self.warnings.extend(plan.order_warning().await);
-        Ok(self)
+        Ok(Self::load(console, fields).await?.objection().is_some())
     }
 
-    /// Counts the outstanding rows of the sink that is paused or resumed, in all its outboxes.
-    fn count_backlog(&mut self, status: &Status) {
-        for sink in status.health.sinks.iter().map(|sink| &sink.status) {
-            if self.params.get("sink") == Some(&sink.sink) {
-                self.count += sink.backlog;
-                self.truncated = self.truncated || sink.backlog_more;
-            }
+    fn is_submitted(&self) -> bool {
+        self.params.get("request_id").is_some()
+    }
+
+    /// Explains why the submitted form has not started its action.
+    fn objection(&self) -> Option<String> {
+        if !self.is_submitted() {
+            return None;
         }
+
+        if let ActionRequest::Rows(request) = &self.request
+            && let Some(reviewed) = request.reviewed.filter(|&count| self.preview.count > count)
+        {
+            return Some(format!(
+                "Nothing was changed, because more deliveries match now than the {} that you \
+                 reviewed. Confirm again to include them.",
+                format_count(reviewed, false)
+            ));
+        }
+
+        let lacks_approval = self.preview.needs_approval && self.params.get("approval").is_none();
+        lacks_approval.then(|| {
+            format!(
+                "Nothing was changed, because this sends more than {APPROVAL_THRESHOLD} rows. \
+                 Enter who has approved it, and confirm again."
+            )
+        })
+    }
+
+    fn search(&self) -> Option<&Search> {
+        match &self.request {
+            ActionRequest::Rows(request) => Some(&request.search),
+            ActionRequest::Pause { .. } | ActionRequest::Resume { .. } => None,
+        }
+    }
+
+    /// Returns the request as the form repeats it. The parsed search replaces the raw one, which
+    /// turns an age such as `5m` into the cutoff that was previewed.
+    fn hidden_params(&self) -> Fields {
+        let params = self.params.filter(|name, _| !OWN_PARAMS.contains(&name));
+        let Some(search) = self.search() else {
+            return params;
+        };
+
+        let others = params.iter().filter(|(name, _)| !Search::is_param(name));
+        let params: Fields = others.chain(search.params().iter()).collect();
+        if self.preview.truncated || self.request.kind() == ActionKind::Retry {
+            return params;
+        }
+        params.with("reviewed", &self.preview.count.to_string())
     }
 
     /// Returns the texts that describe this action and the number of deliveries it affects.
     fn wording(&self) -> Wording {
-        let number = format_count(self.count, self.truncated);
-        let [delivery, deliveries] = deliveries_name(&self.search);
-        let subject = describe_subject(&self.search);
+        let number = format_count(self.preview.count, self.preview.truncated);
+        let (state, subject) = match &self.request {
+            ActionRequest::Rows(RowsRequest { search, .. }) => (
+                search.filter().state(),
+                describe_selection(search.filter(), search.params().get("outbox"), None),
+            ),
+            ActionRequest::Pause { sink, .. } | ActionRequest::Resume { sink, .. } => {
+                (StateFilter::Backlog, format!("sink {sink}"))
+            }
+        };
+        let [delivery, deliveries] = deliveries_name(state);
         let selected = counted(&number, delivery, deliveries);
         let rows = plural(&number, "backlog row");
         // Replaying what was already delivered sends duplicates, so it has its own wording.
-        let is_delivered = self.search.filter().state() == StateFilter::Delivered;
+        let is_delivered = state == StateFilter::Delivered;
 
-        match self.kind {
+        match self.request.kind() {
             ActionKind::Replay if is_delivered => Wording {
                 title: format!("Replay {deliveries}?"),
                 summary: format!(
@@ -209,17 +315,27 @@ impl Review {
     }
 
     fn limit_inputs(&self) -> Markup {
+        let is_default = !self.is_submitted() && self.preview.count > 1;
+        let has_canary = is_default || self.params.get("canary").is_some();
+        let max_rows = self.params.get("max_rows");
+        let approval = self.params.get("approval");
+        // A row limit can make the approval unnecessary.
+        let asks_approval = ActionLimits::needs_approval(self.preview.count) || approval.is_some();
+
         html! {
             label.checkbox {
-                input type="checkbox" name="canary" value="1" checked[self.count > 1];
+                input type="checkbox" name="canary" value="1" checked[has_canary];
                 " Send a canary first, and continue only if it is delivered"
             }
-            @if self.kind == ActionKind::Replay {
-                label { "Row limit" input name="max_rows" inputmode="numeric" placeholder="all" size="8"; }
+            @if self.request.kind() == ActionKind::Replay || max_rows.is_some() {
+                label { "Row limit"
+                    input name="max_rows" value=[max_rows] inputmode="numeric" placeholder="all" size="8"
+                        pattern="\\s*[1-9][0-9]{0,17}\\s*" title="A whole number, such as 10";
+                }
             }
-            @if self.count > APPROVAL_THRESHOLD {
+            @if asks_approval {
                 label { "Approved by"
-                    input name="approval" required placeholder="ticket or name" pattern="\\S+" title="One word, such as OPS-17";
+                    input name="approval" value=[approval] maxlength=(MAX_APPROVAL_CHARS) placeholder="ticket or name";
                 }
                 p.hint { "Approval is required for more than " (APPROVAL_THRESHOLD) " rows, and is recorded." }
             }

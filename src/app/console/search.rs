@@ -172,27 +172,6 @@ impl Search {
             .with("all", "1")
             .url("/review")
     }
-
-    /// Describes every parameter except the state, for the audit log and the confirmation page.
-    pub(super) fn describe(&self) -> Vec<String> {
-        let rows = match (
-            self.filter.dead_letters.as_slice(),
-            self.filter.ids.as_slice(),
-        ) {
-            ([], []) => None,
-            ([], [id]) => Some(format!("row {id}")),
-            ([], ids) => Some(format!("{} rows", ids.len())),
-            ([(_, row, route)], _) => Some(format!("row {row} to {route}")),
-            (selected, _) => Some(format!("{} dead letters", selected.len())),
-        };
-
-        let others = self
-            .params
-            .iter()
-            .filter(|(name, _)| !matches!(*name, "id" | "dead_letter" | "state"))
-            .map(|(name, value)| format!("{name} {value}"));
-        rows.into_iter().chain(others).collect()
-    }
 }
 
 fn parse_state(text: &str) -> Result<StateFilter, String> {

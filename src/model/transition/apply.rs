@@ -124,9 +124,7 @@ impl Transition<'_> {
 
             // An operator sends a delivery again: a dead letter (`Replay`), a delivered or skipped
             // one (`Reopen`), or an unconfirmed one.
-            Self::Replay(DeadDelivery { route, .. }) | Self::ReopenUnconfirmed(route) => {
-                row.reopen(route, now)
-            }
+            Self::Replay(route, _) | Self::ReopenUnconfirmed(route) => row.reopen(route, now),
             Self::Reopen(route) => {
                 row.note_first_success(route, now);
                 row.reopen(route, now);
@@ -139,8 +137,8 @@ impl Transition<'_> {
             }
 
             // An operator gives up a dead letter.
-            Self::Discard(letter) => {
-                row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
+            Self::Discard(route, _) => {
+                row.skip_dead(|dead| dead.route == *route, SkipCause::Discarded, now);
             }
             // The row records no result for the route, and so no replay count either.
             Self::DiscardUnconfirmed(route) => {
@@ -228,10 +226,10 @@ impl Transition<'_> {
             }
 
             // An operator's transitions. These two resend or give up one dead letter.
-            Self::Replay(letter) | Self::Discard(letter) => {
+            Self::Replay(route, times) | Self::Discard(route, times) => {
                 // The time tells the dead letter that the operator saw from a later one.
                 let is_same =
-                    |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
+                    |dead: &DeadDelivery| dead.route == *route && times.contains(&dead.at);
                 row.is_routed() && row.dead.iter().any(is_same)
             }
             // Resends a delivered or skipped delivery, so it must be neither outstanding nor dead.

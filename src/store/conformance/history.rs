@@ -146,7 +146,9 @@ async fn ten_thousand_failures_leave_a_row_of_bounded_size() {
             .await;
 
         let dead = summary(&fixture).await.dead.remove(0);
-        fixture.apply(&ID, Transition::Replay(&dead)).await;
+        fixture
+            .apply(&ID, Transition::Replay(&dead.route, &[dead.at]))
+            .await;
     }
 
     let stored = fixture

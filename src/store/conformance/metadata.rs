@@ -5,7 +5,8 @@ use bson::oid::ObjectId;
 use super::*;
 use crate::{
     admin::{
-        audit_log::{AuditEntry, AuditLog, AuditResult},
+        audit::{Actor, Audit, Intent},
+        audit_log::{AuditLog, AuditResult},
         stats::read_minutes,
     },
     lease::{
@@ -320,48 +321,30 @@ async fn repeated_or_delayed_statistics_change_nothing() {
 }
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
-async fn audit_log_lists_the_latest_entries() {
+async fn audit_log_is_paged_newest_first() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
     let log = AuditLog::new(database);
-
-    for id in ["b", "c", "a"] {
-        let entry = AuditEntry {
-            id: id.into(),
-            actor: "operator".into(),
-            action: "replay".into(),
-            subject: "all".into(),
-            at: tick().await,
-            result: None,
-        };
-        log.begin(&entry).await.unwrap();
-    }
-
-    let result = AuditResult {
-        at: DateTime::now(),
-        affected: 7,
-        outcome: "replayed".into(),
-        has_failed: false,
+    let actor = Actor {
+        name: "operator".into(),
+        warn: |problem| panic!("{problem}"),
     };
-    for id in ["b", "missing"] {
-        log.end(id, &result).await.unwrap();
+
+    let mut ids = Vec::new();
+    for number in 0..102 {
+        let audit = Audit::require(database, Some(&actor), Intent::new("replay", "all"));
+        let audit = audit.await.unwrap();
+        ids.insert(0, audit.id().unwrap().to_owned());
+        audit.finish(AuditResult::new(number, "replayed")).await;
     }
 
-    let (latest, _) = database
-        .list_documents(OPERATION, Query::Audit(2))
-        .await
-        .unwrap();
-    assert_eq!(
-        Vec::from_iter(latest.iter().map(|entry| entry.get_str("_id").unwrap())),
-        ["a", "c"]
-    );
-    assert_eq!(
-        log.list(Some("b")).await.unwrap()[0]
-            .result
-            .as_ref()
-            .unwrap()
-            .affected,
-        7
-    );
-    assert!(log.list(Some("missing")).await.unwrap().is_empty());
+    let first = log.page(None).await.unwrap();
+    let second = log.page(Some(&first.entries[99].id)).await.unwrap();
+    assert_eq!((first.has_more, second.has_more), (true, false));
+    let listed = first.entries.into_iter().chain(second.entries);
+    assert_eq!(listed.map(|entry| entry.id).collect::<Vec<_>>(), ids);
+
+    let newest = log.get(&ids[0]).await.unwrap().unwrap();
+    assert_eq!(newest.result.unwrap().affected, 101);
+    assert!(log.get("missing").await.unwrap().is_none());
 }

@@ -186,8 +186,8 @@ impl Arguments {
             },
             Transition::RenewTtl,
             Transition::Schedule(route),
-            Transition::Replay(dead),
-            Transition::Discard(dead),
+            Transition::Replay(&dead.route, std::slice::from_ref(&dead.at)),
+            Transition::Discard(&dead.route, std::slice::from_ref(&dead.at)),
             Transition::SkipOutstanding {
                 registry,
                 route,

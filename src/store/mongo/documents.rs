@@ -153,10 +153,13 @@ impl Documents for MongoDatabase {
         match query {
             Query::Registry => self.read_registry(operation, Document::new()).await,
             Query::Routes(outbox) => self.read_registry(operation, routes_filter(outbox)).await,
-            Query::Audit(limit) => {
+            Query::Audit { before, limit } => {
                 let log = majority_collection(&self.database(), AUDIT_COLLECTION);
-                let query = log.find(doc! {}).sort(doc! { "at": -1 }).limit(limit);
-                Ok((fetch_all(&log, operation, query).await?, 0))
+                let filter = before.map(|id| doc! { "_id": { "$lt": id } });
+                let query = log.find(filter.unwrap_or_default());
+                let query = query.sort(doc! { "_id": -1 }).limit(limit);
+                let entries = fetch_all(&log, operation, query).await?;
+                Ok((entries, self.read_time(operation, None).await?))
             }
             Query::Stats(since) => {
                 let minutes = self.stats_collection();

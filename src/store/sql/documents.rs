@@ -353,13 +353,17 @@ impl Documents for SqlHandle {
         let (kind, clauses) = match query {
             Query::Registry => (REGISTRY, String::new()),
             Query::Routes(outbox) => (REGISTRY, decides_routes(outbox, &mut params)),
-            Query::Audit(limit) => (ACTIONS, format!("ORDER BY expires_at DESC LIMIT {limit}")),
+            Query::Audit { before, limit } => {
+                let range = before.map(|id| format!("AND name < {}", params.bind(id)));
+                let range = range.unwrap_or_default();
+                (ACTIONS, format!("{range} ORDER BY name DESC LIMIT {limit}"))
+            }
             Query::Stats(_) => (STATS, String::new()),
         };
         let (mut documents, now) = self.read_all(operation, kind, &clauses, &params).await?;
 
         if kind == ACTIONS {
-            documents.sort_by_key(|entry| Reverse(entry.get_datetime("at").ok().copied()));
+            documents.sort_by_key(|entry| Reverse(entry.get_str("_id").ok().map(str::to_owned)));
         }
 
         Ok((documents, now))

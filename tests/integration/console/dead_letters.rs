@@ -3,7 +3,7 @@
 use bson::doc;
 use test_support::{EVENT, Fixture, Reply, event, eventually, row, state, store_test, with};
 
-use super::{Console, TIMEOUT, WRITE_TOKEN};
+use super::{Console, TIMEOUT, WRITE_TOKEN, events};
 use crate::common::seeded::{created, keyed};
 
 #[store_test(mongodb, sqlite)]
@@ -222,7 +222,7 @@ async fn failed_replay_shows_reason() {
 }
 
 #[store_test(mongodb, nightly)]
-async fn bulk_action_size_is_capped() {
+async fn bulk_action_selects_every_match() {
     let console = Console::new().await;
     console.publish_row().await;
     console.seed_dead(20_001).await;
@@ -233,17 +233,14 @@ async fn bulk_action_size_is_capped() {
     browser.fill("max_rows", "1").await;
     browser.fill("approval", "OPS-17").await;
     browser.click("Replay 10\u{202f}000+").await;
-    browser.wait_for("19\u{202f}999 remaining").await;
-    browser
-        .wait_for("repeat the action or narrow the filter")
-        .await;
+    browser.wait_for("20\u{202f}000 remaining").await;
 }
 
 #[store_test(mongodb, nightly)]
 async fn bulk_replay_runs_in_background_and_can_stop() {
     let console = Console::new().await;
     console.publish_row().await;
-    console.seed_dead(9000).await;
+    let ids = console.insert_dead(events(4000), "shop/*").await;
     let browser = console.sign_in(WRITE_TOKEN).await;
     let reason = console.dead().await[0].error.replace(' ', "+");
     let review = format!("/review?action=replay&sink=shop&reason={reason}");
@@ -252,19 +249,23 @@ async fn bulk_replay_runs_in_background_and_can_stop() {
         .wait_for("Approval is required for more than 100 rows")
         .await;
     browser.fill("approval", "OPS-17").await;
-    browser.click("Replay 9\u{202f}000").await;
-    browser.wait_for("of 9\u{202f}000").await;
-    browser.open(&console.page("/sinks")).await;
-    eventually(TIMEOUT, "the first batch is replayed", async || {
-        let dead = doc! { "dead.sink": "shop" };
-        console.collection().count_documents(dead).await.unwrap() < 9000
-    })
-    .await;
-    browser.open(&console.page("/actions")).await;
+
+    // A transaction on one row of the second batch holds the replay up.
+    let mut session = console.mongo().client().start_session().await.unwrap();
+    session.start_transaction().await.unwrap();
+    let rows = console.collection();
+    let held = doc! { "_id": console.row(&ids[1500]).await.get("_id") };
+    rows.delete_one(held).session(&mut session).await.unwrap();
+
+    browser.click("Replay 4\u{202f}000").await;
+    browser.wait_for("1\u{202f}000 of 4\u{202f}000").await;
     browser.click("Stop").await;
-    browser.wait_for(" remaining").await;
-    let dead = console.dead().await.len();
-    assert!((1..9000).contains(&dead), "{dead}");
+    browser.wait_for("Stopping…").await;
+    session.abort_transaction().await.unwrap();
+
+    browser.wait_for("stopped by anna").await;
+    browser.wait_for("2\u{202f}000 remaining").await;
+    assert_eq!(console.dead().await.len(), 2000);
     let approval = doc! { "approval": "OPS-17", "sink": "shop" };
     assert_eq!(console.store.records(&approval).await.len(), 1);
 }

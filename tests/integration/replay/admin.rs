@@ -277,12 +277,16 @@ async fn unsafe_actions_are_refused() {
         admin.resume("biling", "id", ActionLimits::new()).await,
         unknown,
     );
-    let replay_all = || admin.replay(delivered().limit(1000));
+    let replay_all = || admin.replay(delivered());
     assert_refused(replay_all().await, "101 rows requires approval");
-    let invalid = ActionLimits::new().approval("two words");
+    let invalid = ActionLimits::new().approval("two\nlines");
     assert_refused(replay_all().limits(invalid).await, "ActionLimits::approval");
 
-    let preview = admin.replay(delivered()).dry_run(true).await.unwrap();
+    let preview = admin
+        .replay(delivered().limit(100))
+        .dry_run(true)
+        .await
+        .unwrap();
     assert_eq!((preview.rows, preview.truncated), (100, true));
     assert_eq!(preview.remaining, None);
     let approved = replay_all().limits(ActionLimits::new().approval("OPS-17"));

@@ -160,7 +160,7 @@ Waiting for you. Press Ctrl-C to stop.\n"
                 ..RowQuery::default()
             };
             let mut plan = Plan::new(operator, RowAction::Replay, filter).await?;
-            plan.run(&limits, false, Some(&actor()), &stop, |_, _, _| {})
+            plan.run(&limits, &actor(), &stop, |_: &str, _: &_, _: Option<&_>| {})
                 .await?;
         }
 

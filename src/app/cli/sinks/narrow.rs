@@ -14,7 +14,11 @@ use serde_json::json;
 
 use super::removal::{self, Removal};
 use crate::{
-    admin::{audit_log::Audit, load_registry, sinks::require_sink},
+    admin::{
+        audit::{Audit, Intent},
+        load_registry,
+        sinks::require_sink,
+    },
     app::{
         cli::{
             failure::{CliResult, unconfirmed},
@@ -75,8 +79,8 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
         }
 
         let actor = has_changes.then(actor);
-        let subject = format!("sink {name}");
-        let audit = Audit::require(database, actor.as_ref(), "narrow", &subject).await?;
+        let intent = Intent::new("narrow", format!("sink {name}"));
+        let audit = Audit::require(database, actor.as_ref(), intent).await?;
         let result = removal::apply(database, name, &mut removals, &selectors).await;
         removal::record(audit, &removals, "narrowed", "kept", &result).await;
         result?;

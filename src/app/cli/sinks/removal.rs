@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::{
     admin::{
-        audit_log::Audit,
+        audit::Audit,
         sinks::{sink_backlog, store_with_rows},
     },
     app::{cli::output::format_count, outboxes::Outboxes},

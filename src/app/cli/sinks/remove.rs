@@ -11,7 +11,11 @@ use serde_json::json;
 
 use super::removal::{self, Removal};
 use crate::{
-    admin::{audit_log::Audit, invalid_arg, load_registry, sinks::require_sink},
+    admin::{
+        audit::{Audit, Intent},
+        invalid_arg, load_registry,
+        sinks::require_sink,
+    },
     app::{
         cli::{
             failure::{CliResult, unconfirmed},
@@ -70,8 +74,8 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
         args.check_unserved(&removals, &snapshot, &membership)?;
         args.check_confirmed(&removals)?;
 
-        let subject = format!("sink {}", args.name);
-        let audit = Audit::require(&outboxes.database, Some(&actor()), "remove", &subject).await?;
+        let intent = Intent::new("remove", format!("sink {}", args.name));
+        let audit = Audit::require(&outboxes.database, Some(&actor()), intent).await?;
         let result = args.apply(&outboxes, &mut removals, &selectors).await;
         removal::record(audit, &removals, "removed", dead_action, &result).await;
         result?;

@@ -388,16 +388,19 @@ impl Simulation {
 
                 let requested_at = Instant::now();
                 let id = [RowRef::any(RowId::Text(id))];
+                let times = [letter.at];
                 let apply = async |transition| store.apply(&id, &transition).await.unwrap() > 0;
                 if rng.random_bool(0.6) {
-                    if apply(Transition::Replay(letter)).await {
+                    if apply(Transition::Replay(&letter.route, &times)).await {
                         self.history
                             .lock()
                             .unwrap()
                             .replayed
                             .insert(key, requested_at);
                     }
-                } else if rng.random_bool(0.3) && apply(Transition::Discard(letter)).await {
+                } else if rng.random_bool(0.3)
+                    && apply(Transition::Discard(&letter.route, &times)).await
+                {
                     self.history.lock().unwrap().discarded.insert(key);
                 }
             }

@@ -27,8 +27,8 @@ use crate::{
         route::RouteId,
         row::{Date, RowRef, Stamp},
         transition::{
-            Attempt, DeadDelivery, DeliveryUpdate, PARKED, REGISTRY_MAX_AGE, RegisteredRoute,
-            RegisteredRoutes, SkipCause, Transition, UpdateGroup, Waiting, history::TimelineKind,
+            Attempt, DeliveryUpdate, PARKED, REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes,
+            SkipCause, Transition, UpdateGroup, Waiting, history::TimelineKind,
         },
     },
     store::{
@@ -278,9 +278,10 @@ fn to_filter(transition: &Transition<'_>) -> Document {
         Transition::Resume(selected) | Transition::StopWaiting(selected) => is_waiting(selected),
 
         // An operator retries or gives up a dead letter.
-        Transition::Replay(dead) | Transition::Discard(dead) => {
+        Transition::Replay(route, times) | Transition::Discard(route, times) => {
             // With `at`, a delivery that was replayed and dead-lettered again does not match.
-            doc! { "dead": has_entry_with(&dead.route, doc! { "at": dead.at }), "$or": is_routed() }
+            let is_same = doc! { "at": { "$in": times.to_vec() } };
+            doc! { "dead": has_entry_with(route, is_same), "$or": is_routed() }
         }
         // Gives up a delivery that is outstanding, either because the row is new or by its entry.
         Transition::SkipOutstanding {
@@ -445,14 +446,14 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
 
         // An operator makes a delivery outstanding again. It was dead (`Replay`), delivered or
         // skipped (`Reopen`), or *unconfirmed*: another program marked the row as published.
-        Transition::Replay(DeadDelivery { route, .. }) | Transition::ReopenUnconfirmed(route) => {
+        Transition::Replay(route, _) | Transition::ReopenUnconfirmed(route) => {
             pipeline(None, reopen(route))
         }
         Transition::Reopen(route) => {
             pipeline(None, once(note_first_success(route)).chain(reopen(route)))
         }
         // An operator gives up a dead letter.
-        Transition::Discard(DeadDelivery { route, .. }) => {
+        Transition::Discard(route, _) => {
             pipeline(None, [skip_route("dead", route, SkipCause::Discarded)])
         }
         // An operator acknowledges a *dropped* delivery: one that was skipped automatically,

@@ -375,8 +375,8 @@ async fn transitions_match_their_definition() {
                 },
                 Transition::RenewTtl,
                 Transition::Schedule(route),
-                Transition::Replay(dead),
-                Transition::Discard(dead),
+                Transition::Replay(&dead.route, std::slice::from_ref(&dead.at)),
+                Transition::Discard(&dead.route, std::slice::from_ref(&dead.at)),
                 Transition::SkipOutstanding {
                     registry,
                     route,

@@ -1,0 +1,125 @@
+//! A selected row, reduced to what changing it takes.
+
+use serde::{Deserialize, Serialize};
+
+use super::steps::Step;
+use crate::{
+    model::{route::RouteId, row::RowRef},
+    store::{StoredId, inspect::RowMatch},
+};
+
+/// A row and the steps for its selected deliveries.
+#[derive(Deserialize, Serialize)]
+pub(super) struct PlanItem {
+    /// The index of the row's outbox among those of the operator.
+    pub(super) outbox: usize,
+    pub(super) id: String,
+    /// The name of a named event.
+    pub(super) name: Option<String>,
+    #[serde(with = "row_ref")]
+    pub(super) stored: RowRef<StoredId>,
+    pub(super) bytes: u64,
+    /// Why the row is unreadable, if it is.
+    pub(super) problem: Option<String>,
+    pub(super) steps: Vec<RouteStep>,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(super) struct RouteStep {
+    #[serde(with = "route_id")]
+    pub(super) route: RouteId,
+    pub(super) step: Step,
+    /// Whether the step took effect, or would in a dry run.
+    pub(super) is_applied: bool,
+}
+
+impl PlanItem {
+    pub(super) fn new(outbox: usize, row: RowMatch, steps: Vec<(RouteId, Step)>) -> Self {
+        let steps = steps.into_iter().map(|(route, step)| RouteStep {
+            route,
+            step,
+            is_applied: false,
+        });
+        Self {
+            outbox,
+            id: row.row.id,
+            name: row.row.name,
+            stored: row.stored,
+            bytes: row.bytes,
+            problem: row.problem,
+            steps: steps.collect(),
+        }
+    }
+
+    /// Splits the steps by delivery. A named event has a step for each pattern of a sink that it is
+    /// listed under.
+    pub(super) fn deliveries(&self) -> impl Iterator<Item = &[RouteStep]> {
+        let name = self.name.as_deref();
+        self.steps
+            .chunk_by(move |a, b| a.route.for_event(name) == b.route.for_event(name))
+    }
+
+    /// Returns one route for each delivery that was changed.
+    pub(super) fn changed_routes(&self) -> impl Iterator<Item = &RouteId> {
+        self.deliveries()
+            .filter_map(|steps| steps.iter().rfind(|step| step.is_applied))
+            .map(|step| &step.route)
+    }
+
+    pub(super) fn has_step(&self, predicate: impl Fn(&Step) -> bool) -> bool {
+        self.steps.iter().any(|planned| predicate(&planned.step))
+    }
+
+    pub(super) fn may_change(&self) -> bool {
+        self.has_step(|step| !matches!(step, Step::Skip(_)))
+    }
+
+    pub(super) fn is_changed(&self) -> bool {
+        self.steps.iter().any(|step| step.is_applied)
+    }
+}
+
+mod route_id {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use crate::model::route::RouteId;
+
+    pub(super) fn serialize<S: Serializer>(route: &RouteId, output: S) -> Result<S::Ok, S::Error> {
+        (&*route.sink, &*route.label).serialize(output)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<RouteId, D::Error> {
+        let (sink, label) = <(String, String)>::deserialize(input)?;
+        Ok(RouteId::new(&sink, &label))
+    }
+}
+
+/// Encodes a reference as a BSON document, since only BSON keeps the type of every id.
+mod row_ref {
+    use bson::{Document, doc};
+    use serde::{Deserialize, Deserializer, Serializer, de, ser};
+
+    use crate::{
+        model::row::{RowRef, Stamp},
+        store::StoredId,
+    };
+
+    pub(super) fn serialize<S: Serializer>(
+        row: &RowRef<StoredId>,
+        output: S,
+    ) -> Result<S::Ok, S::Error> {
+        let document = doc! { "id": row.id.to_bson(), "stamp": row.stamp.map(|stamp| stamp.0) };
+        output.serialize_bytes(&document.to_vec().map_err(ser::Error::custom)?)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<RowRef<StoredId>, D::Error> {
+        let bytes = <&[u8]>::deserialize(input)?;
+        let mut document = Document::from_reader(bytes).map_err(de::Error::custom)?;
+        Ok(RowRef {
+            id: StoredId::from_bson(document.remove("id").unwrap_or_default()),
+            stamp: document.get_i64("stamp").ok().map(Stamp),
+        })
+    }
+}

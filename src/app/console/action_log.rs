@@ -1,0 +1,161 @@
+//! The page of the audit log.
+
+use maud::{Markup, html};
+use serde_json::{Value, json};
+
+use super::{
+    Console,
+    auth::Session,
+    form::{Fields, url},
+    view::{View, badge, button, empty_state, format_count, relative_time, row_link, table},
+};
+use crate::{
+    admin::{
+        Date,
+        audit_log::{ActionStatus, AuditEntry},
+        invalid_arg,
+    },
+    error::Result,
+    util::text::plural,
+};
+
+/// A page of the audit log, newest first, or the single entry selected by `id`.
+pub(super) struct ActionLog {
+    entries: Vec<AuditEntry>,
+    has_more: bool,
+}
+
+impl View for ActionLog {
+    const PAGE: &str = "/actions";
+
+    async fn load(console: &Console, fields: &Fields) -> Result<Self> {
+        let mut params = fields.submitted();
+        let (entries, has_more) = match (params.next(), params.next()) {
+            (Some(("id", id)), None) => (
+                console.audit_log.get(id).await?.into_iter().collect(),
+                false,
+            ),
+            (None | Some(("before", _)), None) => {
+                let page = console.audit_log.page(fields.get("before")).await?;
+                (page.entries, page.has_more)
+            }
+            (_, Some((name, _))) | (Some((name, _)), _) => {
+                return Err(invalid_arg(name, "", "expected either `id` or `before`"));
+            }
+        };
+
+        Ok(Self {
+            entries: console.privacy.apply(entries),
+            has_more,
+        })
+    }
+
+    fn refresh_secs(&self) -> Option<u32> {
+        let is_running = self.entries.iter().any(|entry| entry.result.is_none());
+        Some(if is_running { 1 } else { 10 })
+    }
+
+    fn to_json(&self) -> Value {
+        let action = |entry: &AuditEntry| {
+            let result = entry.result.as_ref();
+            json!({
+                "id": entry.id,
+                "actor": entry.actor,
+                "action": entry.action,
+                "subject": entry.subject,
+                "rows": entry.rows,
+                "approval": entry.approval,
+                "at": Date::from(entry.at),
+                "status": entry.status(),
+                "running": result.is_none(),
+                "stoppedBy": entry.stopped_by,
+                "endedAt": result.map(|result| Date::from(result.at)),
+                "affected": result.map(|result| result.affected),
+                "outcome": result.map(|result| &result.outcome),
+                "failed": result.map(|result| result.has_failed),
+            })
+        };
+        self.entries.iter().map(action).collect()
+    }
+
+    fn render(&self, session: &Session) -> Markup {
+        let cells = |entry: &AuditEntry| {
+            vec![
+                relative_time(entry.at.into()),
+                html! { (entry.actor) },
+                render_action(entry),
+                render_result(entry, session),
+            ]
+        };
+        let last = self.entries.last().filter(|_| self.has_more);
+
+        html! {
+            @if self.entries.is_empty() {
+                (empty_state("No such actions in the last 90 days."))
+            } @else {
+                (table(&["Started", "User", "Action", "Result"], self.entries.iter().map(cells)))
+                div.actions {
+                    @if let Some(last) = last {
+                        (button(&url("/actions", [("before", last.id.as_str())]), "Older actions"))
+                    }
+                    (button("/", "Back to overview"))
+                }
+            }
+        }
+    }
+}
+
+fn render_action(entry: &AuditEntry) -> Markup {
+    let is_spelled_out = entry.rows.iter().all(|id| entry.subject.contains(id));
+    html! {
+        div {
+            strong { (entry.action) } " " (entry.subject)
+            @if let Some(approval) = &entry.approval { "; approved by " (approval) }
+            @if !is_spelled_out {
+                details data-key=(entry.id) {
+                    summary { (plural(entry.rows.len(), "row id")) }
+                    @for id in &entry.rows { div { (row_link(id)) } }
+                }
+            }
+        }
+    }
+}
+
+fn render_result(entry: &AuditEntry, session: &Session) -> Markup {
+    let (kind, text) = match entry.status() {
+        ActionStatus::Running => return render_progress(entry, session),
+        ActionStatus::Completed => ("good", "completed"),
+        ActionStatus::PartlyFailed => ("warn", "partly failed"),
+        ActionStatus::Stopped => ("warn", "stopped"),
+        ActionStatus::Interrupted => ("bad", "interrupted"),
+        ActionStatus::Failed => ("bad", "failed"),
+    };
+    let stopped_by = entry.stopped_by.as_ref();
+
+    html! {
+        div {
+            (badge(kind, text)) " "
+            @if let Some(name) = stopped_by.filter(|_| entry.status() == ActionStatus::Stopped) {
+                "by " (name) "; "
+            }
+            @if let Some(result) = &entry.result { (result.outcome) }
+        }
+    }
+}
+
+fn render_progress(entry: &AuditEntry, session: &Session) -> Markup {
+    html! {
+        @if let Some(progress) = entry.progress.filter(|progress| progress.selected > 0) {
+            progress value=(progress.changed) max=(progress.selected) aria-label="Changed deliveries" {}
+            " " (format_count(progress.changed, false)) " of " (format_count(progress.selected, false))
+        } @else { "Running…" }
+        @if entry.stopped_by.is_some() {
+            " Stopping…"
+        } @else if session.can_write && entry.is_stoppable {
+            form.inline-form method="post" action="/actions" {
+                (session.action_inputs([("stop", entry.id.as_str())]))
+                button { "Stop" }
+            }
+        }
+    }
+}
