@@ -44,6 +44,7 @@ spec:
           # Variables instead of flags, so that commands run with `kubectl exec` inherit them.
           env:
             - { name: TOA_OUTBOX_CONFIG, value: /etc/toa-outbox/toa-outbox.toml }
+            - { name: TMPDIR, value: /scratch }
             - { name: TOA_OUTBOX_STORE_FILE, value: /secrets/{{ .Values.secret.mongodbKey }} }
             {{- with .Values.secret.amqpKey }}
             - { name: TOA_OUTBOX_AMQP_FILE, value: /secrets/{{ . }} }
@@ -65,6 +66,8 @@ spec:
           volumeMounts:
             - { name: config, mountPath: /etc/toa-outbox, readOnly: true }
             - { name: secrets, mountPath: /secrets, readOnly: true }
+            # A large replay or discard keeps its list of rows in a temporary file.
+            - { name: scratch, mountPath: /scratch }
             {{- with .Values.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -73,6 +76,8 @@ spec:
           configMap: { name: {{ .Release.Name | quote }} }
         - name: secrets
           secret: { secretName: {{ $secret | quote }}, defaultMode: 0440 }
+        - name: scratch
+          emptyDir: {}
         {{- with .Values.volumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
