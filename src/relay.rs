@@ -604,7 +604,7 @@ impl Relay {
             self.with_backlog,
             &self.row_issues,
         );
-        self.spawn_cancellable(gauges.run());
+        self.spawn_cancellable(gauges.run(self.leases.assigned()));
     }
 
     pub(crate) fn spawn_cancellable(&self, task: impl Future<Output = ()> + Send + 'static) {

@@ -51,6 +51,23 @@ impl RegistrySnapshot {
         })
     }
 
+    /// Returns `true` if both snapshots have the same pauses, reporting instances and failures of
+    /// whole sinks. The texts of the failures may differ.
+    pub(crate) fn has_same_health(&self, other: &Self) -> bool {
+        self.paused.keys().eq(other.paused.keys())
+            && self.reports.keys().eq(other.reports.keys())
+            && self.failing_sinks() == other.failing_sinks()
+    }
+
+    /// Returns each sink that is reported as blocked, with the outbox if it is only one.
+    fn failing_sinks(&self) -> BTreeSet<(&str, Option<&str>)> {
+        self.issues
+            .iter()
+            .filter(|issue| !issue.is_partial())
+            .map(|issue| (issue.sink.as_str(), issue.outbox.as_deref()))
+            .collect()
+    }
+
     /// Returns `true` if `instance` has reported on `sink` within [`ISSUE_TTL`].
     pub(crate) fn has_report(&self, sink: &str, instance: &str) -> bool {
         self.reports.contains_key(&(sink.into(), instance.into()))

@@ -12,6 +12,7 @@ mod otlp;
 mod privacy;
 mod refusals;
 mod replication;
+mod restart;
 #[cfg(feature = "opentelemetry")]
 mod traces;
 mod writes;

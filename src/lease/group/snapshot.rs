@@ -163,6 +163,12 @@ impl MembershipSnapshot {
         self.groups.get(sink).into_iter().flat_map(Group::live)
     }
 
+    /// Returns `true` if the same members are alive in both, and serve the same routes.
+    pub(crate) fn has_same_live_members(&self, other: &Self) -> bool {
+        let own = self.live_members().map(|it| (&it.id, &it.routes));
+        own.eq(other.live_members().map(|it| (&it.id, &it.routes)))
+    }
+
     pub(crate) fn live_members(&self) -> impl Iterator<Item = &Member> {
         self.groups.values().flat_map(Group::live)
     }

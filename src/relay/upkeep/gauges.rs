@@ -3,6 +3,10 @@
 //! Counts are indexed, capped and spaced out to keep database load low. While counting fails, the
 //! age gauges keep growing from their last values, so an outage never looks like an empty backlog.
 //! An outbox whose counts are all zero is not counted again while it [rests](super::rest).
+//!
+//! The spacing protects the database, but must not preserve a state that has ended. An outbox is
+//! therefore first assessed once this instance has its lanes, and a refresh comes early when the
+//! evidence for the states changes.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -12,8 +16,11 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, stream};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use futures::{StreamExt, future::join_all, stream};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until, timeout, timeout_at},
+};
 
 use crate::{
     error::{Error, Result},
@@ -60,6 +67,9 @@ const IDLE_FACTOR: u32 = 50;
 /// Shorter than typical alert thresholds, so the age gauges keep growing while MongoDB hangs.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The longest wait for the first lanes of an outbox. Longer than the default lease.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
 const CONCURRENCY: usize = 4;
 
 const OPERATION: &str = "counting the backlog";
@@ -74,6 +84,8 @@ pub(crate) struct Gauges {
     outboxes: HashMap<String, OutboxGauges>,
     /// The latest that could be read.
     membership: MembershipSnapshot,
+    /// Whether a sink was down at the last refresh.
+    has_sink_down: bool,
     /// Keeps the series of resolved issues, which must return to zero.
     issues: BTreeMap<(IssueKind, Severity), u32>,
     /// Where the library's health report, which does no I/O, finds the issues that rows show.
@@ -132,6 +144,7 @@ impl Gauges {
             min_interval: interval.max(MIN_INTERVAL),
             outboxes: HashMap::new(),
             membership: MembershipSnapshot::default(),
+            has_sink_down: false,
             issues: BTreeMap::new(),
             row_issues: row_issues.clone(),
             operation: operations.add_for_all(OPERATION.into(), IssueScope::Auxiliary),
@@ -139,25 +152,72 @@ impl Gauges {
         }
     }
 
-    pub(crate) async fn run(mut self) {
+    /// Runs until cancelled. `assigned` is notified when this instance's lanes change.
+    pub(crate) async fn run(mut self, mut assigned: watch::Receiver<()>) {
         loop {
+            let dispatchers = self.dispatchers.list();
+            self.wait_joined(&dispatchers).await;
+
+            assigned.mark_unchanged();
+            let snapshot = self.cache.snapshot();
             let started = Instant::now();
-            let delay = if self.refresh().await {
+            let delay = if self.refresh(dispatchers, &snapshot).await {
                 (started.elapsed() * IDLE_FACTOR)
                     .clamp(self.min_interval, MAX_INTERVAL.max(self.min_interval))
             } else {
                 self.min_interval
             };
-            sleep(delay).await;
+
+            // Either ends the wait.
+            let _ = timeout(delay, self.wait_outdated(&snapshot, &mut assigned)).await;
         }
+    }
+
+    /// Waits until this instance has its lanes in the outboxes that were never assessed. Before
+    /// that, it is missing from their groups, and its sinks look as if nothing served them.
+    async fn wait_joined(&self, dispatchers: &[Arc<Dispatcher>]) {
+        let assignments = dispatchers
+            .iter()
+            .filter(|dispatcher| !self.outboxes.contains_key(dispatcher.store.outbox()))
+            .map(|dispatcher| dispatcher.lanes.wait_assigned());
+        // An instance that cannot join is reported as it is.
+        let _ = timeout(JOIN_TIMEOUT, join_all(assignments)).await;
+    }
+
+    /// Waits until the registry no longer agrees with the `assessed` snapshot, or a sink that was
+    /// down may have gained an instance.
+    async fn wait_outdated(&self, assessed: &RegistrySnapshot, assigned: &mut watch::Receiver<()>) {
+        let mut snapshots = self.cache.subscribe();
+        loop {
+            tokio::select! {
+                Ok(()) = snapshots.changed() => {}
+                Ok(()) = assigned.changed() => {}
+                // The cache owns the sender of `snapshots`.
+                else => return,
+            }
+
+            if !self.cache.snapshot().has_same_health(assessed)
+                || (self.has_sink_down && self.has_membership_changed().await)
+            {
+                return;
+            }
+        }
+    }
+
+    /// A failure is left to the next refresh, which reports it.
+    async fn has_membership_changed(&self) -> bool {
+        let current = MembershipSnapshot::load(self.cache.registry.database()).await;
+        current.is_ok_and(|current| !current.has_same_live_members(&self.membership))
     }
 
     /// Counts the outboxes, and publishes their gauges and health issues. Returns `true` if every
     /// outbox was counted.
-    async fn refresh(&mut self) -> bool {
+    async fn refresh(
+        &mut self,
+        dispatchers: Vec<Arc<Dispatcher>>,
+        snapshot: &RegistrySnapshot,
+    ) -> bool {
         let started = Instant::now();
-        let snapshot = self.cache.snapshot();
-        let dispatchers = self.dispatchers.list();
         for dispatcher in &dispatchers {
             self.add_outbox(dispatcher);
         }
@@ -175,7 +235,7 @@ impl Gauges {
         // `count` fills `observed`, and sets `updated_at` for each outbox that it has counted.
         let deadline = started + COUNT_TIMEOUT;
         let mut failure = self
-            .count(dispatchers, &names, &snapshot, deadline, &mut observed)
+            .count(dispatchers, &names, snapshot, deadline, &mut observed)
             .await
             .err();
 
@@ -195,7 +255,7 @@ impl Gauges {
                 // The relay does not look for routes whose kind of event the outbox lacks.
                 unused: &[],
                 membership: &self.membership,
-                registry: &snapshot,
+                registry: snapshot,
                 samples_all: false,
             };
             let uncounted = observer.with_counts(Err(Error::store(OPERATION, outbox, "timed out")));
@@ -248,6 +308,7 @@ impl Gauges {
 
     /// Sets the gauges of the sinks' states, and of the number of issues.
     fn publish(&mut self, report: &Report) {
+        self.has_sink_down = report.sinks.iter().any(|it| it.state == SinkState::Down);
         for sink in &report.sinks {
             if let Some(gauges) = self.outboxes.get_mut(&sink.status.outbox) {
                 let (metrics, _) = gauges.sink(&sink.status.sink);
