@@ -41,6 +41,7 @@ pub(crate) mod failures;
 mod filter;
 mod handle;
 pub(crate) mod limits;
+pub(crate) mod lookup;
 pub(crate) mod preview;
 pub(crate) mod replay;
 mod reports;

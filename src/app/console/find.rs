@@ -10,30 +10,21 @@ use super::{
     form::{Fields, url},
     response::HttpError,
 };
-use crate::{error::Result, store::StoredId};
+use crate::{admin::lookup::find_row_id, error::Result};
 
-/// Handles the search box: redirects to the row whose id is `q`, or else to the rows with that key.
+/// Handles the search box: redirects to the row that `q` is the id or a message id of, or else to
+/// the rows with that key.
 pub(super) async fn find_row_or_key(
     State(console): State<Arc<Console>>,
     _: Session,
     fields: Fields,
 ) -> Result<Redirect, HttpError> {
     let text = fields.get("q").unwrap_or_default();
-    let is_key = console.privacy.show_payloads && !has_row(&console, text).await?;
-    Ok(Redirect::to(&if is_key {
-        url("/rows", [("key", text)])
-    } else {
-        url("/row", [("id", text)])
-    }))
-}
-
-async fn has_row(console: &Console, id: &str) -> Result<bool> {
     let outboxes = console.outboxes().await?;
-    let ids = StoredId::candidates(id);
-    for outbox in &outboxes.handles {
-        if !outbox.store.summaries(&ids).await?.is_empty() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let target = match find_row_id(&outboxes.handles, text).await? {
+        Some(id) => url("/row", [("id", id.as_str())]),
+        None if console.privacy.show_payloads => url("/rows", [("key", text)]),
+        None => url("/row", [("id", text)]),
+    };
+    Ok(Redirect::to(&target))
 }
