@@ -4,8 +4,8 @@
 //!
 //! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records), the latter
 //!   with their [manifests](manifest)
-//! - `{ sink }`: a pause, a *hold* (which stops sending while an operator discards deliveries) and
-//!   the time of the last retry request, for all outboxes
+//! - `{ sink }`: a pause with its [canary](admin::canary), a *hold* (which stops sending while an
+//!   operator discards deliveries) and the time of the last retry request, for all outboxes
 //! - `{ streak }`: how many messages in a row a sink has failed to deliver
 //! - `{ consumers }`: the partitions of a sink that have had [consumers]
 //! - `{ health, instance }`: the [health report](health) of a sink on one instance
@@ -183,10 +183,13 @@ impl RegistrySnapshot {
         Ok(())
     }
 
-    /// Adds the pause, the retry request and the hold of `sink`, as far as `document` has them.
+    /// Adds the pause, the requests and the hold of `sink`, as far as `document` has them.
     fn add_controls(&mut self, sink: String, document: &Document) {
         if let Some(pause) = parse_pause(document) {
             self.paused.insert(sink.clone(), pause);
+        }
+        if let Some(id) = admin::canary::parse_open_request(document) {
+            self.canary_requests.insert(sink.clone(), id);
         }
         if let Some(retry_at) = get_date(document, "retryAt") {
             self.retry_requests.insert(sink.clone(), retry_at);

@@ -47,7 +47,7 @@ use std::{
 
 use futures::{
     FutureExt,
-    future::{BoxFuture, Shared},
+    future::{BoxFuture, Shared, join_all},
 };
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
@@ -80,6 +80,7 @@ use pipeline::{
 };
 use polls::Polls;
 use source::{
+    canary::CanarySource,
     commit_order::CommitOrderDelivery,
     key_order::KeyOrderDelivery,
     listener::ChangeListener,
@@ -534,26 +535,26 @@ impl Relay {
         prober
     }
 
-    /// Takes over the deliveries of the sink's other patterns. If it keeps an order, starts its
-    /// delivery task only then, so that later events do not overtake them.
+    /// Takes over the deliveries of the sink's other patterns. Starts its own sources only then,
+    /// so that later events do not overtake them.
     fn start_sink(&self, dispatcher: &Arc<Dispatcher>, sink: &Arc<SinkHandle>) {
         let operations = &self.operations;
         let stop = self.stop.clone();
         let (done, is_done) = oneshot::channel();
         self.spawn_cancellable(Handover::new(dispatcher, sink, operations).run(done));
 
-        let delivery = if let Some(keyed) = KeyOrderDelivery::new(dispatcher, sink, operations) {
-            keyed.run(stop).boxed()
+        let canary = CanarySource::new(dispatcher, sink, operations);
+        let mut sources = vec![canary.run(stop.clone()).boxed()];
+        if let Some(keyed) = KeyOrderDelivery::new(dispatcher, sink, operations) {
+            sources.push(keyed.run(stop).boxed());
         } else if let Some(stream) = CommitOrderDelivery::new(dispatcher, sink, operations) {
-            stream.run(stop).boxed()
-        } else {
-            return;
-        };
+            sources.push(stream.run(stop).boxed());
+        }
 
         self.spawn(Task::Delivery(Box::pin(async move {
             // Fails if the relay has stopped.
             if is_done.await.is_ok() {
-                delivery.await;
+                join_all(sources).await;
             }
         })));
     }

@@ -61,6 +61,31 @@ impl Pause {
     }
 }
 
+/// Identifies a request for a *canary*: the one message that a paused sink may send.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CanaryId(pub(crate) String);
+
+/// The message that a relay has chosen as the canary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CanaryMessage {
+    pub(crate) outbox: String,
+    pub(crate) row: String,
+    /// The label or event name. Empty if the row is unreadable.
+    pub(crate) label: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum CanaryState {
+    /// No relay has claimed the request yet.
+    Requested,
+    Sending(CanaryMessage),
+    Delivered,
+    Failed {
+        message: CanaryMessage,
+        error: String,
+    },
+}
+
 pub(crate) fn is_valid_circuit(id: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
     (1..=MAX_CIRCUIT_LEN).contains(&id.len()) && id.chars().all(is_allowed)

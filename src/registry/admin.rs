@@ -1,5 +1,7 @@
 //! Registry operations for operator commands.
 
+pub(super) mod canary;
+
 use std::{collections::BTreeSet, time::Duration};
 
 use bson::doc;

@@ -28,7 +28,7 @@ use crate::{
     model::{
         event::EventKind,
         failure::Streak,
-        pause::Pause,
+        pause::{CanaryId, Pause},
         route::RouteId,
         row::Date,
         sink::Order,
@@ -145,6 +145,8 @@ pub(crate) struct RegistrySnapshot {
     pub(super) resolved: BTreeMap<String, Vec<SinkRecord>>,
     pub(super) consumers: BTreeMap<String, ConsumerHistory>,
     pub(crate) paused: BTreeMap<String, Pause>,
+    /// The paused sinks that an operator has asked for a canary, until a relay claims it.
+    pub(crate) canary_requests: BTreeMap<String, CanaryId>,
     /// The sinks that must not send while an operator discards their deliveries.
     pub(crate) held: BTreeSet<String>,
     /// When an operator last asked each sink to end its backoff.

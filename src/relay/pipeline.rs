@@ -1,5 +1,6 @@
 //! Takes a row from a source to its sinks, and records the outcomes.
 
+pub(super) mod canary;
 pub(super) mod completer;
 pub(super) mod completion;
 pub(crate) mod dispatcher;

@@ -5,6 +5,7 @@
 //! - [`key_order`] passes numbered rows to a key-ordered sink's worker, one per key at a time.
 //! - [`commit_order`] delivers rows to an ordered sink directly, in commit order.
 
+pub(super) mod canary;
 pub(super) mod commit_order;
 pub(super) mod key_order;
 pub(super) mod listener;

@@ -24,9 +24,6 @@ pub(crate) trait Backlog: Send + Sync {
     /// Summarizes up to `max` rows of one class.
     async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats>;
 
-    /// Returns the id of the row of one class that a poll finds first in each lane.
-    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>>;
-
     /// Returns the total size of up to `max` rows of one class.
     async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64>;
 

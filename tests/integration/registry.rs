@@ -2,6 +2,7 @@
 
 mod abandonment;
 mod absence;
+mod canary;
 mod collections;
 mod declarations;
 mod discovery;

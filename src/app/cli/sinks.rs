@@ -9,10 +9,11 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    failure::CliResult,
+    failure::{CliError, CliResult},
     options::{Options, actor},
     output::Output,
     replay::LimitArgs,
+    signals::Signals,
     target::Target,
 };
 use crate::admin::{limits::ActionLimits, sinks};
@@ -45,9 +46,9 @@ pub(super) enum SinksCommand {
     ///
     /// Delivery restarts within one poll interval. The circuit id ensures that you lift only the
     /// pause you reviewed. --max-rows and --max-bytes are preconditions, and a backlog of 10,000
-    /// rows or more always fails them. With --canary or --max-time, the command waits, and restores
-    /// the pause if no message is delivered or the backlog does not drain in time. Ctrl-C during
-    /// that wait leaves the sink resumed.
+    /// rows or more always fails them. With --canary, a relay sends one message now, and the sink
+    /// stays paused unless it is delivered. With --max-time, the command waits for the backlog to
+    /// drain, and restores the pause after that time or on Ctrl-C.
     #[command(mut_arg("max_rows", |arg| arg.help("Resume only if the backlog has at most this many rows")))]
     #[command(mut_arg("max_bytes", |arg| arg.help("Resume only if the backlog has at most this many bytes")))]
     #[command(after_help = "Example:
@@ -133,8 +134,30 @@ async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) ->
 async fn resume(name: &str, circuit: &str, limits: &ActionLimits, options: &Options) -> CliResult {
     let (_, outboxes) = Target::default().open(options).await?;
     let stop = CancellationToken::new();
-    let operator = outboxes.operator();
-    let is_resumed = sinks::resume(operator, name, circuit, limits, Some(&actor()), &stop).await?;
+    let mut signals = Signals::new();
+    // The first signal asks the action to stop, and the second one abandons it.
+    let interrupt = async {
+        signals.next().await;
+        stop.cancel();
+        signals.second().await;
+    };
+
+    let actor = actor();
+    let action = sinks::resume(
+        outboxes.operator(),
+        name,
+        circuit,
+        limits,
+        Some(&actor),
+        &stop,
+    );
+    let is_resumed = tokio::select! {
+        result = action => result?,
+        () = interrupt => {
+            let problem = "interrupted; `toa-outbox status` shows whether the sink is paused";
+            return Err(CliError::Failed(problem.into()));
+        }
+    };
 
     let status = if is_resumed {
         &format!("resumed, delivery restarts {SOON}")

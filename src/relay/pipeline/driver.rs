@@ -18,6 +18,7 @@
 mod acquire;
 mod breaker;
 mod call;
+mod canary;
 mod concurrency;
 mod consumers;
 mod events;
@@ -47,7 +48,7 @@ use crate::{
     error::BoxError,
     model::{
         failure::{Reason, Streak},
-        pause::{Pause, PauseState},
+        pause::{CanaryId, Pause, PauseState},
         rate_limit::SlidingWindow,
         retry::RetryPolicy,
         row::{Date, RowId},
@@ -75,7 +76,7 @@ use partitions::Partitions;
 pub(crate) use acquire::Blocked;
 pub(crate) use breaker::MIN_BACKOFF;
 pub(crate) use partition::{Group, Load};
-pub(crate) use send::{BatchResult, BatchSlot};
+pub(crate) use send::{BatchResult, BatchSlot, LEASE_EXPIRED};
 pub(crate) use unroutable::Unrouted;
 
 /// The partition of a sink that has no others, or of all that is not isolated in one. While its
@@ -112,6 +113,8 @@ pub(crate) struct Driver {
     changes: watch::Sender<()>,
     availability: watch::Sender<bool>,
     pause_state: watch::Sender<PauseState>,
+    /// Set while the sink is paused, and an operator waits for a canary that nobody has claimed.
+    canary_request: watch::Sender<Option<CanaryId>>,
     /// When an operator last asked to end the backoff, according to the registry.
     retry_request: watch::Sender<Option<Date>>,
     /// Signalled by each abort.
@@ -186,6 +189,7 @@ impl Driver {
             changes: watch::Sender::default(),
             availability: watch::Sender::default(),
             pause_state: watch::Sender::new(PauseState::Running),
+            canary_request: watch::Sender::default(),
             retry_request: watch::Sender::default(),
             aborts: watch::Sender::default(),
             consumer_found: Notify::new(),

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use super::in_flight::Attempts;
+use super::{
+    completion::{Ack, Completion, EventKey},
+    in_flight::Attempts,
+};
 use crate::{lease::Lease, model::row::Row};
 
 pub(crate) struct Sendable {
@@ -15,6 +18,16 @@ pub(crate) struct Sendable {
 }
 
 impl Sendable {
+    /// Returns the completion of the row, which has no outcome yet.
+    pub(crate) fn completion(&self, ack: Option<Ack>) -> Completion {
+        let mut completion = Completion::new(&self.row.to_ref(), self.attempts.clone());
+        completion.ack = ack;
+        completion.outcome.by_writer = self.lease.by_writer;
+        completion.outcome.is_routed = self.is_routed;
+        completion.outcome.event = Some(EventKey::new(&self.row.event));
+        completion
+    }
+
     /// Returns the memory that the row needs, assuming one body of its own size per route.
     pub(super) fn estimated_bytes(&self) -> usize {
         self.row.event.size() * (1 + self.attempts.routes.iter().count())

@@ -64,7 +64,7 @@ impl Handover {
         let mut previous = Registered::read(&self.dispatcher, &self.sink);
         self.warn_of_unselected(&previous);
         self.take_over(&previous).await;
-        // Only a sink that keeps an order waits for this.
+        // Fails if the relay has stopped.
         let _ = done.send(());
 
         loop {

@@ -340,12 +340,17 @@ impl RegistryMaintainer {
     }
 }
 
-/// Applies the pauses, holds, retry requests and consumer histories of `snapshot`.
+/// Applies the pauses, holds, operators' requests and consumer histories of `snapshot`.
 pub(crate) fn update_drivers(workers: &[Arc<Worker>], snapshot: &RegistrySnapshot) {
     for worker in workers {
         let is_paused = snapshot.paused.contains_key(&*worker.name);
         let is_held = snapshot.held.contains(&*worker.name);
         worker.driver.set_paused(is_paused || is_held);
+
+        let canary = snapshot.canary_requests.get(&*worker.name);
+        worker
+            .driver
+            .set_canary_request(canary.filter(|_| !is_held));
         if let Some(&requested_at) = snapshot.retry_requests.get(&*worker.name) {
             worker.driver.set_retry_request(requested_at);
         }

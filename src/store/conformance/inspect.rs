@@ -247,15 +247,6 @@ async fn reports_summarize_the_rows() {
         (Some("503"), true)
     );
 
-    assert_eq!(
-        from_ids(store.first_by_lane(RowFilter::New).await),
-        ["altered", "new"]
-    );
-    assert_eq!(
-        from_ids(store.first_by_lane(RowFilter::OutstandingFor("b")).await),
-        ["half"]
-    );
-
     let depth = crate::store::inspect::ScanDepth::Full {
         has_validator: true,
     };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use test_support::{Reply, eventually, store_test};
+use test_support::{eventually, store_test};
 
 use super::{Console, INTERVAL_MS, TIMEOUT, WRITE_TOKEN};
 
@@ -39,23 +39,23 @@ async fn sink_can_be_paused_and_resumed() {
     assert!(console.pause_state("shop").await.is_none());
 }
 
-/// Without Stop, the resume action would wait a minute for the canary.
+/// Without Stop, the resume action would wait a minute for a relay to send the canary.
 #[store_test(mongodb, sqlite, nightly)]
-async fn stopping_canary_pauses_sink_again() {
+async fn stopping_canary_leaves_sink_paused() {
     let console = Console::new().await;
     console.publish_row().await;
-    console.hook.respond_with(|_| Reply::status(500));
-    console.pause("shop").await;
-    let circuit = console.pause_state("shop").await.unwrap().circuit;
+    console.register("gone/*").await;
+    console.pause("gone").await;
+    let circuit = console.pause_state("gone").await.unwrap().circuit;
     console.write(1).await;
     let browser = console.sign_in(WRITE_TOKEN).await;
-    let review = format!("/review?action=resume&sink=shop&circuit={circuit}&canary=1");
+    let review = format!("/review?action=resume&sink=gone&circuit={circuit}&canary=1");
     browser.open(&console.page(&review)).await;
     browser.click("Resume").await;
     browser.click("Stop").await;
     browser
-        .wait_for("cancelled, so the sink was paused again")
+        .wait_for("cancelled, so the sink stays paused")
         .await;
-    let pause = console.pause_state("shop").await.expect("a pause");
+    let pause = console.pause_state("gone").await.expect("a pause");
     assert_eq!(pause.circuit, circuit);
 }

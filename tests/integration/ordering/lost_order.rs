@@ -117,6 +117,27 @@ async fn audit_sink_waits_for_operator_after_lost_order() {
 }
 
 #[store_test(mongodb)]
+async fn audit_sink_sends_canary_after_lost_order() {
+    let (fixture, mut ids) = deliver_then_lose_history(AUDIT).await;
+    let outstanding = sorted(write_random(&fixture, 20).await);
+    let _sidecar = fixture.start();
+    let pause = wait_for_pause(&fixture).await;
+    let circuit = pause["circuit"].as_str().unwrap();
+    let resume = format!("sinks resume {SINK} --circuit {circuit} --canary");
+
+    refuse(&fixture, &outstanding[0], 500);
+    let error = fixture.try_run(&resume).await.assert_code(1).stderr;
+    assert!(error.contains(&outstanding[0]), "{error}");
+    assert_eq!(fixture.hook.requests().len(), ids.len() + 1);
+    assert_eq!(wait_for_pause(&fixture).await, pause);
+
+    fixture.hook.respond_with(|_| Reply::status(204));
+    fixture.run(&resume).await;
+    ids.extend(outstanding);
+    assert_receives(&fixture, &ids).await;
+}
+
+#[store_test(mongodb)]
 async fn lost_order_replaces_earlier_pause() {
     let (fixture, _) = deliver_then_lose_history(AUDIT).await;
     write_random(&fixture, 20).await;

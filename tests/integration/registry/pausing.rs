@@ -101,18 +101,18 @@ async fn with_failed_rows(mock: &MockSink) -> (Library, Service) {
 }
 
 #[store_test(mongodb, sql, workers = 2)]
-async fn canary_without_relay_pauses_sink_again() {
+async fn canary_without_relay_leaves_sink_paused() {
     let (library, service) = with_failed_rows(&MockSink::new(Behavior::Fail)).await;
     service.shutdown().await;
     let circuit = pause(&library).await;
     let args = format!("{circuit} --canary --max-time 1s");
     let error = assert_stays_paused(&library, &circuit, &args, 1).await;
-    let expected = "paused again with the same circuit id";
+    let expected = "no canary was delivered within 1s, so the sink stays paused";
     assert!(error.contains(expected), "{error}");
 }
 
 #[store_test(mongodb, sql, workers = 2)]
-async fn rejected_canary_pauses_sink_again() {
+async fn rejected_canary_leaves_sink_paused() {
     let (library, mock) = (Library::new().await.with_cli_timers(), MockSink::default());
     let sinks = [("till", &mock), ("log", &MockSink::default())];
     let service = library.service(&sinks).await;
@@ -123,7 +123,8 @@ async fn rejected_canary_pauses_sink_again() {
     mock.set(Behavior::Reject);
     let args = format!("{circuit} --canary");
     let error = assert_stays_paused(&library, &circuit, &args, 1).await;
-    assert!(error.contains("no canary message was delivered"), "{error}");
+    assert!(error.contains("no such account"), "{error}");
+    assert_eq!(library.dead().await.len(), 1);
     assert_eq!(mock.delivered().len(), before);
     service.shutdown().await;
 }

@@ -228,7 +228,7 @@ impl Calls {
         }
     }
 
-    fn begin(&mut self, is_isolated: bool, now: Instant) {
+    pub(super) fn begin(&mut self, is_isolated: bool, now: Instant) {
         self.total += 1;
         if is_isolated {
             self.isolated += 1;

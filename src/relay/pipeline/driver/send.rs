@@ -24,6 +24,9 @@ use crate::{
     util::{clock::format_duration, lock::lock},
 };
 
+/// Why a message has no outcome after its batch was [aborted](BatchResult::Aborted).
+pub(crate) const LEASE_EXPIRED: &str = "the lease ended before the message was acknowledged";
+
 /// The right to send one batch now. Dropping it frees the capacity.
 pub(crate) struct BatchSlot<'a> {
     pub(super) driver: &'a Driver,

@@ -19,6 +19,7 @@ use crate::{
         completion::{Ack, Completion, Written},
         driver::Unrouted,
         in_flight::Attempts,
+        sendable::Sendable,
         sequencer::Sequencer,
     },
     routing::{
@@ -118,6 +119,68 @@ impl SinkHandle {
             self.worker.driver.assign_partition(message)?;
         }
         Ok(rendering)
+    }
+
+    /// Records the outcome of `message` on each of its `routes`. Unless it `was_sent`, the worker
+    /// has held it back.
+    pub(crate) fn record_outcome(
+        &self,
+        routes: RouteSet,
+        message: &Message,
+        outcome: &Outcome,
+        was_sent: bool,
+        completion: &mut Completion,
+    ) {
+        let row = &message.row;
+        let name = row.event.name();
+
+        for (index, route) in routes.iter().enumerate() {
+            let attempt = completion.attempts.get(route);
+            // The routes share one message.
+            if index == 0 {
+                self.record_metrics(&row.id, name, route, attempt, outcome);
+            }
+
+            let mut update =
+                self.resolve(&row.id, name, route, message.partition(), attempt, outcome);
+            if let Some(DeliveryUpdate::Postponed { is_sent, .. }) = &mut update {
+                *is_sent = was_sent;
+            }
+
+            if update.is_some() {
+                let due = row.not_before.max(Some(row.created_at()));
+                let earlier = self.take_earlier_failure(&row.id, route, attempt, due);
+                completion.record(route, earlier);
+                completion.record(route, update);
+            } else if let Some(error) = outcome.error()
+                && was_sent
+                && message.deadline.is_valid()
+            {
+                self.unrecorded.add(&row.id, route, attempt, error);
+            }
+        }
+    }
+
+    /// Records the outcomes of the routes that have no message.
+    pub(crate) fn record_unsent(
+        &self,
+        Sendable { row, attempts, .. }: &Sendable,
+        rendered: RenderedRow,
+        completion: &mut Completion,
+    ) {
+        completion.outcome.done = rendered.unmatched;
+        for route in rendered.filtered.iter() {
+            let attempt = attempts.get(route);
+            completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
+        }
+
+        for (route, error) in rendered.failed {
+            let name = row.event.name();
+            let attempt = attempts.get(route);
+            let outcome = Outcome::unrenderable(row, error.to_string());
+            let update = self.resolve(&row.id, name, route, "", attempt, &outcome);
+            completion.record(route, update);
+        }
     }
 
     pub(super) fn submit(&self, completions: Vec<Completion>) {

@@ -19,13 +19,12 @@ use slab::Slab;
 use super::handle::{RenderedRow, SinkHandle};
 use crate::{
     relay::pipeline::{
-        completion::{Ack, Completion, EventKey},
+        completion::{Ack, Completion},
         limit::{Admission, Permit, Usage},
         sendable::Sendable,
     },
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
-    store::DeliveryUpdate,
     telemetry::metrics::InFlightGuard,
 };
 
@@ -91,7 +90,11 @@ impl Job {
     pub(crate) fn send(self) {
         let sink = self.sink.clone();
         if let Err(unsent) = sink.worker.jobs.send(self) {
-            let completions = unsent.0.rows.into_iter().map(|(row, ack)| start(&row, ack));
+            let completions = unsent
+                .0
+                .rows
+                .into_iter()
+                .map(|(row, ack)| row.completion(ack));
             sink.submit(completions.collect());
         }
     }
@@ -99,16 +102,6 @@ impl Job {
     fn is_next_in_run(&self, ack: &Option<Ack>) -> bool {
         ack.is_some() && self.rows.front().is_some_and(|(_, next)| next == ack)
     }
-}
-
-/// Returns the completion of a row that has no outcome yet.
-fn start(row: &Sendable, ack: Option<Ack>) -> Completion {
-    let mut completion = Completion::new(&row.row.to_ref(), row.attempts.clone());
-    completion.ack = ack;
-    completion.outcome.by_writer = row.lease.by_writer;
-    completion.outcome.is_routed = row.is_routed;
-    completion.outcome.event = Some(EventKey::new(&row.row.event));
-    completion
 }
 
 /// Where the outcome of a message goes.
@@ -243,8 +236,11 @@ impl Jobs {
         let bytes = messages.iter().map(|(_, message)| message.size()).sum();
         active.usage.bytes = active.usage.bytes - row.estimated_bytes() + bytes;
 
-        let mut completion = start(row, ack);
-        record_unsent(&active.job.sink, row, rendered, &mut completion);
+        let mut completion = row.completion(ack);
+        active
+            .job
+            .sink
+            .record_unsent(row, rendered, &mut completion);
         // Submit to the completer now if no message is awaited, or if there is a failed or filtered
         // route to record, which should not wait for a slow send.
         let should_submit = unacked.is_empty() || !completion.outcome.failures.is_empty();
@@ -279,34 +275,7 @@ impl Jobs {
             job, completion, ..
         } = &mut self.rows[reply.row];
         let sink = &self.jobs[*job].job.sink;
-        let row = &message.row;
-        let name = row.event.name();
-
-        for (index, route) in reply.routes.iter().enumerate() {
-            let attempt = completion.attempts.get(route);
-            // The routes share one message.
-            if index == 0 {
-                sink.record_metrics(&row.id, name, route, attempt, outcome);
-            }
-
-            let mut update =
-                sink.resolve(&row.id, name, route, message.partition(), attempt, outcome);
-            if let Some(DeliveryUpdate::Postponed { is_sent, .. }) = &mut update {
-                *is_sent = was_sent;
-            }
-
-            if update.is_some() {
-                let due = row.not_before.max(Some(row.created_at()));
-                let earlier = sink.take_earlier_failure(&row.id, route, attempt, due);
-                completion.record(route, earlier);
-                completion.record(route, update);
-            } else if let Some(error) = outcome.error()
-                && was_sent
-                && message.deadline.is_valid()
-            {
-                sink.unrecorded.add(&row.id, route, attempt, error);
-            }
-        }
+        sink.record_outcome(reply.routes, message, outcome, was_sent, completion);
 
         self.release(reply);
     }
@@ -370,27 +339,5 @@ impl Jobs {
                 self.jobs.remove(index);
             }
         }
-    }
-}
-
-/// Records the outcomes of the routes that have no message.
-fn record_unsent(
-    sink: &SinkHandle,
-    Sendable { row, attempts, .. }: &Sendable,
-    rendered: RenderedRow,
-    completion: &mut Completion,
-) {
-    completion.outcome.done = rendered.unmatched;
-    for route in rendered.filtered.iter() {
-        let attempt = attempts.get(route);
-        completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
-    }
-
-    for (route, error) in rendered.failed {
-        let name = row.event.name();
-        let attempt = attempts.get(route);
-        let outcome = Outcome::unrenderable(row, error.to_string());
-        let update = sink.resolve(&row.id, name, route, "", attempt, &outcome);
-        completion.record(route, update);
     }
 }

@@ -25,7 +25,9 @@ use tokio::time::Instant;
 use super::job::{Jobs, Reply, Run};
 use crate::{
     model::failure::Reason,
-    relay::pipeline::driver::{BatchResult, BatchSlot, Blocked, Driver, Group, Load, MIN_BACKOFF},
+    relay::pipeline::driver::{
+        BatchResult, BatchSlot, Blocked, Driver, Group, LEASE_EXPIRED, Load, MIN_BACKOFF,
+    },
     routing::message::Message,
     sink::Outcome,
     util::clock::LEASE_CHECK_INTERVAL,
@@ -48,7 +50,6 @@ const MAX_PROBE_CANDIDATES: usize = 100;
 const BUSY_MESSAGES: usize = 200;
 const FILL_DELAY: Duration = Duration::from_millis(10);
 
-const LEASE_EXPIRED: &str = "the lease ended before the message was acknowledged";
 const UNAVAILABLE: &str = "not sent: the sink is temporarily unavailable";
 const SLOW: &str = "not sent: the destination is slow or unresponsive";
 

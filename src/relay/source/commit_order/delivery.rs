@@ -11,6 +11,8 @@
 //!   neither sent nor dead-lettered, for example because it is malformed.
 //! - The *checkpoint* collects finished rows, to write their outcomes and the cursor in one go.
 
+mod canary;
+
 use std::{
     collections::{HashMap, VecDeque},
     sync::Arc,
@@ -34,10 +36,11 @@ use crate::{
     error::Result,
     model::{
         failure::Reason,
+        pause::CanaryId,
         row::{Date, RowRef, now_millis},
     },
     registry::cursors::Cursor,
-    relay::pipeline::driver::BatchResult,
+    relay::pipeline::driver::{BatchResult, BatchSlot},
     routing::message::Message,
     sink::Outcome,
     store::{Attempt, feed::ordered::StoredRow},
@@ -74,6 +77,35 @@ struct Stall {
     reload_at: Instant,
     /// Keeps the stall in the health report of this instance.
     blockage: Option<Arc<Reason>>,
+}
+
+/// What ends the wait for the driver.
+enum Turn<'a> {
+    Send(BatchSlot<'a>),
+    Canary(CanaryId),
+    Checkpoint,
+}
+
+/// A request to the sink.
+struct Request {
+    batch: Vec<Message>,
+    /// The queue position of each message's row, in ascending order.
+    indexes: Vec<usize>,
+    attempt: Attempt,
+    is_neighbour: bool,
+}
+
+impl Request {
+    fn rows(&self) -> usize {
+        self.indexes.chunk_by(PartialEq::eq).count()
+    }
+}
+
+struct Response {
+    outcomes: Vec<Outcome>,
+    /// Whether the only message timed out or was refused, which uses no attempt.
+    is_refused: bool,
+    started_at: Instant,
 }
 
 impl Stall {
@@ -183,6 +215,7 @@ impl<'a> DeliveryLoop<'a> {
             return Ok(());
         }
         if let Some(reason) = self.queue[0].blocked.clone() {
+            self.fail_canary(&reason).await?;
             return self.block(RETRY_DELAY, &reason).await;
         }
         // `send` returns `true` if a neighbour test needs another request at once.
@@ -309,86 +342,127 @@ impl<'a> DeliveryLoop<'a> {
     /// Sends one request, with the next messages from the head on or, during a neighbour test, one
     /// of the neighbour. Returns `true` if the head has failed and its neighbour must follow now.
     async fn send(&mut self) -> Result<bool, StopReason> {
-        let stream = self.owner.stream;
-        let policy = self.stall.as_ref().map(|stall| &stall.policy);
-        let is_neighbour = policy.is_some_and(|policy| policy.step == Step::Neighbour);
-        // Only a stalled head has failed before. Operators' replays never use the ordered stream.
-        let attempts = match policy {
-            Some(policy) if !is_neighbour => policy.failures,
-            _ => 0,
-        };
-        let attempt = Attempt {
-            replays: 0,
-            attempts,
-        };
+        let driver = self.owner.stream.driver();
+        let is_neighbour = self
+            .stall
+            .as_ref()
+            .is_some_and(|stall| stall.policy.step == Step::Neighbour);
 
         // Wait for the driver's permission to send. If the checkpoint becomes due first, return so
         // that `step` writes it, except in a neighbour test, whose requests must be consecutive.
-        // `indexes` has the queue position of each message's row.
-        let (mut indexes, offered) = self.next_messages(is_neighbour);
+        let (indexes, offered) = self.next_messages(is_neighbour);
         let due_at = self.checkpoint.due_at.filter(|_| !is_neighbour);
-        let acquire = async {
+        let turn = async {
             tokio::select! {
                 biased;
-                slot = stream.driver().acquire(&offered) => Some(slot),
-                () = sleep_until_opt(due_at) => None,
+                slot = driver.acquire(&offered) => Turn::Send(slot),
+                id = driver.canary_requested() => Turn::Canary(id),
+                () = sleep_until_opt(due_at) => Turn::Checkpoint,
             }
         };
         // `wait` fails if the lease ends, and meanwhile reports the head's age as the sink's lag.
-        let Some(slot) = self.owner.wait(self.created_at(), acquire).await? else {
-            return Ok(false);
+        let slot = match self.owner.wait(self.created_at(), turn).await? {
+            Turn::Send(slot) => slot,
+            Turn::Canary(id) => return Box::pin(self.send_canary(id)).await.map(|()| false),
+            Turn::Checkpoint => return Ok(false),
         };
 
-        // Build the batch. If a queued row was deleted or discarded meanwhile, start over.
-        indexes.truncate(slot.size);
-        let mut batch: Vec<Message> = offered.into_iter().take(slot.size).cloned().collect();
+        // If a queued row was deleted or discarded meanwhile, start over.
+        let mut request = self.build_request(indexes, &offered[..slot.size], is_neighbour);
+        if self.needs_recheck(&request.indexes) && self.drop_withdrawn().await? {
+            return Ok(false);
+        }
+
+        match self.transmit(slot, &mut request).await? {
+            Some(response) => self.settle(&request, &response).await,
+            None => Ok(false),
+        }
+    }
+
+    /// Returns the request for `messages`, whose rows are at the leading `indexes` of the queue.
+    fn build_request(
+        &self,
+        mut indexes: Vec<usize>,
+        messages: &[&Message],
+        is_neighbour: bool,
+    ) -> Request {
+        // Only a stalled head has failed before. Operators' replays never use the ordered stream.
+        let stall = self.stall.as_ref().filter(|_| !is_neighbour);
+        let attempts = stall.map_or(0, |stall| stall.policy.failures);
+
+        indexes.truncate(messages.len());
+        let mut batch: Vec<Message> = messages.iter().copied().cloned().collect();
         for message in &mut batch {
             message.attempt = attempts + 1;
         }
-        if self.needs_recheck(&indexes) && self.drop_withdrawn().await? {
-            return Ok(false);
-        }
 
+        Request {
+            batch,
+            indexes,
+            attempt: Attempt {
+                replays: 0,
+                attempts,
+            },
+            is_neighbour,
+        }
+    }
+
+    /// Sends `request`. Returns `None` if it failed as a whole, and the driver will grant a smaller
+    /// one next.
+    async fn transmit(
+        &mut self,
+        slot: BatchSlot<'_>,
+        request: &mut Request,
+    ) -> Result<Option<Response>, StopReason> {
         // Count the rows as in flight before checking the lease. A concurrent rebalance then either
         // waits for them, or has already ended the lease.
-        let rows = indexes.chunk_by(PartialEq::eq).count();
+        let stream = self.owner.stream;
         let guard = stream
             .dispatcher
             .in_flight
-            .track_ordered(stream.sink.routes, rows);
+            .track_ordered(stream.sink.routes, request.rows());
         self.owner.check_lease()?;
 
         let started_at = Instant::now();
         // This request satisfies an operator's earlier request to retry now.
         self.retry_requests.mark_unchanged();
-        let (outcomes, is_refused) = match slot.send(&mut batch).await {
+        let (outcomes, is_refused) = match slot.send(&mut request.batch).await {
             BatchResult::Outcomes(outcomes) => (outcomes, false),
-            // The only message timed out or was refused, which uses no attempt.
             BatchResult::Overloaded(reason) => (vec![Outcome::throttled(reason, None)], true),
-            // The batch failed as a whole, and the driver will grant a smaller one next.
-            BatchResult::Bisect => return Ok(false),
+            BatchResult::Bisect => return Ok(None),
             BatchResult::Aborted => return Err(StopReason::Cancelled),
         };
 
-        // Record the outcomes. `failed` is the first message that must be retried, so a stall ends
-        // unless that is the head's. `collect` removes the finished rows from the queue, which
-        // makes the failed row the head.
         self.checkpoint.add_request(guard);
-        let failed = self.apply(&indexes, &outcomes, attempt);
-        if !is_neighbour && failed != Some(0) {
+        Ok(Some(Response {
+            outcomes,
+            is_refused,
+            started_at,
+        }))
+    }
+
+    /// Records the outcomes of `request`. Returns `true` if a neighbour test needs another at once.
+    async fn settle(&mut self, request: &Request, response: &Response) -> Result<bool, StopReason> {
+        // `failed` is the first message that must be retried, so a stall ends unless that is the
+        // head's. `collect` removes the finished rows from the queue, which makes the failed row
+        // the head.
+        let outcomes = &response.outcomes;
+        let failed = self.apply(&request.indexes, outcomes, request.attempt);
+        if !request.is_neighbour && failed != Some(0) {
             self.end_stall();
         }
         self.collect();
 
         // A failure, or any outcome of the neighbour, decides what happens to the head.
-        if failed.is_some() || is_neighbour {
+        if failed.is_some() || request.is_neighbour {
             let index = failed.unwrap_or(0);
             return self
-                .decide(&batch[index], &outcomes[index], is_refused)
+                .decide(&request.batch[index], &outcomes[index], response.is_refused)
                 .await;
         }
 
-        self.prepare_next_batch(started_at, rows).await?;
+        self.prepare_next_batch(response.started_at, request.rows())
+            .await?;
         Ok(false)
     }
 
@@ -688,10 +762,16 @@ impl<'a> DeliveryLoop<'a> {
         }
 
         // The head or its neighbour may have changed, which invalidates a running neighbour test.
-        if has_changed && let Some(stall) = &mut self.stall {
-            stall.policy.cancel_test();
+        if has_changed {
+            self.cancel_test();
         }
         Ok(has_changed)
+    }
+
+    fn cancel_test(&mut self) {
+        if let Some(stall) = &mut self.stall {
+            stall.policy.cancel_test();
+        }
     }
 
     fn created_at(&self) -> Option<i64> {

@@ -53,7 +53,7 @@ impl Owner<'_> {
         Ok(())
     }
 
-    /// Waits until an operator has resumed an audit sink that lost its order.
+    /// Waits until an operator has resumed an audit sink that lost its order, or asks for a canary.
     ///
     /// The driver's pause state is not enough, because it lags behind the registry.
     pub(super) async fn wait_for_operator(&self, cursor: &Cursor) -> Result<(), StopReason> {
@@ -66,8 +66,13 @@ impl Owner<'_> {
         registry.refresh().await?;
         self.stream.operation.set_error(None);
 
+        // A driver that has the request is paused, so it sends nothing else.
+        let has_canary = || {
+            let request = self.stream.driver().canary_request();
+            request.is_some() && request.as_ref() == registry.snapshot().canary_requests.get(sink)
+        };
         let resumed = async {
-            while registry.snapshot().paused.contains_key(sink) {
+            while registry.snapshot().paused.contains_key(sink) && !has_canary() {
                 sleep(LEASE_CHECK_INTERVAL).await;
             }
         };

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, doc};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::TryStreamExt;
 use mongodb::{
-    action::{Action, FindOne},
     error::Error as DriverError,
     options::{AggregateOptions, Hint},
 };
@@ -28,7 +27,6 @@ use crate::{
         row::{Date, now_millis},
     },
     store::{
-        StoredId,
         backlog::{
             Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter, ToaOutbox, WaitingPartition,
             ranges_between,
@@ -38,7 +36,7 @@ use crate::{
             codec,
             collection::MongoStore,
             connection::{
-                request::{fetch_all, server_now, timed, with_hint},
+                request::{fetch_all, server_now, timed},
                 server::Hello,
             },
             expr::{filter_array, has_type, long_or_null, map_array, matches_sink},
@@ -55,8 +53,6 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time limit for finding the oldest row of a large backlog. Right after a drain, the query
 /// has to pass over many deleted index entries.
 const OLDEST_TIMEOUT: Duration = Duration::from_secs(1);
-
-const LANE_CONCURRENCY: usize = 8;
 
 const SAMPLE_SIZE: u64 = 1000;
 
@@ -125,32 +121,6 @@ impl Backlog for MongoStore {
     }
 
     /// Returns the id of each lane's first row in index order.
-    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
-        let collection = &self.rows();
-        let operation = "reading the first row of each lane";
-        let filter = &timed(collection, operation, self.current_filter(kind)).await?;
-
-        let find_first = |lane: u8| {
-            with_hint(Some(kind.index()), move |hint| {
-                let mut filter = filter.clone();
-                filter.insert("lane", i32::from(lane));
-                collection
-                    .find_one(filter)
-                    .optional(hint, FindOne::hint)
-                    .projection(doc! { "_id": 1 })
-            })
-        };
-
-        let lanes = stream::iter(0..LANES).map(find_first);
-        let query = lanes.buffered(LANE_CONCURRENCY).try_collect();
-        let rows: Vec<Option<RawDocumentBuf>> = timed(collection, operation, query).await?;
-        Ok(rows
-            .iter()
-            .flatten()
-            .filter_map(|row| codec::stored_id(row))
-            .collect())
-    }
-
     async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
         let query = self.aggregate_totals(kind, max, size_group(), None);
         let totals = timed(&self.rows(), "measuring the backlog size", query).await?;

@@ -22,7 +22,6 @@ use crate::{
         row::Date,
     },
     store::{
-        BATCH_SIZE, StoredId,
         backlog::{
             Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter, WaitingPartition,
             ranges_between,
@@ -324,23 +323,6 @@ impl Backlog for Table {
             oldest: self.read_oldest(firsts.into_iter().min()).await?,
             ..BacklogStats::default()
         })
-    }
-
-    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
-        // Polls read by time, so they reach a lane that is missing here only much later.
-        let mut rows = self.read(self.scans(kind).await?, Projection::Summary);
-        let mut found = Vec::new();
-        while found.len() < BATCH_SIZE as usize
-            && let Some(batch) = rows.next().await?
-        {
-            for record in &batch {
-                found.extend(codec::read_lane(record).zip(codec::stored_id(record)));
-            }
-        }
-
-        let mut lanes = HashSet::new();
-        found.retain(|(lane, _)| lanes.insert(*lane));
-        Ok(found.into_iter().map(|(_, id)| id).collect())
     }
 
     async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {

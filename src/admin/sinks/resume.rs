@@ -1,0 +1,213 @@
+//! Lifts the pause of a sink, within an operator's limits.
+//!
+//! `Terms` has the names of the options and commands that error messages mention.
+
+use std::time::Instant;
+
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{canary::Trial, require_sink, sink_backlog, store_with_rows};
+use crate::{
+    admin::{
+        Operator, Terms,
+        audit::{Actor, Audit, Intent},
+        invalid_arg,
+        limits::{ActionLimits, POLL_INTERVAL},
+        load_registry,
+    },
+    error::{Error, Result},
+    health::sink::{MAX_COUNT, is_truncated},
+    model::pause::Pause,
+    registry::{Registry, SinkRecord},
+    store::{
+        StoreRef,
+        backlog::{BacklogStats, RowFilter},
+    },
+    util::text::counted,
+};
+
+/// Resumes a sink that was paused with the id `circuit`. Returns `false` if it was not paused.
+///
+/// With a canary, the sink stays paused until that one message is delivered. With a time limit,
+/// pauses the sink again if the backlog does not drain in time, or `stop` is cancelled.
+pub(crate) async fn resume(
+    operator: Operator<'_>,
+    name: &str,
+    circuit: &str,
+    limits: &ActionLimits,
+    actor: Option<&Actor>,
+    stop: &CancellationToken,
+) -> Result<bool> {
+    let Operator {
+        database, terms, ..
+    } = operator;
+    let mut snapshot = load_registry(database, operator.outboxes).await?;
+
+    let Some(pause) = snapshot.paused.remove(name) else {
+        // An unknown name is an error, rather than a sink that is not paused.
+        require_sink(name, &snapshot, database)?;
+        return Ok(false);
+    };
+    if pause.circuit != circuit {
+        let expected = format!(
+            "the sink was paused with a different circuit id; run `{}` to see the id and the reason",
+            terms.status
+        );
+        return Err(invalid_arg("circuit", circuit, expected));
+    }
+
+    // The sink has one registration for each outbox. Keep those whose outbox has rows.
+    let mut sinks = Vec::new();
+    for sink in snapshot.sinks_named(name) {
+        if let Some(store) = store_with_rows(database, sink).await? {
+            sinks.push((store, sink.clone()));
+        }
+    }
+    let resumption = Resumption {
+        registry: Registry::new(database),
+        sinks,
+        pause,
+        name,
+        stop,
+        terms,
+    };
+
+    // Nothing has changed yet, so a refusal leaves the sink paused.
+    let backlog = resumption.backlog().await?;
+    resumption.check_limits(limits, &backlog).await?;
+    // Record the approval, such as a ticket id, which a large backlog requires.
+    if let Some(approval) = &limits.approval {
+        resumption.registry.approve(name, circuit, approval).await?;
+    }
+
+    let intent = Intent::new("resume", format!("sink {name}"))
+        .approval(limits.approval.as_deref())
+        .stoppable(stop);
+    let audit = Audit::begin(database, actor, intent).await;
+    let result = resumption.run(limits, &backlog).await;
+    let is_resumed = matches!(result, Ok(true));
+    let outcome = if is_resumed {
+        "sink resumed"
+    } else {
+        "sink was not paused"
+    };
+    audit.end(is_resumed.into(), outcome, &result).await;
+    result
+}
+
+struct Resumption<'a> {
+    registry: Registry,
+    sinks: Vec<(StoreRef, SinkRecord)>,
+    pause: Pause,
+    name: &'a str,
+    stop: &'a CancellationToken,
+    terms: &'static Terms,
+}
+
+impl Resumption<'_> {
+    /// Waits for a canary, lifts the pause, and waits for the backlog to drain, as far as `limits`
+    /// ask for these waits. Returns `false` if another process has lifted or replaced the pause.
+    async fn run(&self, limits: &ActionLimits, backlog: &BacklogStats) -> Result<bool> {
+        let started = Instant::now();
+        if limits.canary && backlog.rows > 0 {
+            let trial = Trial {
+                registry: &self.registry,
+                sinks: &self.sinks,
+                name: self.name,
+                circuit: &self.pause.circuit,
+                terms: self.terms,
+            };
+            trial.run(limits.canary_timeout(), self.stop).await?;
+        }
+
+        if !self.registry.resume(self.name, &self.pause.circuit).await? {
+            return Ok(false);
+        }
+        if let Some(max_time) = limits.max_time {
+            self.drain_or_pause(started + max_time).await?;
+        }
+        Ok(true)
+    }
+
+    async fn backlog(&self) -> Result<BacklogStats> {
+        let mut total = BacklogStats::default();
+        for (store, sink) in &self.sinks {
+            total.merge(sink_backlog(store, sink).await?);
+        }
+        Ok(total)
+    }
+
+    /// Fails if the `backlog` exceeds `limits`, or needs an approval that they lack.
+    ///
+    /// A resume releases the whole backlog at once, so the limits can only be checked beforehand.
+    async fn check_limits(&self, limits: &ActionLimits, backlog: &BacklogStats) -> Result<()> {
+        let terms = self.terms;
+        // Counting stops at `MAX_COUNT`. A truncated count is a lower bound, so it fails any limit.
+        let truncated = is_truncated(backlog.rows);
+        limits.check_approval(backlog.rows, truncated, terms.approval, terms.status)?;
+
+        if let Some(max) = limits.max_rows
+            && (backlog.rows > max || truncated)
+        {
+            let expected = format!(
+                "the sink stays paused because at least {} in its backlog",
+                counted(backlog.rows, "row is", "rows are")
+            );
+            return Err(invalid_arg(terms.max_rows, &max.to_string(), expected));
+        }
+
+        if let Some(max) = limits.max_bytes {
+            let mut bytes = 0;
+            for (store, sink) in &self.sinks {
+                // New rows list no sinks yet, and are outstanding for all of them.
+                for filter in [RowFilter::New, RowFilter::OutstandingFor(&sink.sink)] {
+                    bytes += store.count_bytes(filter, MAX_COUNT).await?;
+                }
+            }
+            if bytes > max || truncated {
+                let expected = format!(
+                    "the sink stays paused because at least {bytes} bytes are in its backlog"
+                );
+                return Err(invalid_arg(terms.max_bytes, &max.to_string(), expected));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the backlog is empty. If `deadline` passes or the command is cancelled, restores
+    /// the pause and fails. A database error leaves the sink resumed.
+    async fn drain_or_pause(&self, deadline: Instant) -> Result<()> {
+        let name = self.name;
+        loop {
+            // An operator or the destination may have paused the sink in the meantime.
+            if let Some(pause) = self.registry.load().await?.paused.get(name) {
+                return Err(Error::action_failed(format!(
+                    "{name}: paused again: {}; see `{}`",
+                    pause.reason, self.terms.status
+                )));
+            }
+
+            if self.backlog().await?.rows == 0 {
+                return Ok(());
+            }
+
+            let is_stopped = self.stop.is_cancelled();
+            if is_stopped || Instant::now() >= deadline {
+                self.registry.pause(name, &self.pause).await?;
+                if is_stopped {
+                    return Err(Error::action_failed(format!(
+                        "{name}: cancelled, so the sink was paused again with the same circuit id"
+                    )));
+                }
+                return Err(Error::action_failed(format!(
+                    "{name}: the backlog did not drain within {}, so the sink was paused again with \
+                     the same circuit id; check that a relay serves it, and read the relay's log",
+                    self.terms.max_time
+                )));
+            }
+
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The *canary* of a paused sink: the one message that it sends to show that it can be resumed.
+//!
+//! An operator's command stores a request in the registry. In every instance and outbox, each
+//! source that has a message which may go first tries to claim the request, and only one succeeds.
+//! It sends the message, records the outcome in the row like any other, and then reports it. The
+//! sink stays paused throughout, until the command has seen a delivery.
+
+use super::{dispatcher::Dispatcher, driver::Driver};
+use crate::{
+    error::Result,
+    model::{
+        pause::{CanaryId, CanaryMessage},
+        row::RowId,
+    },
+    sink::Outcome,
+    store::sanitize_error,
+    telemetry::log::Escaped,
+};
+
+/// The right to [send](Driver::acquire_canary) one message to a paused sink.
+pub(crate) struct Canary<'a> {
+    dispatcher: &'a Dispatcher,
+    driver: &'a Driver,
+    id: CanaryId,
+    row: String,
+}
+
+impl<'a> Canary<'a> {
+    /// Claims the request `id` for the message of `row` with `label`. Returns `None` if another
+    /// source was first, or the request has ended.
+    pub(crate) async fn claim(
+        dispatcher: &'a Dispatcher,
+        driver: &'a Driver,
+        id: CanaryId,
+        row: &RowId,
+        label: &str,
+    ) -> Result<Option<Self>> {
+        // Stop the other sources. If the request stays open, the next refresh brings it back.
+        driver.set_canary_request(None);
+
+        let message = CanaryMessage {
+            outbox: dispatcher.store.outbox().to_owned(),
+            row: row.to_string(),
+            label: label.to_owned(),
+        };
+        let registry = &dispatcher.registry.registry;
+        let is_claimed = registry.claim_canary(driver.name(), &id, &message).await?;
+        Ok(is_claimed.then_some(Self {
+            dispatcher,
+            driver,
+            id,
+            row: message.row,
+        }))
+    }
+
+    /// Reports `outcome` to the operator. The row must already have recorded it.
+    pub(crate) async fn finish(self, outcome: &Outcome) -> Result<()> {
+        let error = if *outcome == Outcome::Unroutable {
+            Some(sanitize_error("no queue is bound (returned by the broker)"))
+        } else {
+            outcome.error().map(|reason| sanitize_error(reason))
+        };
+
+        let sink = self.driver.name();
+        tracing::info!(
+            sink,
+            outbox = self.dispatcher.store.name(),
+            row = %Escaped(&self.row),
+            reason = error.as_deref(),
+            "canary finished"
+        );
+        let registry = &self.dispatcher.registry.registry;
+        registry
+            .finish_canary(sink, &self.id, error.as_deref())
+            .await
+    }
+}
