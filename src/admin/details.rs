@@ -14,6 +14,7 @@ use super::{
     delivery::{CONDITION_UNMET, Delivery, FILTER_UNMET, delivery_status},
     diff::{FieldChange, diff},
     load_registry,
+    lookup::find_row_id,
     preview::{Rendered, body_json, render, written_json},
 };
 use crate::{
@@ -34,6 +35,7 @@ use crate::{
 /// A row with its payload and all of its deliveries.
 #[derive(Debug)]
 pub struct RowDetails {
+    pub(crate) id: String,
     pub(crate) outbox: OutboxName,
     /// The timestamp embedded in the row id.
     pub(crate) written_at: Option<Date>,
@@ -130,9 +132,14 @@ fn message_json((delivery, rendered): &(Delivery, Rendered)) -> ExactJson {
     json
 }
 
-/// Loads every row whose id prints as `id`. There can be several, across outboxes and id types.
+/// Loads every row whose id prints as `id`, or else that `id` is a message id of. There can be
+/// several, across outboxes and id types.
 pub(crate) async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<RowDetails>> {
-    let candidates = StoredId::candidates(id);
+    let Some(id) = find_row_id(operator.outboxes, id).await? else {
+        return Ok(Vec::new());
+    };
+
+    let candidates = StoredId::candidates(&id);
     let database = operator.database;
     let registry = load_registry(database, operator.outboxes).await?;
     let membership = MembershipSnapshot::load(database).await?;
@@ -207,6 +214,7 @@ fn describe_row(
     }
 
     RowDetails {
+        id: summary.id.clone(),
         outbox: registry
             .names([outbox.component.table_and_name()])
             .get(table),

@@ -23,7 +23,6 @@ use crate::{
     app::{config::mask_uris, outboxes::Outboxes, timeline},
     error::Result,
     model::row::now_millis,
-    routing::cloud_event::row_id_of,
     store::inspect::{RowMatch, RowQuery, StateFilter},
     util::clock::format_millis,
 };
@@ -172,16 +171,10 @@ fn format_undelivered(item: &RowMatch) -> String {
 
 pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliResult {
     let outboxes = open(target, options).await?;
-    let mut rows = row_details(outboxes.operator(), id).await?;
-    // A consumer may know only the id of the message.
-    if rows.is_empty()
-        && let Some(id) = row_id_of(id)
-    {
-        rows = row_details(outboxes.operator(), &id).await?;
-    }
+    let rows = row_details(outboxes.operator(), id).await?;
     if rows.is_empty() {
         return Err(CliError::Failed(format!(
-            "no row {} in database {}; pass the whole id, and note that delivered rows are deleted after the retention period",
+            "no row {} in database {}; pass the whole row id, `webhook-id` or CloudEvents id (an id that is a hash, such as `Nats-Msg-Id`, leads to no row), and note that delivered rows are deleted after the retention period",
             mask_uris(id),
             outboxes.database.name(),
         )));
@@ -192,7 +185,7 @@ pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliRes
         if output.is_json {
             output.json(&row.to_json())?;
         } else {
-            print_row(id, row, &mut output)?;
+            print_row(row, &mut output)?;
         }
     }
     Ok(())
@@ -200,8 +193,8 @@ pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliRes
 
 /// Prints the timeline of each delivery, then the messages, and the event last. An unreadable row
 /// is printed whole.
-fn print_row(id: &str, row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
-    output.line(format_args!("row {id} in {}", row.outbox))?;
+fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
+    output.line(format_args!("row {} in {}", row.id, row.outbox))?;
     if let Some(problem) = &row.problem {
         output.line(format_args!("unreadable: {problem}"))?;
     }

@@ -43,7 +43,8 @@ impl View for RowPage {
         let rows = row_details(outboxes.operator(), &id).await?;
 
         Ok(Self {
-            id,
+            // The buttons need the row id, and `id` may be that of a message.
+            id: rows.first().map_or(id, |row| row.id.clone()),
             rows: console.privacy.apply(rows),
             show_payloads: console.privacy.show_payloads,
         })

@@ -5,6 +5,7 @@ use serde_json::json;
 use test_support::{EVENT, Fixture, event, store_test, with};
 
 use super::{Console, browser::Browser};
+use crate::common::Library;
 
 /// Needs escaping in every kind of message id.
 const ROW: &str = "order 7/a.b";
@@ -51,4 +52,30 @@ async fn search_box_finds_message_ids() {
     // The row of another component is not the one that was meant.
     search(&browser, &format!("other.{}", ids[0])).await;
     browser.wait_for("No matching rows").await;
+}
+
+#[store_test(mongodb, sql)]
+async fn queries_take_message_ids_and_actions_do_not() {
+    let library = Library::new().await;
+    let console = Console::start(Fixture::clone(&library).init().await).await;
+    let ids = deliver(&console).await;
+    console.wait_published().await;
+    let service = library.without_sinks().open().await;
+
+    for id in &ids {
+        let shown = console.run(&["show", id]).await;
+        shown.line(&format!("row {ROW} in"));
+        let row = service.admin().show(id).await.unwrap().expect(id);
+        assert_eq!(row.fields()["_id"], ROW);
+        let path = format!("/row?id={}", id.replace('%', "%25"));
+        let page = console.sidecar.wait_page(&path, 200, "Timeline").await;
+        assert!(page.contains(&format!("Row {ROW}")), "{page}");
+
+        console.try_run(&["replay", id]).await.assert_code(1);
+    }
+
+    for other in [format!("other.{}", ids[0]), format!("{}s", ids[2])] {
+        console.assert_fails(&["show", &other], "no row").await;
+    }
+    service.shutdown().await;
 }
