@@ -76,7 +76,7 @@ pub use self::{
 };
 pub use crate::{
     model::{issue::SinkState, pause::Pause},
-    store::inspect::{DeliveryState, StateFilter},
+    store::inspect::{Cursor, DeliveryState, StateFilter},
 };
 
 pub(crate) use crate::{model::row::Date, util::clock::format_secs};

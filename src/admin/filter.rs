@@ -5,31 +5,16 @@ use std::time::SystemTime;
 use super::{StateFilter, invalid_arg};
 use crate::{error::Result, store::inspect};
 
-const MAX_ROWS: u32 = 100_000;
-const DEFAULT_LIMIT: u32 = 100;
-
 /// Selects rows, and deliveries within them. All conditions must hold.
 ///
-/// A new filter has no conditions, starts with the oldest row and selects at most 100 rows.
-#[derive(Clone, Debug)]
+/// A new filter has no conditions and no limit, and starts with the oldest row.
+#[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Filter {
     query: inspect::RowQuery,
     /// Whether [`ids`](Self::ids) was called. A store would take an empty list to mean any row.
     needs_ids: bool,
-}
-
-impl Default for Filter {
-    fn default() -> Self {
-        let query = inspect::RowQuery {
-            limit: DEFAULT_LIMIT,
-            ..inspect::RowQuery::default()
-        };
-        Self {
-            query,
-            needs_ids: false,
-        }
-    }
+    limit: Option<u32>,
 }
 
 impl Filter {
@@ -109,9 +94,11 @@ impl Filter {
         self
     }
 
-    /// Selects at most this many rows, from 1 to 100,000. Defaults to 100. Ignored with ids.
+    /// Selects at most this many rows, which must not be 0. Ignored with ids.
+    ///
+    /// Without a limit, [`Admin::list`](super::Admin::list) returns pages of 100 rows.
     pub fn limit(mut self, rows: u32) -> Self {
-        self.query.limit = rows;
+        self.limit = Some(rows);
         self
     }
 
@@ -121,7 +108,7 @@ impl Filter {
         self
     }
 
-    /// Fails for an empty list of ids, or a limit out of range. A store would take 0 as no limit.
+    /// Fails for an empty list of ids or a limit of 0, which a store would take as none.
     pub(super) fn validate(self) -> Result<inspect::RowQuery> {
         if self.needs_ids && self.query.ids.is_empty() {
             return Err(invalid_arg(
@@ -130,11 +117,12 @@ impl Filter {
                 "expected at least one row id",
             ));
         }
-        if !(1..=MAX_ROWS).contains(&self.query.limit) {
-            let limit = self.query.limit.to_string();
-            let expected = format!("expected 1 to {MAX_ROWS}");
-            return Err(invalid_arg("Filter::limit", &limit, expected));
+        if self.limit == Some(0) {
+            return Err(invalid_arg("Filter::limit", "0", "expected at least 1"));
         }
-        Ok(self.query)
+        Ok(inspect::RowQuery {
+            limit: self.limit.unwrap_or(0),
+            ..self.query
+        })
     }
 }

@@ -5,9 +5,16 @@ use std::{fmt, slice, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Action, ActionLimits, Filter, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause,
-    RowDetails, RowList, Terms, audit::Actor, details::row_details, preview::Preview,
-    replay::RowAction, rows::Listing, sinks, status::load_status,
+    Action, ActionLimits, Cursor, Filter, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause,
+    RowDetails, RowList, Terms,
+    audit::Actor,
+    details::row_details,
+    load_registry,
+    preview::Preview,
+    replay::RowAction,
+    rows::{Effort, load_page},
+    sinks,
+    status::load_status,
 };
 use crate::{
     error::{Error, Result},
@@ -89,47 +96,43 @@ impl Admin {
         self
     }
 
-    /// Returns the rows that match `filter`. Without a state, it lists the backlog, or those
-    /// in any state if the filter has ids or a key.
+    /// Returns the first page of the rows that match `filter`: as many as its limit, or else 100.
+    /// Without a state, it lists the backlog, or those in any state if the filter has ids or a key.
     ///
-    /// A filter that few rows match can scan every row in its state. This method is cancel safe.
+    /// A filter that few rows match can scan the whole outbox. This method is cancel safe.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`] if the limit is out of range, if [`Filter::ids`] is empty, or if
-    /// no row matches and the filter names an unknown sink.
+    /// Returns [`Error::Setting`] if the limit is 0, if [`Filter::ids`] is empty, or if no row
+    /// matches and the filter names an unknown sink.
     pub async fn list(&self, filter: Filter) -> Result<RowList> {
-        self.list_from(filter, 0).await
+        self.list_page(filter, None).await
     }
 
-    /// Like [`list`](Self::list), but skips the first `offset` matching rows.
+    /// Returns the page that follows `cursor`, which is the [`next`](RowList::next) of the previous
+    /// page with the same filter.
     ///
-    /// The skipped rows are read again, and pages shift when rows change their state. So after
-    /// replaying or discarding a page, list from the start again. [`Filter::since`] cannot replace
-    /// the offset, because more than a page of rows can have the same time.
+    /// A row that matches from the first page to the last is on exactly one, even if it is retried,
+    /// dead-lettered or delivered meanwhile. The rows of a page may be replayed or discarded before
+    /// the next is read. If that leaves a row with another matching dead letter, it can recur.
     ///
     /// # Errors
     ///
-    /// See [`list`](Self::list).
-    pub async fn list_from(&self, filter: Filter, offset: u32) -> Result<RowList> {
-        let mut filter = filter.validate()?;
-        let end = filter.max_rows().map(|max| offset.saturating_add(max));
-        // One extra row shows whether another page follows.
-        filter.limit = end.map_or(0, |end| end.saturating_add(1));
+    /// Returns [`Error::Setting`] as [`list`](Self::list) does, and if the cursor is from a list
+    /// with another order.
+    pub async fn list_after(&self, filter: Filter, cursor: &Cursor) -> Result<RowList> {
+        self.list_page(filter, Some(cursor)).await
+    }
 
-        let mut listing = Listing::open(self.operator(), &filter).await?;
-        let mut rows = Vec::new();
-        let mut index = 0;
-        let mut next_offset = None;
-        while let Some(row) = listing.next().await? {
-            if Some(index) == end {
-                next_offset = end;
-            } else if index >= offset {
-                rows.push(ListedRow::new(row));
-            }
-            index += 1;
-        }
-        Ok(RowList { rows, next_offset })
+    async fn list_page(&self, filter: Filter, after: Option<&Cursor>) -> Result<RowList> {
+        let filter = filter.validate()?;
+        let operator = self.operator();
+        let registry = load_registry(operator.database, operator.outboxes).await?;
+        let page = load_page(operator, &registry, &filter, after, Effort::Unbounded).await?;
+        Ok(RowList {
+            rows: page.rows.into_iter().map(ListedRow::new).collect(),
+            next: page.next,
+        })
     }
 
     /// Returns a row with the state of each of its deliveries, or `None` if it does not exist or

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::{Delivery, DeliveryState, Pause, SinkState, status::OutboxBacklog};
+use super::{Cursor, Delivery, DeliveryState, Pause, SinkState, status::OutboxBacklog};
 use crate::{
     health::{Report, SinkHealth},
     model::issue::Issue,
@@ -13,10 +13,10 @@ use crate::{
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RowList {
-    /// The matching rows, up to the filter's limit.
+    /// The matching rows, up to the filter's limit or else 100.
     pub rows: Vec<ListedRow>,
-    /// The offset to [continue from](super::Admin::list_from), if more rows match.
-    pub next_offset: Option<u32>,
+    /// The cursor to [continue after](super::Admin::list_after), if more rows match.
+    pub next: Option<Cursor>,
 }
 
 /// A row without its payload.
@@ -25,7 +25,8 @@ pub struct RowList {
 pub struct ListedRow {
     /// The row id, as in [`Message::row_id`](crate::Message::row_id).
     pub id: String,
-    /// The state of its least advanced delivery.
+    /// The state of its least advanced delivery. A sink whose filter excludes the event does not
+    /// count, as long as another has received it.
     pub state: DeliveryState,
     /// The name of a named event, or `None` for an entity change.
     pub name: Option<String>,

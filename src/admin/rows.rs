@@ -1,20 +1,24 @@
 //! Row search and pagination.
 //!
-//! A *key* groups the events of one entity, which an ordered outbox numbers in sequence. A
-//! *bounded* search examines only `SCAN_WINDOW` rows of each index, and so can miss matches.
+//! A row that matches from the start of a list to its end is in it exactly once, however it changes
+//! meanwhile. No connection or server cursor stays open between two rows, or between two pages.
 
-use std::{cmp::Ordering, time::Duration};
+use std::time::Duration;
 
-use futures::{StreamExt, TryStreamExt, stream};
-use serde::Serialize;
+use futures::{StreamExt, TryStreamExt, future::ready, stream::BoxStream};
+use serde::{Serialize, Serializer};
 
 use super::{Date, Operator, OutboxHandle, load_registry, sinks::require_sink};
 use crate::{
     error::{Error, Result},
     model::route::RouteId,
     registry::RegistrySnapshot,
-    store::inspect::{
-        Coverage, KnownRoute, MergedStream, RowMatch, RowQuery, SCAN_WINDOW, StateFilter,
+    store::{
+        DatabaseRef,
+        inspect::{
+            Coverage, Cursor, KnownRoute, MergedStream, RowMatch, RowQuery, SCAN_WINDOW, Start,
+            Visit,
+        },
     },
 };
 
@@ -22,20 +26,22 @@ use crate::{
 pub(crate) const NO_MATCH_HINT: &str = "ids and keys must be whole, a field path looks like \
     payload.orderId, and delivered rows are deleted after the retention period";
 
+/// The number of rows on a page whose filter has no limit.
+const PAGE_SIZE: u32 = 100;
+
+/// The server-side time limit of each request for a page that may stop early.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The rows that match a filter, in the order of [`search`].
 pub(crate) struct Listing<'a> {
     rows: MergedStream<'a, (&'a OutboxHandle, RowMatch)>,
-    /// A removed sink can still have dead letters, so its name is an error only if nothing matches.
     unknown_sink: Option<Error>,
 }
 
 impl<'a> Listing<'a> {
     pub(crate) async fn open(operator: Operator<'a>, filter: &'a RowQuery) -> Result<Self> {
         let registry = load_registry(operator.database, operator.outboxes).await?;
-        let unknown_sink = filter
-            .sink
-            .as_deref()
-            .and_then(|sink| require_sink(sink, &registry, operator.database).err());
+        let unknown_sink = check_sink(filter, &registry, operator.database).err();
         let rows = search(operator.outboxes, &registry, filter).await?;
         Ok(Self { rows, unknown_sink })
     }
@@ -48,97 +54,114 @@ impl<'a> Listing<'a> {
     }
 }
 
+/// Fails if `filter` names an unknown sink. A removed sink can still have dead letters, so this is
+/// an error only if nothing matches.
+fn check_sink(
+    filter: &RowQuery,
+    registry: &RegistrySnapshot,
+    database: &DatabaseRef,
+) -> Result<()> {
+    let sink = filter.sink.as_deref();
+    sink.map_or(Ok(()), |sink| require_sink(sink, registry, database))
+}
+
+/// How the rows of a key are ordered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyOrder {
+    Sequence,
+    /// Like those of any other filter.
+    Ignored,
+}
+
+impl KeyOrder {
+    fn of(filter: &RowQuery) -> Self {
+        if filter.key.is_some() {
+            Self::Sequence
+        } else {
+            Self::Ignored
+        }
+    }
+
+    /// Returns the value by which the rows of several outboxes are interleaved.
+    fn sort_key(self, filter: &RowQuery, matched: &RowMatch) -> Option<i64> {
+        if self == Self::Ignored {
+            return filter.sort_key(&matched.row);
+        }
+
+        // Each outbox numbers a key on its own, so its numbered rows stay together.
+        let row = &matched.row;
+        let due = row.pending.filter(|_| row.seq.is_none());
+        let time = due.map_or(-i64::MAX, |due| due.0);
+        Some(if filter.newest {
+            time.saturating_neg()
+        } else {
+            time
+        })
+    }
+}
+
 /// Streams the rows of `outboxes` that match `filter`: those of a key in sequence order, and
-/// others in time order.
+/// others in the [order](RowQuery::order) of their state.
+///
+/// The caller may take any time, and may replay or discard the rows that it has received.
 pub(super) async fn search<'a: 'f, 'f>(
     outboxes: &'a [OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &'f RowQuery,
 ) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
-    if filter.key.is_none() {
-        return scan(outboxes, registry, filter).await;
-    }
-
-    // No index has a key's finished rows in sequence order, so read them all, sort them in memory
-    // and keep the first `limit`.
-    let unlimited = RowQuery {
-        // A limit of 0 means no limit.
-        limit: 0,
-        // The rows are sorted below, so this only decides which of them a bounded search sees.
-        newest: scans_newest_first(filter),
-        ..filter.clone()
-    };
-    let limit = filter.max_rows().map_or(usize::MAX, |max| max as usize);
-    let keep_first = |rows: &mut Vec<(&OutboxHandle, RowMatch)>| {
-        rows.sort_by(|(_, a), (_, b)| {
-            if filter.newest {
-                compare_in_key(b, a)
-            } else {
-                compare_in_key(a, b)
-            }
-        });
-        rows.truncate(limit);
-    };
-
-    let mut matches = scan(outboxes, registry, &unlimited).await?;
-    let mut rows = Vec::new();
-    while let Some(row) = matches.next().await? {
-        rows.push(row);
-        // Bound the memory at twice the limit.
-        if rows.len() / 2 >= limit {
-            keep_first(&mut rows);
-        }
-    }
-    keep_first(&mut rows);
-
-    // Wrap the sorted rows in the type that `scan` returns. A single stream needs no sort key and
-    // no further limit.
-    MergedStream::new(vec![stream::iter(rows).map(Ok).boxed()], |_| None, u64::MAX).await
+    stream(outboxes, registry, filter, KeyOrder::of(filter)).await
 }
 
-/// The rows of a key are sorted after the scan, whose direction then only decides which rows a
-/// bounded search examines.
-fn scans_newest_first(filter: &RowQuery) -> bool {
-    if filter.key.is_none() {
-        return filter.newest;
-    }
-    !filter.state().is_backlog() && filter.state() != StateFilter::Scheduled
-}
-
-/// Each outbox numbers a key on its own. Rows without a number follow, in the order they were due.
-fn compare_in_key(a: &RowMatch, b: &RowMatch) -> Ordering {
-    fn place(matched: &RowMatch) -> impl Ord {
-        let number = matched.row.seq.map(|seq| (&matched.outbox, seq));
-        (
-            number.is_none(),
-            number,
-            matched.row.pending,
-            &matched.row.id,
-        )
-    }
-    place(a).cmp(&place(b))
-}
-
-/// Streams the rows of `outboxes` that match `filter`, in time order.
+/// Like [`search`], but does not sort the rows of a key, which takes reading all of them.
 pub(super) async fn scan<'a: 'f, 'f>(
     outboxes: &'a [OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &'f RowQuery,
 ) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
+    stream(outboxes, registry, filter, KeyOrder::Ignored).await
+}
+
+async fn stream<'a: 'f, 'f>(
+    outboxes: &'a [OutboxHandle],
+    registry: &RegistrySnapshot,
+    filter: &'f RowQuery,
+    order: KeyOrder,
+) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
+    let start = Start {
+        started: Some(Date(registry.read_at)),
+        window: filter.window(),
+        ..Start::default()
+    };
+
     let mut streams = Vec::new();
     for outbox in outboxes {
-        let routes = known_routes(outbox, registry, filter);
-        for stream in outbox
-            .store
-            .query(&outbox.component.id(), filter, &routes)
-            .await?
-        {
-            streams.push(stream.map_ok(move |row| (outbox, row)).boxed());
-        }
+        let visits = walk(outbox, registry, filter, order, start.clone()).await?;
+        let to_row = move |visit: Visit| ready(Ok(visit.row.map(|row| (outbox, row))));
+        streams.push(visits.try_filter_map(to_row).boxed());
     }
 
     let limit = filter.max_rows().map_or(u64::MAX, u64::from);
-    MergedStream::new(streams, |(_, row)| filter.sort_key(&row.row), limit).await
+    MergedStream::new(streams, move |(_, row)| order.sort_key(filter, row), limit).await
+}
+
+async fn walk<'a>(
+    outbox: &'a OutboxHandle,
+    registry: &RegistrySnapshot,
+    filter: &RowQuery,
+    order: KeyOrder,
+    start: Start,
+) -> Result<BoxStream<'a, Result<Visit>>> {
+    let component = outbox.component.id();
+    let routes = known_routes(outbox, registry, filter);
+    match order {
+        KeyOrder::Sequence => {
+            outbox
+                .store
+                .walk_key(&component, filter, &routes, start)
+                .await
+        }
+        KeyOrder::Ignored => outbox.store.walk(&component, filter, &routes, start).await,
+    }
 }
 
 /// Returns the routes of `outbox`, including the former patterns of its sinks.
@@ -171,72 +194,93 @@ fn known_routes(
     routes
 }
 
-const PAGE_SIZE: usize = 100;
-
-const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Pagination is capped because loading a page rereads all earlier pages.
-pub(crate) const MAX_PAGES: usize = SCAN_WINDOW / PAGE_SIZE;
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
 pub(crate) struct Page {
     pub(crate) rows: Vec<RowMatch>,
-    pub(crate) has_more: bool,
-    /// Whether rows may be missing because the search stopped at [`SCAN_WINDOW`].
+    /// Where the list continues, unless it is complete.
+    pub(crate) next: Option<Cursor>,
+    /// Whether the search stopped at [`SCAN_WINDOW`], so that the page may be short, or lack rows
+    /// that would sort before those on it. They are on the next pages.
     pub(crate) scan_limited: bool,
-    /// Set if only rows from before this time may be missing.
-    pub(crate) searched_since: Option<Date>,
 }
 
-/// Returns a page of the rows that match `filter`. `index` is zero-based, below [`MAX_PAGES`].
+impl Serialize for Page {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let page = serde_json::json!({
+            "rows": self.rows,
+            "hasMore": self.next.is_some(),
+            "next": self.next.as_ref().map(Cursor::to_string),
+            "scanLimited": self.scan_limited,
+        });
+        page.serialize(serializer)
+    }
+}
+
+/// How much a page examines to find its rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effort {
+    /// At most [`SCAN_WINDOW`] entries of each index.
+    Bounded,
+    Unbounded,
+}
+
+/// Returns the rows that match `filter` and follow the cursor `after`, up to its limit or else
+/// [`PAGE_SIZE`]. A filter with ids has a single page.
 pub(crate) async fn load_page(
-    outboxes: &[OutboxHandle],
+    operator: Operator<'_>,
     registry: &RegistrySnapshot,
     filter: &RowQuery,
-    index: usize,
+    after: Option<&Cursor>,
+    effort: Effort,
 ) -> Result<Page> {
-    // A search has no offset, so read all pages up to this one, and drop the earlier ones below.
-    let filter = RowQuery {
+    let start = Cursor::new(filter, Date(registry.read_at));
+    let mut cursor = after.cloned().unwrap_or(start);
+    cursor.check(filter)?;
+
+    let size = filter.max_rows().unwrap_or(PAGE_SIZE);
+    let is_bounded = effort == Effort::Bounded;
+    let filter = &RowQuery {
         // One extra row shows whether another page follows.
-        limit: u32::try_from((index + 1) * PAGE_SIZE + 1).unwrap_or(u32::MAX),
-        timeout: Some(PAGE_TIMEOUT),
+        limit: size.saturating_add(1),
+        timeout: is_bounded.then_some(PAGE_TIMEOUT),
         ..filter.clone()
     };
+    let order = KeyOrder::of(filter);
 
-    let mut matches = search(outboxes, registry, &filter).await?;
+    let mut streams = Vec::new();
+    for outbox in operator.outboxes {
+        let start = Start {
+            mark: cursor.mark(outbox.name()),
+            started: Some(cursor.started),
+            window: (is_bounded && filter.may_stop_early()).then_some(SCAN_WINDOW),
+        };
+        let visits = walk(outbox, registry, filter, order, start).await?;
+        streams.push(visits.map_ok(move |visit| (outbox, visit)).boxed());
+    }
+    // A stop has no sort key, so it comes directly after the last row of its outbox.
+    let sort_key =
+        |(_, visit): &(&OutboxHandle, Visit)| order.sort_key(filter, visit.row.as_ref()?);
+    let mut visits = MergedStream::new(streams, sort_key, u64::MAX).await?;
+
     let mut rows = Vec::new();
-    while let Some((_, row)) = matches.next().await? {
-        rows.push(row);
+    let mut is_full = false;
+    let mut scan_limited = false;
+    while let Some((outbox, Visit { row, mark })) = visits.next().await? {
+        scan_limited |= row.is_none() || mark.is_in_partial_key();
+        is_full = row.is_some() && rows.len() == size as usize && filter.ids.is_empty();
+        if is_full {
+            break;
+        }
+        rows.extend(row);
+        cursor.advance(outbox.name(), mark);
     }
 
-    let mut rows = rows.split_off(rows.len().min(index * PAGE_SIZE));
-    let has_more = rows.len() > PAGE_SIZE;
-    rows.truncate(PAGE_SIZE);
-
-    // Find out whether a bounded search stopped before it had examined every row. That affects only
-    // the last page, unless the rows are those of a key, which are sorted after the scan.
-    let may_lack_rows = !has_more || filter.key.is_some();
-    let coverage = if may_lack_rows {
-        // Ask about the same direction in which `search` has scanned.
-        let scanned = RowQuery {
-            newest: scans_newest_first(&filter),
-            ..filter.clone()
-        };
-        coverage(outboxes, registry, &scanned).await?
-    } else {
-        Coverage::Complete
-    };
-
+    if rows.is_empty() && after.is_none() {
+        check_sink(filter, registry, operator.database)?;
+    }
     Ok(Page {
         rows,
-        has_more,
-        scan_limited: coverage != Coverage::Complete,
-        searched_since: match coverage {
-            // Only rows from before this time may be missing. With `Partial`, any may be.
-            Coverage::Since(time) => Some(time),
-            Coverage::Complete | Coverage::Partial => None,
-        },
+        next: (is_full || scan_limited).then_some(cursor),
+        scan_limited,
     })
 }
 

@@ -94,7 +94,7 @@ impl Console {
                 "/failures",
                 "/api/failures",
             ))
-            .merge(view_routes::<rows::Rows>("/rows", "/api/rows"))
+            .merge(rows::routes())
             .merge(view_routes::<row::RowPage>("/row", "/api/row"))
             .merge(view_routes::<sinks::Sinks>("/sinks", "/api/sinks"))
             .merge(view_routes::<action_log::ActionLog>(

@@ -14,6 +14,7 @@ mod history;
 mod inspect;
 mod metadata;
 mod migrations;
+mod paging;
 mod rows;
 mod transitions;
 

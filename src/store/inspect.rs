@@ -1,17 +1,25 @@
 //! The row queries of the CLI and console, with their filters and results.
 
 pub(crate) mod cause;
+mod cursor;
 mod failures;
+mod key_walk;
 mod malformed;
 mod merge;
+mod order;
+mod place;
 pub(crate) mod query;
 mod states;
+mod walk;
+
+use std::sync::Arc;
 
 use async_trait::async_trait;
-use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt, future::ready, stream::BoxStream};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
+use self::{key_walk::KeyWalk, walk::Walk};
 use super::{Fetched, StoredId, evidence::Evidence};
 use crate::{
     error::Result,
@@ -25,14 +33,19 @@ use crate::{
     },
 };
 
+pub use cursor::Cursor;
+pub(crate) use cursor::Mark;
 #[cfg(feature = "mongodb")]
 pub(crate) use failures::MAX_LABELS;
 pub(crate) use failures::{FailureStats, group_by_cause, merge_by_cause};
 pub(super) use malformed::{Diagnosis, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, SAMPLE_ROWS, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;
+pub(crate) use order::ListOrder;
+pub(crate) use place::{Place, PrimaryKey};
 pub(crate) use query::{Coverage, KnownRoute, RowMatch, RowQuery, SCAN_WINDOW};
 pub use states::{DeliveryState, StateFilter};
+pub(crate) use walk::{MAX_ROUND, Search, Slice, SliceRequest, Start, Visit};
 
 /// The read-only queries that operators run on one outbox.
 #[async_trait]
@@ -57,17 +70,71 @@ pub(crate) trait Inspector: Send + Sync {
     /// Returns up to 20 routes that rows list but that are not in `known`, with their row counts.
     async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>>;
 
-    /// Returns the rows that match `filter`, as streams that are each sorted by
-    /// [`RowQuery::sort_key`]. `routes` are those of the outbox.
+    /// Chooses the indexes for `filter`. `routes` are those of the outbox, and tell which sinks a
+    /// row is for if it does not list them.
+    async fn search<'a>(
+        &'a self,
+        component: &str,
+        filter: &RowQuery,
+        routes: &[KnownRoute],
+    ) -> Result<Arc<dyn Search + 'a>>;
+
+    /// Visits the rows that match `filter`, in its [order](RowQuery::order). Its limit only says how
+    /// many to read at first.
+    async fn walk<'a>(
+        &'a self,
+        component: &str,
+        filter: &RowQuery,
+        routes: &[KnownRoute],
+        start: Start,
+    ) -> Result<BoxStream<'a, Result<Visit>>> {
+        let search = self.search(component, filter, routes).await?;
+        Ok(Walk::new(search, filter.clone(), start).into_stream())
+    }
+
+    /// Like [`walk`](Self::walk), but in sequence order. `filter` must have a key.
+    async fn walk_key<'a>(
+        &'a self,
+        component: &str,
+        filter: &RowQuery,
+        routes: &[KnownRoute],
+        start: Start,
+    ) -> Result<BoxStream<'a, Result<Visit>>> {
+        let search = self
+            .search(component, &filter.to_key_scan(), routes)
+            .await?;
+        Ok(KeyWalk::new(search, filter.clone(), start).into_stream())
+    }
+
+    /// Returns the rows of a [`walk`](Self::walk) from the start, for a [`MergedStream`].
     async fn query<'a>(
         &'a self,
         component: &str,
         filter: &RowQuery,
         routes: &[KnownRoute],
-    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>>;
+    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
+        let start = Start {
+            window: filter.window(),
+            ..Start::default()
+        };
+        let visits = self.walk(component, filter, routes, start).await?;
+        let rows = visits.try_filter_map(|visit| ready(Ok(visit.row)));
+        Ok(vec![rows.boxed()])
+    }
 
     /// Returns which rows [`query`](Self::query) examines, given that `filter` may be bounded.
-    async fn coverage(&self, filter: &RowQuery, routes: &[KnownRoute]) -> Result<Coverage>;
+    async fn coverage(&self, filter: &RowQuery, routes: &[KnownRoute]) -> Result<Coverage> {
+        let Some(window) = filter.window() else {
+            return Ok(Coverage::Complete);
+        };
+        // No row is read, so none needs the name of its component.
+        let search = self.search("", filter, routes).await?;
+        Ok(if search.exceeds(window).await? {
+            Coverage::Partial
+        } else {
+            Coverage::Complete
+        })
+    }
 }
 
 pub(crate) struct RowDescription {

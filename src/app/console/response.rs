@@ -13,7 +13,7 @@ use axum::{
 use maud::{DOCTYPE, Markup, html};
 use serde_json::{Value, json};
 
-use crate::error::Error;
+use crate::{app::privacy::Privacy, error::Error};
 
 /// Allows same-origin resources only, and forbids framing and inline scripts or styles.
 const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; \
@@ -71,6 +71,15 @@ impl HttpError {
             status,
             reason: reason.into(),
         }
+    }
+
+    /// Hides the text of a database error, since MongoDB can echo a query and the text behind a mask.
+    pub(super) fn concealed(error: Error, privacy: Privacy) -> Self {
+        let mut error = Self::from(error);
+        if error.status == StatusCode::BAD_GATEWAY {
+            error.reason = privacy.message(error.reason);
+        }
+        error
     }
 
     pub(super) fn into_json(self) -> Response {

@@ -1,44 +1,57 @@
 //! The Rows page: row search, with the filter in the query string.
 
-use std::{collections::BTreeSet, sync::Arc};
+mod form;
 
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::State,
+    http::StatusCode,
+    response::{IntoResponse, Response},
+    routing::get,
+};
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
+use self::form::SearchForm;
 use super::{
     Console,
     auth::Session,
     form::{Fields, hidden_inputs},
+    response::{HttpError, json_response},
     search::Search,
     view::{
-        View, button, empty_state, error_cell, event_name, format_count, list, relative_time,
+        View, button, error_cell, event_name, format_count, list, page_handler, relative_time,
         row_key, row_link, state_badge,
     },
 };
 use crate::{
     admin::{
+        Operator,
         delivery::{NO_SINK, WAITING_FOR_KEY},
-        load_registry,
-        rows::{MAX_PAGES, NO_MATCH_HINT, Page, load_page},
+        invalid_arg, load_registry,
+        rows::{Effort, NO_MATCH_HINT, Page, load_page},
     },
-    app::outboxes::Outboxes,
     error::Result,
     store::{
         DeadDelivery,
-        inspect::{RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter, cause},
+        inspect::{Cursor, RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter, cause},
     },
     util::text::plural,
 };
 
-pub(super) struct Rows {
-    params: Fields,
-    outboxes: Arc<Outboxes>,
-    sinks: BTreeSet<String>,
-    /// Whether event contents may be shown and searched.
-    show_payloads: bool,
-    /// Zero-based.
-    page_index: usize,
+/// The parameters of the list itself, which are not part of its [`Search`].
+const LIST_PARAMS: [&str; 2] = ["after", "scan"];
+
+/// The parameters that may be given several times.
+const REPEATABLE_PARAMS: [&str; 4] = ["id", "dead_letter", "event", "label"];
+
+struct Rows {
+    form: SearchForm,
     search: Search,
+    effort: Effort,
+    is_first_page: bool,
     page: Page,
 }
 
@@ -54,34 +67,57 @@ const DEAD_COLUMNS: [&str; 7] = [
     "Last error",
 ];
 
+/// Serves the page and its JSON. An invalid search gets its form back, instead of an error page.
+pub(super) fn routes() -> Router<Arc<Console>> {
+    let page = async |console: State<Arc<Console>>, session: Session, fields: Fields| {
+        match page_handler::<Rows>(console.clone(), session.clone(), fields.clone()).await {
+            Err(error) if error.status == StatusCode::BAD_REQUEST => {
+                let form = page_handler::<InvalidSearch>(console, session, fields).await?;
+                Ok((error.status, form).into_response())
+            }
+            response => response,
+        }
+    };
+    let json = async |State(console): State<Arc<Console>>, _: Session, fields: Fields| {
+        let rows = Rows::load(&console, &fields)
+            .await
+            .map_err(|error| HttpError::concealed(error, console.privacy).into_json())?;
+        Ok::<_, Response>(json_response(&rows.to_json()))
+    };
+
+    Router::new()
+        .route("/rows", get(page))
+        .route("/api/rows", get(json))
+}
+
 impl View for Rows {
     const PAGE: &str = "/rows";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
         let outboxes = console.outboxes().await?;
         let registry = load_registry(&console.database, &outboxes.handles).await?;
-        let show_payloads = console.privacy.show_payloads;
 
-        let page_index = parse_page(fields)?;
-        let search = Search::parse(fields, None, show_payloads)?.resolve(&outboxes)?;
+        let search = Search::parse(fields, None, console.privacy.show_payloads)?;
+        let search = search.resolve(&outboxes)?;
+        check_params(fields, search.filter())?;
+        let after: Option<Cursor> = fields.get("after").map(str::parse).transpose()?;
+        let effort = fields.parse_field("scan", parse_effort)?;
+        let effort = effort.unwrap_or(Effort::Bounded);
 
-        let selected = search.outboxes(&outboxes);
-        let filter = list_filter(&search, fields);
-        let query = console.privacy.resolve(selected, &filter).await?;
-        let page = load_page(selected, &registry, &query, page_index).await?;
-        let page = console.privacy.apply(page);
+        let operator = Operator {
+            outboxes: search.outboxes(&outboxes),
+            ..outboxes.operator()
+        };
+        let filter = list_filter(&search);
+        let query = console.privacy.resolve(operator.outboxes, &filter).await?;
+        let page = load_page(operator, &registry, &query, after.as_ref(), effort).await?;
 
-        // A removed sink may still have dead letters. Keep it in the dropdown, or the next search
-        // would silently cover all sinks.
-        let sinks = registry.sinks().map(|sink| sink.sink.clone());
         Ok(Self {
-            params: fields.clone(),
-            outboxes,
-            sinks: sinks.chain(fields.get_owned("sink")).collect(),
-            show_payloads,
-            page_index,
+            form: SearchForm::new(console, &outboxes, &registry, fields).showing(&search),
             search,
-            page,
+            effort,
+            is_first_page: after.is_none(),
+            page: console.privacy.apply(page),
         })
     }
 
@@ -91,10 +127,11 @@ impl View for Rows {
 
     fn render(&self, session: &Session) -> Markup {
         html! {
-            (self.search_form())
+            (self.form.render())
             @if self.state() == StateFilter::Dead {
                 (self.render_dead(session))
             } @else {
+                @if self.page.scan_limited { (self.scan_limit()) }
                 @if session.can_write && !self.page.rows.is_empty() { (self.bulk_link()) }
                 (self.render_rows())
             }
@@ -102,22 +139,60 @@ impl View for Rows {
     }
 }
 
-/// Returns the zero-based page index. A page beyond [`MAX_PAGES`] is an error, because API clients
-/// would mistake an empty page for the end of the results.
-fn parse_page(fields: &Fields) -> Result<usize> {
-    let parse = |text: &str| match text.parse() {
-        Ok(page @ 1..=MAX_PAGES) => Ok(page),
-        _ => Err(format!(
-            "expected 1 to {MAX_PAGES}; for more rows, narrow the search or run `toa-outbox list --limit 0`"
-        )),
-    };
-    Ok(fields.parse_field("page", parse)?.unwrap_or(1) - 1)
+/// The form of a search that [`Rows`] rejects, with the reason.
+struct InvalidSearch(SearchForm);
+
+impl View for InvalidSearch {
+    const PAGE: &str = Rows::PAGE;
+
+    async fn load(console: &Console, fields: &Fields) -> Result<Self> {
+        let outboxes = console.outboxes().await?;
+        let registry = load_registry(&console.database, &outboxes.handles).await?;
+        let form = SearchForm::new(console, &outboxes, &registry, fields);
+
+        match Rows::load(console, fields).await {
+            Err(error) => form.rejected(error).map(Self),
+            Ok(rows) => Ok(Self(rows.form)),
+        }
+    }
+
+    fn to_json(&self) -> Value {
+        Value::Null
+    }
+
+    fn render(&self, _: &Session) -> Markup {
+        self.0.render()
+    }
 }
 
-/// Adds the order and the scan limit of the list to the filter of `search`.
-fn list_filter(search: &Search, fields: &Fields) -> RowQuery {
+/// Fails for a parameter that the list would ignore.
+fn check_params(fields: &Fields, filter: &RowQuery) -> Result<()> {
+    for (name, value) in fields.iter() {
+        let problem = if !Search::is_param(name) && !LIST_PARAMS.contains(&name) {
+            "unknown parameter; use those of the search form, and `after` for the next page"
+        } else if !REPEATABLE_PARAMS.contains(&name) && fields.get_all(name).count() > 1 {
+            "it is given more than once; keep one"
+        } else if name == "dead_letter" && filter.state() != StateFilter::Dead {
+            "it applies only to the state dead"
+        } else {
+            continue;
+        };
+        return Err(invalid_arg(name, value, problem));
+    }
+    Ok(())
+}
+
+fn parse_effort(text: &str) -> Result<Effort, String> {
+    if text == "all" {
+        Ok(Effort::Unbounded)
+    } else {
+        Err("expected all".into())
+    }
+}
+
+/// Adds the direction of the list to the filter of `search`.
+fn list_filter(search: &Search) -> RowQuery {
     let mut filter = search.filter().clone();
-    filter.is_bounded = fields.get("scan") != Some("all");
 
     // Queues, and the rows of one key, are listed in the order of delivery.
     filter.newest = filter.key.is_none()
@@ -126,84 +201,12 @@ fn list_filter(search: &Search, fields: &Fields) -> RowQuery {
             StateFilter::Scheduled => false,
             _ => true,
         };
-
-    // No action applies to the list of delivered rows.
-    if filter.state() == StateFilter::Delivered {
-        filter.sink = None;
-        filter.reason = None;
-    }
     filter
 }
 
 impl Rows {
     fn state(&self) -> StateFilter {
         self.search.filter().state()
-    }
-
-    /// Renders the search form, filled in with the current search. Rarely used fields appear only
-    /// if a link has set them.
-    fn search_form(&self) -> Markup {
-        let param = |name| self.params.get(name);
-        // The options of each dropdown are pairs of a form value and a displayed text.
-        let states = StateFilter::VALUES.map(|state| {
-            let name = state.as_str();
-            (name.to_owned(), name[..1].to_uppercase() + &name[1..])
-        });
-        let outboxes = self.outboxes.handles.iter().map(|outbox| {
-            let name = self.outboxes.names.get(outbox.name());
-            (name.selector().to_owned(), name.to_string())
-        });
-        let sinks = self.sinks.iter().map(|name| (name.clone(), name.clone()));
-
-        html! {
-            form.search action="/rows" {
-                // `Some("all")` adds an option that turns the filter off. The state has none.
-                label { "State" (self.dropdown("state", None, states)) }
-                label { "Outbox" (self.dropdown("outbox", Some("all"), outboxes)) }
-                label { "Sink" (self.dropdown("sink", Some("all"), sinks)) }
-                label { "Event" input name="event" value=[param("event")] placeholder="order.paid" size="10"; }
-                @if let Some(label) = param("label") {
-                    label { "Label" input name="label" value=(label) size="9"; }
-                }
-                // Links carry the age as `until`, the fixed time that it was resolved to.
-                label { "Older than" input name="older_than" value=[param("older_than").or(param("until"))] placeholder="5m" size="5"; }
-                // Searching by key or field would reveal payloads, which the console may hide.
-                @if self.show_payloads {
-                    label { "Key" input name="key" value=[param("key")] placeholder="order-7" size="10"; }
-                    label { "Event field" input name="field" value=[param("field")] placeholder="payload.orderId" size="14"; }
-                    label { "Equals" input name="value" value=[param("value")] placeholder="42" size="8"; }
-                }
-                @if let Some(reason) = param("reason") {
-                    label.wide { "Reason" input name="reason" value=(reason); }
-                }
-                // A partition is a part of a sink that fails independently, such as an exchange.
-                @if let Some(partition) = param("partition") {
-                    label { "Exchange" input name="partition" value=(partition); }
-                }
-                button.primary { "Search" }
-            }
-        }
-    }
-
-    /// Renders a `<select>` whose `options` are pairs of a value and a text.
-    fn dropdown(
-        &self,
-        name: &str,
-        placeholder: Option<&str>,
-        options: impl IntoIterator<Item = (String, String)>,
-    ) -> Markup {
-        let current = self.search.params().get(name);
-        // A default is submitted as blank, so that entering a key widens the search to all states.
-        let default = current.filter(|_| self.params.get(name).is_none());
-        html! {
-            select name=(name) {
-                @if let Some(placeholder) = placeholder { option value="" { (placeholder) } }
-                @for (value, text) in options {
-                    @let submitted = if default == Some(&value) { "" } else { value.as_str() };
-                    option value=(submitted) selected[current == Some(&value)] { (text) }
-                }
-            }
-        }
     }
 
     fn bulk_link(&self) -> Markup {
@@ -216,32 +219,43 @@ impl Rows {
         html! { div.actions { (button(&self.search.review_url(action), text)) } }
     }
 
+    /// Returns the URL of this search from `after` on. An age in it is fixed, as in all its links.
+    fn page_url(&self, after: Option<&Cursor>, effort: Effort) -> String {
+        let mut params = self.search.params().clone();
+        if effort == Effort::Unbounded {
+            params = params.with("scan", "all");
+        }
+        if let Some(cursor) = after {
+            params = params.with("after", &cursor.to_string());
+        }
+        params.url("/rows")
+    }
+
     fn scan_limit(&self) -> Markup {
-        let params = self.search.params();
         html! {
-            p.lead {
-                @if let Some(since) = self.page.searched_since {
-                    "Searched back to " (since) " (" (relative_time(since)) "), so more rows may match. "
-                    a href=(params.with("until", &since.to_string()).url("/rows")) { "Search older rows" }
-                    " · "
-                } @else {
-                    "The search stopped after " (format_count(SCAN_WINDOW as u64, false))
-                    " rows per outbox and state, so more rows may match. "
-                }
-                a href=(params.with("scan", "all").url("/rows")) { "Search all rows" }
+            p.lead role="status" {
+                strong { "The search stopped" }
+                " after " (format_count(SCAN_WINDOW as u64, false))
+                " rows per outbox, so more rows may match. "
+                a href=(self.page_url(self.page.next.as_ref(), self.effort)) { "Continue the search" }
+                " · "
+                a href=(self.page_url(None, Effort::Unbounded)) { "Search all rows" }
             }
         }
     }
 
-    /// Says which states were searched in vain, and offers the others.
+    /// Says which rows were searched in vain, and offers the other states.
     fn no_matches(&self, noun: &str) -> Markup {
         html! {
             p.empty-state {
-                "No matching " (noun) ". "
-                @if self.state() == StateFilter::All {
-                    "All states were searched; " (NO_MATCH_HINT) "."
+                @if self.page.scan_limited {
+                    "No matching " (noun) " in this part of the search."
+                } @else if !self.is_first_page {
+                    "No more matching " (noun) "."
+                } @else if self.state() == StateFilter::All {
+                    "No matching " (noun) ". All states were searched; " (NO_MATCH_HINT) "."
                 } @else {
-                    "Only the state " (self.state().as_str()) " was searched. "
+                    "No matching " (noun) ". Only the state " (self.state().as_str()) " was searched. "
                     a href=(self.search.params().with("state", "all").url("/rows")) { "Search all states" }
                 }
             }
@@ -249,12 +263,7 @@ impl Rows {
     }
 
     fn render_rows(&self) -> Markup {
-        let is_delivered = self.state() == StateFilter::Delivered;
         html! {
-            @if self.page.scan_limited { (self.scan_limit()) }
-            @if is_delivered && self.params.get("sink").or(self.params.get("reason")).is_some() {
-                p.lead { "The sink and reason filters are ignored for delivered rows." }
-            }
             @if self.page.rows.is_empty() {
                 (self.no_matches("rows"))
             } @else {
@@ -265,16 +274,15 @@ impl Rows {
     }
 
     fn pagination(&self) -> Markup {
-        let current = self.page_index + 1;
-        let is_last = current == MAX_PAGES;
-        let page_url = |page: usize| self.params.with("page", &page.to_string()).url("/rows");
-
         html! {
             nav.pagination aria-label="Pagination" {
-                @if current > 1 { a href=(page_url(current - 1)) rel="prev" { "Previous" } }
-                @if self.page.has_more && !is_last { a href=(page_url(current + 1)) rel="next" { "Next" } }
+                @if !self.is_first_page {
+                    a href=(self.page_url(None, self.effort)) rel="first" { "First page" }
+                }
+                @if let Some(next) = &self.page.next {
+                    a href=(self.page_url(Some(next), self.effort)) rel="next" { "Next" }
+                }
             }
-            @if self.page.has_more && is_last { (empty_state("More rows match. Narrow the search to see them.")) }
         }
     }
 

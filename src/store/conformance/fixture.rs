@@ -12,7 +12,8 @@ use test_support::{
 
 use super::*;
 use crate::store::{
-    ConnectOptions, DatabaseRef, ReadLimit, StoreRef, any_rows, connect::connect, database::Purpose,
+    ConnectOptions, DatabaseRef, ReadLimit, StoreRef, any_rows, connect::connect,
+    database::Purpose, inspect::ListOrder,
 };
 
 #[derive(Clone)]
@@ -285,7 +286,7 @@ impl Fixture {
         sorted(drain(cursor).await)
     }
 
-    /// Returns the ids that match `filter`, and checks the order of each stream.
+    /// Returns the ids that match `filter`, and checks the order of a stream that is by time.
     pub(super) async fn query(&self, filter: &RowQuery) -> Vec<String> {
         let routes = ["a", "b"].map(|sink| KnownRoute {
             route: route(sink),
@@ -296,7 +297,8 @@ impl Fixture {
         for stream in self.store.query("tea.pots", filter, &routes).await.unwrap() {
             let matches: Vec<_> = stream.try_collect().await.unwrap();
             assert!(
-                matches.is_sorted_by_key(|matched| filter.sort_key(&matched.row)),
+                filter.order() == ListOrder::PrimaryKey
+                    || matches.is_sorted_by_key(|matched| filter.sort_key(&matched.row)),
                 "{filter:?}"
             );
             rows.extend(matches.into_iter().map(|matched| matched.row.id));

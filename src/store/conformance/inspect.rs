@@ -59,7 +59,10 @@ const QUERIES: &str = "
     --state all --event p% --event p* --event '$0$ |
     --state all --event poured --event * --key k   | later
     --state dead --key k                           |
-    --state unreadable --event poured              | altered
+    --state unreadable --event poured              |
+    --state unreadable --event boiled --sink a     | altered
+    --state unreadable --sink c                    |
+    --state unreadable --reason 503                |
     --state all --key K                            |
     --state all --lane 1                           | dead done new
     --state all --since MIDDLE                     | later old
@@ -72,7 +75,7 @@ const QUERIES: &str = "
     altered new --state unreadable                 | altered";
 
 /// Returns the filter that these options of `list` stand for.
-fn parse_filter(options: &str) -> RowQuery {
+pub(super) fn parse_filter(options: &str) -> RowQuery {
     let mut filter = RowQuery {
         limit: 100,
         ..RowQuery::default()
@@ -416,19 +419,9 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
     let mut recent = parse_filter("--state all --key чай");
     recent.newest = true;
     recent.is_bounded = true;
-    let Coverage::Since(since) = coverage(&recent).await else {
-        panic!("the search does not say how far back it looked");
-    };
-
-    let older = RowQuery {
-        until: Some(since),
-        ..recent.clone()
-    };
+    assert_eq!(coverage(&recent).await, Coverage::Partial);
     let found = fixture.query(&recent).await;
     assert!(found.ends_with(&expected[6..]) && !found.contains(&ids[0]));
-    let both = BTreeSet::from_iter([found, fixture.query(&older).await].concat());
-    assert_eq!(Vec::from_iter(both), expected);
-    assert_eq!(coverage(&older).await, Coverage::Complete);
 
     fixture.store.create_key_index().await.unwrap();
     assert_examines("--state all --key чай", 0).await;

@@ -6,9 +6,13 @@ use crate::error::Result;
 
 type SortKey<'a, T> = Box<dyn Fn(&T) -> Option<i64> + Send + Sync + 'a>;
 
-/// Merges streams that are each sorted by the same key, buffering one item per stream.
+/// Merges streams by a sort key, buffering one item per stream. The items of each stream keep their
+/// order, even if that is not the order of the key.
 pub(crate) struct MergedStream<'a, T> {
     sources: Vec<Source<'a, T>>,
+    /// The source whose head was returned last. Finding its next item can take a search of the
+    /// whole history, so that waits until one is asked for.
+    consumed: Option<usize>,
     sort_key: SortKey<'a, T>,
     remaining: u64,
 }
@@ -31,6 +35,7 @@ impl<'a, T> MergedStream<'a, T> {
         }
         Ok(Self {
             sources,
+            consumed: None,
             sort_key: Box::new(sort_key),
             remaining: limit,
         })
@@ -41,22 +46,23 @@ impl<'a, T> MergedStream<'a, T> {
         if self.remaining == 0 {
             return Ok(None);
         }
+        if let Some(index) = self.consumed.take() {
+            let source = &mut self.sources[index];
+            source.head = source.stream.try_next().await?;
+        }
 
         let first = self
             .sources
             .iter_mut()
-            .filter(|source| source.head.is_some())
-            .min_by_key(|source| source.head.as_ref().and_then(&self.sort_key));
-        let Some(source) = first else {
+            .enumerate()
+            .filter(|(_, source)| source.head.is_some())
+            .min_by_key(|(_, source)| source.head.as_ref().and_then(&self.sort_key));
+        let Some((index, source)) = first else {
             return Ok(None);
         };
 
         self.remaining -= 1;
-        // Finding one more item can take a search of the whole history.
-        if self.remaining == 0 {
-            return Ok(source.head.take());
-        }
-        let next = source.stream.try_next().await?;
-        Ok(std::mem::replace(&mut source.head, next))
+        self.consumed = Some(index);
+        Ok(source.head.take())
     }
 }

@@ -27,29 +27,15 @@ use crate::{
     store::{DeadDelivery, StoredId},
 };
 
-/// The number of rows in a slice of an index. A long search examines one slice per request, so that
-/// none times out, and a [bounded](RowQuery::is_bounded) one stops after the first.
+/// The most entries in a slice of an index. A long search examines one slice per request, so that
+/// none times out. A console page and a [bounded](RowQuery::is_bounded) query stop after this many.
 pub(crate) const SCAN_WINDOW: usize = 10_000;
 
-/// The rows that a query examines. The coverage of several scans is the maximum of theirs.
+/// The rows that a query examines. The coverage of several outboxes is the maximum of theirs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Coverage {
     Complete,
-    /// At least the rows from this time on. The same query `until` that time finds the others.
-    Since(Date),
-    /// Rows of any age may be missing.
     Partial,
-}
-
-impl Coverage {
-    /// Returns the coverage of a scan that stops before a row. `time` is that of the row, if the
-    /// scan is sorted by it.
-    pub(crate) fn stopping_at(time: Option<Date>, filter: &RowQuery) -> Self {
-        let since = time.map(|time| Date(time.0.saturating_add(1)));
-        // If the whole window has one time, a query until then would examine the same rows.
-        let since = since.filter(|&since| filter.newest && filter.until != Some(since));
-        since.map_or(Self::Partial, Self::Since)
-    }
 }
 
 /// Counts the slices that a query has examined. Clones share the count.
@@ -99,7 +85,7 @@ pub(crate) struct RowQuery {
     pub(crate) newest: bool,
     /// If not empty, only these dead letters, each as outbox, row id and displayed route.
     pub(crate) dead_letters: Vec<(String, String, RouteId)>,
-    /// Caps the cost of a console page by examining only [`SCAN_WINDOW`] rows of each index.
+    /// Makes the result a *sample*, for which only [`SCAN_WINDOW`] entries of each index are examined.
     pub(crate) is_bounded: bool,
     /// The server-side time limit of each query.
     pub(crate) timeout: Option<Duration>,
@@ -176,7 +162,7 @@ impl RowMatch {
 
         // Without any route, the sinks that had the row were removed.
         self.has_sink = routes.is_empty() || routes.iter().any(|known| self.had_route(known));
-        self.state = self.derive_state(filter);
+        self.state = self.derive_state(routes, filter);
         self
     }
 
@@ -201,7 +187,7 @@ impl RowMatch {
     }
 
     /// Returns the state of the least advanced delivery to the sink and labels of `filter`.
-    fn derive_state(&self, filter: &RowQuery) -> DeliveryState {
+    fn derive_state(&self, routes: &[KnownRoute], filter: &RowQuery) -> DeliveryState {
         let row = &self.row;
         let is_selected = |route| filter.matches_route(row, route);
         let mut backlog = row
@@ -210,7 +196,8 @@ impl RowMatch {
             .flatten()
             .filter(|entry| is_selected(&entry.route));
         let is_new = !row.is_published && row.outstanding.as_ref().is_none_or(Vec::is_empty);
-        let is_skipped = row.skipped.iter().any(|entry| is_selected(&entry.route));
+        let is_skipped = row.skipped.iter().any(|entry| is_selected(&entry.route))
+            && !self.is_only_filtered(routes, filter);
 
         if !row.is_published && self.problem.is_some() {
             DeliveryState::Unreadable
@@ -229,6 +216,30 @@ impl RowMatch {
         } else {
             DeliveryState::Skipped
         }
+    }
+
+    /// Returns `true` if a sink that `filter` selects has received the row, and the others skipped
+    /// it only because their own filters exclude it. Such a row has reached all who want it.
+    fn is_only_filtered(&self, routes: &[KnownRoute], filter: &RowQuery) -> bool {
+        let row = &self.row;
+        let mut skipped = row
+            .skipped
+            .iter()
+            .filter(|entry| filter.matches_route(row, &entry.route));
+
+        // The patterns of a sink share one message, which is listed under only some of them.
+        let is_same_message =
+            |a: &RouteId, b: &RouteId| row.display_route(a) == row.display_route(b);
+        let was_received = |known: &KnownRoute| {
+            let route = &known.route;
+            self.had_route(known)
+                && filter.matches_route(row, route)
+                && matches!(row.state(route), RouteState::Delivered)
+                && !skipped
+                    .clone()
+                    .any(|entry| is_same_message(&entry.route, route))
+        };
+        routes.iter().any(was_received) && skipped.all(|entry| entry.cause == SkipCause::Filtered)
     }
 
     /// Returns when the row reached its final state or, until then, when it is due.
@@ -269,13 +280,15 @@ impl RowQuery {
         (self.limit > 0 && self.ids.is_empty()).then_some(self.limit)
     }
 
-    /// Returns how many rows of each scan are examined. Lists of dead letters are always complete,
-    /// because operators act on them.
+    /// Returns how many entries of each index a sample examines, or `None` if this is not one.
     pub(crate) fn window(&self) -> Option<usize> {
-        let is_windowed =
-            self.is_bounded && self.ids.is_empty() && self.state() != StateFilter::Dead;
-        // One more, so that the last page can tell whether more rows follow.
-        is_windowed.then_some(SCAN_WINDOW + 1)
+        (self.is_bounded && self.may_stop_early()).then_some(SCAN_WINDOW)
+    }
+
+    /// Returns `false` for ids and for dead letters, whose lists are always complete because
+    /// operators act on them.
+    pub(crate) fn may_stop_early(&self) -> bool {
+        self.ids.is_empty() && self.state() != StateFilter::Dead
     }
 
     /// Returns `true` if the filter selects by sink, label or reason.
@@ -379,11 +392,24 @@ impl RowQuery {
 
             StateFilter::Skipped => {
                 let is_unwanted = row.published_at.is_some() && !matched.has_sink;
-                skipped.next().is_some() || (is_unwanted && !self.restricts_routes())
+                // What one sink's filter kept from a delivered row is listed only on request.
+                let is_requested = self.restricts_routes() || !self.ids.is_empty();
+                let is_skipped = skipped.next().is_some()
+                    && (is_requested || !matched.is_only_filtered(routes, self));
+                is_skipped || (is_unwanted && !self.restricts_routes())
             }
             // `problem` says why the row is malformed, altered or too large. That matters only
             // while the row `is_stuck`: it is not finished, and has more left than dead letters.
-            StateFilter::Unreadable => row.is_stuck() && matched.problem.is_some(),
+            StateFilter::Unreadable => {
+                // Its event may be what is malformed, so a row that lists no deliveries counts as
+                // being for every route.
+                let lists_none = row.outstanding.as_ref().is_none_or(Vec::is_empty);
+                let selects = |known: &KnownRoute| self.matches(row, &known.route, None);
+                let is_selected = !self.restricts_routes()
+                    || unfinished.next().is_some()
+                    || (lists_none && routes.iter().any(selects));
+                row.is_stuck() && matched.problem.is_some() && is_selected
+            }
             StateFilter::All => {
                 is_implied || skipped.next().is_some() || unfinished.next().is_some()
             }
@@ -427,19 +453,16 @@ impl RowQuery {
                     && *id == matched.row.id
                     && *route == matched.row.display_route(&dead.route)
             };
-            self.matches(&matched.row, &dead.route, Some(&dead.error))
-                && self.since.is_none_or(|since| dead.at >= since)
-                && self.until.is_none_or(|until| dead.at < until)
+            self.selects_dead(&matched.row, dead)
                 && (self.dead_letters.is_empty() || self.dead_letters.iter().any(is_listed))
         })
     }
 
-    pub(crate) fn sort_key(&self, row: &RowSummary) -> Option<i64> {
-        let sign = if self.newest { -1 } else { 1 };
-        if self.state() == StateFilter::Dead {
-            return row.dead.iter().map(|dead| dead.at.0 * sign).min();
-        }
-        Some(row.published_at.or(row.pending)?.0.saturating_mul(sign))
+    /// Returns `true` if the sink, labels, reason and time range select a dead letter.
+    pub(super) fn selects_dead(&self, row: &RowSummary, dead: &DeadDelivery) -> bool {
+        self.matches(row, &dead.route, Some(&dead.error))
+            && self.since.is_none_or(|since| dead.at >= since)
+            && self.until.is_none_or(|until| dead.at < until)
     }
 
     /// Returns `true` if rows are read with their events, so that they can be validated.

@@ -7,11 +7,15 @@ mod failures;
 mod history;
 mod malformed;
 mod query;
+mod scan;
+mod search;
+mod slice;
 pub(super) mod summary;
+
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bson::{Document, RawDocumentBuf, doc};
-use futures::stream::BoxStream;
 
 use super::{
     codec,
@@ -25,11 +29,12 @@ use crate::{
         StoredId,
         backlog::RowFilter,
         inspect::{
-            Coverage, FailureStats, Inspector, KnownRoute, RowDescription, RowMatch, RowQuery,
-            RowSummary, SCAN_TIMEOUT, ScanDepth, UnreadableReport,
+            FailureStats, Inspector, KnownRoute, RowDescription, RowQuery, RowSummary,
+            SCAN_TIMEOUT, ScanDepth, Search, UnreadableReport,
         },
     },
 };
+use search::MongoSearch;
 use summary::{summarize, summary_projection};
 
 /// How many rows at each end of the outbox show which kinds of event it has.
@@ -132,16 +137,13 @@ impl Inspector for MongoStore {
         Ok(groups.iter().filter_map(route).collect())
     }
 
-    async fn query<'a>(
+    async fn search<'a>(
         &'a self,
         component: &str,
         filter: &RowQuery,
         routes: &[KnownRoute],
-    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
-        Self::query(self, component, filter, routes).await
-    }
-
-    async fn coverage(&self, filter: &RowQuery, routes: &[KnownRoute]) -> Result<Coverage> {
-        Self::coverage(self, filter, routes).await
+    ) -> Result<Arc<dyn Search + 'a>> {
+        let search = MongoSearch::new(self, component, filter, routes).await?;
+        Ok(Arc::new(search))
     }
 }

@@ -5,17 +5,13 @@
 //! outstanding delivery and each dead letter.
 
 mod condition;
+mod range;
 mod search;
 pub(super) mod summary;
 
 use std::{collections::HashSet, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
-use futures::{
-    StreamExt, TryStreamExt,
-    future::ready,
-    stream::{self, BoxStream},
-};
 
 use super::{
     connection::record::Record,
@@ -35,15 +31,12 @@ use crate::{
     store::{
         ReadLimit, StoredId, any_rows,
         inspect::{
-            Coverage, FailureStats, Inspector, KnownRoute, MAX_UNREADABLE, RowDescription,
-            RowMatch, RowQuery, RowSummary, SAMPLE_ROWS, ScanDepth, StateFilter, UnreadableReport,
-            cause, group_by_cause,
+            FailureStats, Inspector, KnownRoute, MAX_UNREADABLE, RowDescription, RowQuery,
+            RowSummary, SAMPLE_ROWS, ScanDepth, Search, UnreadableReport, cause, group_by_cause,
         },
-        state,
     },
 };
-use condition::Condition;
-use search::key_spellings;
+use search::SqlSearch;
 use summary::summarize;
 
 const MAX_UNKNOWN_ROUTES: usize = 20;
@@ -211,86 +204,14 @@ impl Inspector for Table {
         Ok(report)
     }
 
-    /// Returns the rows that `filter` selects, as streams for the caller to merge: one for the ids
-    /// that the filter lists, or else one for each index to search.
-    async fn query<'a>(
+    async fn search<'a>(
         &'a self,
         component: &str,
         filter: &RowQuery,
         routes: &[KnownRoute],
-    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
-        let condition = filter.condition.as_ref().map(Condition::new).transpose()?;
-        let checks = Arc::new((key_spellings(filter), condition));
-
-        // The streams outlive the borrowed arguments, so they share a copy.
-        let query = Arc::new((component.to_owned(), filter.clone(), routes.to_vec()));
-        let to_match = move |record: Record| {
-            let (component, filter, routes) = &*query;
-            // `RowQuery::select` leaves keys and fields to the store.
-            let (keys, condition) = &*checks;
-            if let Some(condition) = condition
-                && !condition.matches(&self.to_fields(record.clone()))
-            {
-                return None;
-            }
-
-            // Decode the record. `select` below then applies the filter, for which `routes` tell
-            // which sinks a new row is for.
-            let matched = self.to_match(component, record, filter.needs_validation())?;
-            let has_key = keys.is_empty() || matched.row.key.iter().any(|key| keys.contains(key));
-            filter.select(matched, routes).filter(|_| has_key)
-        };
-
-        if !filter.ids.is_empty() {
-            // An id is typed as text, which may denote several stored values.
-            let ids: Vec<_> = filter
-                .ids
-                .iter()
-                .flat_map(|id| StoredId::candidates(id))
-                .collect();
-            let rows = self.read_by_ids(&ids, Projection::Full).await?;
-            let mut rows: Vec<_> = rows.into_iter().filter_map(to_match).collect();
-            rows.sort_by_key(|matched| filter.sort_key(&matched.row));
-            return Ok(vec![stream::iter(rows).map(Ok).boxed()]);
-        }
-
-        // A summary leaves out the payload.
-        let projection = if filter.needs_validation() || filter.condition.is_some() {
-            Projection::Full
-        } else {
-            Projection::Summary
-        };
-        // The index of dead letters lists a row once for each of them, so drop the repeats.
-        let may_repeat = filter.state() == StateFilter::Dead;
-        let streams = self.searches(filter).await?.into_iter().map(|search| {
-            let mut seen = HashSet::new();
-            let to_match = to_match.clone();
-            let select = move |record: Record| {
-                let id = record.int(column::ID).ok();
-                let matched = to_match(record).filter(|_| !may_repeat || seen.insert(id));
-                ready(Ok(matched))
-            };
-            search
-                .into_stream(projection)
-                .try_filter_map(select)
-                .boxed()
-        });
-
-        Ok(streams.collect())
-    }
-
-    async fn coverage(&self, filter: &RowQuery, _: &[KnownRoute]) -> Result<Coverage> {
-        let mut coverage = Coverage::Complete;
-        if filter.window().is_some() {
-            for search in self.searches(filter).await? {
-                if let Some((time, _)) = search.find_slice_end().await? {
-                    let time = state::finished_at(Some(Date(time)));
-                    coverage = coverage.max(Coverage::stopping_at(time, filter));
-                }
-            }
-        }
-
-        Ok(coverage)
+    ) -> Result<Arc<dyn Search + 'a>> {
+        let search = SqlSearch::new(self, component, filter, routes).await?;
+        Ok(Arc::new(search))
     }
 
     async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {

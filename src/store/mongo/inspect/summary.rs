@@ -6,7 +6,7 @@ use crate::{
     model::row::Date,
     store::{
         RemainingRoutes, StoredId,
-        inspect::RowSummary,
+        inspect::{PrimaryKey, RowSummary},
         mongo::{codec, schema::ddl::EVENT_KEY_PATHS},
         state,
     },
@@ -24,6 +24,11 @@ pub(super) fn summary_projection() -> Document {
         .into_iter()
         .map(|field| (format!("event.{field}"), Bson::Int32(0)))
         .collect()
+}
+
+pub(super) fn primary_key(raw: &RawDocument) -> PrimaryKey {
+    let id = codec::read_id(raw, "_id");
+    PrimaryKey::from_bson(id.map_or(Bson::Null, |id| id.to_bson()))
 }
 
 pub(super) fn display_id(raw: &RawDocument) -> String {

@@ -64,7 +64,7 @@ pub(crate) struct Scan {
     /// The table, followed by the `WHERE` clause.
     pub(super) source: String,
     pub(crate) params: Params,
-    pub(super) order: (&'static str, &'static str),
+    pub(crate) order: (&'static str, &'static str),
     /// An expression for the row's size. It is null for an entry that is to be skipped.
     size: String,
     pub(crate) is_descending: bool,
@@ -147,10 +147,15 @@ impl Scan {
         Ok((record.int(time)?, record.int(id)?))
     }
 
-    /// Returns a query for the entry at `offset`. It has no size, which the index does not store.
-    pub(crate) fn select_nth(mut self, dialect: Dialect, offset: usize) -> String {
+    /// Returns a query for the first `limit` entries. They have no size, which the index lacks.
+    pub(crate) fn select_places(mut self, dialect: Dialect, limit: usize) -> String {
         self.size = "NULL".into();
-        format!("{} OFFSET {offset}", self.select_page(dialect, 1))
+        self.select_page(dialect, limit)
+    }
+
+    /// Like [`select_places`](Self::select_places), for only the entry at `offset`.
+    pub(crate) fn select_nth(self, dialect: Dialect, offset: usize) -> String {
+        format!("{} OFFSET {offset}", self.select_places(dialect, 1))
     }
 
     pub(crate) fn with_mark(self, mark: Option<Mark>) -> Self {
@@ -183,7 +188,7 @@ impl Scan {
     }
 
     /// Leaves out the entries up to `after`, unless the spans of a mark do that.
-    pub(super) fn resumed(&self, dialect: Dialect) -> Self {
+    pub(crate) fn resumed(&self, dialect: Dialect) -> Self {
         let operator = if self.is_descending { '<' } else { '>' };
         match (self.after, &self.mark) {
             (Some(place), None) => self
@@ -209,6 +214,12 @@ impl Table {
             (time, "id"),
             "size".into(),
         )
+    }
+
+    /// Scans all rows by id, which also serves as their time.
+    pub(crate) fn scan_all(&self) -> Scan {
+        let table = self.dialect().by_primary_key(&self.name);
+        Scan::new(format!("{table} WHERE TRUE"), ("id", "id"), "size".into())
     }
 
     /// Scans the rows in one state: finished rows by `done_at`, and the others by `pending`.

@@ -1,0 +1,192 @@
+//! The index ranges that a query reads.
+
+use bson::{Bson, DateTime, Document, doc};
+
+use crate::{
+    model::lane::LANES,
+    store::{
+        backlog::RowFilter,
+        evidence::FINISHED_ELSEWHERE_AT,
+        inspect::{Place, RowQuery},
+        mongo::{
+            collection::MongoStore,
+            rows::scan::list_lanes,
+            schema::ddl::{DUE_INDEX, ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
+        },
+        state::NEVER,
+    },
+};
+
+/// What orders the rows of a scan, before their `_id`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SortField {
+    Pending,
+    PublishedAt,
+    DeadAt,
+    Id,
+}
+
+impl SortField {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::PublishedAt => "publishedAt",
+            Self::DeadAt => "dead.at",
+            Self::Id => "_id",
+        }
+    }
+
+    /// Returns the stages that turn a row into the `time` and `_id` of each of its places.
+    pub(super) fn time_stages(self) -> Vec<Document> {
+        let time = if self == Self::Id {
+            doc! { "$literal": 0_i64 }
+        } else {
+            doc! { "$convert": {
+                "input": format!("${}", self.name()),
+                "to": "long",
+                "onError": Place::UNDATED,
+                "onNull": Place::UNDATED,
+            } }
+        };
+
+        let mut stages = Vec::new();
+        if self == Self::DeadAt {
+            let letters = doc! { "path": "$dead", "preserveNullAndEmptyArrays": true };
+            stages.push(doc! { "$unwind": letters });
+        }
+        stages.push(doc! { "$project": { "time": time } });
+        stages
+    }
+}
+
+/// The rows of a query that one index covers.
+#[derive(Clone)]
+pub(super) struct Scan {
+    /// The condition that the index answers.
+    pub(super) base: Document,
+    pub(super) index: &'static str,
+    /// The remaining conditions, including the time range.
+    pub(super) residual: Document,
+    pub(super) field: SortField,
+    /// Whether the index has bounds on `field`, so that the scan can be read in slices.
+    pub(super) is_sorted: bool,
+}
+
+impl Scan {
+    pub(super) fn new(base: Document, index: &'static str, residual: Document) -> Self {
+        Self {
+            base,
+            index,
+            residual,
+            field: SortField::Pending,
+            is_sorted: false,
+        }
+    }
+
+    pub(super) fn of(class: RowFilter<'_>, residual: Document) -> Self {
+        Self::new(class.filter(), class.index(), residual)
+    }
+
+    pub(super) fn sorted_by(self, field: SortField) -> Self {
+        Self {
+            field,
+            is_sorted: true,
+            ..self
+        }
+    }
+
+    /// Scans the rows without `deliveries`. The server merges the listed lanes by `pending`.
+    pub(super) fn new_rows() -> Self {
+        let mut scan = Self::of(RowFilter::New, doc! {});
+        scan.base.insert("lane", list_lanes(0..LANES));
+        scan.sorted_by(SortField::Pending)
+    }
+
+    /// Scans the rows that have outstanding deliveries, and those that have only dead letters.
+    pub(super) fn unfinished(residual: Document) -> [Self; 2] {
+        [RowFilter::Partial, RowFilter::Dead].map(|class| Self::of(class, residual.clone()))
+    }
+
+    pub(super) fn finished(residual: Document) -> Self {
+        let times = doc! { "$gte": DateTime::MIN, "$lt": NEVER };
+        let base = doc! { "published": true, "publishedAt": times };
+        Self::new(base, TTL_INDEX, residual).sorted_by(SortField::PublishedAt)
+    }
+
+    /// Scans the rows that would be finished, but for messages that wait for a consumer.
+    pub(super) fn waiting(residual: Document) -> Self {
+        let base = doc! { "published": true, "publishedAt": NEVER };
+        Self::new(base, TTL_INDEX, residual)
+    }
+
+    /// Scans the rows with nothing outstanding or dead, including those that someone else finished
+    /// without `publishedAt`.
+    pub(super) fn settled(residual: Document) -> [Self; 3] {
+        let lacks = doc! { FINISHED_ELSEWHERE_AT: null, "publishedAt": null, "dead": null };
+        [
+            Self::new(
+                finished_elsewhere(&lacks),
+                UNCONFIRMED_INDEX,
+                residual.clone(),
+            ),
+            Self::waiting(residual.clone()),
+            Self::finished(residual),
+        ]
+    }
+
+    /// Scans the rows that may be unreadable.
+    pub(super) fn suspects() -> Vec<Self> {
+        let mut scans = Vec::new();
+        for (mut base, index) in MongoStore::suspect_filters(true) {
+            if index == Some(DUE_INDEX) {
+                scans.push(Self::new_rows());
+                base.insert("lane", doc! { "$not": list_lanes(0..LANES) });
+            }
+            scans.push(Self::new(base, index.unwrap_or(ID_INDEX), doc! {}));
+        }
+        scans
+    }
+
+    /// Scans the malformed rows that no slice of this scan has, because they lack its time.
+    pub(super) fn without_time(&self) -> Option<Self> {
+        let base = match (self.is_sorted, self.field) {
+            (true, SortField::Pending) => {
+                let is_no_number = doc! { "$not": { "$gte": f64::NEG_INFINITY } };
+                doc! { "$and": [&self.base], "pending": is_no_number }
+            }
+            // A negation gets no bounds within an array, so name what the time may be instead.
+            (true, SortField::DeadAt) => {
+                let branches = [
+                    doc! { "dead.sink": null },
+                    has_dead_letter(None, Bson::Null),
+                    has_dead_letter(None, doc! { "$type": ["string", "number"] }.into()),
+                ];
+                let branches = branches.map(|branch| doc! { "$and": [&self.base, branch] });
+                doc! { "$or": branches.to_vec() }
+            }
+            _ => return None,
+        };
+
+        Some(Self {
+            base,
+            is_sorted: false,
+            ..self.clone()
+        })
+    }
+
+    /// Returns the condition for the index range, within the time range of `filter` if possible.
+    pub(super) fn index_range(&self, filter: &RowQuery) -> Document {
+        if self.is_sorted && matches!(self.field, SortField::Pending | SortField::PublishedAt) {
+            doc! { "$and": [&self.base, filter.time_range(self.field.name())] }
+        } else {
+            self.base.clone()
+        }
+    }
+}
+
+/// Matches the rows with a dead letter whose `at` meets `time`. The index starts with the sink, and
+/// the server derives bounds for the time only if it has some for that.
+pub(super) fn has_dead_letter(sink: Option<&str>, time: Bson) -> Document {
+    let sink = sink.map_or_else(|| doc! { "$gte": Bson::MinKey }.into(), Bson::from);
+    doc! { "dead": { "$elemMatch": { "sink": sink, "at": time } } }
+}
