@@ -1,10 +1,13 @@
 //! The console's counts and searches agree with the CLI and the database.
 
-use bson::DateTime;
+use bson::{DateTime, doc};
 use serde_json::{Value, json};
-use test_support::{Reply, eventually, state, store_test};
+use test_support::{EVENT, Fixture, Reply, event, eventually, state, store_test};
 
-use super::{Browser, Console, TIMEOUT, events};
+use super::{
+    Browser, Console, TIMEOUT, events,
+    paging::{assert_once, list_pages},
+};
 use crate::common::seeded::due;
 
 #[store_test(mongodb, sql, nightly)]
@@ -104,46 +107,104 @@ async fn capped_counts_are_marked() {
     browser.wait_for("may have further causes").await;
 }
 
-/// An API client requests pages until `hasMore` is false, so repeating a page would loop forever.
 #[store_test(mongodb, sql, nightly)]
-async fn pagination_never_repeats_a_page() {
+async fn pages_have_no_ceiling() {
     let console = Console::new().await;
     console.publish_row().await;
-    console.seed_dead(150).await;
     let published = state::published_fields(DateTime::now());
-    console.insert_with(events(10_200), published).await;
-    let page = console.json("/api/rows?state=dead&page=2").await;
-    assert_eq!(page["rows"].as_array().unwrap().len(), 50);
-    assert_eq!(page["hasMore"], false);
-
-    let last_page = "/rows?state=delivered&page=100";
-    let page = console.json(&format!("/api{last_page}")).await;
-    assert_eq!(page["hasMore"], true);
-    let (_, body) = console
-        .sidecar
-        .get("/api/rows?state=delivered&page=101")
-        .await;
-    let past_end: Value = serde_json::from_str(&body).unwrap();
-    let error = past_end["error"].as_str().expect("an error message");
-    assert!(error.contains("toa-outbox list"), "{error}");
-    console
-        .sidecar
-        .wait_page(last_page, 200, "Narrow the search")
-        .await;
+    let ids = console.insert_with(events(10_200), published).await;
+    let listed = list_pages(&console, "state=delivered", async || {}).await;
+    assert_once(&listed, &ids);
 }
 
-/// A delivered row no longer records which sinks received it.
-#[store_test(mongodb, sqlite, nightly)]
-async fn published_search_ignores_sink_filter() {
+/// Starts the sink `shop`, and `billing`, whose filter takes only orders from Germany. Returns the
+/// ids of a delivered row from there, and of one from France.
+async fn deliver_through_filter() -> (Console, [String; 2]) {
+    let filter = r#"filter = 'payload.country == "de"'"#;
+    let fixture = Fixture::new().await.with_sink("shop", "");
+    let console = Console::start(fixture.with_sink("billing", filter)).await;
+
+    let order = |country| event(EVENT, doc! { "country": country });
+    let german = console.publish(order("de")).await;
+    let french = console.publish(order("fr")).await;
+    (console, [german, french])
+}
+
+#[store_test(mongodb, sql, core)]
+async fn every_state_applies_the_filters_of_list() {
+    let (console, [german, _]) = deliver_through_filter().await;
+    console.seed_dead(1).await;
+    let ids = list_pages(&console, "state=delivered&sink=billing", async || {}).await;
+    assert!(ids.contains(&german) && ids.len() == 1, "{ids:?}");
+
+    for state in ["delivered", "skipped", "dead", "unreadable", "all"] {
+        for (name, value) in [
+            ("sink", "billing"),
+            ("reason", "filtered"),
+            ("event", "other"),
+        ] {
+            let query = format!("state={state}&{name}={value}");
+            let mut shown = list_pages(&console, &query, async || {}).await;
+            let options = format!("--state {state} --{name} {value}");
+            let mut listed = console.list_ids(&options).await;
+            shown.sort();
+            listed.sort();
+            assert_eq!(shown, listed, "{query}");
+        }
+    }
+}
+
+#[store_test(mongodb, sqlite, core)]
+async fn parameter_that_would_be_ignored_is_an_error() {
     let console = Console::new().await;
-    let id = console.publish_row().await;
-    let browser = console
-        .browse("/rows?state=delivered&sink=shop&label=created")
-        .await;
-    browser
-        .wait_for("filters are ignored for delivered rows")
-        .await;
-    assert_eq!(browser.row_ids().await, [id]);
+    console.publish_row().await;
+    for (query, name) in [
+        ("state=delivered&sink=shoq", "sink"),
+        ("state=backlog&sink=shoq", "sink"),
+        ("state=delivered&sinc=shop", "sinc"),
+        ("state=delivered&page=2", "page"),
+        ("state=delivered&scan=none", "scan"),
+        ("state=delivered&sink=shop&sink=billing", "sink"),
+        ("state=delivered&dead_letter=a|b|c/d", "dead_letter"),
+    ] {
+        for path in ["/api/rows", "/rows"] {
+            let path = format!("{path}?{}", query.replace('|', "%7C"));
+            let (status, body) = console.sidecar.get(&path).await;
+            assert_eq!(status, 400, "{path}: {body}");
+            assert!(body.contains(name), "{path}: {body}");
+        }
+    }
+}
+
+#[store_test(mongodb, sql, core)]
+async fn row_that_one_filter_excluded_is_delivered() {
+    let (console, [_, french]) = deliver_through_filter().await;
+    for (options, state) in [
+        ("", "delivered"),
+        ("--sink shop", "delivered"),
+        ("--sink billing", "skipped"),
+    ] {
+        let rows = console.list(&format!("{french} {options}")).await;
+        assert_eq!(rows[0]["state"], state, "{options}");
+    }
+
+    assert!(console.list("--state skipped").await.is_empty());
+    for options in ["--sink billing", "--reason filtered"] {
+        let options = format!("--state skipped {options}");
+        assert_eq!(console.list_ids(&options).await, [&*french]);
+    }
+}
+
+#[store_test(mongodb, sqlite, nightly)]
+async fn delivered_page_applies_the_sink_and_shows_no_row_as_skipped() {
+    let (console, [german, french]) = deliver_through_filter().await;
+    let browser = console.browse("/rows?state=delivered").await;
+    assert_eq!(browser.row_ids().await, [french, german.clone()]);
+    assert_eq!(browser.texts("main .badge").await, ["delivered"; 2]);
+
+    let billing = console.page("/rows?state=delivered&sink=billing");
+    browser.open(&billing).await;
+    assert_eq!(browser.row_ids().await, [german]);
 }
 
 /// If resubmitting the search dropped the filter, "Discard all matching" would include other sinks.

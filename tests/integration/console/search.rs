@@ -183,13 +183,45 @@ async fn scan_limit_is_reported_and_can_be_lifted() {
     browser.click("Search all rows").await;
     browser.wait_for("brewed").await;
 
-    let page = search(&console, "state=all&key=pot-1").await;
-    let since = page["searchedSince"].as_str().unwrap();
     browser.open(&console.page("/search?q=pot-1")).await;
-    browser.wait_for(&format!("Searched back to {since}")).await;
-    browser.wait_for("No matching rows").await;
-    browser.click("Search older rows").await;
+    browser.wait_for("The search stopped").await;
+    let text = browser.text().await;
+    assert!(!text.contains("All states were searched"), "{text}");
+    browser.click("Continue the search").await;
     browser.wait_for("brewed").await;
+}
+
+#[store_test(mongodb, sqlite, nightly)]
+async fn invalid_field_shows_the_form_with_the_error_beside_it() {
+    let console = Console::new().await;
+    console.publish_row().await;
+    let browser = console.browse("/rows?state=delivered").await;
+    browser.fill("event", "placed").await;
+    browser.fill("older_than", "5").await;
+    browser.click("Search").await;
+    browser.wait_for("expected").await;
+
+    let value = async |name: &str| {
+        let script = format!("document.querySelector('main [name={name}]')?.value");
+        browser.eval(&script).await.unwrap_or_default()
+    };
+    assert_eq!(value("older_than").await, "5");
+    assert_eq!(value("event").await, "placed");
+    assert_eq!(value("state").await, "delivered");
+
+    for (query, field, problem) in [
+        ("older_than=5", "older_than", "expected"),
+        ("until=soon", "older_than", "expected"),
+        ("field=payload.a", "field", "given together"),
+        ("sink=shoq", "sink", "unknown sink"),
+        ("outbox=none", "outbox", "expected"),
+        ("state=gone", "state", "expected backlog"),
+    ] {
+        browser.open(&console.page(&format!("/rows?{query}"))).await;
+        let beside = format!("label:has([name={field}][aria-invalid=true]) [role=alert]");
+        let errors = browser.texts(&beside).await;
+        assert!(errors.concat().contains(problem), "{query}: {errors:?}");
+    }
 }
 
 #[store_test(mongodb, sql)]

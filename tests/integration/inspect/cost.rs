@@ -2,9 +2,13 @@
 
 use std::process::Stdio;
 
-use bson::{Document, doc};
+use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
-use test_support::{Fixture, memory, row, store_test};
+use test_support::{
+    EVENT, Fixture, event, memory, now_millis, row,
+    sql::{Engine, SqlServer},
+    state, store_test, with,
+};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::common::seeded::{change, published};
@@ -61,6 +65,65 @@ async fn search_for_unregistered_sinks_passes_no_other_dead_letters() {
     let profile = database.collection::<Document>("system.profile");
     let query = profile.find_one(filter).await.unwrap().unwrap();
     assert!(query.get_i32("keysExamined").unwrap() < 50, "{query}");
+}
+
+/// Inserts 20,000 dead letters of two sinks, 50 for each second, that end an hour ago.
+async fn insert_dead_letters(fixture: &Fixture) {
+    let now = now_millis();
+    let rows = (0..20_000).map(|n| {
+        let at = DateTime::from_millis(now - (3600 + n / 50) * 1000);
+        let route = ["till/*", "shop/*"][n as usize % 2];
+        with(event(EVENT, doc! {}), state::dead_fields_at([route], at))
+    });
+    fixture.insert_all(rows.collect()).await;
+}
+
+/// The options of `list` that select a page of dead letters.
+const DEAD_PAGES: [&str; 4] = ["", "--newest", "--sink till", "--sink till --newest"];
+
+#[store_test(mongodb, core)]
+async fn page_of_dead_letters_examines_few_documents() {
+    let fixture = Fixture::new().await;
+    insert_dead_letters(&fixture).await;
+    let database = fixture.mongo();
+    let profile = database.collection::<Document>("system.profile");
+
+    for options in DEAD_PAGES {
+        database.run_command(doc! { "profile": 2 }).await.unwrap();
+        let list = format!("list --json --state dead {options}");
+        assert_eq!(fixture.run(&list).await.json().len(), 100);
+        database.run_command(doc! { "profile": 0 }).await.unwrap();
+
+        let filter = doc! { "ns": fixture.collection().namespace().to_string() };
+        let cursor = profile.find(filter).await.unwrap();
+        let queries: Vec<Document> = cursor.try_collect().await.unwrap();
+        for field in ["keysExamined", "docsExamined"] {
+            let counts = queries.iter().filter_map(|query| query.get_i32(field).ok());
+            let total: i32 = counts.sum();
+            assert!((100..4000).contains(&total), "{options}: {total} {field}");
+        }
+        profile.drop().await.unwrap();
+    }
+}
+
+#[store_test(postgres, nightly)]
+async fn page_of_dead_letters_reads_few_blocks() {
+    let options = ["--shared_preload_libraries=pg_stat_statements"];
+    let server = SqlServer::start_with(Engine::Postgres, &options).await;
+    let fixture = Fixture::on_sql_server(&server).await.init().await;
+    fixture.execute("CREATE EXTENSION pg_stat_statements").await;
+    insert_dead_letters(&fixture).await;
+
+    let reset = "DO $$ BEGIN PERFORM pg_stat_statements_reset(); END $$";
+    let blocks = "SELECT sum(shared_blks_hit + shared_blks_read)::bigint FROM pg_stat_statements \
+        WHERE query LIKE 'SELECT row_id,%'";
+    for options in DEAD_PAGES {
+        fixture.execute(reset).await;
+        let list = format!("list --json --state dead {options}");
+        assert_eq!(fixture.run(&list).await.json().len(), 100);
+        let blocks = fixture.sql().count(blocks).await;
+        assert!(blocks < 2000, "{options}: {blocks} blocks");
+    }
 }
 
 /// The command may run inside a relay's container, under a tight memory limit.

@@ -12,7 +12,8 @@ async fn list_sorts_oldest_first_across_components() {
     let (cups, is_mongo) = (cups(&fixture).await, fixture.store.is_mongo());
     let row = |id, seconds| created(&fixture, id, seconds);
     let done = published(row("done", 5400));
-    let rows = vec![row("b", 1200), row("d", 300), row("soon", -3600), done];
+    // A list of all states is in the order of the primary key, which SQL assigns on insertion.
+    let rows = vec![row("b", 1200), row("d", 300), done, row("soon", -3600)];
     fixture.insert_all(rows).await;
     let other_lane = with(row("c", 600), doc! { "lane": 100 });
     cups.insert_all(vec![row("a", 1800), other_lane]).await;

@@ -143,9 +143,10 @@ async fn dead_letters_are_listed_replayed_and_discarded() {
     handler.is_failing.store(false, Relaxed);
 
     let first = admin.list(dead().limit(1)).await.unwrap();
-    assert_eq!((first.rows.len(), first.next_offset), (1, Some(1)));
-    let second = admin.list_from(dead().limit(1), 1).await.unwrap();
-    assert_eq!((second.rows.len(), second.next_offset), (1, None));
+    assert_eq!(first.rows.len(), 1);
+    let cursor = first.next.unwrap().to_string().parse().unwrap();
+    let second = admin.list_after(dead().limit(1), &cursor).await.unwrap();
+    assert_eq!((second.rows.len(), second.next), (1, None));
     let listed = admin.list(dead().id("a")).await.unwrap().rows.remove(0);
     assert_eq!(listed.name.as_deref(), Some("boiled"));
     let shown = admin.show("a").await.unwrap().unwrap();
@@ -339,11 +340,12 @@ async fn dead_letters_of_one_batch_are_paged_and_replayed_once() {
     wait_listed(&admin, dead(), ids.len()).await;
     service.shutdown().await;
 
-    let (mut listed, mut next_offset) = (Vec::new(), Some(0));
-    while let Some(offset) = next_offset {
-        let page = admin.list_from(dead().limit(4), offset).await.unwrap();
-        next_offset = page.next_offset;
+    let mut listed = Vec::new();
+    let mut page = admin.list(dead().limit(4)).await.unwrap();
+    loop {
         listed.extend(page.rows.into_iter().map(|row| row.id));
+        let Some(cursor) = page.next else { break };
+        page = admin.list_after(dead().limit(4), &cursor).await.unwrap();
     }
     listed.sort();
     assert_eq!(listed, ids);

@@ -77,11 +77,14 @@ async fn key_is_listed_in_sequence_order_across_pages() {
     assert_eq!(ids(&list("0").await), all);
     assert_eq!(ids(&list("4").await), all[..4]);
     assert_eq!(ids(&list("2 --newest").await), ["e105", "e104"]);
-    for (page, expected) in (1..).zip(all.chunks(100)) {
-        let path = format!("/api/rows?state=all&key=k&page={page}");
+    let mut after = String::new();
+    for expected in all.chunks(100) {
+        let path = format!("/api/rows?state=all&key=k&after={after}");
         let body: Value = serde_json::from_str(&sidecar.get(&path).await.1).unwrap();
         assert_eq!(ids(body["rows"].as_array().unwrap()), expected);
+        after = body["next"].as_str().unwrap_or_default().to_owned();
     }
+    assert_eq!(after, "");
 }
 
 #[store_test(mongodb, sql, core)]
