@@ -1,27 +1,29 @@
 //! Console performance on a large outbox: page latency, including the first request after startup,
-//! and the effect of open pages on drain throughput.
+//! the effect of open pages on drain throughput, and the cost of a page of dead letters.
 
 use std::{
     process::Stdio,
     time::{Duration, Instant},
 };
 
-use bson::doc;
+use bson::{DateTime, doc};
 use tempfile::NamedTempFile;
-use test_support::{eventually, ports, state};
+use test_support::{EVENT, Store as Seeder, event, eventually, now_millis, ports, state, with};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    process::Command,
+    process::{Child, Command},
     task::JoinSet,
 };
 
 use crate::{
     Scale, TIMEOUT,
+    broker::Queue,
     mongo::{Mongo, MongoDb, row},
+    postgres::{Postgres, PostgresDb},
     report::{Metric, Samples},
     sidecar::Launch,
-    store::{Db, Store},
+    store::{BATCH_SIZE, Db, Store},
 };
 
 const PAGES: [&str; 19] = [
@@ -48,6 +50,11 @@ const PAGES: [&str; 19] = [
 
 const DEAD_ROWS: usize = 10_000;
 
+const DEAD_PAGES: u32 = 15;
+
+/// The server's CPU time is counted in ticks of 10 ms, so one sample needs many pages.
+const DEAD_ROUNDS: u32 = 20;
+
 const TOKEN: &str = "bench-0123456789abcdefghij";
 
 pub async fn pages(size: &Scale) -> Vec<Metric> {
@@ -72,6 +79,108 @@ pub async fn drain(size: &Scale) -> Vec<Metric> {
     vec![Metric::from_pairs("drain-watched", "rows/s", &pairs)]
 }
 
+pub async fn dead_pages(size: &Scale) -> Vec<Metric> {
+    let store = Mongo::start().await;
+    let seeder = |db: &MongoDb| {
+        let outbox = db.rows().name().to_owned();
+        (Seeder::Mongo(db.database.clone()), outbox)
+    };
+    compare_dead_pages(&store, size, seeder).await
+}
+
+pub async fn postgres_dead_pages(size: &Scale) -> Vec<Metric> {
+    let store = Postgres::start().await;
+    let seeder = |db: &PostgresDb| (Seeder::Sql(db.database.clone()), "outbox".to_owned());
+    compare_dead_pages(&store, size, seeder).await
+}
+
+/// Measures a page of dead letters in a large outbox. The baseline has a tenth as many.
+///
+/// `seeder` returns the database and the name of the outbox.
+async fn compare_dead_pages<S: Store>(
+    store: &S,
+    size: &Scale,
+    seeder: impl Fn(&S::Db<Queue>) -> (Seeder, String),
+) -> Vec<Metric> {
+    let rows = size.rows(200_000, 200_000);
+    let tokens = token_file();
+    let mut consoles = Vec::new();
+    for rows in [rows, rows / 10] {
+        let db = store.create_db(&Launch::new()).await;
+        let (seeder, outbox) = seeder(&db);
+        seed_dead(&seeder, &outbox, rows).await;
+
+        let (child, port) = start_console(db.url(), &tokens).await;
+        // The first requests open connections and fill caches.
+        dead_page_cost(store, port).await;
+        consoles.push((port, child, db));
+    }
+
+    let (mut cpu, mut latency) = (Vec::new(), Vec::new());
+    for _ in 0..size.pairs() {
+        let large = dead_page_cost(store, consoles[0].0).await;
+        let small = dead_page_cost(store, consoles[1].0).await;
+        cpu.push((large.cpu_millis, small.cpu_millis));
+        latency.push((large.millis, small.millis));
+    }
+
+    let note = format!("among {rows} dead letters, against {}", rows / 10);
+    let metric = |name: &str, pairs: &[(f64, f64)]| {
+        Metric::from_pairs(format!("{}{name}", S::PREFIX), "ms", pairs).note(&note)
+    };
+    vec![metric("dead-page-cpu", &cpu), metric("dead-page", &latency)]
+}
+
+/// Inserts dead letters that end now. As a relay records them, each batch has one time.
+async fn seed_dead(seeder: &Seeder, outbox: &str, rows: usize) {
+    let batches = rows.div_ceil(BATCH_SIZE);
+    let now = now_millis();
+    for age in (0..batches).rev() {
+        let at = DateTime::from_millis(now - 1000 * age as i64);
+        let dead = state::dead_fields_at(["amqp/*"], at);
+        let batch: Vec<_> = (0..BATCH_SIZE)
+            .map(|_| with(event(EVENT, doc! {}), dead.clone()))
+            .collect();
+        seeder.insert(outbox, &batch).await;
+    }
+
+    // Keeps the maintenance of these writes from being counted.
+    if let Seeder::Sql(database) = seeder {
+        database.execute("VACUUM ANALYZE").await;
+        database.execute("CHECKPOINT").await;
+    }
+}
+
+/// The mean cost of a page.
+struct PageCost {
+    millis: f64,
+    /// The CPU time of the database server.
+    cpu_millis: f64,
+}
+
+/// Reads the first [`DEAD_PAGES`] pages of dead letters, [`DEAD_ROUNDS`] times.
+async fn dead_page_cost(store: &impl Store, port: u16) -> PageCost {
+    let before = store.usage().await.cpu;
+    let start = Instant::now();
+    for _ in 0..DEAD_ROUNDS {
+        let mut after = String::new();
+        for _ in 0..DEAD_PAGES {
+            let response = get(port, &format!("/api/rows?state=dead&after={after}")).await;
+            let (_, next) = response.split_once(r#""next":""#).expect("a further page");
+            after = next.split('"').next().unwrap().to_owned();
+        }
+    }
+
+    let elapsed = start.elapsed();
+    let cpu = store.usage().await.cpu.saturating_sub(before);
+    let per_page =
+        |total: Duration| total.as_secs_f64() * 1000.0 / f64::from(DEAD_ROUNDS * DEAD_PAGES);
+    PageCost {
+        millis: per_page(elapsed),
+        cpu_millis: per_page(cpu),
+    }
+}
+
 /// Creates an outbox with `rows` published rows, `rows` outstanding rows and `DEAD_ROWS` dead
 /// letters.
 async fn seed(store: &Mongo, rows: usize) -> MongoDb {
@@ -86,7 +195,7 @@ async fn seed(store: &Mongo, rows: usize) -> MongoDb {
 
     db.seed_history(rows).await;
     db.seed(rows).await;
-    let dead = (0..DEAD_ROWS).map(|_| test_support::with(row(), state::dead_fields(["amqp/*"])));
+    let dead = (0..DEAD_ROWS).map(|_| with(row(), state::dead_fields(["amqp/*"])));
     db.rows().insert_many(dead).await.unwrap();
     db
 }
@@ -104,28 +213,27 @@ fn token_file() -> NamedTempFile {
     file
 }
 
+/// Runs `toa-outbox console` until the process is dropped, and returns it with its port.
+async fn start_console(url: &str, tokens: &NamedTempFile) -> (Child, u16) {
+    let port = ports::allocate(1);
+    let child = Command::new(Launch::new().binary)
+        .args(["console", "--store", url, "--listen", &port.to_string()])
+        .env("TOA_OUTBOX_CONSOLE_TOKENS", tokens.path())
+        .stderr(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    wait_listening(port).await;
+    (child, port)
+}
+
 /// Measures the slowest page of each round. Every request goes to a new process, with empty caches.
 async fn page_latency(db: &MongoDb, size: &Scale) -> Metric {
     let tokens = token_file();
     let mut rounds = vec![[0.0; PAGES.len()]; size.pairs()];
     for round in &mut rounds {
         for (page, millis) in PAGES.iter().zip(round) {
-            let port = ports::allocate(1);
-            let mut command = Command::new(Launch::new().binary);
-            command.args([
-                "console",
-                "--store",
-                db.url(),
-                "--listen",
-                &port.to_string(),
-            ]);
-            let _child = command
-                .env("TOA_OUTBOX_CONSOLE_TOKENS", tokens.path())
-                .stderr(Stdio::null())
-                .kill_on_drop(true)
-                .spawn()
-                .unwrap();
-            wait_listening(port).await;
+            let (_child, port) = start_console(db.url(), &tokens).await;
             let start = Instant::now();
             get(port, page).await;
             *millis = start.elapsed().as_secs_f64() * 1000.0;

@@ -169,6 +169,10 @@ const BENCHES: &[Bench] = &[
     }),
     full("console", |size| Box::pin(console::pages(size))),
     full("console-drain", |size| Box::pin(console::drain(size))),
+    full("dead-page", |size| Box::pin(console::dead_pages(size))),
+    full("pg-dead-page", |size| {
+        Box::pin(console::postgres_dead_pages(size))
+    }),
     full("many", |size| Box::pin(components::run(size))),
     #[cfg(feature = "aws")]
     quick("sqs", |size| Box::pin(sqs::run::<Mongo>(size))),

@@ -167,7 +167,7 @@ impl Store for Postgres {
 
 #[derive(Clone)]
 pub struct PostgresDb<D = Queue> {
-    database: TestDatabase,
+    pub database: TestDatabase,
     pub pool: PgPool,
     destination: D,
 }
