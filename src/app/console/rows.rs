@@ -108,6 +108,11 @@ impl View for Rows {
             outboxes: search.outboxes(&outboxes),
             ..outboxes.operator()
         };
+        if let (Some(name), []) = (fields.get("outbox"), operator.outboxes) {
+            let expected = "unknown outbox; expected one that the overview lists";
+            return Err(invalid_arg("outbox", name, expected));
+        }
+
         let filter = list_filter(&search);
         let query = console.privacy.resolve(operator.outboxes, &filter).await?;
         let page = load_page(operator, &registry, &query, after.as_ref(), effort).await?;

@@ -1,8 +1,8 @@
 //! Reads the rows of one key in sequence order.
 //!
-//! No index has that order. A *pass* therefore [walks](Walk) over all rows of the key, and keeps the
-//! places of the first ones that remain. If the walk stops at its window, the rows up to there are
-//! sorted on their own, and those beyond follow.
+//! No index has that order. A *pass* therefore [walks](Walk) over all rows of the key, and keeps
+//! the places of the first ones that remain. If the walk stops at its window, the rows up to there
+//! are sorted on their own, and those beyond follow.
 
 use std::{
     collections::{BTreeMap, VecDeque},

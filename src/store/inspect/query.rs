@@ -85,7 +85,7 @@ pub(crate) struct RowQuery {
     pub(crate) newest: bool,
     /// If not empty, only these dead letters, each as outbox, row id and displayed route.
     pub(crate) dead_letters: Vec<(String, String, RouteId)>,
-    /// Makes the result a *sample*, for which only [`SCAN_WINDOW`] entries of each index are examined.
+    /// Makes the result a *sample* from only [`SCAN_WINDOW`] entries of each index.
     pub(crate) is_bounded: bool,
     /// The server-side time limit of each query.
     pub(crate) timeout: Option<Duration>,

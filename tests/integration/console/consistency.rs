@@ -161,6 +161,7 @@ async fn parameter_that_would_be_ignored_is_an_error() {
     for (query, name) in [
         ("state=delivered&sink=shoq", "sink"),
         ("state=backlog&sink=shoq", "sink"),
+        ("state=delivered&outbox=none", "outbox"),
         ("state=delivered&sinc=shop", "sinc"),
         ("state=delivered&page=2", "page"),
         ("state=delivered&scan=none", "scan"),

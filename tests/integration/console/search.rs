@@ -173,10 +173,10 @@ async fn scan_limit_is_reported_and_can_be_lifted() {
     console.publish_named("brewed", "pot-1").await;
     let page = search(&console, "state=delivered&key=pot-1").await;
     assert_eq!(page["scanLimited"], false);
-    let later = DateTime::from_millis(now_millis() + 1000);
-    console
-        .insert_with(events(10_001), state::published_fields(later))
-        .await;
+    let later = (now_millis() + 1000..).map(DateTime::from_millis);
+    let finish = |(row, at)| with(row, state::published_fields(at));
+    let rows = events(10_100).into_iter().zip(later).map(finish);
+    console.insert_all(rows.collect()).await;
 
     let browser = console.browse("/rows?state=delivered&key=pot-1").await;
     browser.wait_for("more rows may match").await;

@@ -155,7 +155,7 @@ impl SearchForm {
             label {
                 (title) (control)
                 @if let Some(text) = self.error_of(name) {
-                    span.error id=(ERROR_ID) role="alert" { (text) }
+                    span.field-error id=(ERROR_ID) role="alert" { (text) }
                 }
             }
         }
