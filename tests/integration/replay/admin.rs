@@ -283,11 +283,12 @@ async fn unsafe_actions_are_refused() {
     let invalid = ActionLimits::new().approval("two\nlines");
     assert_refused(replay_all().limits(invalid).await, "ActionLimits::approval");
 
-    let preview = admin
-        .replay(delivered().limit(100))
-        .dry_run(true)
-        .await
-        .unwrap();
+    let page = admin.list(delivered()).await.unwrap();
+    assert_eq!((page.rows.len(), page.next.is_some()), (100, true));
+    let preview = admin.replay(delivered()).dry_run(true).await.unwrap();
+    assert_eq!((preview.rows, preview.truncated), (101, false));
+    let preview = admin.replay(delivered().limit(100)).dry_run(true);
+    let preview = preview.await.unwrap();
     assert_eq!((preview.rows, preview.truncated), (100, true));
     assert_eq!(preview.remaining, None);
     let approved = replay_all().limits(ActionLimits::new().approval("OPS-17"));
