@@ -269,6 +269,8 @@ impl Serialize for SkipCause {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum DeliveryUpdate {
     Delivered,
+    /// The route's pattern does not select the event. Ends it like a success, without a history.
+    Unselected,
     Failed {
         attempt: Attempt,
         delay: Duration,

@@ -94,6 +94,7 @@ async fn deliver_to(
                 // out, and `Unroutable` that the broker confirmed it but no queue took it. `Parked`
                 // applies only to stored rows that wait for an earlier row of their key.
                 DeliveryUpdate::Delivered
+                | DeliveryUpdate::Unselected
                 | DeliveryUpdate::Filtered { .. }
                 | DeliveryUpdate::Unroutable { .. }
                 | DeliveryUpdate::FailedEarlier { .. }

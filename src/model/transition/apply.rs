@@ -450,7 +450,7 @@ impl RowState {
     fn record(&mut self, route: &RouteId, update: &DeliveryUpdate, now: Date) {
         self.note_result(route, update, now);
         match update {
-            DeliveryUpdate::Delivered => self.clear(route),
+            DeliveryUpdate::Delivered | DeliveryUpdate::Unselected => self.clear(route),
             DeliveryUpdate::FailedEarlier { .. } => {}
             // The delivery waits for an earlier row of its key. `park` moves its next attempt far
             // into the future, so that polls do not read it.

@@ -519,6 +519,13 @@ impl Completer {
                 updates.push((route.clone(), update.clone()));
             }
         }
+
+        // A success may add to the row's history, which must not grow with every other handler.
+        for (route, update) in &mut updates {
+            if *update == DeliveryUpdate::Delivered && !matches_name(route, name) {
+                *update = DeliveryUpdate::Unselected;
+            }
+        }
         updates
     }
 }

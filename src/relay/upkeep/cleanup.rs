@@ -100,9 +100,9 @@ pub(super) async fn abandon_route(
         }
 
         // The updates also route the rows that are not routed yet, which takes all registered
-        // routes. `Delivered` only completes the route for the unselected rows.
+        // routes.
         let registry = &snapshot.registered_routes(outbox, &Routes::default());
-        let updates = &[(route.clone(), DeliveryUpdate::Delivered)];
+        let updates = &[(route.clone(), DeliveryUpdate::Unselected)];
         let skip = Transition::SkipOutstanding {
             registry,
             route,

@@ -83,6 +83,7 @@ async fn scheduled_row_can_be_discarded_on_its_page() {
 #[store_test(mongodb, sql)]
 async fn each_sink_keeps_its_own_time() {
     let base = Fixture::new().await.with_sink("quick", "");
+    let base = base.with_sink("other", "events = ['*.refunded']");
     let console = Console::start(base.with_sink("slow", "")).await;
     console.hook.respond_with(|request| {
         let is_slow = request.request_line.contains("/slow");
@@ -91,6 +92,9 @@ async fn each_sink_keeps_its_own_time() {
     let ids = console.write(2).await;
     console.wait_dead(2).await;
     console.wait_published().await;
+
+    let stored = console.run(&["show", &ids[0], "--json"]).await.json();
+    assert_eq!(stored[0]["row"]["history"].as_array().unwrap().len(), 2);
 
     let browser = console.sign_in(WRITE_TOKEN).await;
     let step = async |id: &str| {

@@ -312,7 +312,7 @@ async fn row_with_malformed_dead_field_completes() {
 #[tokio::test]
 #[ignore = "needs MongoDB"]
 async fn foreign_route_is_finished_only_if_it_needs_no_message_of_its_own() {
-    use DeliveryUpdate::Delivered;
+    use DeliveryUpdate::{Delivered, Unselected};
 
     let (mut completer, _) = completer(|store| store).await;
     completer.routes = Arc::new(routes(&[("hook", &["b*", "p*"])]));
@@ -320,12 +320,12 @@ async fn foreign_route_is_finished_only_if_it_needs_no_message_of_its_own() {
     let change = &Some(EventKey::Change);
     for (event, own, foreign, is_finished, update) in [
         (boiled, Delivered, "log/*", false, None),
-        (boiled, Delivered, "log/*:p*", true, Some(Delivered)),
-        (boiled, Delivered, "log/created", true, Some(Delivered)),
+        (boiled, Delivered, "log/*:p*", true, Some(Unselected)),
+        (boiled, Delivered, "log/created", true, Some(Unselected)),
         (boiled, Delivered, "hook/*", true, Some(Delivered)),
         (boiled, dead(), "hook/*", false, Some(dead())),
         (boiled, dead(), "log/*", false, None),
-        (boiled, failed(), "log/*:p*", false, Some(Delivered)),
+        (boiled, failed(), "log/*:p*", false, Some(Unselected)),
         (change, Delivered, "log/*", true, None),
         (change, Delivered, "log/created", false, None),
         (&None, Delivered, "log/*:p*", false, None),

@@ -532,6 +532,7 @@ fn group_index(groups: &[UpdateGroup]) -> Document {
 fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
     let mut notes = Vec::new();
     let mut delivered = Vec::new();
+    let mut ended = Vec::new();
     let mut changes = Vec::new();
     for (route, update) in updates {
         notes.extend(note_failure(route, update));
@@ -539,18 +540,25 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
         if *update == DeliveryUpdate::Delivered {
             delivered.push(route.clone());
         }
+        if matches!(
+            update,
+            DeliveryUpdate::Delivered | DeliveryUpdate::Unselected
+        ) {
+            ended.push(route.clone());
+        }
     }
 
-    if !delivered.is_empty() {
+    if !ended.is_empty() {
         let is_delivered = matches_any(&delivered);
+        let has_ended = matches_any(&ended);
         notes.push(note_skipped(&is_delivered));
 
-        let successes = history::note_delivered(&is_delivered, &waiting::is_waiting());
+        let successes = history::note_delivered(&is_delivered, &has_ended, &waiting::is_waiting());
         let mut change = add_notes([successes]);
         change.extend(doc! {
-            "deliveries": without("$deliveries", &is_delivered),
-            "dead": without("$dead", &is_delivered),
-            "skipped": without("$skipped", &is_delivered),
+            "deliveries": without("$deliveries", &has_ended),
+            "dead": without("$dead", &has_ended),
+            "skipped": without("$skipped", &has_ended),
         });
         changes.push(change);
     }
@@ -601,7 +609,9 @@ fn record_undelivered(route: &RouteId, update: &DeliveryUpdate) -> Option<Docume
     let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;
 
     Some(match update {
-        DeliveryUpdate::Delivered | DeliveryUpdate::FailedEarlier { .. } => return None,
+        DeliveryUpdate::Delivered
+        | DeliveryUpdate::Unselected
+        | DeliveryUpdate::FailedEarlier { .. } => return None,
 
         // The row waits for an earlier row of its key. `PARKED` is a time that never comes, so the
         // poll for due retries ignores it. A failed or replayed delivery keeps its own schedule.

@@ -478,6 +478,7 @@ impl Simulation {
 
         let (attempts, delay) = match update? {
             DeliveryUpdate::Parked
+            | DeliveryUpdate::Unselected
             | DeliveryUpdate::Delivered
             | DeliveryUpdate::FailedEarlier { .. }
             | DeliveryUpdate::FailedInOrder { .. }

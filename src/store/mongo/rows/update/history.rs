@@ -56,13 +56,17 @@ pub(super) fn note_skipped(condition: &Document) -> Document {
     note("$skipped", condition, entry)
 }
 
-/// Returns notes of the successes on the routes that meet `is_delivered`, whose entries are about to
-/// be removed. A route without a history gets none if the time at which the row finishes tells it.
-pub(super) fn note_delivered(is_delivered: &Document, is_waiting: &Document) -> Document {
+/// Returns notes of the successes on the routes that meet `is_delivered`, before the entries that
+/// meet `has_ended` are removed. A route without a history gets none if the row's time tells it.
+pub(super) fn note_delivered(
+    is_delivered: &Document,
+    has_ended: &Document,
+    is_waiting: &Document,
+) -> Document {
     let unfinished = doc! { "$concatArrays": ["$deliveries", "$dead"] };
     let waiting = filter_array("$skipped", is_waiting);
     let work = doc! { "$concatArrays": [&unfinished, waiting] };
-    let finishes = doc! { "$eq": [without(work, is_delivered), []] };
+    let finishes = doc! { "$eq": [without(work, has_ended), []] };
 
     let was_reopened = doc! { "$in": [entry_key(), entry_keys("$reopened")] };
     let untold = doc! { "$cond": [finishes, filter_array(&unfinished, &was_reopened), unfinished] };

@@ -203,7 +203,7 @@ impl Generator {
         let text = self.pick(&["503", "$error"]);
         let error = Reason::new(text, self.pick(&[None, Some(Fault::Configuration)]));
         let delay = Duration::from_secs(self.pick(&[0, 3600]));
-        match self.rng.random_range(0..9) {
+        match self.rng.random_range(0..10) {
             0 => DeliveryUpdate::Failed {
                 attempt,
                 delay,
@@ -226,6 +226,7 @@ impl Generator {
                 entry: HistoryEntry::new(TimelineKind::Failed, Some(text), Some(self.past()), true),
             },
             6 => DeliveryUpdate::FailedInOrder { error },
+            7 => DeliveryUpdate::Unselected,
             _ => DeliveryUpdate::Delivered,
         }
     }
