@@ -39,6 +39,8 @@ pub struct ListedRow {
     pub due_at: Option<SystemTime>,
     /// When the row finished on its last sink. `None` while it is in the backlog or dead.
     pub finished_at: Option<SystemTime>,
+    /// When the deliveries to the filter's sink and events ended, if it names any and they have.
+    pub ended_at: Option<SystemTime>,
     /// Why the row is unreadable. Checked only when listing ids, `Backlog`, `Pending` or `Unreadable`.
     pub problem: Option<String>,
     /// The deliveries that the row records, to any sink, except the delivered ones. Empty if no
@@ -52,6 +54,7 @@ impl ListedRow {
             row,
             state,
             problem,
+            ended_at,
             ..
         } = matched;
         Self {
@@ -59,6 +62,7 @@ impl ListedRow {
             undelivered: Delivery::undelivered(&row),
             due_at: row.pending.map(Into::into),
             finished_at: row.published_at.map(Into::into),
+            ended_at: ended_at.map(Into::into),
             id: row.id,
             name: row.name,
             key: row.key,

@@ -102,6 +102,9 @@ pub(crate) struct RowMatch {
     pub(crate) row: RowSummary,
     /// Set by [`with_routes`](Self::with_routes).
     pub(crate) state: DeliveryState,
+    /// When the deliveries to the filter's sink and labels ended, if it names any and they have.
+    #[serde(rename = "endedAt", skip_serializing_if = "Option::is_none")]
+    pub(crate) ended_at: Option<Date>,
     /// Why the row is unreadable. Checked only if the filter
     /// [asks for it](RowQuery::needs_validation).
     pub(crate) problem: Option<String>,
@@ -163,6 +166,9 @@ impl RowMatch {
         // Without any route, the sinks that had the row were removed.
         self.has_sink = routes.is_empty() || routes.iter().any(|known| self.had_route(known));
         self.state = self.derive_state(routes, filter);
+        if filter.sink.is_some() || !filter.labels.is_empty() {
+            self.ended_at = self.derive_end(routes, filter);
+        }
         self
     }
 
@@ -242,10 +248,35 @@ impl RowMatch {
         routes.iter().any(was_received) && skipped.all(|entry| entry.cause == SkipCause::Filtered)
     }
 
+    /// Returns when the last delivery to the sink and labels of `filter` reached the row's state.
+    fn derive_end(&self, routes: &[KnownRoute], filter: &RowQuery) -> Option<Date> {
+        let row = &self.row;
+        let is_selected = |route: &RouteId| filter.matches_route(row, route);
+        match self.state {
+            DeliveryState::Delivered => routes
+                .iter()
+                .filter(|known| self.had_route(known) && is_selected(&known.route))
+                .filter(|known| row.is_delivered_on(&known.route))
+                .filter_map(|known| row.delivered_at(&known.route))
+                .max(),
+            DeliveryState::Dead => {
+                let dead = row.dead.iter().filter(|dead| is_selected(&dead.route));
+                dead.map(|dead| dead.at).max()
+            }
+            DeliveryState::Skipped => {
+                let skipped = row.skipped.iter().filter(|skip| is_selected(&skip.route));
+                skipped.map(|skip| skip.at).max()
+            }
+            _ => None,
+        }
+    }
+
     /// Returns when the row reached its final state or, until then, when it is due.
     pub(crate) fn state_time(&self) -> Option<Date> {
         let row = &self.row;
-        let finished_at = row.published_at.filter(|_| row.is_published);
+        let finished_at = self
+            .ended_at
+            .or(row.published_at.filter(|_| row.is_published));
         match self.state {
             DeliveryState::Delivered | DeliveryState::Skipped => finished_at.or(row.waits_since()),
             DeliveryState::Dead => finished_at.or(row.dead.last().map(|dead| dead.at)),

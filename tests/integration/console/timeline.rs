@@ -105,6 +105,14 @@ async fn each_sink_keeps_its_own_time() {
 
         let shown = console.run(&["show", id]).await.stdout;
         assert!(shown.contains(&format!("{at}  delivered\n")), "{shown}");
+
+        let list = ["list", id, "--sink", "quick"];
+        let listed = console.run(&list).await.stdout;
+        assert!(listed.contains(&format!("delivered {at}")), "{listed}");
+        let list = format!("/rows?id={id}&sink=quick");
+        browser.open(&console.page(&list)).await;
+        let time = format!("td time[datetime='{at}']");
+        assert_eq!(browser.texts(&time).await.len(), 1);
         step
     };
     let before = [step(&ids[0]).await, step(&ids[1]).await];

@@ -360,6 +360,7 @@ impl MongoStore {
             },
             is_toa_managed: self.is_toa_managed(raw),
             has_sink: false,
+            ended_at: None,
             later_routes: Vec::new(),
             state: DeliveryState::Pending,
             kind: if row.name.is_some() && !has_state {

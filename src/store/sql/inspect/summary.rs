@@ -79,6 +79,7 @@ impl Table {
             is_toa_managed: false,
             kind: EventKind::Named,
             has_sink: false,
+            ended_at: None,
             later_routes: Vec::new(),
             state: DeliveryState::Pending,
             problem: None,
