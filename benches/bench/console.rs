@@ -6,9 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bson::{DateTime, doc};
+use bson::doc;
 use tempfile::NamedTempFile;
-use test_support::{EVENT, Store as Seeder, event, eventually, now_millis, ports, state, with};
+use test_support::{eventually, ports, state, with};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -18,12 +18,11 @@ use tokio::{
 
 use crate::{
     Scale, TIMEOUT,
-    broker::Queue,
+    actions::seed_dead,
     mongo::{Mongo, MongoDb, row},
-    postgres::{Postgres, PostgresDb},
     report::{Metric, Samples},
     sidecar::Launch,
-    store::{BATCH_SIZE, Db, Store},
+    store::{Db, Store},
 };
 
 const PAGES: [&str; 19] = [
@@ -79,36 +78,15 @@ pub async fn drain(size: &Scale) -> Vec<Metric> {
     vec![Metric::from_pairs("drain-watched", "rows/s", &pairs)]
 }
 
-pub async fn dead_pages(size: &Scale) -> Vec<Metric> {
-    let store = Mongo::start().await;
-    let seeder = |db: &MongoDb| {
-        let outbox = db.rows().name().to_owned();
-        (Seeder::Mongo(db.database.clone()), outbox)
-    };
-    compare_dead_pages(&store, size, seeder).await
-}
-
-pub async fn postgres_dead_pages(size: &Scale) -> Vec<Metric> {
-    let store = Postgres::start().await;
-    let seeder = |db: &PostgresDb| (Seeder::Sql(db.database.clone()), "outbox".to_owned());
-    compare_dead_pages(&store, size, seeder).await
-}
-
 /// Measures a page of dead letters in a large outbox. The baseline has a tenth as many.
-///
-/// `seeder` returns the database and the name of the outbox.
-async fn compare_dead_pages<S: Store>(
-    store: &S,
-    size: &Scale,
-    seeder: impl Fn(&S::Db<Queue>) -> (Seeder, String),
-) -> Vec<Metric> {
+pub async fn dead_pages<S: Store>(size: &Scale) -> Vec<Metric> {
+    let store = &S::start().await;
     let rows = size.rows(200_000, 200_000);
     let tokens = token_file();
     let mut consoles = Vec::new();
     for rows in [rows, rows / 10] {
         let db = store.create_db(&Launch::new()).await;
-        let (seeder, outbox) = seeder(&db);
-        seed_dead(&seeder, &outbox, rows).await;
+        seed_dead(&db, rows).await;
 
         let (child, port) = start_console(db.url(), &tokens).await;
         // The first requests open connections and fill caches.
@@ -129,26 +107,6 @@ async fn compare_dead_pages<S: Store>(
         Metric::from_pairs(format!("{}{name}", S::PREFIX), "ms", pairs).note(&note)
     };
     vec![metric("dead-page-cpu", &cpu), metric("dead-page", &latency)]
-}
-
-/// Inserts dead letters that end now. As a relay records them, each batch has one time.
-async fn seed_dead(seeder: &Seeder, outbox: &str, rows: usize) {
-    let batches = rows.div_ceil(BATCH_SIZE);
-    let now = now_millis();
-    for age in (0..batches).rev() {
-        let at = DateTime::from_millis(now - 1000 * age as i64);
-        let dead = state::dead_fields_at(["amqp/*"], at);
-        let batch: Vec<_> = (0..BATCH_SIZE)
-            .map(|_| with(event(EVENT, doc! {}), dead.clone()))
-            .collect();
-        seeder.insert(outbox, &batch).await;
-    }
-
-    // Keeps the maintenance of these writes from being counted.
-    if let Seeder::Sql(database) = seeder {
-        database.execute("VACUUM ANALYZE").await;
-        database.execute("CHECKPOINT").await;
-    }
 }
 
 /// The mean cost of a page.

@@ -7,6 +7,7 @@
 //! Each result is the median over rounds, with a confidence interval. Every benchmark uses the
 //! [standard workload](workload) and starts its own database server.
 
+mod actions;
 mod broker;
 mod compare;
 mod components;
@@ -169,9 +170,15 @@ const BENCHES: &[Bench] = &[
     }),
     full("console", |size| Box::pin(console::pages(size))),
     full("console-drain", |size| Box::pin(console::drain(size))),
-    full("dead-page", |size| Box::pin(console::dead_pages(size))),
+    full("dead-page", |size| {
+        Box::pin(console::dead_pages::<Mongo>(size))
+    }),
     full("pg-dead-page", |size| {
-        Box::pin(console::postgres_dead_pages(size))
+        Box::pin(console::dead_pages::<Postgres>(size))
+    }),
+    full("actions", |size| Box::pin(actions::run::<Mongo>(size))),
+    full("pg-actions", |size| {
+        Box::pin(actions::run::<Postgres>(size))
     }),
     full("many", |size| Box::pin(components::run(size))),
     #[cfg(feature = "aws")]

@@ -29,7 +29,7 @@ pub struct Run {
     /// Bytes of WAL or oplog per event.
     log_bytes: f64,
     /// CPU microseconds per event.
-    database_cpu: f64,
+    pub database_cpu: f64,
     broker_cpu: f64,
     pub relay_cpu: f64,
     /// Peak resident memory of the relay's process, in MiB.

@@ -248,6 +248,11 @@ impl<D: Destination> Db for MongoDb<D> {
         format!("mongodb://127.0.0.1:{proxy_port}/{name}?directConnection=true")
     }
 
+    fn seeder(&self) -> (test_support::Store, String) {
+        let store = test_support::Store::Mongo(self.database.clone());
+        (store, self.rows().name().to_owned())
+    }
+
     fn with_text_payloads(mut self) -> Self {
         self.payload = Payload::Text;
         self

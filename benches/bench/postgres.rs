@@ -167,7 +167,7 @@ impl Store for Postgres {
 
 #[derive(Clone)]
 pub struct PostgresDb<D = Queue> {
-    pub database: TestDatabase,
+    database: TestDatabase,
     pub pool: PgPool,
     destination: D,
 }
@@ -204,6 +204,11 @@ impl<D: Destination> Db for PostgresDb<D> {
 
     fn url_via(&self, proxy_port: u16) -> String {
         self.database.url_via(proxy_port)
+    }
+
+    fn seeder(&self) -> (test_support::Store, String) {
+        let store = test_support::Store::Sql(self.database.clone());
+        (store, "outbox".to_owned())
     }
 
     fn with_text_payloads(self) -> Self {

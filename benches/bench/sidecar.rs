@@ -162,10 +162,18 @@ impl Launch {
         start.elapsed()
     }
 
-    async fn run_to_end(&self, command: Command) {
+    /// Runs the command that `args` start with, and returns its output.
+    pub async fn run(&self, url: &str, args: &[&str]) -> String {
+        let mut command = self.command(args[0], url);
+        command.args(&args[1..]);
+        self.run_to_end(command).await
+    }
+
+    async fn run_to_end(&self, command: Command) -> String {
         let output = tokio::process::Command::from(command).output().await;
         let output = output.unwrap_or_else(|error| panic!("{:?}: {error}", self.binary));
         assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     fn command(&self, name: &str, url: &str) -> Command {

@@ -73,6 +73,9 @@ pub trait Db: Sized {
 
     fn url_via(&self, proxy_port: u16) -> String;
 
+    /// Returns the database and the name of the outbox, to insert rows in any delivery state.
+    fn seeder(&self) -> (test_support::Store, String);
+
     /// Stores the payloads of later events as JSON text, which a relay sends without converting it.
     fn with_text_payloads(self) -> Self;
 
