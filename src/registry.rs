@@ -6,6 +6,7 @@
 //!   with their [manifests](manifest)
 //! - `{ sink }`: a pause with its [canary](admin::canary), a *hold* (which stops sending while an
 //!   operator discards deliveries) and the time of the last retry request, for all outboxes
+//! - `{ secret }`: the key with which consoles mask event data
 //! - `{ streak }`: how many messages in a row a sink has failed to deliver
 //! - `{ consumers }`: the partitions of a sink that have had [consumers]
 //! - `{ health, instance }`: the [health report](health) of a sink on one instance

@@ -17,6 +17,38 @@ use crate::{
 /// Bounds the warnings about unchanged deliveries, since each unreadable row can have its own.
 const MAX_REASONS: usize = 1000;
 
+impl Admin {
+    /// Makes the selected deliveries pending again. It does not wait for them to be sent.
+    ///
+    /// - A filter with a sink, but without ids or a state, selects that sink's dead letters.
+    /// - An id alone selects the row's unfinished deliveries, or else its skipped ones, or else all
+    ///   of them. **Repeating such a replay can therefore send duplicates.** Add
+    ///   [`StateFilter::Dead`](super::StateFilter::Dead) to make it idempotent.
+    /// - An id with a sink or an event selects those deliveries in any state, also delivered ones.
+    /// - Delivered rows match again once they are resent, so a second call sends them again unless
+    ///   [`Filter::until`] is a time before the first.
+    /// - A retrying delivery only has its backoff cleared, and so has its sink.
+    ///
+    /// A replayed event can arrive after later events of its key, even on an ordered sink.
+    /// [`Summary::warnings`] says so. See [`Action`] for errors and cancel safety.
+    pub fn replay(&self, filter: Filter) -> Action {
+        Action::new(self, RowAction::Replay, filter)
+    }
+
+    /// Marks the selected deliveries as skipped. They can be replayed until their rows expire.
+    ///
+    /// Without a state, it selects dead letters. An id also selects a row that is unreadable,
+    /// scheduled or unroutable and, with a sink, its backlog for that sink.
+    /// If a delivery is due and a relay is running, the call first holds the sink for six seconds,
+    /// so that the relay does not send what it has queued. It does not recall a message that is
+    /// being sent. A key that the delivery blocked continues within 12 poll intervals.
+    ///
+    /// See [`Action`] for errors and cancel safety.
+    pub fn discard(&self, filter: Filter) -> Action {
+        Action::new(self, RowAction::Discard, filter)
+    }
+}
+
 /// A [replay](Admin::replay) or a [discard](Admin::discard). Await it to get its [`Summary`].
 ///
 /// All rows are selected before any is changed. A delivery whose state changes in between is left
@@ -52,7 +84,7 @@ pub struct Action {
 }
 
 impl Action {
-    pub(super) fn new(admin: &Admin, operation: RowAction, filter: Filter) -> Self {
+    fn new(admin: &Admin, operation: RowAction, filter: Filter) -> Self {
         Self {
             admin: admin.clone(),
             operation,

@@ -369,8 +369,7 @@ fn replay_remedy(failure: &FailureSummary, only: &[String]) -> String {
         })
         .option("--sink", &stats.sink)
         .option("--state", state)
-        .option("--reason", &stats.cause)
-        .flags("--limit 0");
+        .option("--reason", &stats.cause);
     let replay = with_approval(replay, stats.deliveries);
     format!("{}, then run `{replay}`; {otherwise}", fix(stats.fault))
 }

@@ -5,13 +5,12 @@ use std::{fmt, slice, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Action, ActionLimits, Cursor, Filter, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause,
+    ActionLimits, Cursor, Filter, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause,
     RowDetails, RowList, Terms,
     audit::Actor,
     details::row_details,
     load_registry,
     preview::Preview,
-    replay::RowAction,
     rows::{Effort, load_page},
     sinks,
     status::load_status,
@@ -136,7 +135,8 @@ impl Admin {
     }
 
     /// Returns a row with the state of each of its deliveries, or `None` if it does not exist or
-    /// its retention has passed. This method is cancel safe.
+    /// its retention has passed. `id` may also be a `webhook-id` or a CloudEvents id. This method is
+    /// cancel safe.
     ///
     /// # Errors
     ///
@@ -144,36 +144,6 @@ impl Admin {
     pub async fn show(&self, id: impl ToString) -> Result<Option<RowDetails>> {
         let id = id.to_string();
         Ok(row_details(self.operator(), &id).await?.into_iter().next())
-    }
-
-    /// Makes the selected deliveries pending again. It does not wait for them to be sent.
-    ///
-    /// - A filter with a sink, but without ids or a state, selects that sink's dead letters.
-    /// - An id alone selects the row's unfinished deliveries, or else its skipped ones, or else all
-    ///   of them. **Repeating such a replay can therefore send duplicates.** Add
-    ///   [`StateFilter::Dead`](super::StateFilter::Dead) to make it idempotent.
-    /// - An id with a sink or an event selects those deliveries in any state, also delivered ones.
-    /// - Delivered rows match again once they are resent. To replay them in several calls, set
-    ///   [`Filter::until`] to a time before the first.
-    /// - A retrying delivery only has its backoff cleared, and so has its sink.
-    ///
-    /// A replayed event can arrive after later events of its key, even on an ordered sink.
-    /// [`Summary::warnings`](super::Summary::warnings) says so. See [`Action`] for errors and cancel safety.
-    pub fn replay(&self, filter: Filter) -> Action {
-        Action::new(self, RowAction::Replay, filter)
-    }
-
-    /// Marks the selected deliveries as skipped. They can be replayed until their rows expire.
-    ///
-    /// Without a state, it selects dead letters. An id also selects a row that is unreadable,
-    /// scheduled or unroutable and, with a sink, its backlog for that sink.
-    /// If a delivery is due and a relay is running, the call first holds the sink for six seconds,
-    /// so that the relay does not send what it has queued. It does not recall a message that is
-    /// being sent. A key that the delivery blocked continues within 12 poll intervals.
-    ///
-    /// See [`Action`] for errors and cancel safety.
-    pub fn discard(&self, filter: Filter) -> Action {
-        Action::new(self, RowAction::Discard, filter)
     }
 
     /// Pauses a sink or handler, and returns the pause in effect. An existing one is kept.
@@ -203,12 +173,14 @@ impl Admin {
     ///
     /// - [`Error::Setting`] for an unknown sink, another circuit id, or a backlog that exceeds
     ///   `limits` or needs an [approval](ActionLimits::approval). The sink stays paused.
-    /// - [`Error::ActionFailed`] if the wait fails. The sink is then paused again.
+    /// - [`Error::ActionFailed`] if the canary or the wait fails. The sink is then paused, with the
+    ///   same circuit id.
     /// - [`Error::Store`], after which the sink may be resumed.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future while it waits leaves the sink resumed.
+    /// Dropping the future leaves the sink paused until the canary is delivered, and resumed after
+    /// that.
     pub async fn resume(&self, sink: &str, circuit: &str, limits: ActionLimits) -> Result<bool> {
         let stop = CancellationToken::new();
         sinks::resume(

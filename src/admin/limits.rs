@@ -57,7 +57,8 @@ impl ActionLimits {
     }
 
     /// Fails unless a first row is delivered within [`max_time`](Self::max_time), or else 60
-    /// seconds. A replay changes no other row before that, and a resume restores the pause.
+    /// seconds. A replay changes no other row before that, and a resume lifts the pause for that
+    /// one message alone.
     pub fn canary(mut self, canary: bool) -> Self {
         self.canary = canary;
         self

@@ -2,11 +2,6 @@
 //!
 //! Pages are rendered on the server and work without JavaScript.
 
-#![expect(
-    refining_impl_trait_internal,
-    reason = "each view names the type of its JSON"
-)]
-
 mod action_log;
 mod actions;
 mod auth;

@@ -462,8 +462,7 @@ impl OutboxProbe {
         let discard = CliCommand::new("discard --state backlog")
             .option("--sink", &route.sink)
             .option("--event", &route.label)
-            .option("--outbox", self.name.selector())
-            .flags("--limit 0");
+            .option("--outbox", self.name.selector());
         error(
             IssueKind::UnknownSink,
             self.name.to_string(),

@@ -545,8 +545,7 @@ pub(super) fn unregistered_dead_letters(sink: &str, outbox: &OutboxName, count: 
     // Limit the command to this outbox. Others may still use a sink with this name.
     let discard = CliCommand::new("discard --state dead")
         .option("--sink", sink)
-        .option("--outbox", outbox.selector())
-        .flags("--limit 0");
+        .option("--outbox", outbox.selector());
     let remedy = format!(
         "start a relay with this sink and replay them or, if it is retired, run `{discard}`"
     );
@@ -611,7 +610,6 @@ fn select_skipped(command: CliCommand, sink: &str, cause: SkipCause) -> CliComma
         .option("--sink", sink)
         .flags("--state skipped")
         .option("--reason", cause.as_str())
-        .flags("--limit 0")
 }
 
 fn skip_row(sink: &str) -> String {

@@ -46,7 +46,7 @@ impl CliCommand {
         self
     }
 
-    /// Adds constant options, such as `--limit 0`.
+    /// Adds constant options, such as `--state skipped`.
     pub(crate) fn flags(mut self, flags: &'static str) -> Self {
         self.words.push(flags.to_owned());
         self

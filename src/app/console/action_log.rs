@@ -1,7 +1,9 @@
 //! The page of the audit log.
 
+use std::fmt::Display;
+
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Console,
@@ -55,7 +57,7 @@ impl View for ActionLog {
         Some(if is_running { 1 } else { 10 })
     }
 
-    fn to_json(&self) -> Value {
+    fn to_json(&self) -> impl Display {
         let action = |entry: &AuditEntry| {
             let result = entry.result.as_ref();
             json!({
@@ -75,7 +77,8 @@ impl View for ActionLog {
                 "failed": result.map(|result| result.has_failed),
             })
         };
-        self.entries.iter().map(action).collect()
+        let actions: Vec<_> = self.entries.iter().map(action).collect();
+        json!(actions)
     }
 
     fn render(&self, session: &Session) -> Markup {

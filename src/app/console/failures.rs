@@ -1,9 +1,9 @@
 //! The Failures page: failed deliveries grouped by cause, largest group first.
 
-use std::sync::Arc;
+use std::{fmt::Display, sync::Arc};
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Console,
@@ -58,7 +58,7 @@ impl View for Failures {
         Some(5)
     }
 
-    fn to_json(&self) -> Value {
+    fn to_json(&self) -> impl Display {
         json!(self.page())
     }
 

@@ -1,9 +1,9 @@
 //! The Overview page: the verdict, its causes, and how events flow.
 
-use std::sync::Arc;
+use std::{fmt::Display, sync::Arc};
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Console,
@@ -48,7 +48,7 @@ impl View for Overview {
         Some(5)
     }
 
-    fn to_json(&self) -> Value {
+    fn to_json(&self) -> impl Display {
         let last_hour = match &self.last_hour {
             Ok(hour) => json!(**hour),
             Err(error) => json!({ "error": error.to_string() }),

@@ -1,5 +1,7 @@
 //! HTTP responses: the page layout, JSON and errors.
 
+use std::fmt::Display;
+
 use axum::{
     http::{
         StatusCode,
@@ -11,7 +13,7 @@ use axum::{
     response::{Html, IntoResponse, Response},
 };
 use maud::{DOCTYPE, Markup, html};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{app::privacy::Privacy, error::Error};
 
@@ -19,7 +21,7 @@ use crate::{app::privacy::Privacy, error::Error};
 const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; \
     connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-pub(super) fn json_response(value: &Value) -> Response {
+pub(super) fn json_response(value: &impl Display) -> Response {
     let headers = [
         (CONTENT_TYPE, "application/json"),
         (CACHE_CONTROL, "no-store"),

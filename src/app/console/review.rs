@@ -1,7 +1,9 @@
 //! The confirmation page, which previews an action without running it.
 
+use std::fmt::Display;
+
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Console,
@@ -92,7 +94,7 @@ impl View for Review {
         self.wording().title
     }
 
-    fn to_json(&self) -> Value {
+    fn to_json(&self) -> impl Display {
         let preview = &self.preview;
         json!({
             "count": preview.count,
@@ -315,7 +317,9 @@ impl Review {
     }
 
     fn limit_inputs(&self) -> Markup {
-        let is_default = !self.is_submitted() && self.preview.count > 1;
+        // A sink's backlog can grow during the review, whereas a replay of one row is its own canary.
+        let is_useful = self.request.kind() == ActionKind::Resume || self.preview.count > 1;
+        let is_default = is_useful && !self.is_submitted();
         let has_canary = is_default || self.params.get("canary").is_some();
         let max_rows = self.params.get("max_rows");
         let approval = self.params.get("approval");

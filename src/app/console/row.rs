@@ -3,6 +3,8 @@
 //! A *delivery* is the row's event on its way to one sink. A named event has one delivery per sink.
 //! An entity change has one per sink and *label*, such as `created`.
 
+use std::fmt::Display;
+
 use maud::{Markup, html};
 use serde_json::Value;
 
@@ -54,7 +56,7 @@ impl View for RowPage {
         format!("Row {}", self.id)
     }
 
-    fn to_json(&self) -> ExactJson {
+    fn to_json(&self) -> impl Display {
         ExactJson::Array(self.rows.iter().map(RowDetails::to_json).collect())
     }
 

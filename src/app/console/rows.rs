@@ -2,7 +2,7 @@
 
 mod form;
 
-use std::sync::Arc;
+use std::{fmt::Display, sync::Arc};
 
 use axum::{
     Router,
@@ -12,7 +12,7 @@ use axum::{
     routing::get,
 };
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use self::form::SearchForm;
 use super::{
@@ -126,7 +126,7 @@ impl View for Rows {
         })
     }
 
-    fn to_json(&self) -> Value {
+    fn to_json(&self) -> impl Display {
         json!(self.page)
     }
 
@@ -161,8 +161,8 @@ impl View for InvalidSearch {
         }
     }
 
-    fn to_json(&self) -> Value {
-        Value::Null
+    fn to_json(&self) -> impl Display {
+        json!(null)
     }
 
     fn render(&self, _: &Session) -> Markup {

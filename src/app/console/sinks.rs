@@ -1,9 +1,9 @@
 //! The Sinks page: backlog and health per sink, with pause and resume controls.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Console,
@@ -36,7 +36,7 @@ impl View for Sinks {
         Some(5)
     }
 
-    fn to_json(&self) -> Value {
+    fn to_json(&self) -> impl Display {
         json!(self.0.health.sinks)
     }
 

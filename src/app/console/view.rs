@@ -2,23 +2,14 @@
 
 use std::{fmt::Display, sync::Arc};
 
-use axum::{
-    Router,
-    extract::State,
-    http::{
-        StatusCode,
-        header::{CACHE_CONTROL, CONTENT_TYPE},
-    },
-    response::Response,
-    routing::get,
-};
+use axum::{Router, extract::State, response::Response, routing::get};
 use maud::{Markup, html};
 
 use super::{
     Console,
     auth::Session,
     form::{Fields, url},
-    response::{HttpError, layout},
+    response::{HttpError, json_response, layout},
 };
 use crate::{
     admin::{Date, DeliveryState},
@@ -70,11 +61,7 @@ pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Ar
         let view = load::<V>(&console, &fields)
             .await
             .map_err(HttpError::into_json)?;
-        let headers = [
-            (CONTENT_TYPE, "application/json"),
-            (CACHE_CONTROL, "no-store"),
-        ];
-        Ok::<_, Response>((headers, format!("{}\n", view.to_json())))
+        Ok::<_, Response>(json_response(&view.to_json()))
     };
     Router::new()
         .route(path, get(page_handler::<V>))
@@ -82,14 +69,8 @@ pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Ar
 }
 
 async fn load<V: View>(console: &Console, fields: &Fields) -> Result<V, HttpError> {
-    V::load(console, fields).await.map_err(|error| {
-        let mut error = HttpError::from(error);
-        // MongoDB can echo a query, which can contain the text behind a mask.
-        if error.status == StatusCode::BAD_GATEWAY {
-            error.reason = console.privacy.message(error.reason);
-        }
-        error
-    })
+    let view = V::load(console, fields).await;
+    view.map_err(|error| HttpError::concealed(error, console.privacy))
 }
 
 /// Renders `V` as a page. Also handles POST, since proxies reject URLs longer than about 8 KB.

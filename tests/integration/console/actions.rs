@@ -140,7 +140,10 @@ async fn form_asks_for_approval_once_the_backlog_needs_it() {
     fixture.pause("shop").await;
     fixture.write(90).await;
     let console = Console::start(fixture).await;
-    console.sidecar.wait_page("/api/sinks", 200, "circuit").await;
+    console
+        .sidecar
+        .wait_page("/api/sinks", 200, "circuit")
+        .await;
 
     let circuit = console.pause_state("shop").await.unwrap().circuit;
     let query = format!("action=resume&sink=shop&circuit={circuit}");
