@@ -13,9 +13,6 @@ use crate::{
     store::inspect::StateFilter,
 };
 
-/// The parameters that may be given several times, to select any of their values.
-const LISTS: [&str; 4] = ["id", "dead_letter", "event", "label"];
-
 /// The optional inputs of the confirmation form, which a browser submits even if they are empty.
 pub(super) const OPTIONAL_INPUTS: [&str; 2] = ["max_rows", "approval"];
 
@@ -173,7 +170,7 @@ fn check_names(fields: &Fields, accepts: impl Fn(&str) -> bool) -> Result<()> {
             "this action has no such parameter; see docs/operations/console.md"
         } else if value.is_empty() && name != "csrf_token" {
             "the value is empty; give one, or omit the parameter"
-        } else if !LISTS.contains(&name) && fields.get_all(name).nth(1).is_some() {
+        } else if !Search::is_list(name) && fields.get_all(name).nth(1).is_some() {
             "this parameter may be given only once"
         } else {
             continue;

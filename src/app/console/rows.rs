@@ -44,9 +44,6 @@ use crate::{
 /// The parameters of the list itself, which are not part of its [`Search`].
 const LIST_PARAMS: [&str; 2] = ["after", "scan"];
 
-/// The parameters that may be given several times.
-const REPEATABLE_PARAMS: [&str; 4] = ["id", "dead_letter", "event", "label"];
-
 struct Rows {
     form: SearchForm,
     search: Search,
@@ -108,11 +105,6 @@ impl View for Rows {
             outboxes: search.outboxes(&outboxes),
             ..outboxes.operator()
         };
-        if let (Some(name), []) = (fields.get("outbox"), operator.outboxes) {
-            let expected = "unknown outbox; expected one that the overview lists";
-            return Err(invalid_arg("outbox", name, expected));
-        }
-
         let filter = list_filter(&search);
         let query = console.privacy.resolve(operator.outboxes, &filter).await?;
         let page = load_page(operator, &registry, &query, after.as_ref(), effort).await?;
@@ -175,7 +167,7 @@ fn check_params(fields: &Fields, filter: &RowQuery) -> Result<()> {
     for (name, value) in fields.iter() {
         let problem = if !Search::is_param(name) && !LIST_PARAMS.contains(&name) {
             "unknown parameter; use those of the search form, and `after` for the next page"
-        } else if !REPEATABLE_PARAMS.contains(&name) && fields.get_all(name).count() > 1 {
+        } else if !Search::is_list(name) && fields.get_all(name).count() > 1 {
             "it is given more than once; keep one"
         } else if name == "dead_letter" && filter.state() != StateFilter::Dead {
             "it applies only to the state dead"

@@ -82,7 +82,12 @@ impl Search {
     pub(super) fn resolve(mut self, outboxes: &Outboxes) -> Result<Self> {
         if let Some(value) = self.params.get("outbox") {
             let name = outboxes.names.get(&outboxes.table("outbox", value)?);
+            let value = value.to_owned();
             self.params = self.params.with("outbox", name.selector());
+            if self.outboxes(outboxes).is_empty() {
+                let expected = "unknown outbox; expected one that the overview lists";
+                return Err(invalid_arg("outbox", &value, expected));
+            }
         }
         for (outbox, ..) in &mut self.filter.dead_letters {
             *outbox = outboxes.table("dead_letter", outbox)?;
@@ -136,6 +141,11 @@ impl Search {
     /// Returns `true` if [`parse`](Self::parse) reads the parameter `name`.
     pub(super) fn is_param(name: &str) -> bool {
         name == "older_than" || PARAMS.contains(&name)
+    }
+
+    /// Returns `true` if the parameter `name` may be repeated, to select any of its values.
+    pub(super) fn is_list(name: &str) -> bool {
+        matches!(name, "id" | "dead_letter" | "event" | "label")
     }
 
     pub(super) fn params(&self) -> &Fields {

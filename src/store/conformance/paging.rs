@@ -119,7 +119,9 @@ impl Outbox {
             _ => {
                 for row in &rows {
                     let replay = match row.state(route) {
-                        RouteState::Dead(letter) => Transition::Replay(letter),
+                        RouteState::Dead(letter) => {
+                            Transition::Replay(&letter.route, std::slice::from_ref(&letter.at))
+                        }
                         _ => Transition::Reopen(route),
                     };
                     self.fixture.apply(&[&row.id], replay).await;
@@ -237,7 +239,7 @@ async fn replay_and_finish(fixture: &Fixture, row: RowSummary) {
             };
             let error = "400".into();
             (
-                Transition::Replay(letter),
+                Transition::Replay(&letter.route, std::slice::from_ref(&letter.at)),
                 DeliveryUpdate::Dead { attempt, error },
             )
         }

@@ -64,6 +64,7 @@ async fn malformed_request_is_refused_and_changes_nothing() {
         ("", "action=discard", "all"),
         ("", "action=discard&sink=shop&sink=other", "sink"),
         ("", "action=discard&action=replay&sink=shop", "action"),
+        ("", "action=discard&outbox=unknown_outbox", "outbox"),
         ("?id=7", "action=discard&sink=shop", "id"),
         ("", "action=replay&sink=shop&canary=0", "canary"),
         ("", "action=replay&sink=shop&max_rows=", "max_rows"),

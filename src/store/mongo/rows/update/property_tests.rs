@@ -15,7 +15,7 @@ use crate::{
     model::{
         failure::{Fault, Reason},
         row::{Date, now_millis},
-        transition::{Waiting, apply::RowState, history::HistoryEntry},
+        transition::{DeadDelivery, Waiting, apply::RowState, history::HistoryEntry},
     },
     store::{
         Store, any_rows,
