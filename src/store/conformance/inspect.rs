@@ -419,6 +419,8 @@ async fn search_crosses_slices_unless_the_key_is_indexed() {
     let mut recent = parse_filter("--state all --key чай");
     recent.newest = true;
     recent.is_bounded = true;
+    // MongoDB extends each slice to the end of a time, so examine the window as one.
+    recent.limit = SCAN_WINDOW as u32;
     assert_eq!(coverage(&recent).await, Coverage::Partial);
     let found = fixture.query(&recent).await;
     assert!(found.ends_with(&expected[6..]) && !found.contains(&ids[0]));
