@@ -64,7 +64,7 @@ impl Row {
 /// Tells a row from other rows that had or will have its id, as after a failover or truncation.
 ///
 /// It is computed from fields that are set when the row is inserted, and that we never update.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
 pub(crate) struct Stamp(pub(crate) i64);
 
 impl Stamp {
@@ -81,7 +81,7 @@ impl Stamp {
 }
 
 /// Refers to a row that was read. Ids can repeat, so remember this rather than the id.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
 pub(crate) struct RowRef<Id = RowId> {
     pub(crate) id: Id,
     /// `None` refers to any row with the id. A row that can be delivered has a stamp.

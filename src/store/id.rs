@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use bson::{Bson, spec::BinarySubtype};
+use bson::{Bson, Document, doc, spec::BinarySubtype};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
 use crate::model::{
     extended_json,
@@ -67,6 +68,23 @@ impl StoredId {
 impl From<RowId> for StoredId {
     fn from(id: RowId) -> Self {
         Self::Valid(id)
+    }
+}
+
+/// Writes the bytes of a BSON document, since only BSON keeps the type of every id.
+impl Serialize for StoredId {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        let bytes = doc! { "": self.to_bson() }.to_vec();
+        output.serialize_bytes(&bytes.map_err(ser::Error::custom)?)
+    }
+}
+
+impl<'de> Deserialize<'de> for StoredId {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let bytes = <&[u8]>::deserialize(input)?;
+        let mut document = Document::from_reader(bytes).map_err(de::Error::custom)?;
+        let id = document.remove("").ok_or(de::Error::missing_field("id"))?;
+        Ok(Self::from_bson(id))
     }
 }
 

@@ -106,20 +106,20 @@ pub(crate) trait Inspector: Send + Sync {
         Ok(KeyWalk::new(search, filter.clone(), start).into_stream())
     }
 
-    /// Returns the rows of a [`walk`](Self::walk) from the start, for a [`MergedStream`].
+    /// Returns the rows of a [`walk`](Self::walk) from the start.
     async fn query<'a>(
         &'a self,
         component: &str,
         filter: &RowQuery,
         routes: &[KnownRoute],
-    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
+    ) -> Result<BoxStream<'a, Result<RowMatch>>> {
         let start = Start {
             window: filter.window(),
             ..Start::default()
         };
         let visits = self.walk(component, filter, routes, start).await?;
         let rows = visits.try_filter_map(|visit| ready(Ok(visit.row)));
-        Ok(vec![rows.boxed()])
+        Ok(rows.boxed())
     }
 
     /// Returns which rows [`query`](Self::query) examines, given that `filter` may be bounded.

@@ -16,7 +16,6 @@ pub(super) struct PlanItem {
     pub(super) id: String,
     /// The name of a named event.
     pub(super) name: Option<String>,
-    #[serde(with = "row_ref")]
     pub(super) stored: RowRef<StoredId>,
     pub(super) bytes: u64,
     /// Why the row is unreadable, if it is.
@@ -91,35 +90,5 @@ mod route_id {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<RouteId, D::Error> {
         let (sink, label) = <(String, String)>::deserialize(input)?;
         Ok(RouteId::new(&sink, &label))
-    }
-}
-
-/// Encodes a reference as a BSON document, since only BSON keeps the type of every id.
-mod row_ref {
-    use bson::{Document, doc};
-    use serde::{Deserialize, Deserializer, Serializer, de, ser};
-
-    use crate::{
-        model::row::{RowRef, Stamp},
-        store::StoredId,
-    };
-
-    pub(super) fn serialize<S: Serializer>(
-        row: &RowRef<StoredId>,
-        output: S,
-    ) -> Result<S::Ok, S::Error> {
-        let document = doc! { "id": row.id.to_bson(), "stamp": row.stamp.map(|stamp| stamp.0) };
-        output.serialize_bytes(&document.to_vec().map_err(ser::Error::custom)?)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        input: D,
-    ) -> Result<RowRef<StoredId>, D::Error> {
-        let bytes = <&[u8]>::deserialize(input)?;
-        let mut document = Document::from_reader(bytes).map_err(de::Error::custom)?;
-        Ok(RowRef {
-            id: StoredId::from_bson(document.remove("id").unwrap_or_default()),
-            stamp: document.get_i64("stamp").ok().map(Stamp),
-        })
     }
 }

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use futures::{StreamExt, TryStreamExt};
+
 use crate::{
     error::Result,
     model::{
@@ -18,7 +20,7 @@ use crate::{
     sink::DEFAULT_SINK,
     store::{
         StoreRef,
-        inspect::{MergedStream, RouteState, RowMatch, RowQuery, StateFilter},
+        inspect::{RouteState, RowMatch, RowQuery, StateFilter},
     },
 };
 
@@ -130,15 +132,8 @@ async fn sample(store: &StoreRef, outbox: &OutboxName) -> Result<Vec<RowMatch>> 
         is_bounded: true,
         ..RowQuery::default()
     };
-    let streams = store.query(&outbox.name, &filter, &[]).await?;
-    let sort_key = |matched: &RowMatch| filter.sort_key(&matched.row);
-    let mut matches = MergedStream::new(streams, sort_key, SAMPLE_ROWS.into()).await?;
-
-    let mut rows = Vec::new();
-    while let Some(row) = matches.next().await? {
-        rows.push(row);
-    }
-    Ok(rows)
+    let rows = store.query(&outbox.name, &filter, &[]).await?;
+    rows.take(SAMPLE_ROWS as usize).try_collect().await
 }
 
 /// Returns `true` if `route` has had the row, whatever became of its message.

@@ -293,16 +293,14 @@ impl Fixture {
             since: Some(Date(0)),
         });
 
-        let mut rows = Vec::new();
-        for stream in self.store.query("tea.pots", filter, &routes).await.unwrap() {
-            let matches: Vec<_> = stream.try_collect().await.unwrap();
-            assert!(
-                filter.order() == ListOrder::PrimaryKey
-                    || matches.is_sorted_by_key(|matched| filter.sort_key(&matched.row)),
-                "{filter:?}"
-            );
-            rows.extend(matches.into_iter().map(|matched| matched.row.id));
-        }
+        let stream = self.store.query("tea.pots", filter, &routes).await.unwrap();
+        let matches: Vec<_> = stream.try_collect().await.unwrap();
+        assert!(
+            filter.order() == ListOrder::PrimaryKey
+                || matches.is_sorted_by_key(|matched| filter.sort_key(&matched.row)),
+            "{filter:?}"
+        );
+        let rows: Vec<_> = matches.into_iter().map(|matched| matched.row.id).collect();
         sorted(rows)
     }
 }

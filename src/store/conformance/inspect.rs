@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::store::{
-    inspect::{Coverage, DeliveryState, RowMatch, SCAN_WINDOW, StateFilter},
+    inspect::{Coverage, DeliveryState, SCAN_WINDOW, StateFilter},
     state::sanitize_error,
 };
 
@@ -446,16 +446,9 @@ async fn list_for(
     let routes: Vec<_> = labels.iter().map(to_route).collect();
 
     let query = fixture.store.query("tea.pots", &filter, &routes);
-    let mut rows = Vec::new();
-    for stream in query.await.unwrap() {
-        let matches: Vec<RowMatch> = stream.try_collect().await.unwrap();
-        rows.extend(
-            matches
-                .iter()
-                .map(|matched| (matched.row.id.clone(), matched.state)),
-        );
-    }
-    rows
+    let rows = query.await.unwrap();
+    let states = rows.map_ok(|matched| (matched.row.id, matched.state));
+    states.try_collect().await.unwrap()
 }
 
 #[store_test(mongodb, sql, quick, core, every_store)]

@@ -3,20 +3,16 @@
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use bson::Bson;
+use serde::{Deserialize, Serialize};
 
-use super::{Place, PrimaryKey, RowQuery};
+use super::{Place, RowQuery};
 use crate::{
     error::{Error, Result},
-    model::{
-        canonical,
-        row::{Date, RowId},
-    },
-    store::StoredId,
+    model::{canonical, row::Date},
 };
 
 /// Stands for an outbox. It is shorter than the name, since a URL may have many.
-type OutboxHash = [u8; 6];
+type OutboxHash = u64;
 
 /// The position after a page of a list. See [`Admin::list_after`](crate::admin::Admin::list_after).
 ///
@@ -33,7 +29,7 @@ pub struct Cursor {
 }
 
 /// The position of a list in one outbox. The default is its start.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Mark {
     /// The list is complete up to and including this place.
     pub(super) after: Option<Place>,
@@ -42,7 +38,7 @@ pub(crate) struct Mark {
 }
 
 /// A position among the rows of a key that lie between [`Mark::after`] and `end`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct KeyMark {
     /// Where the search for them stopped, unless it was complete.
     pub(super) end: Option<Place>,
@@ -50,7 +46,7 @@ pub(super) struct KeyMark {
 }
 
 /// A place in sequence order. Rows without a number follow, in the order they became due.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub(super) struct KeyPlace {
     pub(super) seq: i64,
     pub(super) due: Place,
@@ -97,7 +93,7 @@ fn order_code(filter: &RowQuery) -> u8 {
 
 fn hash(outbox: &str) -> OutboxHash {
     let digest = canonical::digest(outbox.as_bytes());
-    std::array::from_fn(|index| digest[index])
+    u64::from_be_bytes(std::array::from_fn(|index| digest[index]))
 }
 
 fn invalid(problem: &str) -> Error {
@@ -108,14 +104,9 @@ fn invalid(problem: &str) -> Error {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut writer = Writer(vec![self.order]);
-        writer.number(self.started.0);
-        writer.number(self.marks.len() as i64);
-        for (outbox, mark) in &self.marks {
-            writer.0.extend(outbox);
-            writer.mark(mark);
-        }
-        f.write_str(&URL_SAFE_NO_PAD.encode(writer.0))
+        let fields = (self.order, self.started.0, &self.marks);
+        let bytes = rmp_serde::to_vec(&fields).map_err(|_| fmt::Error)?;
+        f.write_str(&URL_SAFE_NO_PAD.encode(bytes))
     }
 }
 
@@ -125,143 +116,22 @@ impl FromStr for Cursor {
     /// Returns [`Error::Setting`] unless `text` is that of a cursor.
     fn from_str(text: &str) -> Result<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok();
-        let cursor = bytes.and_then(|bytes| Reader(&bytes).cursor());
-        cursor.ok_or_else(|| invalid("it is not a whole cursor"))
-    }
-}
-
-/// The first byte of an encoded [`PrimaryKey`].
-mod tag {
-    pub(super) const SERIAL: u8 = 0;
-    pub(super) const UUID: u8 = 1;
-    pub(super) const TEXT: u8 = 2;
-    pub(super) const EXTENDED_JSON: u8 = 3;
-}
-
-struct Writer(Vec<u8>);
-
-impl Writer {
-    fn number(&mut self, number: i64) {
-        self.0.extend(number.to_be_bytes());
-    }
-
-    fn text(&mut self, tag: u8, text: &str) {
-        self.0.push(tag);
-        self.0.extend((text.len() as u32).to_be_bytes());
-        self.0.extend(text.as_bytes());
-    }
-
-    fn optional<T>(&mut self, value: Option<&T>, write: impl FnOnce(&mut Self, &T)) {
-        self.0.push(value.is_some().into());
-        if let Some(value) = value {
-            write(self, value);
-        }
-    }
-
-    fn place(&mut self, place: &Place) {
-        self.number(place.time);
-        match &place.key {
-            PrimaryKey::Serial(id) => {
-                self.0.push(tag::SERIAL);
-                self.number(*id);
-            }
-            PrimaryKey::Stored(StoredId::Valid(RowId::Uuid(id))) => {
-                self.0.push(tag::UUID);
-                self.0.extend(id.as_bytes());
-            }
-            PrimaryKey::Stored(StoredId::Valid(RowId::Text(id))) => self.text(tag::TEXT, id),
-            PrimaryKey::Stored(id) => {
-                let json = id.to_bson().into_canonical_extjson();
-                self.text(tag::EXTENDED_JSON, &json.to_string());
-            }
-        }
-    }
-
-    fn mark(&mut self, mark: &Mark) {
-        self.optional(mark.after.as_ref(), Self::place);
-        self.optional(mark.in_key.as_ref(), |writer, mark| {
-            writer.optional(mark.end.as_ref(), Self::place);
-            writer.number(mark.last.seq);
-            writer.place(&mark.last.due);
-        });
-    }
-}
-
-/// Each method returns `None` if the bytes are not what [`Writer`] produces.
-struct Reader<'a>(&'a [u8]);
-
-impl<'a> Reader<'a> {
-    fn bytes<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.0.split_off(..N)?.try_into().ok()
-    }
-
-    fn byte(&mut self) -> Option<u8> {
-        self.bytes().map(u8::from_be_bytes)
-    }
-
-    fn number(&mut self) -> Option<i64> {
-        self.bytes().map(i64::from_be_bytes)
-    }
-
-    fn text(&mut self) -> Option<&'a str> {
-        let length = u32::from_be_bytes(self.bytes()?);
-        str::from_utf8(self.0.split_off(..length as usize)?).ok()
-    }
-
-    fn optional<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
-        match self.byte()? {
-            0 => Some(None),
-            _ => read(self).map(Some),
-        }
-    }
-
-    fn place(&mut self) -> Option<Place> {
-        let time = self.number()?;
-        let key: Bson = match self.byte()? {
-            tag::SERIAL => self.number()?.into(),
-            tag::UUID => bson::Uuid::from_bytes(self.bytes()?).into(),
-            tag::TEXT => self.text()?.into(),
-            tag::EXTENDED_JSON => {
-                let json: serde_json::Value = serde_json::from_str(self.text()?).ok()?;
-                json.try_into().ok()?
-            }
-            _ => return None,
-        };
-        let key = PrimaryKey::from_bson(key);
-        Some(Place { time, key })
-    }
-
-    fn mark(&mut self) -> Option<Mark> {
-        let after = self.optional(Self::place)?;
-        let in_key = self.optional(|reader| {
-            let end = reader.optional(Self::place)?;
-            let last = KeyPlace {
-                seq: reader.number()?,
-                due: reader.place()?,
-            };
-            Some(KeyMark { end, last })
-        })?;
-        Some(Mark { after, in_key })
-    }
-
-    fn cursor(mut self) -> Option<Cursor> {
-        let mut cursor = Cursor {
-            order: self.byte()?,
-            started: Date(self.number()?),
-            marks: BTreeMap::new(),
-        };
-        for _ in 0..self.number()? {
-            cursor.marks.insert(self.bytes()?, self.mark()?);
-        }
-        self.0.is_empty().then_some(cursor)
+        let fields = bytes.and_then(|bytes| rmp_serde::from_slice(&bytes).ok());
+        let (order, started, marks) = fields.ok_or_else(|| invalid("it is not a whole cursor"))?;
+        Ok(Self {
+            order,
+            started: Date(started),
+            marks,
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bson::{doc, oid::ObjectId};
+    use bson::{Bson, doc, oid::ObjectId};
 
     use super::*;
+    use crate::store::{StoredId, inspect::PrimaryKey};
 
     #[test]
     fn text_round_trips_only_if_it_is_whole() {

@@ -3,11 +3,12 @@
 use std::cmp::Ordering;
 
 use bson::Bson;
+use serde::{Deserialize, Serialize};
 
 use crate::store::StoredId;
 
 /// A place in the list of one outbox.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub(crate) struct Place {
     /// In Unix milliseconds, or [`UNDATED`](Self::UNDATED).
     pub(crate) time: i64,
@@ -20,7 +21,8 @@ impl Place {
 }
 
 /// The `id` of a SQL row or the `_id` of a MongoDB row, ordered as the server orders it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(untagged)]
 pub(crate) enum PrimaryKey {
     Serial(i64),
     Stored(StoredId),

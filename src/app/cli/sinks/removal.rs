@@ -245,14 +245,13 @@ async fn count_scheduled(store: &StoreRef, removed: &[RouteId], kept: &[RouteId]
     };
 
     let mut count = 0;
-    for mut rows in store.query(store.name(), &filter, &[]).await? {
-        while count < MAX_COUNT
-            && let Some(matched) = rows.try_next().await?
-        {
-            let name = matched.row.name.as_deref();
-            if removed.iter().any(|route| is_lost(name, route, kept)) {
-                count += 1;
-            }
+    let mut rows = store.query(store.name(), &filter, &[]).await?;
+    while count < MAX_COUNT
+        && let Some(matched) = rows.try_next().await?
+    {
+        let name = matched.row.name.as_deref();
+        if removed.iter().any(|route| is_lost(name, route, kept)) {
+            count += 1;
         }
     }
     Ok(count)
