@@ -42,6 +42,9 @@ async fn rows_are_changed_in_batches() {
     fixture.register("till/*").await;
     insert_dead(&fixture, "till/*", 1500).await;
     let database = fixture.mongo();
+    // By default, the profiler keeps only the last megabyte.
+    let profile = database.create_collection("system.profile");
+    profile.capped(true).size(256 << 20).await.unwrap();
     database.run_command(doc! { "profile": 2 }).await.unwrap();
 
     for command in [
