@@ -65,8 +65,9 @@ impl Admin {
 ///   invalid as for [`Admin::list`], if a discard selects delivered rows, or if a replay needs an
 ///   [approval](ActionLimits::approval).
 /// - [`Error::Unsupported`] if a newer release has upgraded the outbox's format.
-/// - [`Error::ActionFailed`] if the [canary](ActionLimits::canary) is not delivered, the
-///   temporary file cannot be written, or an operator stops the action in the console.
+/// - [`Error::ActionFailed`] if the [canary](ActionLimits::canary) is not delivered or its sink
+///   is paused, the temporary file cannot be written, or an operator stops the action in the
+///   console.
 /// - [`Error::Store`] if the database fails. Some deliveries may have been changed.
 ///
 /// # Cancel safety
@@ -109,7 +110,7 @@ impl Action {
     async fn run(self) -> Result<Summary> {
         let admin = &self.admin;
         let filter = self.filter.validate()?;
-        let mut plan = Plan::new(admin.operator(), self.operation, filter).await?;
+        let mut plan = Plan::new(admin.operator(), self.operation, filter, &self.limits).await?;
         let mut reasons = BTreeSet::new();
         let report = |_: &str, route: &RouteId, skipped: Option<&SkipReason>| {
             if reasons.len() < MAX_REASONS {
@@ -117,10 +118,10 @@ impl Action {
             }
         };
         if self.dry_run {
-            plan.dry_run(&self.limits, report)?;
+            plan.dry_run(report)?;
         } else {
             let stop = CancellationToken::new();
-            plan.run(&self.limits, &admin.actor, &stop, report).await?;
+            plan.run(&admin.actor, &stop, report).await?;
             if stop.is_cancelled() {
                 let counts = plan.describe(false);
                 let problem = format!("an operator stopped the action in the console; {counts}");

@@ -24,6 +24,9 @@ use crate::{
 
 pub(crate) use page::{FailureCursor, FailurePage};
 
+/// These statuses find fault with a message, so their responses differ by cause even in an outage.
+const MESSAGE_STATUSES: [&str; 3] = ["400", "409", "422"];
+
 /// Deliveries with the same sink, cause and state, across all outboxes. At most [`MAX_COUNT`]
 /// failed rows are counted per outbox.
 #[derive(Debug, Serialize)]
@@ -160,6 +163,7 @@ fn outbox_groups(
         let status = cause::http_status(&reason.error).filter(|_| mask.is_none());
         let covers_reason = |group: &FailureSummary| {
             let is_alike = group.likely_cause == likely_cause
+                && status.is_none_or(|status| !MESSAGE_STATUSES.contains(&status))
                 && (status.is_none() || status == cause::http_status(&group.reason.error));
             is_alike || cause::leads_to(&cause, &group.reason.cause)
         };

@@ -21,7 +21,7 @@ use std::collections::{BTreeSet, HashMap};
 use serde::Serialize;
 
 use self::{item::PlanItem, select::Selection, spool::Spool};
-use super::{Operator, Terms, invalid_arg, load_registry, sinks::require_sink};
+use super::{ActionLimits, Operator, Terms, invalid_arg, load_registry, sinks::require_sink};
 use crate::{
     error::Result,
     registry::RegistrySnapshot,
@@ -99,7 +99,7 @@ pub struct Summary {
     /// The selected deliveries that could not be changed.
     pub skipped: u64,
     /// The matching deliveries that were not reached because of the
-    /// [`ActionLimits`](super::ActionLimits), or `None` if the selection was
+    /// [`ActionLimits`], or `None` if the selection was
     /// [`truncated`](Self::truncated): more remain than were counted.
     pub remaining: Option<u64>,
     /// Whether more rows match than the filter's [limit](super::Filter::limit) allowed.
@@ -120,6 +120,7 @@ pub(crate) struct Plan<'a> {
     operator: Operator<'a>,
     /// The filter as it was given.
     requested: RowQuery,
+    limits: ActionLimits,
     registry: RegistrySnapshot,
     /// The rows that remain to be changed. Those of a page are in one outbox.
     items: Spool,
@@ -129,8 +130,10 @@ pub(crate) struct Plan<'a> {
     named: HashMap<String, bool>,
     /// The sinks that a replay sends to, or whose backlog a discard changes.
     sinks: BTreeSet<String>,
-    /// The number of selected rows with a delivery that had ended.
+    /// The number of rows within the limits whose replay sends a delivery that had ended.
     resent_rows: u64,
+    /// A paused sink that a replay sends to.
+    paused_sink: Option<String>,
     /// Whether the plan discards an outstanding delivery.
     drops_events: bool,
     /// Whether the plan discards an outstanding delivery to a key-ordered sink.
@@ -156,6 +159,7 @@ impl<'a> Plan<'a> {
         operator: Operator<'a>,
         operation: RowAction,
         requested: RowQuery,
+        limits: &ActionLimits,
     ) -> Result<Self> {
         operation.check(&requested, operator.terms)?;
         let registry = load_registry(operator.database, operator.outboxes).await?;
@@ -168,12 +172,14 @@ impl<'a> Plan<'a> {
             operation,
             operator,
             requested,
+            limits: limits.clone(),
             registry,
             items: Spool::default(),
             changed: None,
             named: HashMap::new(),
             sinks: BTreeSet::new(),
             resent_rows: 0,
+            paused_sink: None,
             drops_events: false,
             unblocks_key: false,
             selected: 0,
@@ -204,29 +210,42 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Returns the [`summary`](Self::summary) as a sentence.
-    pub(crate) fn describe(&self, dry_run: bool) -> String {
-        let summary = &self.summary;
-        let is_retry = summary.rows > 0 && self.resent_rows == 0;
-        let verb = match (self.operation, dry_run) {
+    fn verb(&self, dry_run: bool) -> &'static str {
+        let is_retry = self.summary.rows > 0 && self.resent_rows == 0;
+        match (self.operation, dry_run) {
             (RowAction::Replay, false) if is_retry => "cleared any backoff of",
             (RowAction::Replay, true) if is_retry => "would clear any backoff of",
             (RowAction::Replay, false) => "replayed",
             (RowAction::Replay, true) => "would replay",
             (RowAction::Discard, false) => "discarded",
             (RowAction::Discard, true) => "would discard",
-        };
+        }
+    }
 
+    /// Returns the [`summary`](Self::summary) as a sentence.
+    pub(crate) fn describe(&self, dry_run: bool) -> String {
+        let summary = &self.summary;
         format!(
-            "{verb} {} ({}, {}); {} unchanged, {} remaining",
+            "{} {} ({}, {}); {}",
+            self.verb(dry_run),
             plural(summary.rows, "row"),
             plural(summary.deliveries, "delivery"),
             plural(summary.bytes, "byte"),
-            plural(summary.skipped, "delivery"),
-            summary
-                .remaining
-                .map_or("more".into(), |count| count.to_string()),
+            self.describe_rest(),
         )
+    }
+
+    /// Describes the result for the audit log, in which the console may mask a parenthesis.
+    fn describe_outcome(&self) -> String {
+        let rows = plural(self.summary.rows, "row");
+        format!("{} {rows}; {}", self.verb(false), self.describe_rest())
+    }
+
+    fn describe_rest(&self) -> String {
+        let unchanged = plural(self.summary.skipped, "delivery");
+        let remaining = self.summary.remaining;
+        let remaining = remaining.map_or("more".into(), |count| count.to_string());
+        format!("{unchanged} unchanged, {remaining} remaining")
     }
 
     /// Returns an error message for each id in the filter whose row was not changed.
@@ -260,7 +279,8 @@ impl<'a> Plan<'a> {
                 Some(true) => None,
                 Some(false) => Some(format!("{id}: nothing was changed")),
                 None => Some(format!(
-                    "{id}: no such row, or {mismatch}; pass the whole id, and see `{show}`"
+                    "{id}: no such row, or {mismatch}; pass the whole row id, which `{show}` \
+                     finds for a message id"
                 )),
             }
         };

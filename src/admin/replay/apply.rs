@@ -10,8 +10,13 @@ use std::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Plan, RowAction, SkipReason, Summary, hold::Hold, item::PlanItem, outcomes::await_canary,
-    steps::Step, subject::describe_action, write::Writer,
+    Plan, RowAction, SkipReason, Summary,
+    hold::Hold,
+    item::{PlanItem, Usage},
+    outcomes::await_canary,
+    steps::Step,
+    subject::describe_action,
+    write::Writer,
 };
 use crate::{
     admin::{
@@ -20,7 +25,7 @@ use crate::{
         audit_log::{AuditProgress, AuditResult},
         load_registry, outbox_names,
     },
-    error::Result,
+    error::{Error, Result},
     model::route::RouteId,
     registry::Registry,
 };
@@ -39,7 +44,6 @@ impl<F: FnMut(&str, &RouteId, Option<&SkipReason>)> Report for F {}
 
 /// The state of a plan that is being applied.
 struct Run<'a> {
-    limits: &'a ActionLimits,
     stop: &'a CancellationToken,
     /// Moves forward by the time that the hold takes to begin, which is not part of the time limit.
     started: Instant,
@@ -51,9 +55,9 @@ struct Run<'a> {
 
 impl Plan<'_> {
     /// Fills in the [`summary`](Self::summary) as [`run`](Self::run) would, and changes nothing.
-    pub(crate) fn dry_run(&mut self, limits: &ActionLimits, mut report: impl Report) -> Result<()> {
+    pub(crate) fn dry_run(&mut self, mut report: impl Report) -> Result<()> {
         while let Some(mut page) = self.items.pop()? {
-            let size = self.summary.count_fitting(limits, &page);
+            let size = self.summary.count_fitting(&self.limits, &page);
             for item in &mut page[..size] {
                 for planned in &mut item.steps {
                     planned.is_applied = !matches!(planned.step, Step::Skip(_));
@@ -72,12 +76,11 @@ impl Plan<'_> {
     /// audit log under the name of `actor`.
     pub(crate) async fn run(
         &mut self,
-        limits: &ActionLimits,
         actor: &Actor,
         stop: &CancellationToken,
         report: impl Report,
     ) -> Result<()> {
-        self.authorize(limits).await?;
+        self.authorize().await?;
         if self.selected == 0 && self.retried_sinks.is_empty() {
             return Ok(());
         }
@@ -88,7 +91,7 @@ impl Plan<'_> {
             _ => None,
         };
         let name = self.operation.as_str();
-        let entry = describe_action(name, &self.requested, outbox.as_deref(), limits);
+        let entry = describe_action(name, &self.requested, outbox.as_deref(), &self.limits);
 
         // Write the entry first, so that even an interrupted action leaves a record.
         let database = self.operator.database;
@@ -99,36 +102,34 @@ impl Plan<'_> {
             Audit::begin(database, Some(actor), entry).await
         };
 
-        let result = self.apply(limits, &audit, stop, report).await;
-        let counts = self.describe(false);
-        let ending = AuditResult::new(self.summary.deliveries, counts);
+        let result = self.apply(&audit, stop, report).await;
+        let ending = AuditResult::new(self.summary.deliveries, self.describe_outcome());
         audit.finish(ending.unless_failed(&result)).await;
         result
     }
 
-    /// Returns `true` if applying the plan within `limits` takes an approval. Clearing a backoff
-    /// sends nothing new, so it needs none.
-    pub(crate) fn needs_approval(&self, limits: &ActionLimits) -> bool {
-        ActionLimits::needs_approval(self.rows_to_approve(limits))
+    /// Returns `true` if the plan takes an approval. Clearing a backoff sends nothing new, so it
+    /// needs none.
+    pub(crate) fn needs_approval(&self) -> bool {
+        ActionLimits::needs_approval(self.resent_rows)
     }
 
-    fn rows_to_approve(&self, limits: &ActionLimits) -> u64 {
-        match self.operation {
-            RowAction::Replay => self.resent_rows.min(limits.max_rows.unwrap_or(u64::MAX)),
-            RowAction::Discard => 0,
-        }
-    }
-
-    /// Checks and records the approval of a replay.
-    pub(crate) async fn authorize(&self, limits: &ActionLimits) -> Result<()> {
+    /// Checks that a replay can have its canary, and checks and records its approval.
+    pub(crate) async fn authorize(&self) -> Result<()> {
         if self.operation == RowAction::Discard {
             return Ok(());
         }
 
-        let terms = self.operator.terms;
-        let rows = self.rows_to_approve(limits);
-        limits.check_approval(rows, false, terms.approval, terms.dry_run)?;
+        let limits = &self.limits;
+        if let Some(sink) = self.paused_sink.as_ref().filter(|_| limits.canary) {
+            return Err(Error::action_failed(format!(
+                "nothing was changed, because sink {sink} is paused and cannot deliver a canary; \
+                 resume it first, or replay without a canary"
+            )));
+        }
 
+        let terms = self.operator.terms;
+        limits.check_approval(self.resent_rows, false, terms.approval, terms.dry_run)?;
         if let Some(approval) = &limits.approval {
             let registry = Registry::new(self.operator.database);
             for sink in &self.sinks {
@@ -138,7 +139,7 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// Changes the rows in order, until the plan is complete, a row would exceed `limits` or `stop`
+    /// Changes the rows in order, until the plan is complete, a row would exceed the limits or `stop`
     /// is cancelled. Records the progress in `audit`.
     ///
     /// # Errors
@@ -147,7 +148,6 @@ impl Plan<'_> {
     /// lacks at most the rows of the request that failed.
     pub(crate) async fn apply(
         &mut self,
-        limits: &ActionLimits,
         audit: &Audit,
         stop: &CancellationToken,
         mut report: impl Report,
@@ -159,10 +159,9 @@ impl Plan<'_> {
         }
 
         let mut run = Run {
-            limits,
             stop,
             started: Instant::now(),
-            needs_canary: limits.canary && self.operation == RowAction::Replay,
+            needs_canary: self.limits.canary && self.operation == RowAction::Replay,
             hold: Hold::new(self.sinks.clone()),
             announced: HashMap::new(),
         };
@@ -179,7 +178,7 @@ impl Plan<'_> {
             audit.progress(self.progress()).await;
             let needs_hold = self.prepare(&mut run, &batch).await?;
             let is_late = |max| run.started.elapsed() >= max;
-            if stop.is_cancelled() || limits.max_time.is_some_and(is_late) {
+            if stop.is_cancelled() || self.limits.max_time.is_some_and(is_late) {
                 return Ok(());
             }
 
@@ -211,7 +210,7 @@ impl Plan<'_> {
             {
                 run.needs_canary = false;
                 audit.progress(self.progress()).await;
-                let timeout = limits.canary_timeout();
+                let timeout = self.limits.canary_timeout();
                 await_canary(store, canary, timeout, stop, self.operator.terms).await?;
             }
         }
@@ -226,7 +225,7 @@ impl Plan<'_> {
 
     /// Returns how many items at the start of `page` the next request may change.
     fn batch_size(&self, run: &Run<'_>, page: &[PlanItem]) -> usize {
-        let size = self.summary.count_fitting(run.limits, page);
+        let size = self.summary.count_fitting(&self.limits, page);
         let canary = page.iter().position(PlanItem::may_change);
         match canary {
             Some(index) if run.needs_canary => size.min(index + 1),
@@ -294,17 +293,11 @@ impl Plan<'_> {
 impl Summary {
     /// Returns how many of the first `items` fit within `limits`, if all their steps take effect.
     fn count_fitting(&self, limits: &ActionLimits, items: &[PlanItem]) -> usize {
-        let mut rows = self.rows;
-        let mut bytes = self.bytes;
-        let fits = |item: &&PlanItem| {
-            let has_room = limits.max_rows.is_none_or(|max| rows < max)
-                && limits.max_bytes.is_none_or(|max| bytes + item.bytes <= max);
-            if item.may_change() {
-                rows += 1;
-                bytes += item.bytes;
-            }
-            has_room
+        let mut usage = Usage {
+            rows: self.rows,
+            bytes: self.bytes,
         };
+        let fits = |item: &&PlanItem| usage.add(item, limits);
         items.iter().take_while(fits).count()
     }
 

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::steps::Step;
 use crate::{
+    admin::ActionLimits,
     model::{route::RouteId, row::RowRef},
     store::{StoredId, inspect::RowMatch},
 };
@@ -33,7 +34,7 @@ pub(super) struct RouteStep {
 }
 
 impl PlanItem {
-    pub(super) fn new(outbox: usize, row: RowMatch, steps: Vec<(RouteId, Step)>) -> Self {
+    pub(super) fn new(outbox: usize, row: &RowMatch, steps: Vec<(RouteId, Step)>) -> Self {
         let steps = steps.into_iter().map(|(route, step)| RouteStep {
             route,
             step,
@@ -41,11 +42,11 @@ impl PlanItem {
         });
         Self {
             outbox,
-            id: row.row.id,
-            name: row.row.name,
-            stored: row.stored,
+            id: row.row.id.clone(),
+            name: row.row.name.clone(),
+            stored: row.stored.clone(),
             bytes: row.bytes,
-            problem: row.problem,
+            problem: row.problem.clone(),
             steps: steps.collect(),
         }
     }
@@ -75,6 +76,28 @@ impl PlanItem {
 
     pub(super) fn is_changed(&self) -> bool {
         self.steps.iter().any(|step| step.is_applied)
+    }
+}
+
+/// How much of an action's limits some rows use.
+#[derive(Default)]
+pub(super) struct Usage {
+    pub(super) rows: u64,
+    pub(super) bytes: u64,
+}
+
+impl Usage {
+    /// Adds `item` as if all its steps took effect. Returns `true` if `limits` have room for it.
+    pub(super) fn add(&mut self, item: &PlanItem, limits: &ActionLimits) -> bool {
+        let has_room = limits.max_rows.is_none_or(|max| self.rows < max)
+            && limits
+                .max_bytes
+                .is_none_or(|max| self.bytes + item.bytes <= max);
+        if item.may_change() {
+            self.rows += 1;
+            self.bytes += item.bytes;
+        }
+        has_room
     }
 }
 

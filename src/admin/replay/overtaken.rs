@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use super::steps::Step;
+use super::item::RouteStep;
 use crate::{
     admin::{
         Date, OutboxHandle,
@@ -93,23 +93,20 @@ pub(super) struct ReplayedEvents {
 }
 
 impl ReplayedEvents {
-    /// Adds `row` if it has a key, and one of its `steps` sends it again.
-    pub(super) fn add(&mut self, row: &RowSummary, steps: &[(RouteId, Step)]) {
-        let sends = steps.iter().filter(|(_, step)| step.sends_again());
-        let sinks: Vec<_> = sends.map(|(route, _)| route.sink.clone()).collect();
-        let Some(key) = row.key.as_ref().filter(|_| !sinks.is_empty()) else {
-            return;
-        };
-
+    /// Adds `row` if it has a key. At least one of its `steps` must send it again.
+    pub(super) fn add(&mut self, row: &RowSummary, steps: &[RouteStep]) {
+        let Some(key) = &row.key else { return };
         if self.examined.len() == SCAN_WINDOW {
             self.others += 1;
             return;
         }
+
+        let sends = steps.iter().filter(|planned| planned.step.sends_again());
         self.examined.push(Replayed {
             id: row.id.clone(),
             key: key.clone(),
             position: Position::of(row),
-            sinks,
+            sinks: sends.map(|planned| planned.route.sink.clone()).collect(),
         });
     }
 }

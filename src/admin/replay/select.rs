@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     Plan, RowAction, SelectedDeadLetter,
-    item::PlanItem,
+    item::{PlanItem, Usage},
     overtaken::{Overtaken, ReplayedEvents},
     steps::{SkipReason, Step, drop_empty_resends, select_steps},
 };
@@ -47,6 +47,7 @@ pub(super) struct Selection<'p, 'a> {
     membership: MembershipSnapshot,
     /// The outboxes and sinks that have a warning because no relay serves them.
     unserved: HashSet<(String, Arc<str>)>,
+    usage: Usage,
     /// By outbox.
     replayed: Vec<ReplayedEvents>,
 }
@@ -72,6 +73,7 @@ impl<'p, 'a> Selection<'p, 'a> {
             filter,
             membership,
             unserved: HashSet::new(),
+            usage: Usage::default(),
             replayed: outboxes.iter().map(|_| Default::default()).collect(),
         };
         selection.select_sinks();
@@ -182,13 +184,15 @@ impl<'p, 'a> Selection<'p, 'a> {
                 }
                 self.note_example(&row, route, step);
             }
-            if self.plan.operation == RowAction::Replay {
-                self.replayed[index].add(&row.row, &steps);
-            }
 
-            let item = PlanItem::new(index, row, steps);
+            let item = PlanItem::new(index, &row, steps);
+            let is_reached = self.usage.add(&item, &self.plan.limits);
+            let is_replay = self.plan.operation == RowAction::Replay;
+            if is_replay && is_reached && item.has_step(Step::sends_again) {
+                self.plan.resent_rows += 1;
+                self.replayed[index].add(&row.row, &item.steps);
+            }
             self.plan.selected += item.deliveries().count() as u64;
-            self.plan.resent_rows += u64::from(item.has_step(Step::sends_again));
             self.plan.note_named(&item);
             items.push(item);
         }
@@ -211,6 +215,7 @@ impl<'p, 'a> Selection<'p, 'a> {
         let carriers = registry.carriers(&row.outbox, route, row.row.name.as_deref());
         let is_covered = |carrier| self.membership.is_covered(&row.outbox, carrier);
         if let Some(pause) = registry.paused.get(sink) {
+            self.plan.paused_sink.get_or_insert_with(|| sink.to_owned());
             self.plan.warnings.insert(format!(
                 "sink {sink} is paused ({}); its deliveries wait until it is resumed",
                 pause.reason

@@ -108,7 +108,7 @@ impl ReplayArgs {
             return Err(Error::unsupported(outboxes.database.name(), problem).into());
         }
 
-        let plan = Plan::new(outboxes.operator(), operation, filter.clone());
+        let plan = Plan::new(outboxes.operator(), operation, filter.clone(), limits);
         let mut plan = with_progress(&filter.progress, plan).await?;
         if is_by_key && plan.selected == 0 {
             print_stderr(BLOCKED_KEY_HINT);
@@ -119,7 +119,7 @@ impl ReplayArgs {
             print_stderr(warning);
         }
 
-        execute(&mut plan, limits, self.dry_run, options).await?;
+        execute(&mut plan, self.dry_run, options).await?;
         print_hints(&plan, self.dry_run);
 
         // Fail if a row that the user named by its id was not changed.
@@ -133,12 +133,7 @@ impl ReplayArgs {
 }
 
 /// Runs `plan` with a progress bar, and prints its summary even if it fails or is interrupted.
-async fn execute(
-    plan: &mut Plan<'_>,
-    limits: &ActionLimits,
-    dry_run: bool,
-    options: &Options,
-) -> CliResult {
+async fn execute(plan: &mut Plan<'_>, dry_run: bool, options: &Options) -> CliResult {
     let bar = progress_bar(plan.selected, "deliveries");
     let mut output = Output::best_effort(options.json);
     let report = |id: &str, route: &RouteId, skipped: Option<&SkipReason>| {
@@ -158,7 +153,7 @@ async fn execute(
     let stop = CancellationToken::new();
     let actor = actor();
     let result = if dry_run {
-        plan.dry_run(limits, report)
+        plan.dry_run(report)
     } else {
         let mut signals = Signals::new();
         // The first signal asks the plan to stop, and the second one abandons it.
@@ -168,7 +163,7 @@ async fn execute(
             signals.second().await;
         };
         tokio::select! {
-            result = plan.run(limits, &actor, &stop, report) => result,
+            result = plan.run(&actor, &stop, report) => result,
             () = interrupt => Ok(()),
         }
     };
@@ -195,6 +190,11 @@ fn print_hints(plan: &Plan<'_>, dry_run: bool) {
         print_stderr(
             "a key that was blocked continues within 12 poll intervals, by default a minute",
         );
+    }
+    if plan.selected == 0 {
+        print_stderr("no deliveries match the filter");
+    } else if !summary.truncated && summary.remaining != Some(0) {
+        print_stderr("stopped at --max-rows, --max-bytes or --max-time");
     }
     if !dry_run && summary.deliveries == 0 {
         for sink in &plan.retried_sinks {

@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use maud::{Markup, html};
 use serde_json::json;
+use uuid::Uuid;
 
 use super::{
     Console,
@@ -15,7 +16,6 @@ use crate::{
     admin::{
         Date,
         audit_log::{ActionStatus, AuditEntry},
-        invalid_arg,
     },
     error::Result,
     util::text::plural,
@@ -31,19 +31,18 @@ impl View for ActionLog {
     const PAGE: &str = "/actions";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
-        let mut params = fields.submitted();
-        let (entries, has_more) = match (params.next(), params.next()) {
-            (Some(("id", id)), None) => (
-                console.audit_log.get(id).await?.into_iter().collect(),
-                false,
-            ),
-            (None | Some(("before", _)), None) => {
-                let page = console.audit_log.page(fields.get("before")).await?;
-                (page.entries, page.has_more)
-            }
-            (_, Some((name, _))) | (Some((name, _)), _) => {
-                return Err(invalid_arg(name, "", "expected either `id` or `before`"));
-            }
+        let (entries, has_more) = if let Some(id) = fields.get("id") {
+            fields.expect_only(&["id"])?;
+            let entry = console.audit_log.get(id).await?;
+            (entry.into_iter().collect(), false)
+        } else {
+            fields.expect_only(&["before"])?;
+            let before = fields.parse_field("before", |text| {
+                let id = Uuid::try_parse(text).map_err(|_| "expected the id of an action")?;
+                Ok(id.simple().to_string())
+            })?;
+            let page = console.audit_log.page(before.as_deref()).await?;
+            (page.entries, page.has_more)
         };
 
         Ok(Self {

@@ -32,6 +32,7 @@ use crate::{
         invalid_arg,
     },
     error::{Error, Result},
+    model::canonical::digest,
     util::lock::lock,
 };
 
@@ -41,8 +42,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_REMEMBERED_REQUESTS: usize = 1000;
 const MAX_REQUEST_ID_LEN: usize = 128;
 
-/// The id of the action that a request has started.
-type Started = Arc<OnceCell<String>>;
+/// The id of the action that a request has started, and the digest of its parameters.
+type Started = Arc<OnceCell<(String, [u8; 32])>>;
 
 /// The latest requests by user and `request_id`, so that a form that is submitted twice starts one
 /// action. Memory suffices, because a form is valid only for a login of this process.
@@ -156,13 +157,22 @@ async fn submit(
         None => Started::default(),
     };
 
-    let id = started.get_or_try_init(|| async {
+    let params = digest(fields.url("").as_bytes());
+    let first = started.get_or_try_init(|| async {
         if client == Client::Browser && Review::objects_to(&console, &fields).await? {
             return Err(Refusal::Review);
         }
-        Ok(start(&console, &user, request).await?)
+        Ok((start(&console, &user, request).await?, params))
     });
-    id.await.cloned()
+
+    let (id, first_params) = first.await?;
+    if *first_params != params {
+        return Err(Refusal::Error(Error::action_failed(format!(
+            "this form or `request_id` has already started action {id}, with other parameters; \
+             reload the page, or use a new id"
+        ))));
+    }
+    Ok(id.clone())
 }
 
 /// Records the action in the audit log, then spawns it. Returns its id.

@@ -49,6 +49,7 @@ impl View for Failures {
     const PAGE: &str = "/failures";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
+        fields.expect_only(&["after"])?;
         let after = fields.parse_field("after", str::parse)?;
         let status = console.status().await?;
         Ok(Self { status, after })

@@ -40,6 +40,17 @@ impl Fields {
         self.get(name).map(parse).transpose()
     }
 
+    /// Fails unless each parameter is one of `names` and is given once, as it would be ignored.
+    pub(super) fn expect_only(&self, names: &[&str]) -> Result<()> {
+        for (name, _) in self.iter() {
+            if !names.contains(&name) || self.get_all(name).nth(1).is_some() {
+                let problem = "this page has no such parameter, or takes it only once";
+                return Err(invalid_arg(name, "", problem));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.iter()
             .filter(move |(key, _)| *key == name)

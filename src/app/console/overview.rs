@@ -38,7 +38,8 @@ pub(super) struct Overview {
 impl View for Overview {
     const PAGE: &str = "/";
 
-    async fn load(console: &Console, _: &Fields) -> Result<Self> {
+    async fn load(console: &Console, fields: &Fields) -> Result<Self> {
+        fields.expect_only(&[])?;
         let status = console.status().await?;
         let last_hour = console.last_hour().await;
         Ok(Self { status, last_hour })

@@ -35,8 +35,8 @@ const TERMS: Terms = Terms {
     max_rows: "max_rows",
     max_bytes: "max_bytes",
     max_time: "max_time",
-    dry_run: "/review",
-    show: "/row",
+    dry_run: "/api/review",
+    show: "/api/row",
     status: "/sinks",
 };
 
@@ -99,7 +99,7 @@ pub(super) async fn select<'a>(
     };
     let filter = console.privacy.resolve(operator.outboxes, &filter).await?;
 
-    Plan::new(operator, request.operation(), filter).await
+    Plan::new(operator, request.operation(), filter, &request.limits).await
 }
 
 async fn change_rows(
@@ -120,7 +120,7 @@ async fn change_rows(
             plan.selected
         )));
     }
-    plan.authorize(&request.limits).await?;
+    plan.authorize().await?;
     if request.kind == ActionKind::Replay {
         plan.track_outcomes();
     }
@@ -134,7 +134,7 @@ async fn change_rows(
         }
         *unchanged.entry(text).or_default() += 1;
     };
-    let applied = plan.apply(&request.limits, audit, stop, report).await;
+    let applied = plan.apply(audit, stop, report).await;
     audit.progress(plan.progress()).await;
 
     // A warning means that a sink is paused or has no relay, so there is no attempt to wait for.

@@ -181,7 +181,7 @@ fn check_names(fields: &Fields, accepts: impl Fn(&str) -> bool) -> Result<()> {
 }
 
 fn required(fields: &Fields, name: &str) -> Result<String> {
-    let missing = || invalid_arg(name, "", "this parameter is required");
+    let missing = || invalid_arg(name, "", "this parameter is required, in form encoding");
     fields.get_owned(name).ok_or_else(missing)
 }
 

@@ -161,7 +161,7 @@ async fn preview_rows(console: &Console, request: &RowsRequest) -> Result<Previe
     let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
     let plan = select(console, &outboxes, request, limit).await?;
 
-    let needs_approval = plan.needs_approval(&request.limits);
+    let needs_approval = plan.needs_approval();
     let warnings = plan.warnings.into_iter();
     let warnings = warnings.map(|warning| console.privacy.message(warning));
     Ok(Preview {

@@ -12,11 +12,12 @@ use super::{
     Console,
     auth::Session,
     form::{Fields, url},
+    search::Search,
     view::{View, button, empty_state, relative_time, row_key, state_badge, table},
 };
 use crate::{
     admin::{
-        Delivery, DeliveryState, TimelineKind,
+        Delivery, DeliveryState, Operator, TimelineKind,
         details::{RowDetails, row_details},
         diff::FieldChange,
         invalid_arg,
@@ -38,11 +39,17 @@ impl View for RowPage {
     const PAGE: &str = "/rows";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
+        fields.expect_only(&["id", "outbox"])?;
         let id = fields
             .get_owned("id")
             .ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes().await?;
-        let rows = row_details(outboxes.operator(), &id).await?;
+        let search = Search::parse(fields, None, console.privacy.show_payloads)?;
+        let operator = Operator {
+            outboxes: search.resolve(&outboxes)?.outboxes(&outboxes),
+            ..outboxes.operator()
+        };
+        let rows = row_details(operator, &id).await?;
 
         Ok(Self {
             // The buttons need the row id, and `id` may be that of a message.

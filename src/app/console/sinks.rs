@@ -28,7 +28,8 @@ pub(super) struct Sinks(Arc<Status>);
 impl View for Sinks {
     const PAGE: &str = "/sinks";
 
-    async fn load(console: &Console, _: &Fields) -> Result<Self> {
+    async fn load(console: &Console, fields: &Fields) -> Result<Self> {
+        fields.expect_only(&[])?;
         Ok(Self(console.status().await?))
     }
 

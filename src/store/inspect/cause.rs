@@ -107,6 +107,21 @@ pub(crate) fn covers(cause: &str, other: &str) -> bool {
     cause.ends_with(ELLIPSIS) == other.ends_with(ELLIPSIS) && leads_to(cause, other)
 }
 
+/// Returns `true` if `reason` is `error` or its cause, whole or in the [`brief`] form of a list.
+pub(crate) fn selects(reason: &str, error: &str) -> bool {
+    if error == reason {
+        return true;
+    }
+
+    let cause = of(error);
+    let is_shown_as = |text| is_brief(reason) && brief(text) == reason;
+    covers(reason, &cause) || is_shown_as(error) || is_shown_as(&cause)
+}
+
+fn is_brief(reason: &str) -> bool {
+    reason.starts_with("HTTP ")
+}
+
 /// Returns a key by which a cause sorts directly before those that it [`covers`].
 pub(super) fn sort_key(cause: &str) -> (bool, &str) {
     let stem = cause.strip_suffix(ELLIPSIS);
@@ -115,6 +130,9 @@ pub(super) fn sort_key(cause: &str) -> (bool, &str) {
 
 /// Returns the text that all errors with this cause start with, or `None` if it has only one error.
 pub(crate) fn literal_prefix(cause: &str) -> Option<&str> {
+    if is_brief(cause) {
+        return Some("");
+    }
     Some(cause.split_once([WILDCARD, ELLIPSIS])?.0)
 }
 

@@ -462,11 +462,10 @@ impl RowQuery {
     /// Returns `true` if the sink, labels and reason select a delivery on `route` with `error`.
     pub(crate) fn matches(&self, row: &RowSummary, route: &RouteId, error: Option<&str>) -> bool {
         self.matches_route(row, route)
-            && self.reason.as_deref().is_none_or(|reason| {
-                error.is_some_and(|error| {
-                    error == reason || cause::covers(reason, &cause::of(error))
-                })
-            })
+            && self
+                .reason
+                .as_deref()
+                .is_none_or(|reason| error.is_some_and(|error| cause::selects(reason, error)))
     }
 
     pub(crate) fn matches_skipped(&self, row: &RowSummary, skipped: &SkippedDelivery) -> bool {

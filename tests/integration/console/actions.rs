@@ -83,6 +83,15 @@ async fn malformed_request_is_refused_and_changes_nothing() {
     }
     let preview = client.get("/review?action=discard&sink=shop&id=").await;
     assert_eq!(preview.status, 400);
+    for path in [
+        "/api/failures?sink=shop",
+        "/api/status?sink=shop",
+        "/api/sinks?sink=shop",
+        "/api/row?id=7&sink=shop",
+        "/api/actions?before=yesterday",
+    ] {
+        assert_eq!(client.get(path).await.status, 400, "{path}");
+    }
 
     assert_eq!(console.dead().await.len(), 2);
     assert_eq!(count_actions(&console).await, 0);
@@ -108,6 +117,18 @@ async fn double_click_replays_once() {
     browser.wait_for("10 delivered; 20 remaining").await;
     assert_eq!(count_actions(&console).await, 1);
     assert_eq!(console.dead().await.len(), 20);
+}
+
+#[store_test(mongodb, sqlite)]
+async fn request_id_stands_for_one_action() {
+    let console = with_dead_letters(3).await;
+    let form = "action=replay&sink=shop&max_rows=1&request_id=7";
+    assert_eq!(start(&console, form).await, start(&console, form).await);
+
+    let client = Client::bearer(&console, WRITE_TOKEN);
+    let other = client.post("/api/actions", "action=discard&sink=shop&request_id=7");
+    assert_eq!(other.await.status, 409);
+    assert_eq!(count_actions(&console).await, 1);
 }
 
 #[store_test(mongodb, sql)]
@@ -295,6 +316,20 @@ async fn audit_log_says_who_did_what_to_which_rows() {
         .await;
     browser.wait_for("discard the dead letters of 4 rows").await;
     assert_eq!(browser.row_ids().await, ids[..4]);
+}
+
+#[store_test(mongodb, sqlite)]
+async fn counts_of_a_command_stay_visible_without_payloads() {
+    let console = Console::start(Fixture::new().await.with("CONSOLE_PAYLOADS", 0)).await;
+    console.publish_row().await;
+    console.seed_dead(5).await;
+    console.run("replay --sink shop --max-rows 2").await;
+
+    let outcome = console.json("/api/actions").await[0]["outcome"].take();
+    assert_eq!(
+        outcome,
+        "replayed 2 rows; 0 deliveries unchanged, 3 remaining"
+    );
 }
 
 #[store_test(mongodb, sql, nightly)]

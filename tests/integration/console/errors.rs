@@ -67,6 +67,37 @@ fn responses() -> Vec<(String, String)> {
     ]
 }
 
+#[store_test(mongodb, sqlite)]
+async fn refusals_stay_distinct_while_every_message_fails() {
+    let base = Fixture::new().await;
+    let base = base.with_sink("shop", "capture_response = true\nretry = 'webhook'");
+    base.hook.respond_with(|request| {
+        let is_email = request.text().contains("email");
+        Reply::body(
+            422,
+            if is_email {
+                "bad email"
+            } else {
+                "bad currency"
+            },
+        )
+    });
+    let rows = ["email", "currency"].into_iter().cycle().take(30);
+    base.insert_all(rows.map(|field| event(EVENT, field)).collect())
+        .await;
+    let console = Console::start(base).await;
+
+    eventually(TIMEOUT, "the outage has both causes", async || {
+        let status = console.json("/api/sinks").await;
+        let failures = console.json("/api/failures").await.to_string();
+        let has_both = failures.contains("bad email") && failures.contains("bad currency");
+        (status[0]["state"] == "down" && has_both)
+            .then_some(())
+            .ok_or(format!("{status} {failures}"))
+    })
+    .await;
+}
+
 #[store_test(mongodb, sql)]
 async fn errors_in_any_script_are_readable_and_distinct() {
     let responses = responses();

@@ -25,6 +25,13 @@ async fn commands_cover_every_match_or_say_how_to() {
     for text in ["154 rows requires approval", "--approval"] {
         assert!(refused.stderr.contains(text), "{refused:?}");
     }
+    let none_fits = fixture.run("replay --sink till --max-bytes 5").await;
+    assert!(none_fits.stderr.contains("stopped at"), "{none_fits:?}");
+    fixture.pause("till").await;
+    let canary = "replay --sink till --canary --approval OPS-17";
+    fixture
+        .assert_fails(canary, "cannot deliver a canary")
+        .await;
     assert_eq!(fixture.dead().await.len(), 154);
 
     let discarded = fixture.run("discard --sink till").await;

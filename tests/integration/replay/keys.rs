@@ -53,6 +53,15 @@ async fn cause_from_status_selects_its_group() {
     let sizes = Vec::from_iter(groups.iter().map(|it| &it["deliveries"]));
     assert_eq!(sizes, [3, 2]);
 
+    // Lists and `status` show a shorter form of an error and of its cause.
+    for (shown, count) in [
+        ("HTTP 422: invalid event *", 3),
+        ("HTTP 422: unknown event e2", 1),
+    ] {
+        let list = ["list", "--json", "--state", "dead", "--reason", shown];
+        assert_eq!(fixture.run(&list).await.json().len(), count, "{shown}");
+    }
+
     let cause = groups[0]["reason"].as_str().unwrap();
     let discard = ["discard", "--state", "dead", "--reason", cause];
     fixture.run(&discard).await;
@@ -102,6 +111,7 @@ async fn replay_warns_only_if_later_events_overtake() {
         ("replay a1", Some(overtaken)),
         ("replay a1 a2 b2", Some("2 events will arrive after")),
         ("replay b1 b2", Some("1 event may arrive after")),
+        ("replay a1 a2 --max-rows 1", Some(overtaken)),
         ("replay a3", None),
         ("replay b1", None),
         ("discard a1", None),

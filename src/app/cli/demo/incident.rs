@@ -159,8 +159,8 @@ Waiting for you. Press Ctrl-C to stop.\n"
                 state: Some(state),
                 ..RowQuery::default()
             };
-            let mut plan = Plan::new(operator, RowAction::Replay, filter).await?;
-            plan.run(&limits, &actor(), &stop, |_: &str, _: &_, _: Option<&_>| {})
+            let mut plan = Plan::new(operator, RowAction::Replay, filter, &limits).await?;
+            plan.run(&actor(), &stop, |_: &str, _: &_, _: Option<&_>| {})
                 .await?;
         }
 
