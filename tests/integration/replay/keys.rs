@@ -111,7 +111,7 @@ async fn replay_warns_only_if_later_events_overtake() {
         ("replay a1", Some(overtaken)),
         ("replay a1 a2 b2", Some("2 events will arrive after")),
         ("replay b1 b2", Some("1 event may arrive after")),
-        ("replay a1 a2 --max-rows 1", Some(overtaken)),
+        ("replay --state all --key a --max-rows 1", Some(overtaken)),
         ("replay a3", None),
         ("replay b1", None),
         ("discard a1", None),
