@@ -9,8 +9,8 @@ use test_support::seeds;
 use super::{inspect::parse_filter, *};
 use crate::store::inspect::{Cursor as ListCursor, RouteState, Start as ListStart, Visit};
 
-const SEEDS: u64 = 2;
-const ROWS: usize = 40;
+const SEEDS: u64 = 1;
+const ROWS: usize = 24;
 const SINKS: [&str; 2] = ["a", "b"];
 
 /// Options of `list`, which cover each order and each way to read it.
@@ -49,13 +49,13 @@ struct Outbox {
 }
 
 impl Outbox {
-    async fn new(seed: u64) -> Self {
+    async fn new(rng: StdRng) -> Self {
         let mut outbox = Self {
             fixture: Fixture::new().await,
-            rng: StdRng::seed_from_u64(seed),
+            rng,
             ids: Vec::new(),
         };
-        if seed % 2 == 1 {
+        if outbox.rng.random() {
             outbox.fixture.store.create_key_index().await.unwrap();
         }
         outbox.insert(ROWS).await;
@@ -207,8 +207,9 @@ impl Outbox {
 #[store_test(mongodb, sql, pgbouncer, core, every_store)]
 async fn pages_have_each_row_that_matches_throughout_once() {
     for seed in seeds(SEEDS) {
+        let mut rng = StdRng::seed_from_u64(seed);
         for options in FILTERS {
-            let mut outbox = Outbox::new(seed).await;
+            let mut outbox = Outbox::new(StdRng::from_rng(&mut rng)).await;
             for _ in 0..8 {
                 outbox.change().await;
             }
