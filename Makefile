@@ -101,7 +101,7 @@ lint-sources:
 	@python3 $(support)/layers.py
 	.servers/deny/bin/cargo-deny --log-level error check licenses bans
 	@! $(others) | xargs grep -nE '"((deliveries|dead|reopened)(\.[a-zA-Z]+)?|skipped\.[a-zA-Z]+|routedAt)" *:' || { echo 'only src/store may name the stored delivery fields'; exit 1; }
-	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay/apply.rs ! -path src/relay/upkeep/cleanup.rs ! -path src/relay/upkeep/waiting.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer, route cleanup, backfill, the prober and replay may change delivery state'; exit 1; }
+	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay/write.rs ! -path src/relay/upkeep/cleanup.rs ! -path src/relay/upkeep/waiting.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer, route cleanup, backfill, the prober and replay may change delivery state'; exit 1; }
 	@! grep -rn ReadConcern src/store/mongo/inspect* src/store/mongo/rows/backlog.rs || { echo "operators' row queries must all use the connection's read concern"; exit 1; }
 	@! grep -rnE '\b(counter|gauge|histogram)!\("' src || { echo 'declare the metric and its help text in src/telemetry/metrics/catalog.rs'; exit 1; }
 	@python3 $(support)/links.py

@@ -52,8 +52,8 @@ impl Admin {
 /// A [replay](Admin::replay) or a [discard](Admin::discard). Await it to get its [`Summary`].
 ///
 /// All rows are selected before any is changed. A delivery whose state changes in between is left
-/// as it is, so concurrent actions on a dead letter change it once. Beyond about 100,000 rows, their
-/// ids are kept in a file in the [temporary directory](std::env::temp_dir).
+/// as it is, so concurrent actions on a dead letter change it once. Beyond about 100,000 rows,
+/// their ids are kept in a file in the [temporary directory](std::env::temp_dir).
 ///
 /// **`Ok` does not mean that anything was changed.** An id that is unknown, belongs to another
 /// outbox or does not match is only a [warning](Summary::warnings), although the command fails for

@@ -180,8 +180,8 @@ impl AuditLog {
         Err(self.error(operation, format!("entry {} exists", entry.id)))
     }
 
-    /// Applies `edit` to an entry and the server's time, and returns the entry afterwards, or `None`
-    /// if it does not exist.
+    /// Applies `edit` to an entry and the server's time, and returns the entry afterwards, or
+    /// `None` if it does not exist.
     pub(crate) async fn update(
         &self,
         id: &str,

@@ -135,8 +135,8 @@ impl Admin {
     }
 
     /// Returns a row with the state of each of its deliveries, or `None` if it does not exist or
-    /// its retention has passed. `id` may also be a `webhook-id` or a CloudEvents id. This method is
-    /// cancel safe.
+    /// its retention has passed. `id` may also be a `webhook-id` or a CloudEvents id. This method
+    /// is cancel safe.
     ///
     /// # Errors
     ///

@@ -79,8 +79,8 @@ pub(crate) trait Inspector: Send + Sync {
         routes: &[KnownRoute],
     ) -> Result<Arc<dyn Search + 'a>>;
 
-    /// Visits the rows that match `filter`, in its [order](RowQuery::order). Its limit only says how
-    /// many to read at first.
+    /// Visits the rows that match `filter`, in its [order](RowQuery::order). Its limit only says
+    /// how many to read at first.
     async fn walk<'a>(
         &'a self,
         component: &str,

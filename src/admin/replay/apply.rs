@@ -1,4 +1,5 @@
-//! Applies a [`Plan`] batch by batch within its limits, and records approvals and audit log entries.
+//! Applies a [`Plan`] batch by batch within its limits, and records approvals and audit log
+//! entries.
 //!
 //! A *canary* is the first replayed row, which must be delivered before any other is replayed.
 
@@ -139,8 +140,8 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// Changes the rows in order, until the plan is complete, a row would exceed the limits or `stop`
-    /// is cancelled. Records the progress in `audit`.
+    /// Changes the rows in order, until the plan is complete, a row would exceed the limits or
+    /// `stop` is cancelled. Records the progress in `audit`.
     ///
     /// # Errors
     ///

@@ -41,8 +41,8 @@ impl Plan<'_> {
     }
 
     /// Returns how many replayed deliveries are in each state. Waits until all were attempted,
-    /// `stop` is cancelled, or no row has made progress for `idle_timeout`. Reads every row at least
-    /// once.
+    /// `stop` is cancelled, or no row has made progress for `idle_timeout`. Reads every row at
+    /// least once.
     pub(crate) async fn outcomes(
         &mut self,
         idle_timeout: Duration,

@@ -368,7 +368,8 @@ fn replays(filter: &RowQuery, stored: &RowMatch, route: &RouteId) -> bool {
     }
 }
 
-/// Removes the resends that would send nothing or an unwanted duplicate. `event` is the decoded row.
+/// Removes the resends that would send nothing or an unwanted duplicate. `event` is the decoded
+/// row.
 pub(super) fn drop_empty_resends(
     steps: &mut Vec<(RouteId, Step)>,
     filter: &RowQuery,

@@ -26,7 +26,8 @@ use crate::{
 struct Change {
     route: RouteId,
     kind: Discriminant<Step>,
-    /// For a whole row, all of its routes. For a replay, the registered routes that carry its event.
+    /// For a whole row, all of its routes. For a replay, the registered routes that carry its
+    /// event.
     routes: Vec<RouteId>,
 }
 

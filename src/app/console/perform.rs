@@ -50,7 +50,8 @@ const MAX_REASONS: usize = 10;
 pub(super) fn describe(request: &ActionRequest, stop: &CancellationToken) -> Intent {
     let action = request.kind().as_str();
     match request {
-        ActionRequest::Rows(RowsRequest { search, limits, .. }) => {
+        ActionRequest::Rows(request) => {
+            let RowsRequest { search, limits, .. } = &**request;
             let outbox = search.params().get("outbox");
             describe_action(action, search.filter(), outbox, limits).stoppable(stop)
         }

@@ -27,7 +27,7 @@ pub(super) enum ActionKind {
 
 /// A valid request for an action.
 pub(super) enum ActionRequest {
-    Rows(RowsRequest),
+    Rows(Box<RowsRequest>),
     Pause {
         sink: String,
         reason: String,
@@ -122,12 +122,12 @@ impl ActionRequest {
                 limits,
             },
             ActionKind::Replay | ActionKind::Discard | ActionKind::Retry => {
-                Self::Rows(RowsRequest {
+                Self::Rows(Box::new(RowsRequest {
                     kind,
                     search: parse_search(kind, fields, show_payloads)?,
                     limits,
                     reviewed: fields.parse_field("reviewed", |text| parse_count(text, 0))?,
-                })
+                }))
             }
         })
     }
@@ -151,7 +151,8 @@ impl RowsRequest {
     }
 }
 
-/// Returns the id of the action that `fields` ask to stop, or `None` if they ask for something else.
+/// Returns the id of the action that `fields` ask to stop, or `None` if they ask for something
+/// else.
 pub(super) fn parse_stop(fields: &Fields) -> Result<Option<String>> {
     if fields.submitted().all(|(name, _)| name != "stop") {
         return Ok(None);

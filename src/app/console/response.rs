@@ -75,7 +75,8 @@ impl HttpError {
         }
     }
 
-    /// Hides the text of a database error, since MongoDB can echo a query and the text behind a mask.
+    /// Hides the text of a database error, since MongoDB can echo a query and the text behind a
+    /// mask.
     pub(super) fn concealed(error: Error, privacy: Privacy) -> Self {
         let mut error = Self::from(error);
         if error.status == StatusCode::BAD_GATEWAY {

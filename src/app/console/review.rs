@@ -140,7 +140,7 @@ impl View for Review {
 }
 
 /// Excludes the deliveries that reach the selected state after the preview.
-async fn cut_off(console: &Console, mut request: RowsRequest) -> Result<RowsRequest> {
+async fn cut_off(console: &Console, mut request: Box<RowsRequest>) -> Result<Box<RowsRequest>> {
     // An unreadable row may have no valid time, and that of a scheduled one is in the future.
     let has_time = !matches!(
         request.search.filter().state(),
@@ -264,10 +264,11 @@ impl Review {
     fn wording(&self) -> Wording {
         let number = format_count(self.preview.count, self.preview.truncated);
         let (state, subject) = match &self.request {
-            ActionRequest::Rows(RowsRequest { search, .. }) => (
-                search.filter().state(),
-                describe_selection(search.filter(), search.params().get("outbox"), None),
-            ),
+            ActionRequest::Rows(request) => {
+                let filter = request.search.filter();
+                let outbox = request.search.params().get("outbox");
+                (filter.state(), describe_selection(filter, outbox, None))
+            }
             ActionRequest::Pause { sink, .. } | ActionRequest::Resume { sink, .. } => {
                 (StateFilter::Backlog, format!("sink {sink}"))
             }
@@ -317,7 +318,8 @@ impl Review {
     }
 
     fn limit_inputs(&self) -> Markup {
-        // A sink's backlog can grow during the review, whereas a replay of one row is its own canary.
+        // A sink's backlog can grow during the review, whereas a replay of one row is its own
+        // canary.
         let is_useful = self.request.kind() == ActionKind::Resume || self.preview.count > 1;
         let is_default = is_useful && !self.is_submitted();
         let has_canary = is_default || self.params.get("canary").is_some();

@@ -1,7 +1,7 @@
 //! JSON for display, in which every number keeps the digits that it was written with.
 //!
-//! A [`Value`] rounds numbers to 64 bits. serde_json's `arbitrary_precision` would prevent that, but
-//! would also change how the application's own code parses JSON.
+//! A [`Value`] rounds numbers to 64 bits. serde_json's `arbitrary_precision` would prevent that,
+//! but would also change how the application's own code parses JSON.
 
 use std::{collections::BTreeMap, fmt};
 

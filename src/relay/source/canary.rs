@@ -49,7 +49,7 @@ struct Candidate {
 
 impl Candidate {
     /// Takes the first message out of `rendered`, or else its first failure.
-    fn take(row: Sendable, rendered: &mut RenderedRow) -> Result<Self, Sendable> {
+    fn take(row: Sendable, rendered: &mut RenderedRow) -> Result<Self, Box<Sendable>> {
         let (routes, message) = if !rendered.messages.is_empty() {
             let (routes, message) = rendered.messages.remove(0);
             (routes, Ok(message))
@@ -57,7 +57,7 @@ impl Candidate {
             let outcome = Outcome::unrenderable(&row.row, error.to_string());
             (RouteSet::single(route), Err(outcome))
         } else {
-            return Err(row);
+            return Err(row.into());
         };
 
         Ok(Self {

@@ -78,8 +78,8 @@ pub(crate) fn of(error: &str) -> String {
     cause
 }
 
-/// Drops the last word or escape of a truncated error. It may be the start of an id, too short to be
-/// recognized as one.
+/// Drops the last word or escape of a truncated error. It may be the start of an id, too short to
+/// be recognized as one.
 fn without_fragment(error: &str) -> &str {
     let error = error.trim_end_matches(ELLIPSIS);
     let stem = error.trim_end_matches(is_word_char);
