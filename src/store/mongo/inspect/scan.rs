@@ -147,13 +147,16 @@ impl Scan {
         scans
     }
 
-    /// Scans the malformed rows that no slice of this scan has, because they lack its time.
-    pub(super) fn without_time(&self) -> Option<Self> {
-        let base = match (self.is_sorted, self.field) {
-            (true, SortField::Pending) => {
-                let is_no_number = doc! { "$not": { "$gte": f64::NEG_INFINITY } };
-                doc! { "$and": [&self.base], "pending": is_no_number }
-            }
+    /// Scans the malformed rows that no slice of this scan has, because they lack a valid time.
+    pub(super) fn without_time(&self) -> Vec<Self> {
+        let bases = match (self.is_sorted, self.field) {
+            // Slices cover the 64-bit integers. Each side of those is a range of the index.
+            (true, SortField::Pending) => [
+                doc! { "$not": { "$gte": i64::MIN } },
+                doc! { "$gte": i64::MAX },
+            ]
+            .map(|outside| doc! { "$and": [&self.base], "pending": outside })
+            .into(),
             // A negation gets no bounds within an array, so name what the time may be instead.
             (true, SortField::DeadAt) => {
                 let branches = [
@@ -162,16 +165,17 @@ impl Scan {
                     has_dead_letter(None, doc! { "$type": ["string", "number"] }.into()),
                 ];
                 let branches = branches.map(|branch| doc! { "$and": [&self.base, branch] });
-                doc! { "$or": branches.to_vec() }
+                vec![doc! { "$or": branches.to_vec() }]
             }
-            _ => return None,
+            _ => Vec::new(),
         };
 
-        Some(Self {
+        let to_scan = |base| Self {
             base,
             is_sorted: false,
             ..self.clone()
-        })
+        };
+        bases.into_iter().map(to_scan).collect()
     }
 
     /// Returns the condition for the index range, within the time range of `filter` if possible.

@@ -77,7 +77,7 @@ impl<'a> MongoSearch<'a> {
 
         let has_key_index = self.use_key_index().await?;
         if self.filter.order() != ListOrder::PrimaryKey {
-            let undated: Vec<_> = self.scans.iter().filter_map(Scan::without_time).collect();
+            let undated: Vec<_> = self.scans.iter().flat_map(Scan::without_time).collect();
             self.scans.extend(undated);
             return Ok(());
         }
