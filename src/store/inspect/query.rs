@@ -499,7 +499,10 @@ impl RowQuery {
     pub(crate) fn needs_validation(&self) -> bool {
         matches!(
             self.state(),
-            StateFilter::Backlog | StateFilter::Pending | StateFilter::Unreadable
+            StateFilter::Backlog
+                | StateFilter::Pending
+                | StateFilter::Unreadable
+                | StateFilter::All
         ) || !self.ids.is_empty()
             || self.state.is_none()
     }

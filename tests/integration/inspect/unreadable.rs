@@ -85,6 +85,11 @@ async fn altered_rows_are_listed_but_not_replayed() {
         ids.sort_unstable();
         assert_eq!(ids, ["altered", "stray"], "each row should be listed once");
     }
+    for row in fixture.list("--state all").await {
+        let is_fine = row["id"] == "fine";
+        let state = if is_fine { "pending" } else { "unreadable" };
+        assert_eq!(row["state"], state, "{row}");
+    }
     let output = fixture.run("show altered").await;
     assert!(output.line("unreadable: ").contains("digest"), "{output:?}");
     assert!(!output.stdout.contains("amqp/created"), "{output:?}");
