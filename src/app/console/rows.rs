@@ -4,13 +4,7 @@ mod form;
 
 use std::{fmt::Display, sync::Arc};
 
-use axum::{
-    Router,
-    extract::State,
-    http::StatusCode,
-    response::{IntoResponse, Response},
-    routing::get,
-};
+use axum::{Router, extract::State, http::StatusCode, response::IntoResponse, routing::get};
 use maud::{Markup, html};
 use serde_json::json;
 
@@ -19,11 +13,10 @@ use super::{
     Console,
     auth::Session,
     form::{Fields, hidden_inputs},
-    response::{HttpError, json_response},
     search::Search,
     view::{
-        View, button, error_cell, event_name, format_count, list, page_handler, relative_time,
-        row_key, row_link, state_badge,
+        View, button, error_cell, event_name, format_count, json_handler, list, page_handler,
+        relative_time, row_key, row_link, state_badge,
     },
 };
 use crate::{
@@ -75,16 +68,10 @@ pub(super) fn routes() -> Router<Arc<Console>> {
             response => response,
         }
     };
-    let json = async |State(console): State<Arc<Console>>, _: Session, fields: Fields| {
-        let rows = Rows::load(&console, &fields)
-            .await
-            .map_err(|error| HttpError::concealed(error, console.privacy).into_json())?;
-        Ok::<_, Response>(json_response(&rows.to_json()))
-    };
 
     Router::new()
         .route("/rows", get(page))
-        .route("/api/rows", get(json))
+        .route("/api/rows", get(json_handler::<Rows>))
 }
 
 impl View for Rows {

@@ -57,15 +57,20 @@ pub(super) trait View: Sized + Send {
 
 /// Serves `V` as HTML at `path` and as JSON at `api`.
 pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Arc<Console>> {
-    let json = async |State(console): State<Arc<Console>>, _: Session, fields: Fields| {
-        let view = load::<V>(&console, &fields)
-            .await
-            .map_err(HttpError::into_json)?;
-        Ok::<_, Response>(json_response(&view.to_json()))
-    };
     Router::new()
         .route(path, get(page_handler::<V>))
-        .route(api, get(json))
+        .route(api, get(json_handler::<V>))
+}
+
+pub(super) async fn json_handler<V: View>(
+    State(console): State<Arc<Console>>,
+    _: Session,
+    fields: Fields,
+) -> Response {
+    match load::<V>(&console, &fields).await {
+        Ok(view) => json_response(&view.to_json()),
+        Err(error) => error.into_json(),
+    }
 }
 
 async fn load<V: View>(console: &Console, fields: &Fields) -> Result<V, HttpError> {
