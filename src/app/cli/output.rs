@@ -184,7 +184,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) fn progress_bar(total: u64, unit: &str) -> ProgressBar {
     let total_suffix = if total > 0 { " of {len}" } else { "" };
     let template =
-        format!("{{spinner}} {{pos}}{total_suffix} {unit}, {{per_sec}}, {{elapsed}} {{msg}}");
+        format!("{{spinner}} {{pos}}{total_suffix} {unit}, {{per_sec:0}}, {{elapsed}} {{msg}}");
     let style =
         ProgressStyle::with_template(&template).unwrap_or_else(|_| ProgressStyle::default_bar());
 
