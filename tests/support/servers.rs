@@ -66,5 +66,10 @@ pub async fn exclusive_mongo() -> Exclusive<ReplicaSet> {
 
 /// Locks the RabbitMQ node for tests that stop, block or otherwise disrupt it.
 pub async fn exclusive_rabbit() -> Exclusive<Rabbit> {
-    exclusive("exclusive-rabbitmq", Rabbit::start()).await
+    let rabbit = exclusive("exclusive-rabbitmq", Rabbit::start()).await;
+    // The previous test may have ended while the node was down.
+    if !rabbit.is_running() {
+        rabbit.restart().await;
+    }
+    rabbit
 }

@@ -195,6 +195,10 @@ impl Rabbit {
         self.wait_ready().await;
     }
 
+    pub(super) fn is_running(&self) -> bool {
+        self.process.is_running()
+    }
+
     /// Sends SIGSTOP. Connections stay open, but get no responses.
     pub fn pause(&self) {
         self.process.signal(Signal::STOP);
