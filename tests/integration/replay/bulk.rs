@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use bson::{DateTime, Document, doc};
-use test_support::{EVENT, Fixture, TIMEOUT, event, now_millis, state, store_test, with};
+use test_support::{
+    CliOutput, EVENT, Fixture, TIMEOUT, event, now_millis, state, store_test, with,
+};
+use tokio::time::timeout;
 
 /// Inserts dead letters that each have their own time, and returns their ids.
 async fn insert_dead(fixture: &Fixture, route: &str, count: i64) -> Vec<String> {
@@ -25,7 +28,8 @@ async fn commands_cover_every_match_or_say_how_to() {
     for text in ["154 rows requires approval", "--approval"] {
         assert!(refused.stderr.contains(text), "{refused:?}");
     }
-    let none_fits = fixture.run("replay --sink till --max-bytes 5").await;
+    // On SQL, a row's size is that of its payload, here two bytes.
+    let none_fits = fixture.run("replay --sink till --max-bytes 1").await;
     assert!(none_fits.stderr.contains("stopped at"), "{none_fits:?}");
     fixture.pause("till").await;
     let canary = "replay --sink till --canary --approval OPS-17";
@@ -106,7 +110,10 @@ async fn one_command_discards_more_than_100_000_rows() {
         insert_dead(&fixture, "till/*", 10_000).await;
     }
 
-    let discarded = fixture.run("discard --state dead --limit 0").await;
+    // A debug build needs a minute of CPU time, which it shares with the other tests.
+    let discard = fixture.command("discard --state dead --limit 0").output();
+    let output = timeout(20 * TIMEOUT, discard).await.expect("an exit");
+    let discarded = CliOutput::from(output.unwrap()).assert_code(0);
     discarded.line("discarded 110000 rows");
     assert!(fixture.list("--state dead").await.is_empty());
 }
