@@ -1,6 +1,6 @@
 //! Groups failed deliveries by sink and cause, to distinguish poison messages from outages.
 
-mod page;
+pub(crate) mod page;
 
 use std::collections::BTreeSet;
 
@@ -21,8 +21,6 @@ use crate::{
     store::inspect::{FailureStats, StateFilter, cause, merge_by_cause},
     util::text::plural,
 };
-
-pub(crate) use page::{FailureCursor, FailurePage};
 
 /// These statuses find fault with a message, so their responses differ by cause even in an outage.
 const MESSAGE_STATUSES: [&str; 3] = ["400", "409", "422"];

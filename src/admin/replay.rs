@@ -8,7 +8,7 @@
 mod apply;
 mod hold;
 mod item;
-mod outcomes;
+pub(crate) mod outcomes;
 mod overtaken;
 mod select;
 mod spool;
@@ -33,7 +33,7 @@ use crate::{
     util::text::plural,
 };
 
-pub(crate) use self::{outcomes::Outcomes, steps::SkipReason};
+pub(crate) use self::steps::SkipReason;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RowAction {

@@ -16,7 +16,11 @@ use super::{
 use crate::{
     admin::{
         Date,
-        failures::{FailureCursor, FailurePage, FailureSummary, LikelyCause, uncounted_note},
+        failures::{
+            FailureSummary, LikelyCause,
+            page::{FailureCursor, FailurePage},
+            uncounted_note,
+        },
         status::Status,
     },
     error::Result,

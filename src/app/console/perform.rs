@@ -17,7 +17,7 @@ use crate::{
         ActionLimits, Operator, Terms,
         audit::{Audit, Intent},
         audit_log::{ActionStatus, AuditResult},
-        replay::{Outcomes, Plan, SkipReason, subject::describe_action},
+        replay::{Plan, SkipReason, outcomes::Outcomes, subject::describe_action},
         sinks::{pause, resume},
     },
     app::outboxes::Outboxes,
