@@ -3,7 +3,6 @@
 pub(crate) mod address;
 #[cfg(feature = "cel")]
 pub(crate) mod cel;
-#[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
 pub(crate) mod cloud_event;
 pub(crate) mod component;
 pub(crate) mod encoding;
