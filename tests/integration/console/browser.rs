@@ -134,12 +134,20 @@ impl Browser {
         }
     }
 
-    /// Evaluates `script` in the page. Returns `None` if there is no value, such as during
-    /// navigation.
+    /// Evaluates `script` in the page, once all of its HTML is parsed. Returns `None` if there is
+    /// no value, such as during navigation.
     pub async fn eval(&self, script: &str) -> Option<Value> {
+        const PARSING: &str = "the page is being parsed";
+
+        // One evaluation checks and reads, so no navigation can begin between the two.
+        let script = format!("if (document.readyState === 'loading') throw {PARSING:?};\n{script}");
         let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
-        let response = self.call("Runtime.evaluate", params).await;
-        response["result"].get("value").cloned()
+        eventually(TIMEOUT, "the page is parsed", async || {
+            let response = self.call("Runtime.evaluate", params.clone()).await;
+            let value = response["result"].get("value").cloned();
+            (value != Some(json!(PARSING))).then_some(value)
+        })
+        .await
     }
 
     async fn is_true(&self, script: &str) -> bool {
