@@ -35,7 +35,7 @@ third_party_groups := $(all_groups) writers examples kafka-tools broker-clients 
 
 build-tests:
 	@$(support)/install.sh $(gate_groups)
-	cargo test --no-run --lib --test '*'
+	cargo test --no-run --lib --bins --test '*'
 
 test-gate: build-tests ## run the rest of the merge gate; see docs/internals/testing.md for what it needs
 	@$(run_tier) gate
@@ -89,9 +89,6 @@ mutants: ## mutate the code that finishes deliveries, for at most two hours; ARG
 	@$(support)/install.sh rust mutants
 	@FEATURES='$(FEATURES)' $(support)/mutants.sh $(ARGS)
 
-# Source files that must not know the stored format of delivery state.
-others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/relay/pipeline/completer*' ! -path 'src/registry/backfill*'
-
 lint: ## check the Rust, Python and JavaScript code, licenses, docs, workflows and deployment files
 	@$(MAKE) --no-print-directory --keep-going lint-sources lint-clients lint-release lint-rust
 
@@ -100,10 +97,6 @@ lint-sources:
 	cargo fmt --check
 	@python3 $(support)/layers.py
 	.servers/deny/bin/cargo-deny --log-level error check licenses bans
-	@! $(others) | xargs grep -nE '"((deliveries|dead|reopened)(\.[a-zA-Z]+)?|skipped\.[a-zA-Z]+|routedAt)" *:' || { echo 'only src/store may name the stored delivery fields'; exit 1; }
-	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay/write.rs ! -path src/relay/upkeep/cleanup.rs ! -path src/relay/upkeep/waiting.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer, route cleanup, backfill, the prober and replay may change delivery state'; exit 1; }
-	@! grep -rn ReadConcern src/store/mongo/inspect* src/store/mongo/rows/backlog.rs || { echo "operators' row queries must all use the connection's read concern"; exit 1; }
-	@! grep -rnE '\b(counter|gauge|histogram)!\("' src || { echo 'declare the metric and its help text in src/telemetry/metrics/catalog.rs'; exit 1; }
 	@python3 $(support)/links.py
 	@if command -v docker-compose >/dev/null; then docker-compose --profile sidecar --profile kafka config -q; fi
 

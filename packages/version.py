@@ -9,8 +9,8 @@ import sys
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 PATTERNS = {
-    "Cargo.toml": r'^version = "(.*)"',
-    "Cargo.lock": r'^name = "toa-outbox"\nversion = "(.*)"',
+    "Cargo.toml": r'^(?:toa-outbox-\w+ = \{ )?version = "=?(.*?)"',
+    "Cargo.lock": r'^name = "toa-outbox[\w-]*"\nversion = "(.*)"',
     "packages/js/package.json": r'^ +"version": "(.*)"',
     "packages/python/pyproject.toml": r'^version = "(.*)"',
     "examples/deploy/helm/Chart.yaml": r"^(?:version|appVersion): (.*)",

@@ -3,6 +3,7 @@
 mod check;
 mod cli;
 mod config;
+mod connect;
 mod console;
 mod health;
 mod outboxes;
@@ -10,6 +11,7 @@ mod parse;
 mod privacy;
 mod server;
 mod sidecar;
+mod telemetry;
 mod timeline;
 
 pub use cli::main;

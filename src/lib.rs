@@ -120,44 +120,11 @@
 #![warn(missing_docs, missing_debug_implementations)]
 // Adding a field or a variant must not be a breaking change.
 #![warn(clippy::exhaustive_enums, clippy::exhaustive_structs)]
-#![cfg_attr(
-    not(all(feature = "mongodb", feature = "sidecar", feature = "sqlite")),
-    expect(
-        dead_code,
-        reason = "shared modules have code that only one database, one sink or the binary uses. \
-                  The default features check for dead code."
-    )
-)]
-#![cfg_attr(
-    not(any(feature = "mongodb", feature = "sql")),
-    expect(unused_imports, reason = "`store` re-exports items for its backends")
-)]
 // Users copy imports from examples, and doctests allow unused ones by default.
 #![doc(test(attr(allow(unused), deny(unused_imports))))]
 
-#[cfg(not(unix))]
-compile_error!(
-    "toa-outbox supports Linux and macOS. On Windows, build it in WSL or in a container."
-);
-
 pub mod admin;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod app;
 mod client;
-mod error;
-mod health;
-mod lease;
-mod model;
-mod operations;
-mod registry;
-mod relay;
-mod routing;
-mod settings;
-mod sink;
-mod store;
-mod telemetry;
-mod util;
 
 // The crates whose types appear in this API.
 #[cfg(feature = "nats")]
@@ -193,8 +160,8 @@ pub use client::{
     init::init,
     outbox::{Outbox, StagedRow, Transaction},
 };
-pub use error::{AsStdError, BoxError, Error, Result};
-pub use model::{
+pub use toa_outbox_core::error::{AsStdError, BoxError, Error, Result};
+pub use toa_outbox_core::model::{
     backlog_limit::BacklogLimit,
     entity_fields::EntityFields,
     event::Change,
@@ -207,45 +174,24 @@ pub use model::{
     row::RowId,
     sink::HealthIssue,
 };
-pub use relay::ShutdownReport;
-pub use routing::{
+pub use toa_outbox_core::routing::{
     component::Component, encoding::Encoding, envelope::Envelope, format::Format, label::Label,
     message::Message, redact::Redact, template::Template,
 };
-pub use settings::Settings;
-#[cfg(feature = "amqp")]
-pub use sink::amqp::{Amqp, ExchangeType};
-#[cfg(feature = "aws")]
-pub use sink::aws::{Aws, AwsBuilder};
-#[cfg(feature = "http")]
-pub use sink::http::{Http, HttpBuilder};
-#[cfg(feature = "kafka")]
-pub use sink::kafka::{Kafka, KafkaBuilder, KafkaCompression, SaslMechanism};
-#[cfg(feature = "nats")]
-pub use sink::nats::{Nats, NatsBuilder};
-pub use sink::{
+pub use toa_outbox_core::settings::Settings;
+pub use toa_outbox_core::sink::{
     BatchError, Limits, Outcome, Sink,
-    file::JsonLines,
     options::{AfterOutage, SinkOptions},
-    stdout::Stdout,
 };
-
-/// Compiles the examples in the README and in `docs/` as doctests.
-#[cfg(all(doctest, feature = "http", feature = "mongodb"))]
-mod documentation {
-    macro_rules! pages {
-        ($($page:ident: $path:literal),* $(,)?) => {
-            $(#[doc = include_str!($path)] struct $page;)*
-        };
-    }
-    pages! {
-        Readme: "../README.md",
-        Routing: "../docs/guides/routing.md",
-        Rust: "../docs/guides/rust.md",
-        Handlers: "../docs/sinks/files-and-handlers.md",
-        Kafka: "../docs/sinks/kafka.md",
-        Nats: "../docs/sinks/nats.md",
-        Webhooks: "../docs/sinks/webhooks.md",
-        Console: "../docs/operations/console.md",
-    }
-}
+pub use toa_outbox_relay::relay::ShutdownReport;
+#[cfg(feature = "amqp")]
+pub use toa_outbox_sinks::amqp::{Amqp, ExchangeType};
+#[cfg(feature = "aws")]
+pub use toa_outbox_sinks::aws::{Aws, AwsBuilder};
+#[cfg(feature = "http")]
+pub use toa_outbox_sinks::http::{Http, HttpBuilder};
+#[cfg(feature = "kafka")]
+pub use toa_outbox_sinks::kafka::{Kafka, KafkaBuilder, KafkaCompression, SaslMechanism};
+#[cfg(feature = "nats")]
+pub use toa_outbox_sinks::nats::{Nats, NatsBuilder};
+pub use toa_outbox_sinks::{file::JsonLines, stdout::Stdout};

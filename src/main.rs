@@ -1,7 +1,11 @@
 //! The `toa-outbox` binary: the sidecar and its operator commands.
 
+#![forbid(unsafe_code)]
+
+mod app;
+
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    toa_outbox::app::main()
+    app::main()
 }

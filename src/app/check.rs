@@ -7,30 +7,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    config::{Config, sinks::SinkConfig},
-    outboxes::Outboxes,
-};
-use crate::{
-    admin::{
-        OutboxHandle,
-        failures::{FailureSummary, failure_groups},
-        load_registry,
-        status::{IdleOutboxes, observe, unreadable_probe},
-    },
+use toa_outbox_core::{
     error::{Error, Result},
-    health::{
-        Observations,
-        probe::{OutboxProbe, Probe, StartupFailure},
-    },
     lease::group::snapshot::MembershipSnapshot,
     model::{event::EventKind, route::RouteId},
-    registry::RegistrySnapshot,
-    relay::attach::check::{CheckedOutbox, DryRun},
     routing::outbox_name::OutboxNames,
     sink::{
         DEFAULT_SINK,
-        config::Check,
         findings::{Finding, NodeStatus},
     },
     store::{
@@ -40,6 +23,26 @@ use crate::{
         feed::OutboxSet,
         inspect::ScanDepth,
     },
+};
+use toa_outbox_relay::{
+    admin::{
+        OutboxHandle,
+        failures::{FailureSummary, failure_groups},
+        load_registry,
+        status::{IdleOutboxes, observe, unreadable_probe},
+    },
+    health::{
+        Observations,
+        probe::{OutboxProbe, Probe, StartupFailure},
+    },
+    registry::RegistrySnapshot,
+    relay::attach::check::{CheckedOutbox, DryRun},
+};
+use toa_outbox_sinks::config::Check;
+
+use super::{
+    config::{Config, sinks::SinkConfig},
+    outboxes::Outboxes,
 };
 
 /// The result of [`inspect`]. Parts that could not be loaded are empty.
@@ -362,7 +365,7 @@ impl Inspection {
     }
 
     /// Returns the reasons why a relay with `config` would fail to start on `database`. Runs those
-    /// [startup checks](crate::relay::attach::check) that depend on the database, and changes
+    /// [startup checks](toa_outbox_relay::relay::attach::check) that depend on the database, and changes
     /// nothing.
     pub(super) async fn startup_failures(
         &self,

@@ -29,12 +29,10 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 use clap_complete::Shell;
+use toa_outbox_core::settings::keys::{flag_name, successor_hint};
+use toa_outbox_relay::admin::{limits::ActionLimits, replay::RowAction};
 
-use crate::{
-    admin::{limits::ActionLimits, replay::RowAction},
-    app::config::mask_uris,
-    settings::keys::{flag_name, successor_hint},
-};
+use crate::app::config::mask_uris;
 use failure::{CliResult, USAGE_EXIT_CODE, print_stderr};
 use options::Options;
 use target::Target;

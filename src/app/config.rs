@@ -15,12 +15,9 @@ mod process;
 pub(crate) mod sinks;
 
 use serde::Deserialize;
-use tokio::sync::OnceCell;
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::event::EventKind,
-    registry::RegistrySnapshot,
     routing::{
         component::{Component, Origin},
         routes::{Routes, check_route_count},
@@ -30,11 +27,14 @@ use crate::{
     sink::{DEFAULT_SINK, default_selector},
     store::{DatabaseRef, RelayRole},
 };
+use toa_outbox_relay::registry::RegistrySnapshot;
+use tokio::sync::OnceCell;
+
 use component::{ComponentTable, Source};
 use sinks::SinkConfig;
 
-pub(crate) use crate::settings::mask_uris;
 pub(crate) use process::{ProcessConfig, Token};
+pub(crate) use toa_outbox_core::settings::mask_uris;
 
 /// The validated configuration of the sidecar.
 pub(crate) struct Config {
@@ -51,7 +51,7 @@ pub(crate) struct Config {
     pub(crate) file: Option<String>,
     /// The merged raw values and their origins.
     pub(crate) layer: Layer,
-    /// The connection pool, if the process [has only one](crate::store::connect::has_one_pool).
+    /// The connection pool, if the process [has only one](crate::app::connect::has_one_pool).
     database: OnceCell<DatabaseRef>,
 }
 
@@ -198,7 +198,7 @@ impl Config {
                      default `exchange`"
                 );
                 let component = component.id();
-                return Err(Error::Component { component, problem });
+                return Err(Error::component(component, problem));
             }
         }
         Ok(())

@@ -9,20 +9,20 @@ mod files;
 
 use std::{path::PathBuf, sync::Arc};
 
+use toa_outbox_core::{
+    error::{Error, Result},
+    store::{
+        ConnectError, ConnectOptions, DatabaseRef, DdlOptions, MONGODB, copy_trigger::CopyTrigger,
+    },
+    util::task::spawn,
+};
 #[cfg(feature = "mongodb")]
-use super::mongo;
+use toa_outbox_mongodb as mongo;
 #[cfg(feature = "sql")]
-use super::sql::{
-    self, TableName,
+use toa_outbox_sql::{
+    self as sql, TableName,
     connection::url::{Target, dialect},
     dialect::Dialect,
-};
-use super::{
-    ConnectError, ConnectOptions, DatabaseRef, DdlOptions, MONGODB, copy_trigger::CopyTrigger,
-};
-use crate::{
-    error::{Error, Result},
-    util::task::spawn,
 };
 
 const UNKNOWN_SCHEME: &str = "expected a URL that starts with mongodb://, postgres://, mysql:// or \
@@ -107,7 +107,7 @@ pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(),
     Err(ConnectError::InvalidUrl(NO_MONGODB.into()))
 }
 
-/// Returns the [kind](super::database::Capabilities::kind) of the database that a valid URL names.
+/// Returns the [kind](toa_outbox_core::store::database::Capabilities::kind) of the database that a valid URL names.
 pub(crate) fn url_kind(url: &str) -> &'static str {
     #[cfg(feature = "sql")]
     if let Some(dialect) = dialect(url) {

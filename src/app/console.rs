@@ -1,4 +1,4 @@
-//! The web console: an HTML interface to [`admin`](crate::admin), mirrored as JSON under `/api`.
+//! The web console: an HTML interface to [`admin`](toa_outbox_relay::admin), mirrored as JSON under `/api`.
 //!
 //! Pages are rendered on the server and work without JavaScript.
 
@@ -33,14 +33,13 @@ use axum::{
     response::IntoResponse,
     routing::{get, post},
 };
-
-use crate::{
+use toa_outbox_core::{error::Result, store::DatabaseRef};
+use toa_outbox_relay::{
     admin::{audit_log::AuditLog, stats::LastHour, status::Status},
-    app::{config::Config, outboxes::Outboxes, privacy::Privacy},
-    error::Result,
     health::sink::MAX_COUNT,
-    store::DatabaseRef,
 };
+
+use crate::app::{config::Config, outboxes::Outboxes, privacy::Privacy};
 use actions::Submissions;
 use auth::Authenticator;
 use cache::Cached;

@@ -24,6 +24,25 @@ use axum::{
 };
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::{Map, Value, json};
+use toa_outbox_core::{
+    model::{issue::Severity, sink::IssueScope},
+    operations::Operations,
+    store::DatabaseRef,
+    telemetry::log::Escaped,
+    util::{
+        clock::{format_duration, ticker},
+        lock::lock,
+        variant::unknown_variant,
+    },
+};
+use toa_outbox_relay::{
+    health::{
+        Observations, Report, assess,
+        instance::{Instance, LocalSink},
+    },
+    pipeline::worker::Worker,
+    relay::observe_instance,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -31,22 +50,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    app::server,
-    health::{
-        Observations, Report, assess,
-        instance::{Instance, LocalSink},
-    },
-    model::{issue::Severity, sink::IssueScope},
-    operations::Operations,
-    relay::{observe_instance, pipeline::worker::Worker},
-    store::DatabaseRef,
-    telemetry::{log::Escaped, metrics::process},
-    util::{
-        clock::{format_duration, ticker},
-        lock::lock,
-    },
-};
+use crate::app::{server, telemetry::process};
 
 // The interval plus the timeout must stay below 10 s, the target for detecting an outage.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -240,10 +244,12 @@ impl Check {
     }
 
     fn to_line(&self) -> String {
+        #[deny(clippy::wildcard_enum_match_arm)]
         let status = match self.severity {
             Severity::Note => "ok",
             Severity::Warning => "warning",
             Severity::Error => "failed",
+            _ => unknown_variant(),
         };
         format!("{}: {status}: {}\n", self.name, Escaped(&self.message))
     }

@@ -6,13 +6,16 @@
 
 use std::{collections::BTreeMap, mem, slice, sync::Arc};
 
-use super::config::{Config, sinks::validate_patterns};
-use crate::{
+use toa_outbox_core::{
+    error::{Error, Result},
+    routing::{component::Component, outbox_name::OutboxNames, selector::Selector},
+    store::{DatabaseRef, open_store},
+};
+use toa_outbox_relay::{
     admin::{
         Operator, OutboxHandle, Terms, invalid_arg,
         status::{OutboxBacklog, load_status},
     },
-    error::{Error, Result},
     health::{
         Observations,
         probe::Probe,
@@ -23,9 +26,9 @@ use crate::{
         discovery::{Exclusion, discover, undeclared_outboxes},
         renamed::RenamedOutbox,
     },
-    routing::{component::Component, outbox_name::OutboxNames, selector::Selector},
-    store::{DatabaseRef, open_store},
 };
+
+use super::config::{Config, sinks::validate_patterns};
 
 /// The console uses them too.
 pub(crate) const CLI_TERMS: Terms = Terms {
@@ -230,13 +233,13 @@ pub(crate) async fn locate_all(
         let outbox = component.outbox_name();
 
         if let Some(other) = located.iter().find(|other| other.outbox_name() == outbox) {
-            return Err(Error::Component {
-                component: component.id(),
-                problem: format!(
+            return Err(Error::component(
+                component.id(),
+                format!(
                     "{} also uses {outbox}; give each its own `outbox`",
                     other.id()
                 ),
-            });
+            ));
         }
 
         located.push(component);

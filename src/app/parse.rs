@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use bson::{Bson, DateTime, Document, doc};
-
-use crate::{
+use toa_outbox_core::{
     model::row::{Date, now_millis},
     store::id::value_candidates,
     util::clock::{InvalidDuration, millis, parse_duration},

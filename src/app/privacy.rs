@@ -8,15 +8,9 @@ mod key;
 
 use aws_lc_rs::hmac;
 use serde_json::Value;
-
-use crate::{
-    admin::{
-        OutboxHandle, TimelineKind, audit_log::AuditEntry, details::RowDetails,
-        failures::failure_groups, preview::Rendered, replay::SelectedDeadLetter, rows::Page,
-    },
+use toa_outbox_core::{
     error::Result,
-    health::{Observations, probe::Probe},
-    model::failure::Reason,
+    model::{failure::Reason, transition::history::TimelineKind},
     store::{
         DatabaseRef,
         inspect::{
@@ -24,6 +18,13 @@ use crate::{
             cause::{self, HTTP_STATUS_PREFIX},
         },
     },
+};
+use toa_outbox_relay::{
+    admin::{
+        OutboxHandle, audit_log::AuditEntry, details::RowDetails, failures::failure_groups,
+        preview::Rendered, replay::SelectedDeadLetter, rows::Page,
+    },
+    health::{Observations, probe::Probe},
 };
 
 /// The bytes of the HMAC that a mask shows.

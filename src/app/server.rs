@@ -23,14 +23,13 @@ use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
 };
+use toa_outbox_core::util::task::spawn;
 use tokio::{
     net::{TcpListener, TcpStream},
     task::JoinHandle,
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
-
-use crate::util::task::spawn;
 
 /// Far below the usual limit of 1,024 open files, which the database and the sinks need too.
 const MAX_CONNECTIONS: usize = 128;

@@ -12,18 +12,18 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{sleep, timeout};
-
-use crate::{
-    app::{
-        config::Config,
-        health::Health,
-        outboxes::{check_patterns, locate_all},
-    },
+use toa_outbox_core::{
     error::{Error, Result},
     lease::Membership,
     model::sink::IssueScope,
     operations::Operation,
+    routing::{component::Component, routes::RouteSet, selector::Selector},
+    store::{DatabaseRef, RelayRole},
+    telemetry::{log::LogThrottle, metrics},
+    util::{backoff::retry_delays, lock::lock},
+};
+use toa_outbox_relay::{
+    pipeline::worker::Workers,
     registry::discovery::{Exclusion, undeclared_outboxes},
     relay::{
         Relay, ShutdownReport,
@@ -32,12 +32,15 @@ use crate::{
             discovery::{AttachFailure, Discovery, Found},
             registration::Activation,
         },
-        pipeline::worker::Workers,
     },
-    routing::{component::Component, routes::RouteSet, selector::Selector},
-    store::{DatabaseRef, RelayRole, connect::describe_error},
-    telemetry::{log::LogThrottle, metrics},
-    util::{backoff::retry_delays, lock::lock},
+};
+use tokio::time::{sleep, timeout};
+
+use crate::app::{
+    config::Config,
+    connect::describe_error,
+    health::Health,
+    outboxes::{check_patterns, locate_all},
 };
 
 const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
@@ -288,7 +291,7 @@ impl Sidecar {
         }
     }
 
-    /// See [`Outbox::shutdown`](crate::Outbox::shutdown).
+    /// See [`Outbox::shutdown`](toa_outbox::Outbox::shutdown).
     pub(crate) async fn shutdown(&self) -> ShutdownReport {
         self.relay.shutdown().await
     }

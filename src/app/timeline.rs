@@ -1,12 +1,14 @@
 //! The wording of a delivery's timeline, for `show` and the console.
 
-use crate::{
-    admin::{
-        Date, Delivery, DeliveryState, TimelineEntry, TimelineKind, delivery::WAITING_FOR_KEY,
+use toa_outbox_core::{
+    model::{
+        row::{Date, now_millis},
+        transition::history::TimelineKind,
     },
-    model::row::now_millis,
+    store::inspect::DeliveryState,
     util::{clock::format_millis, text::plural},
 };
+use toa_outbox_relay::admin::{Delivery, TimelineEntry, delivery::WAITING_FOR_KEY};
 
 /// One line of a timeline.
 pub(super) struct Line {

@@ -8,9 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::time::timeout;
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::{backlog_limit::BacklogLimit, sink::IssueScope},
     operations::{Operation, Operations},
@@ -18,6 +16,7 @@ use crate::{
     telemetry::command::CliCommand,
     util::{clock::format_duration, lock::lock},
 };
+use tokio::time::timeout;
 
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -71,9 +70,7 @@ impl BacklogLimiter {
 
         let mut estimate = lock(&self.estimate);
         if !estimate.fits(weight) {
-            return Err(Error::BacklogFull {
-                limit: self.limit.describe(),
-            });
+            return Err(Error::backlog_full(self.limit.describe()));
         }
         estimate.written += weight;
         Ok(())

@@ -13,18 +13,10 @@ use std::{
 };
 
 use futures::FutureExt;
-
-use crate::{
+use toa_outbox_core::{
     error::{BoxError, Error, Result},
-    health::instance::missing_sink,
     lease::Membership,
     model::sink::Order,
-    registry::{Author, Registry, RegistrySnapshot},
-    relay::{
-        AttachedOutbox, Relay,
-        attach::{self, Attacher, registration::Activation},
-        pipeline::worker::Workers,
-    },
     routing::{
         component::Component,
         message::Message,
@@ -33,15 +25,24 @@ use crate::{
     },
     settings::Settings,
     sink::{
-        Consumer, DEFAULT_SINK, DynSink, Handler, MANDATORY_REQUIRED, Sink, default_selector,
-        name_error,
+        DEFAULT_SINK, DynSink, MANDATORY_REQUIRED, Sink, default_selector, name_error,
         options::{OrderSupport, START_NEEDS_CURSOR, SinkOptions},
     },
     store::{DatabaseRef, RelayRole, Store, StoreRef},
 };
+use toa_outbox_relay::{
+    health::instance::missing_sink,
+    pipeline::worker::Workers,
+    registry::{Author, Registry, RegistrySnapshot},
+    relay::{
+        AttachedOutbox, Relay,
+        attach::{self, Attacher, registration::Activation},
+    },
+};
+use toa_outbox_sinks::handler::{Consumer, Handler};
 
 #[cfg(feature = "amqp")]
-use crate::sink::amqp::Amqp;
+use toa_outbox_sinks::amqp::Amqp;
 
 const ORDER_REQUIRED: &str = "this sink requires an order, because sharing a partition or a \
     message group does not order events; add it with `sink_with` and `SinkOptions::key_order()` \

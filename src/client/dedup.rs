@@ -7,8 +7,7 @@ mod headers;
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     routing::message::Message,
 };
@@ -158,10 +157,7 @@ impl InboxMessage for (&str, &str, &str) {
 /// Returns `<consumer>/<component>/<label>/<row id>`. The first three parts contain no slash, and
 /// an unknown component is empty.
 pub(super) fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<String> {
-    let invalid = |missing| Error::MissingMessageId {
-        consumer: consumer.to_owned(),
-        missing,
-    };
+    let invalid = |missing| Error::missing_message_id(consumer.to_owned(), missing);
     if consumer.is_empty() || consumer.contains('/') {
         return Err(invalid(
             "the consumer name must not be empty or contain a slash",

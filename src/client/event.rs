@@ -4,9 +4,7 @@ use std::time::SystemTime;
 
 use bson::{Binary, Bson, DateTime, Document, spec::BinarySubtype};
 use serde::Serialize;
-
-use super::value::Value;
-use crate::{
+use toa_outbox_core::{
     error::{BoxError, Result},
     model::{
         event::{Change, EventData, NamedEvent, event_name_error},
@@ -16,6 +14,8 @@ use crate::{
     routing::{component::Component, redact::Redact},
     telemetry::trace,
 };
+
+use super::value::Value;
 
 /// In bytes, the limit of an AMQP `message_id`.
 const MAX_ID_LEN: usize = 255;

@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::{
-    health::{Observations, assess, instance::Instance},
+use toa_outbox_core::{
     model::issue::{Issue, Severity},
     operations::Operations,
-    relay::{observe_instance, pipeline::worker::Worker},
+};
+use toa_outbox_relay::{
+    health::{Observations, assess, instance::Instance},
+    pipeline::worker::Worker,
+    relay::observe_instance,
 };
 
 /// The issues of this instance's relay, by the rules of the sidecar's `/readyz`.

@@ -8,16 +8,23 @@ use std::time::Duration;
 use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{ClientSession, Collection, Database, IndexModel};
+use toa_outbox_core::error::{
+    AsStdError, Error, Result,
+    mongo::{
+        code,
+        codes::{INDEX_OPTIONS_CONFLICT, NAMESPACE_NOT_FOUND},
+        is_refused,
+    },
+};
+use toa_outbox_mongodb::{
+    connection::server::Hello,
+    error::{standalone_error, store_error},
+    ttl_index,
+};
 
-use crate::{
-    client::{
-        dedup::{InboxMessage, dedup_key},
-        outbox::commit::{Session, TransactionContext, run_transaction, start_session},
-    },
-    error::{
-        AsStdError, Error, INDEX_OPTIONS_CONFLICT, NAMESPACE_NOT_FOUND, Result, code, is_refused,
-    },
-    store::mongo::{connection::server::Hello, ttl_index},
+use crate::client::{
+    dedup::{InboxMessage, dedup_key},
+    outbox::commit::{Session, TransactionContext, run_transaction, start_session},
 };
 
 const DEFAULT_COLLECTION: &str = "inbox";
@@ -76,12 +83,12 @@ impl Inbox {
         let inbox = Self { records };
         if !Hello::fetch(database).await?.supports_transactions() {
             let reason = "has no transactions, which an inbox needs";
-            return Err(Error::standalone(database, reason));
+            return Err(standalone_error(database, reason));
         }
 
         // The TTL index would delete the documents of a collection that is used for something else.
-        let store_error = |error| Error::store("opening an inbox", inbox.namespace(), error);
-        let sample = inbox.records.find_one(doc! {}).await.map_err(store_error)?;
+        let to_error = |error| store_error("opening an inbox", inbox.namespace(), error);
+        let sample = inbox.records.find_one(doc! {}).await.map_err(to_error)?;
         if sample.is_some_and(|document| !is_inbox_record(&document)) {
             let problem = format!(
                 "collection {collection} contains documents that are not inbox records; choose \
@@ -95,7 +102,7 @@ impl Inbox {
             Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {}
             // This user may not create indexes, which is fine if an administrator has done it.
             Err(error) if is_refused(&error) => inbox.require_ttl_index().await?,
-            Err(error) => return Err(store_error(error)),
+            Err(error) => return Err(to_error(error)),
             Ok(_) => {}
         }
         Ok(inbox)
@@ -114,7 +121,7 @@ impl Inbox {
             Err(error) if is_refused(&error) || code(&error) == Some(NAMESPACE_NOT_FOUND) => {
                 Vec::new()
             }
-            Err(error) => return Err(Error::store("opening an inbox", self.namespace(), error)),
+            Err(error) => return Err(store_error("opening an inbox", self.namespace(), error)),
         };
 
         let is_ttl = |index: &IndexModel| {
@@ -181,8 +188,8 @@ impl Inbox {
             .upsert(true)
             .session(session)
             .await;
-        let store_error = |error| Error::store("recording a message", self.namespace(), error);
-        Ok(result.map_err(store_error)?.matched_count == 0)
+        let to_error = |error| store_error("recording a message", self.namespace(), error);
+        Ok(result.map_err(to_error)?.matched_count == 0)
     }
 
     pub(super) async fn is_reachable(&self) -> bool {

@@ -1,16 +1,9 @@
 //! Creates a MongoDB outbox ahead of its first use.
 
 use mongodb::Database;
-
-use crate::{
-    error::Result,
-    model::retention::Retention,
-    registry::{Author, Registry},
-    store::{
-        mongo::{MongoDatabase, MongoStore},
-        try_set_retention,
-    },
-};
+use toa_outbox_core::{error::Result, model::retention::Retention, store::try_set_retention};
+use toa_outbox_mongodb::{MongoDatabase, MongoStore};
+use toa_outbox_relay::registry::{Author, Registry};
 
 /// Creates an outbox collection with its indexes and a validator that rejects malformed rows.
 ///

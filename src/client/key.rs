@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use bson::{Bson, spec::BinarySubtype};
+use toa_outbox_core::{model::row::MAX_KEY_LEN, routing::encoding::MAX_SAFE_INTEGER};
 use uuid::Uuid;
-
-use crate::{model::row::MAX_KEY_LEN, routing::encoding::MAX_SAFE_INTEGER};
 
 /// Returns `None` for null. The error omits the value, which may be sensitive.
 pub(super) fn ordering_key(entity_id: &Bson) -> Result<Option<Arc<str>>, String> {

@@ -13,9 +13,35 @@ mod entity;
 mod transaction;
 
 use std::{fmt, sync::Arc, time::Duration};
+use toa_outbox_mongodb::{
+    MongoStore,
+    codec::{encode, encode_with_digest},
+    error::standalone_error,
+};
 
 use bson::{Document, RawDocumentBuf};
 use mongodb::{ClientSession, Collection, Database};
+use toa_outbox_core::{
+    error::{BoxError, Error, Result},
+    model::{
+        canonical,
+        event::EventData,
+        raw_event::RawEvent,
+        row::{Row, RowId, Sequence, now_millis, random_lane},
+    },
+    operations::Operations,
+    routing::{component::Component, routes::Routes},
+    settings::Settings,
+    store::Store,
+    util::clock::millis,
+};
+use toa_outbox_relay::{
+    admin::Admin,
+    pipeline::{
+        dispatcher::Dispatcher, in_flight::HoldGuard, stats::DetachedStatsWriter, worker::Worker,
+    },
+    relay::{AttachedOutbox, Relay, ShutdownReport},
+};
 use tokio::sync::OnceCell;
 use tokio_util::sync::DropGuard;
 
@@ -25,34 +51,6 @@ use super::{
     health::HealthReport,
     key::ordering_key,
     subscription::{self, Subscription, SubscriptionHub},
-};
-use crate::{
-    admin::Admin,
-    error::{BoxError, Error, Result},
-    model::{
-        canonical,
-        event::EventData,
-        raw_event::RawEvent,
-        row::{Row, RowId, Sequence, now_millis, random_lane},
-    },
-    operations::Operations,
-    relay::{
-        AttachedOutbox, Relay, ShutdownReport,
-        pipeline::{
-            dispatcher::Dispatcher, in_flight::HoldGuard, stats::DetachedStatsWriter,
-            worker::Worker,
-        },
-    },
-    routing::{component::Component, routes::Routes},
-    settings::Settings,
-    store::{
-        Store,
-        mongo::{
-            MongoStore,
-            codec::{encode, encode_with_digest},
-        },
-    },
-    util::clock::millis,
 };
 
 pub use transaction::Transaction;
@@ -153,7 +151,7 @@ impl Outbox {
     ) -> Result<Option<StagedRow>> {
         if self.is_inline() {
             let reason = "has no transactions, so `append` cannot store the event";
-            return Err(Error::standalone(&self.inner.database, reason));
+            return Err(standalone_error(&self.inner.database, reason));
         }
         if !self.has_sinks() {
             return Ok(None);
@@ -268,7 +266,7 @@ impl Outbox {
             Mode::Writer(_) => Err(subscription::no_relay(pattern)),
             Mode::Inline { .. } => {
                 let reason = "has no change streams, which subscriptions need";
-                Err(Error::standalone(&inner.database, reason))
+                Err(standalone_error(&inner.database, reason))
             }
         }
     }
@@ -377,11 +375,11 @@ impl Outbox {
         let mut document = self.encode_row(&row)?;
         let size = document.as_bytes().len();
         if size > MAX_ROW_BYTES {
-            return Err(Error::TooLarge {
-                component: self.inner.component.id(),
+            return Err(Error::too_large(
+                self.inner.component.id(),
                 size,
-                limit: MAX_ROW_BYTES,
-            });
+                MAX_ROW_BYTES,
+            ));
         }
 
         match &self.inner.limiter {
@@ -433,10 +431,7 @@ impl Outbox {
                 publish_now: false,
                 guard: None,
             })),
-            _ => Err(Error::IdTaken {
-                id: id.to_string(),
-                outbox: store.name().to_owned(),
-            }),
+            _ => Err(Error::id_taken(id.to_string(), store.name().to_owned())),
         }
     }
 
@@ -522,12 +517,7 @@ fn is_same_event(a: &EventData, b: &EventData) -> bool {
 }
 
 fn encode_error(component: &Component, subject: &'static str, reason: impl ToString) -> Error {
-    Error::Unencodable {
-        field: subject,
-        format: "BSON",
-        component: component.id(),
-        reason: reason.to_string(),
-    }
+    Error::unencodable(subject, component.id(), "BSON", reason.to_string())
 }
 
 /// A row written by [`Outbox::append`]. Polls in this process skip it while this value exists.
@@ -564,7 +554,7 @@ impl StagedRow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Result;
+    use toa_outbox_core::error::Result;
 
     fn assert_spawnable<T: Send + 'static>(_: impl Fn(Outbox) -> T) {}
 

@@ -9,6 +9,16 @@ use std::{fmt, marker::PhantomData, sync::Arc};
 
 use bson::{Bson, Document};
 use sqlx::{Pool, Transaction};
+use toa_outbox_core::{
+    error::{BoxError, Error, Result},
+    model::{event::EventData, row::RowId},
+    operations::Operations,
+    routing::component::Component,
+    settings::Settings,
+    store::{DatabaseRef, StoreOptions, StoreRef},
+};
+use toa_outbox_relay::{admin::Admin, relay::ShutdownReport};
+use toa_outbox_sql::{NewPayload, NewRow, SqlDriver, SqlHandle, TableName, Writer};
 
 use super::{
     backlog::BacklogLimiter,
@@ -18,19 +28,6 @@ use super::{
     key::ordering_key,
     subscription::{Subscription, SubscriptionHub, check_pattern, no_relay},
     value::Value,
-};
-use crate::{
-    admin::Admin,
-    error::{BoxError, Error, Result},
-    model::{event::EventData, row::RowId},
-    operations::Operations,
-    relay::ShutdownReport,
-    routing::component::Component,
-    settings::Settings,
-    store::{
-        DatabaseRef, StoreOptions, StoreRef,
-        sql::{self, NewPayload, NewRow, SqlDriver, TableName, Writer},
-    },
 };
 
 pub use inbox::SqlInbox;
@@ -133,7 +130,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
 
         // Use separate connections, so that the application's pool cannot starve a heartbeat.
         let max_connections = self.settings.max_connections;
-        let handle = sql::SqlHandle::beside(&self.database, schema.as_deref(), max_connections)?;
+        let handle = SqlHandle::beside(&self.database, schema.as_deref(), max_connections)?;
         let database: DatabaseRef = Arc::new(handle.clone());
         // `locate` looks up the outbox's table in the registry and updates `self.component`, so the
         // routes are built again.
@@ -294,10 +291,7 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
 
         // The id is stored, but for a different event.
         if !is_stored {
-            return Err(Error::IdTaken {
-                id: row.id,
-                outbox: writer.name.clone(),
-            });
+            return Err(Error::id_taken(row.id, writer.name.clone()));
         }
         Ok(RowId::Text(row.id))
     }
@@ -448,11 +442,11 @@ impl Inner {
         };
 
         if row.size() > NewRow::MAX_BYTES {
-            return Err(Error::TooLarge {
-                component: component.id(),
-                size: row.size(),
-                limit: NewRow::MAX_BYTES,
-            });
+            return Err(Error::too_large(
+                component.id(),
+                row.size(),
+                NewRow::MAX_BYTES,
+            ));
         }
         row.validate()
             .map_err(|reason| encode_error(component, "the event", reason))?;
@@ -491,10 +485,5 @@ fn encode_headers(headers: Document) -> Result<Option<String>, BoxError> {
 }
 
 fn encode_error(component: &Component, field: &'static str, reason: impl ToString) -> Error {
-    Error::Unencodable {
-        field,
-        component: component.id(),
-        format: "a SQL row",
-        reason: reason.to_string(),
-    }
+    Error::unencodable(field, component.id(), "a SQL row", reason.to_string())
 }

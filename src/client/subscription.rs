@@ -12,13 +12,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::watch;
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::sink::IssueScope,
     operations::Operation,
-    relay::{AttachedOutbox, Relay},
     routing::{
         component::Component,
         format::Renderer,
@@ -32,6 +29,8 @@ use crate::{
     },
     util::lock::lock,
 };
+use toa_outbox_relay::relay::{AttachedOutbox, Relay};
+use tokio::sync::watch;
 
 /// Events buffered per subscriber.
 const CAPACITY: usize = 1024;
@@ -301,7 +300,7 @@ impl Broadcaster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sink::fixtures::message;
+    use toa_outbox_core::sink::fixtures::message;
 
     #[test]
     fn buffer_drops_oldest_events_beyond_either_limit() {

@@ -10,12 +10,12 @@ use std::{borrow::Cow, fmt::Display};
 
 use bson::{Bson, Document, RawBson};
 use serde::Serialize;
-
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     model::json,
     routing::{encoding::Encoding, redact::Redact},
 };
+
 use serializer::ValueSerializer;
 
 const NOT_FINITE: &str = "NaN or infinity, which JSON cannot represent; use null or a string";

@@ -1,11 +1,11 @@
 //! The cursors and feeds of ordered sinks.
 
-use super::*;
-use crate::{
-    Component,
-    routing::routes::Routes,
+use toa_outbox_core::{
+    routing::{component::Component, routes::Routes},
     store::feed::ordered::{Phase, StoredRow},
 };
+
+use super::*;
 
 fn row_id(id: &str) -> RowRef {
     RowRef::any(RowId::Text(id.into()))

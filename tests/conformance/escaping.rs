@@ -8,20 +8,18 @@ use proptest::{
     sample::select,
     test_runner::{Config, TestRunner},
 };
+use toa_outbox_sql::{
+    SqlHandle,
+    connection::{
+        driver::{Params, list},
+        record::Record,
+        session::Session,
+    },
+    error::SqlFailure,
+};
 use tokio::{runtime::Handle, task::spawn_blocking};
 
 use super::{Fixture, OUTBOX, store_test};
-use crate::{
-    error::SqlFailure,
-    store::sql::{
-        SqlHandle,
-        connection::{
-            driver::{Params, list},
-            record::Record,
-            session::Session,
-        },
-    },
-};
 
 /// Whatever has a meaning to the server's lexer, or to our placeholders.
 const FRAGMENTS: &[&str] = &[
@@ -183,7 +181,7 @@ async fn inlined_null_character_is_rejected() {
                 panic!("the server has accepted a null character");
             };
 
-            assert!(error.is_sql(SqlFailure::InvalidData), "{error}");
+            assert!(SqlFailure::InvalidData.caused(&error), "{error}");
         },
     )
     .await;

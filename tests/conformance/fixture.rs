@@ -1,6 +1,8 @@
 //! A fresh database of the selected kind, and a writer. Nothing else depends on the kind.
 
 use std::{cell::RefCell, collections::HashMap};
+use toa_outbox_mongodb::connection::connector::connect;
+use toa_outbox_sql::connection::open::open;
 
 use mongodb::{ClientSession, options::WriteConcern};
 use sqlx::Executor;
@@ -9,12 +11,12 @@ use test_support::{
     sql::{Engine, Pooler, SqlServer, TestDatabase},
     unique,
 };
+use toa_outbox_core::store::{
+    ConnectOptions, DatabaseRef, ReadLimit, StoreRef, any_rows, database::Purpose,
+    inspect::ListOrder,
+};
 
 use super::*;
-use crate::store::{
-    ConnectOptions, DatabaseRef, ReadLimit, StoreRef, any_rows, connect::connect,
-    database::Purpose, inspect::ListOrder,
-};
 
 #[derive(Clone)]
 pub(super) struct NewRow {
@@ -118,7 +120,7 @@ impl Fixture {
     pub(super) async fn new() -> Self {
         let fixture = Self::empty().await;
         fixture.store.init(INIT).await.unwrap();
-        let retention = crate::store::DEFAULT_RETENTION;
+        let retention = toa_outbox_core::store::DEFAULT_RETENTION;
         fixture.store.set_retention(retention).await.unwrap();
         fixture
     }
@@ -153,7 +155,15 @@ impl Fixture {
             may_create: false,
             purpose: Purpose::General,
         };
-        let Ok(database) = connect(&url, options).await else {
+        let opened = match writer {
+            Writer::Mongo(_) => connect(&url, &options)
+                .await
+                .map(|database| Arc::new(database) as DatabaseRef),
+            Writer::Sql(_) => {
+                open(&url, &options).map(|database| Arc::new(database) as DatabaseRef)
+            }
+        };
+        let Ok(database) = opened else {
             panic!("cannot open {url}");
         };
 

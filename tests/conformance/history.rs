@@ -1,10 +1,11 @@
 //! What a row's history keeps, and how large it gets.
 
-use super::*;
-use crate::model::transition::history::{
+use toa_outbox_core::model::transition::history::{
     HistoryEntry, MAX_ENTRIES,
     TimelineKind::{self, DeadLettered, Delivered, Failed, Replayed},
 };
+
+use super::*;
 
 const ID: [&str; 1] = ["row"];
 

@@ -1,10 +1,11 @@
 //! The queries of the CLI and console.
 
-use super::*;
-use crate::store::{
+use toa_outbox_core::store::{
     inspect::{Coverage, DeliveryState, SCAN_WINDOW, StateFilter},
     state::sanitize_error,
 };
+
+use super::*;
 
 /// Options of `list`, and the rows of [`populate`] that they select.
 const QUERIES: &str = "
@@ -250,7 +251,7 @@ async fn reports_summarize_the_rows() {
         (Some("503"), true)
     );
 
-    let depth = crate::store::inspect::ScanDepth::Full {
+    let depth = toa_outbox_core::store::inspect::ScanDepth::Full {
         has_validator: true,
     };
     assert_eq!(store.scan_unreadable(depth).await.unwrap().postdated, None);
@@ -280,7 +281,7 @@ async fn reports_summarize_the_rows() {
         let report = fixture
             .database
             .store(OUTBOX, options)
-            .scan_unreadable(crate::store::inspect::ScanDepth::Full {
+            .scan_unreadable(toa_outbox_core::store::inspect::ScanDepth::Full {
                 has_validator: true,
             })
             .await

@@ -1,13 +1,14 @@
 //! The contract of the storage interface, tested on every store and through PgBouncer:
 //!
 //! ```sh
-//! cargo test --lib conformance -- --include-ignored
+//! cargo test --package conformance -- --include-ignored
 //! ```
 //!
 //! `SEED` repeats a random sequence. The server must share the test's clock.
 
+#![cfg(test)]
+
 mod cursors;
-#[cfg(feature = "postgres")]
 mod escaping;
 mod fixture;
 mod history;
@@ -23,16 +24,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bson::{DateTime, Document, doc};
 use futures::{TryStreamExt, future::join_all};
 use test_support::{eventually, store_test};
-
-use super::{
-    BATCH_SIZE, Fetched, FinishedRows, InitOptions, RowClass, RowCursor, Store, StoreOptions,
-    StoredId,
-    backlog::RowFilter,
-    feed::ordered::{FeedOptions, OrderedFeed, Unsent},
-    fetched_ref,
-    inspect::{KnownRoute, RowQuery, RowSummary, StateFilter},
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         backlog_limit::BacklogLimit,
@@ -41,16 +33,23 @@ use crate::{
         row::{Date, RowId, RowRef, now_millis},
         sink::Order,
         transition::{
-            Attempt, DeliveryUpdate, REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes,
-            SkipCause, Transition,
+            Attempt, DeliveryUpdate, RegisteredRoute, RegisteredRoutes, SkipCause, Transition,
         },
     },
-    registry::{
-        Registry,
-        cursors::{Cursor, SinkCursor, Start},
+    store::{
+        BATCH_SIZE, Fetched, FinishedRows, InitOptions, RowClass, RowCursor, Store, StoreOptions,
+        StoredId,
+        backlog::RowFilter,
+        feed::ordered::{FeedOptions, OrderedFeed, Unsent},
+        fetched_ref,
+        inspect::{KnownRoute, RowQuery, RowSummary, StateFilter},
     },
-    util::clock::millis,
 };
+use toa_outbox_relay::registry::{
+    Registry,
+    cursors::{Cursor, SinkCursor, Start},
+};
+
 use fixture::{Fixture, NewRow, keyed, row, scheduled};
 
 const OUTBOX: &str = "tea_pots_outbox";
@@ -82,7 +81,7 @@ fn registry(sinks: &[&str]) -> RegisteredRoutes {
     RegisteredRoutes {
         routes: routes.collect(),
         removed: Vec::new(),
-        read_at: FUTURE,
+        expires_at: FUTURE,
     }
 }
 

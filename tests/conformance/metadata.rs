@@ -1,14 +1,7 @@
 //! The registry, membership groups, statistics and the audit log.
 
 use bson::oid::ObjectId;
-
-use super::*;
-use crate::{
-    admin::{
-        audit::{Actor, Audit, Intent},
-        audit_log::{AuditLog, AuditResult},
-        stats::read_minutes,
-    },
+use toa_outbox_core::{
     lease::{
         group::codec,
         protocol::{Epoch, GroupState, Member, Request, Response, Routes},
@@ -16,6 +9,13 @@ use crate::{
     model::stats::{Counts, SinkMinute, minute_of},
     store::documents::{Key, Query},
 };
+use toa_outbox_relay::admin::{
+    audit::{Actor, Audit, Intent},
+    audit_log::{AuditLog, AuditResult},
+    stats::read_minutes,
+};
+
+use super::*;
 
 const OPERATION: &str = "testing";
 

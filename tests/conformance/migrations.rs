@@ -1,11 +1,9 @@
 //! The migration runner, with a migration that exists only in tests.
 
+use toa_outbox_core::store::{DdlOptions, migration::FUTURE_MIGRATION};
+use toa_outbox_sql::{connection::url::dialect, schema::ddl};
+
 use super::*;
-use crate::store::{
-    DdlOptions,
-    connect::{ddl, url_kind},
-    migration::FUTURE_MIGRATION,
-};
 
 const COUNT_NOTES: &str = "SELECT count(*) FROM tea_pots_outbox_notes";
 
@@ -42,8 +40,8 @@ async fn migration_is_printed_alone() {
         retention: None,
     };
 
-    let kind = url_kind(&database.url);
-    let statements = ddl(kind, None, &[OUTBOX.into()], &options).unwrap();
+    let dialect = dialect(&database.url).unwrap();
+    let statements = ddl::statements(dialect, None, &[OUTBOX.into()], &options).unwrap();
     assert_eq!(statements.len(), 1, "{statements:?}");
 
     database.execute(&statements[0]).await;

@@ -5,9 +5,11 @@ use std::collections::HashMap;
 use futures::{StreamExt, stream::BoxStream};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use test_support::seeds;
+use toa_outbox_core::store::inspect::{
+    Cursor as ListCursor, RouteState, Start as ListStart, Visit,
+};
 
 use super::{inspect::parse_filter, *};
-use crate::store::inspect::{Cursor as ListCursor, RouteState, Start as ListStart, Visit};
 
 const SEEDS: u64 = 1;
 const ROWS: usize = 24;

@@ -1,7 +1,6 @@
 //! Polls, insert feeds, retention and the schema.
 
-use super::*;
-use crate::{
+use toa_outbox_core::{
     model::retention::Retention,
     settings::Settings,
     store::{
@@ -10,6 +9,8 @@ use crate::{
         feed::{Insert, InsertFeed, OutboxSet},
     },
 };
+
+use super::*;
 
 async fn next_insert(feed: &mut dyn InsertFeed) -> Insert {
     eventually(TIMEOUT, "the feed has a row", async || {
@@ -160,7 +161,7 @@ async fn scans_page_through_equal_times() {
     assert_eq!(fixture.due().await, ids);
     assert_eq!(list_due(&**store).await, ids);
     let batch = store.first_ids(RowClass::Unrouted).await.unwrap();
-    assert_eq!(batch.len(), crate::store::BATCH_SIZE as usize);
+    assert_eq!(batch.len(), toa_outbox_core::store::BATCH_SIZE as usize);
 
     fixture.complete(&ids, "a", dead("400")).await;
     let rows = store
@@ -187,7 +188,7 @@ async fn scans_page_through_equal_times() {
                 &batch,
                 Transition::Cancel {
                     route,
-                    read_at: FUTURE,
+                    expires_at: FUTURE,
                 },
             )
             .await;

@@ -4,9 +4,7 @@ use std::{collections::HashSet, future::poll_fn, task::Poll};
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use test_support::seeds;
-
-use super::*;
-use crate::{
+use toa_outbox_core::{
     model::{
         event::EventKind,
         failure::{Fault, Reason},
@@ -15,6 +13,8 @@ use crate::{
     },
     store::{ReadLimit, RemainingRoutes},
 };
+
+use super::*;
 
 const SEEDS: u64 = 3;
 const STEPS: usize = 40;
@@ -121,7 +121,7 @@ impl Arguments {
         let registry = RegisteredRoutes {
             routes: registered.collect(),
             removed: Vec::new(),
-            read_at: if rng.random_bool(0.1) { PAST } else { FUTURE },
+            expires_at: if rng.random_bool(0.1) { PAST } else { FUTURE },
         };
 
         // Callers reopen or dead-letter only a route that carries the row's event.
@@ -177,7 +177,7 @@ impl Arguments {
             Transition::AddRoutes { routes, registry },
             Transition::Cancel {
                 route,
-                read_at: registry.read_at,
+                expires_at: registry.expires_at,
             },
             Transition::PruneDead {
                 sink: &route.sink,
@@ -576,12 +576,15 @@ async fn stale_snapshot_matches_nothing() {
 
     let (_, now) = fixture
         .database
-        .list_documents("testing", crate::store::documents::Query::Registry)
+        .list_documents(
+            "testing",
+            toa_outbox_core::store::documents::Query::Registry,
+        )
         .await
         .unwrap();
-    let read_at = now - millis(REGISTRY_MAX_AGE);
+    let expires_at = now;
     let registry = &RegisteredRoutes {
-        read_at,
+        expires_at,
         ..registry(&["a", "b"])
     };
     let updates = &[(route("a"), DeliveryUpdate::Delivered)];
@@ -594,7 +597,7 @@ async fn stale_snapshot_matches_nothing() {
         Transition::Complete { registry, updates },
         Transition::DeadLetterAbandoned { registry, route },
         Transition::AddRoutes { routes, registry },
-        Transition::Cancel { route, read_at },
+        Transition::Cancel { route, expires_at },
         Transition::SkipOutstanding {
             registry,
             route,
@@ -618,7 +621,7 @@ async fn each_group_gets_its_own_updates() {
 
     for count in [7, 1, 2, 30, 7] {
         let mut registry = Arguments::new(rng, &model).registry;
-        registry.read_at = FUTURE;
+        registry.expires_at = FUTURE;
         let mut groups: Vec<_> = (0..count)
             .map(|_| UpdateGroup {
                 rows: Vec::new(),
@@ -650,7 +653,7 @@ async fn each_group_gets_its_own_updates() {
 
         model = next;
         model.check_counts(store, SINKS[0]).await;
-        registry.read_at = PAST;
+        registry.expires_at = PAST;
         assert!(!store.complete(&groups, &registry).await.unwrap());
     }
 }

@@ -5,7 +5,7 @@
 
 #![cfg(test)]
 
-#[path = "../../src"]
+#[path = "../../crates/core/src"]
 #[allow(
     dead_code,
     unused_imports,

@@ -18,7 +18,7 @@ const ENUM_LABELS: [(&str, &str); 2] = [
     ("toa_outbox_sink_state", "state"),
 ];
 
-const ISSUE_SOURCE: &str = include_str!("../../src/model/issue.rs");
+const ISSUE_SOURCE: &str = include_str!("../../crates/core/src/model/issue.rs");
 
 /// Collects the type of each metric that is described, by name.
 #[derive(Default)]

@@ -1,28 +1,21 @@
-//! The crate's error type, and classification of database errors as transient or permanent.
+//! The error type of all crates.
 
+mod constructors;
+mod kind;
 #[cfg(feature = "mongodb")]
-mod mongo;
-#[cfg(feature = "sql")]
-mod sql;
+pub mod mongo;
 
 use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
 
-#[cfg(feature = "mongodb")]
-pub(crate) use mongo::{
-    BAD_HINT, CONVERSION_FAILURE, DUPLICATE_KEY, INDEX_NOT_FOUND, INDEX_OPTIONS_CONFLICT,
-    MAX_TIME_EXPIRED, NAMESPACE_EXISTS, NAMESPACE_NOT_FOUND, NO_QUERY_EXECUTION_PLANS,
-    NO_SUCH_TRANSACTION, code, describe as describe_driver, is_refused, is_unauthorized, topology,
-};
-#[cfg(feature = "sql")]
-pub(crate) use sql::{ConnectionError, IgnoredUpdate, SqlFailure};
+pub use kind::StoreErrorKind;
 
 /// The remedy for an encrypted private key.
-pub(crate) const DECRYPT_KEY: &str = "decrypt the key with `openssl pkey -in OLD -out NEW`, copy any certificates from OLD to NEW, \
+pub const DECRYPT_KEY: &str = "decrypt the key with `openssl pkey -in OLD -out NEW`, copy any certificates from OLD to NEW, \
      and use that without a password";
 
 /// Returns the remedy if rustls has refused a certificate for its version. Most libraries pass on
 /// only the text of its error.
-pub(crate) fn old_certificate_remedy(error: &impl ToString) -> Option<&'static str> {
+pub fn old_certificate_remedy(error: &impl ToString) -> Option<&'static str> {
     error
         .to_string()
         .contains("UnsupportedCertVersion")
@@ -59,7 +52,7 @@ pub enum Error {
         expected: String,
     },
 
-    /// An [`Inbox`](crate::Inbox) cannot build a deduplication key, so the handler was not run.
+    /// An `Inbox` cannot build a deduplication key, so the handler was not run.
     #[error("consumer {consumer:?} cannot deduplicate the message: {missing}")]
     #[non_exhaustive]
     MissingMessageId {
@@ -69,7 +62,7 @@ pub enum Error {
         missing: &'static str,
     },
 
-    /// A [`Component`](crate::Component) definition is invalid.
+    /// A [`Component`](crate::routing::component::Component) definition is invalid.
     #[error("component {component}: {problem}")]
     #[non_exhaustive]
     Component {
@@ -80,7 +73,7 @@ pub enum Error {
     },
 
     /// A database operation failed, or the server is unreachable.
-    #[error("{operation} on {collection}: {}", describe(source))]
+    #[error("{operation} on {collection}: {message}")]
     #[non_exhaustive]
     Store {
         /// The operation, such as `starting a session`.
@@ -89,6 +82,11 @@ pub enum Error {
         collection: String,
         /// The driver error. With MongoDB, it downcasts to `mongodb::error::Error`.
         source: BoxError,
+        #[doc(hidden)]
+        kind: StoreErrorKind,
+        /// Describes `source` without secrets or the contents of rows, and gives a remedy.
+        #[doc(hidden)]
+        message: String,
     },
 
     /// The state of the session or the relay, or the server's topology, contents or privileges,
@@ -114,7 +112,7 @@ pub enum Error {
 
     /// A driver operation in the transaction body failed.
     #[cfg(feature = "mongodb")]
-    #[error("transaction body failed: {}", describe_driver(.0))]
+    #[error("transaction body failed: {}", mongo::describe(.0))]
     Driver(#[source] Box<mongodb::error::Error>),
 
     /// The transaction body aborted with an application error. See [`Error::abort`].
@@ -125,7 +123,7 @@ pub enum Error {
     #[cfg(feature = "mongodb")]
     #[error(
         "commit on {collection}: outcome unknown after {seconds}s: {}; read the entity to check whether it committed",
-        describe_driver(.source)
+        mongo::describe(.source)
     )]
     #[non_exhaustive]
     OutcomeUnknown {
@@ -151,7 +149,7 @@ pub enum Error {
         limit: usize,
     },
 
-    /// The [backlog limit](crate::Settings::backlog_limit) is reached. The row was not written.
+    /// The [backlog limit](crate::settings::Settings::backlog_limit) is reached. The row was not written.
     #[error(
         "backlog limit of {limit} reached, row not written; retry after the backlog drains, or raise TOA_OUTBOX_BACKLOG_LIMIT (on SQLite, also `init --max-size`)"
     )]
@@ -176,7 +174,7 @@ pub enum Error {
         reason: String,
     },
 
-    /// An entity helper such as [`transit`](crate::Outbox::transit) conflicted on every attempt.
+    /// An entity helper such as `transit` conflicted on every attempt.
     #[error(
         "entity {entity} of {component} was modified concurrently on all {attempts} attempts; retry later"
     )]
@@ -190,7 +188,7 @@ pub enum Error {
         attempts: u32,
     },
 
-    /// The id given to [`Event::id`](crate::Event::id) belongs to a different event.
+    /// The id given to `Event::id` belongs to a different event.
     #[error(
         "row {id} already exists in {outbox} with a different event; use a unique id for each event"
     )]
@@ -226,7 +224,7 @@ pub enum Error {
         reason: String,
     },
 
-    /// An [operator action](crate::admin) did not reach its goal, for example because its canary
+    /// An operator action did not reach its goal, for example because its canary
     /// was not delivered.
     #[error("{problem}")]
     #[non_exhaustive]
@@ -242,25 +240,6 @@ impl Error {
     /// The body is not retried, unless `reason` or one of its sources is a transient driver error.
     pub fn abort(reason: impl Into<BoxError>) -> Self {
         Self::Aborted(reason.into())
-    }
-
-    pub(crate) fn setting(
-        name: impl Into<String>,
-        origin: impl Into<Cow<'static, str>>,
-        value: impl Into<String>,
-        expected: impl Into<String>,
-    ) -> Self {
-        Self::Setting {
-            name: name.into(),
-            origin: origin.into(),
-            value: value.into(),
-            expected: expected.into(),
-        }
-    }
-
-    /// Creates the error that a setting's `FromStr` implementation returns.
-    pub(crate) fn parse(setting: &str, input: &str, expected: &str) -> Self {
-        Self::setting(setting, "text", input, format!("expected {expected}"))
     }
 
     /// Returns `true` if retrying the same call later may succeed. That excludes
@@ -281,11 +260,7 @@ impl Error {
             | Self::NotPublished { .. }
             | Self::NotFound { .. } => false,
             Self::Conflict { .. } | Self::BacklogFull { .. } => true,
-            #[cfg(feature = "sql")]
-            Self::Store { .. } if self.sql_failure().is_some_and(SqlFailure::is_permanent) => false,
-            #[cfg(feature = "mongodb")]
-            Self::Store { .. } if self.mongo_source().is_some_and(mongo::is_permanent) => false,
-            Self::Store { .. } => true,
+            Self::Store { kind, .. } => !kind.is_permanent(),
             #[cfg(feature = "mongodb")]
             Self::OutcomeUnknown { .. } => false,
             #[cfg(feature = "mongodb")]
@@ -293,99 +268,49 @@ impl Error {
         }
     }
 
-    pub(crate) fn store(
-        operation: &'static str,
-        collection: impl Into<String>,
-        source: impl Into<BoxError>,
-    ) -> Self {
-        Self::Store {
-            operation,
-            collection: collection.into(),
-            source: source.into(),
-        }
-    }
-
-    pub(crate) fn unsupported(database: impl Into<String>, problem: impl Into<String>) -> Self {
-        Self::Unsupported {
-            database: database.into(),
-            problem: problem.into(),
-        }
-    }
-
-    pub(crate) fn action_failed(problem: impl Into<String>) -> Self {
-        Self::ActionFailed {
-            problem: problem.into(),
+    /// Returns the kind of an [`Error::Store`].
+    #[doc(hidden)]
+    pub fn store_kind(&self) -> Option<StoreErrorKind> {
+        match self {
+            Self::Store { kind, .. } => Some(*kind),
+            _ => None,
         }
     }
 
     /// Returns `true` if the database is unreachable or overloaded, as opposed to misconfigured.
-    pub(crate) fn is_outage(&self) -> bool {
-        #[cfg(feature = "sql")]
-        if let Some(failure) = self.sql_failure() {
-            return failure.is_outage();
-        }
-        #[cfg(feature = "mongodb")]
-        if self.mongo_source().is_some_and(mongo::is_outage) {
-            return true;
-        }
-        false
+    #[doc(hidden)]
+    pub fn is_outage(&self) -> bool {
+        use StoreErrorKind::{Outage, TransactionAborted};
+        matches!(self.store_kind(), Some(Outage | TransactionAborted))
     }
 
-    /// Only MongoDB leaves it to the caller to repeat a transaction.
-    #[cfg(not(feature = "mongodb"))]
-    pub(crate) fn is_transient(&self) -> bool {
-        false
-    }
-
-    pub(crate) fn is_missing_table(&self) -> bool {
-        #[cfg(feature = "sql")]
-        return self.is_sql(SqlFailure::MissingTable);
-        #[cfg(not(feature = "sql"))]
-        false
+    #[doc(hidden)]
+    pub fn is_missing_table(&self) -> bool {
+        self.store_kind() == Some(StoreErrorKind::MissingTable)
     }
 
     /// Returns `true` if the user lacks a privilege.
-    pub(crate) fn is_unauthorized(&self) -> bool {
-        #[cfg(feature = "sql")]
-        if self.is_sql(SqlFailure::Unauthorized) {
-            return true;
-        }
-        #[cfg(feature = "mongodb")]
-        if self.mongo_source().is_some_and(is_unauthorized) {
-            return true;
-        }
-        false
+    #[doc(hidden)]
+    pub fn is_unauthorized(&self) -> bool {
+        self.store_kind() == Some(StoreErrorKind::Unauthorized)
     }
 
     /// Returns `true` if the server does not permit or does not support the request.
-    pub(crate) fn is_refused(&self) -> bool {
-        #[cfg(feature = "mongodb")]
-        if self.mongo_source().is_some_and(is_refused) {
-            return true;
-        }
-        self.is_unauthorized()
+    #[doc(hidden)]
+    pub fn is_refused(&self) -> bool {
+        self.is_unauthorized() || self.store_kind() == Some(StoreErrorKind::Unsupported)
     }
 
-    /// Returns `true` if a write failed permanently because a document is too large or invalid.
-    pub(crate) fn is_rejected_write(&self) -> bool {
-        #[cfg(feature = "sql")]
-        if self.is_sql(SqlFailure::InvalidData) {
-            return true;
-        }
-        #[cfg(feature = "mongodb")]
-        if self.mongo_source().is_some_and(mongo::is_bad_document) {
-            return true;
-        }
-        false
+    /// Returns `true` if a write failed permanently because a row is too large or invalid.
+    #[doc(hidden)]
+    pub fn is_rejected_write(&self) -> bool {
+        self.is_too_large() || self.store_kind() == Some(StoreErrorKind::InvalidRow)
     }
 
-    /// Returns `true` if an update would make a MongoDB document exceed the size limit.
-    pub(crate) fn is_too_large(&self) -> bool {
-        #[cfg(feature = "mongodb")]
-        if self.mongo_source().is_some_and(mongo::is_too_large) {
-            return true;
-        }
-        false
+    /// Returns `true` if an update would make a row exceed the size limit of the database.
+    #[doc(hidden)]
+    pub fn is_too_large(&self) -> bool {
+        self.store_kind() == Some(StoreErrorKind::RowTooLarge)
     }
 }
 
@@ -423,18 +348,6 @@ impl<E: Deref<Target = dyn StdError + Send + Sync>> AsStdError<marker::Deref> fo
     fn as_std_error(&self) -> &(dyn StdError + 'static) {
         &**self
     }
-}
-
-fn describe(source: &BoxError) -> String {
-    #[cfg(feature = "sql")]
-    if let Some(error) = source.downcast_ref() {
-        return sql::describe(error);
-    }
-    #[cfg(feature = "mongodb")]
-    if let Some(error) = source.downcast_ref() {
-        return mongo::describe(error);
-    }
-    source.to_string()
 }
 
 /// Shows the rejected value of a setting, unless it is empty or withheld.

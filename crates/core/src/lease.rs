@@ -7,9 +7,9 @@
 //! An outbox subscribes through [`Leases`] and reads its current [`Lanes`] from an [`Ownership`].
 //! Each row is then sent under one [`Lease`] per sink.
 
-pub(crate) mod group;
+pub mod group;
 mod member;
-pub(crate) mod protocol;
+pub mod protocol;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,30 +36,30 @@ use group::GroupStoreRef;
 use member::{GroupMember, Shared};
 
 /// This instance's membership in the groups of one database.
-pub(crate) struct Membership {
-    pub(crate) leases: Leases,
+pub struct Membership {
+    pub leases: Leases,
     /// Yields each sink whose group this instance joins, with the revocations from that group.
-    pub(crate) groups: mpsc::UnboundedReceiver<(Arc<str>, Revocations)>,
+    pub groups: mpsc::UnboundedReceiver<(Arc<str>, Revocations)>,
     /// Sinks that this instance cannot deliver to. It yields their lanes if a peer serves them.
-    pub(crate) unhealthy: watch::Sender<UnhealthySinks>,
+    pub unhealthy: watch::Sender<UnhealthySinks>,
     /// Starts with one operation for each group.
-    pub(crate) operations: Operations,
+    pub operations: Operations,
     /// Starts a graceful leave.
-    pub(crate) leave: CancellationToken,
+    pub leave: CancellationToken,
     /// Maintains the membership. Spawn it as its own task; it ends after `leave` is cancelled.
-    pub(crate) task: BoxFuture<'static, ()>,
+    pub task: BoxFuture<'static, ()>,
 }
 
-pub(crate) type UnhealthySinks = Arc<BTreeSet<Arc<str>>>;
+pub type UnhealthySinks = Arc<BTreeSet<Arc<str>>>;
 
 /// Each must be answered with [`Revocation::ack`].
-pub(crate) type Revocations = mpsc::UnboundedReceiver<Revocation>;
+pub type Revocations = mpsc::UnboundedReceiver<Revocation>;
 
 /// A handle for subscribing outboxes to lane assignments. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Leases {
+pub struct Leases {
     /// The prefix of this instance's member ids.
-    pub(crate) instance: String,
+    pub instance: String,
     /// Also notified when an outbox changes the routes that it serves.
     subscriptions: watch::Sender<Subscriptions>,
     assigned: watch::Receiver<()>,
@@ -108,7 +108,7 @@ impl Membership {
     /// Creates a membership that joins a sink's group once an outbox serves a route to that sink.
     ///
     /// Nothing happens until the caller spawns the returned `task`.
-    pub(crate) fn new(settings: &Settings, store: GroupStoreRef) -> Self {
+    pub fn new(settings: &Settings, store: GroupStoreRef) -> Self {
         // These channels connect the relay to the task. The relay sends the outboxes that want
         // lanes (`subscriptions`) and the sinks that it cannot deliver to (`unhealthy`). The task
         // signals each change of lane ownership (`assigned`) and each group that it joins
@@ -211,7 +211,7 @@ impl LaneSubscriber {
 impl Leases {
     /// Subscribes an outbox. It owns no lanes until it [serves](Ownership::serve) a route and is
     /// passed to [`join`](Self::join).
-    pub(crate) fn subscribe(&self, outbox: &str, routes: &Routes) -> Ownership {
+    pub fn subscribe(&self, outbox: &str, routes: &Routes) -> Ownership {
         let (lanes, receiver) = watch::channel(LanesBySink::new());
         let component = routes.digest();
         let declarations = routes.list.iter().map(|route| {
@@ -237,7 +237,7 @@ impl Leases {
     }
 
     /// Adds the served routes of these outboxes to their groups, in one rebalance per group.
-    pub(crate) fn join(&self, outboxes: Vec<Ownership>) {
+    pub fn join(&self, outboxes: Vec<Ownership>) {
         let outboxes = outboxes.into_iter().map(|outbox| outbox.subscriber);
         self.subscriptions
             .send_modify(|subscriptions| subscriptions.outboxes.extend(outboxes));
@@ -245,28 +245,28 @@ impl Leases {
 
     /// Joins the groups of `sinks` without any routes, so that the first outbox does not have to
     /// wait until the instance is admitted.
-    pub(crate) fn join_early(&self, sinks: impl Iterator<Item = Arc<str>>) {
+    pub fn join_early(&self, sinks: impl Iterator<Item = Arc<str>>) {
         self.subscriptions
             .send_modify(|subscriptions| subscriptions.expected.extend(sinks));
     }
 
     /// Returns a receiver that is notified when lane ownership changes.
-    pub(crate) fn assigned(&self) -> watch::Receiver<()> {
+    pub fn assigned(&self) -> watch::Receiver<()> {
         self.assigned.clone()
     }
 }
 
 /// A request to release one sink's work that was started under an earlier assignment.
-pub(crate) struct Revocation {
+pub struct Revocation {
     /// Whether to abort in-flight work instead of draining it.
-    pub(crate) abort: bool,
+    pub abort: bool,
     id: u64,
     acks: mpsc::UnboundedSender<u64>,
 }
 
 impl Revocation {
     /// Confirms that the work has been released.
-    pub(crate) fn ack(self) {
+    pub fn ack(self) {
         // The membership task may already have ended.
         let _ = self.acks.send(self.id);
     }
@@ -274,7 +274,7 @@ impl Revocation {
 
 /// A live view of the lanes that this instance owns in one outbox.
 #[derive(Clone)]
-pub(crate) struct Ownership {
+pub struct Ownership {
     subscriber: Arc<LaneSubscriber>,
     subscriptions: watch::Sender<Subscriptions>,
     lanes: watch::Receiver<LanesBySink>,
@@ -283,7 +283,7 @@ pub(crate) struct Ownership {
 
 impl Ownership {
     /// Returns the current lanes. Rows read under them must not be sent after their deadlines.
-    pub(crate) fn lanes(&self) -> Lanes {
+    pub fn lanes(&self) -> Lanes {
         Lanes {
             filter: self.served(),
             sinks: self.lanes.borrow().values().cloned().collect(),
@@ -291,14 +291,14 @@ impl Ownership {
     }
 
     /// Returns `true` if the lease of `sink` is valid, or no route of the outbox needs it.
-    pub(crate) fn has_lease(&self, sink: &str) -> bool {
+    pub fn has_lease(&self, sink: &str) -> bool {
         let is_needed = !self.subscriber.served_for(sink).is_empty();
         let is_valid = |lanes: &Arc<SinkLanes>| lanes.deadline.is_valid();
         !is_needed || self.lanes.borrow().get(sink).is_some_and(is_valid)
     }
 
     /// Returns a view limited to `routes`.
-    pub(crate) fn restrict(&self, routes: RouteSet) -> Self {
+    pub fn restrict(&self, routes: RouteSet) -> Self {
         Self {
             filter: routes,
             ..self.clone()
@@ -306,13 +306,13 @@ impl Ownership {
     }
 
     /// Returns the routes of this view that the instance serves.
-    pub(crate) fn served(&self) -> RouteSet {
+    pub fn served(&self) -> RouteSet {
         self.subscriber.served().intersection(self.filter)
     }
 
     /// Sets the routes that the instance serves in the whole outbox, whatever this view covers.
     /// Returns `true` if they changed, or are set for the first time.
-    pub(crate) fn serve(&self, routes: RouteSet) -> bool {
+    pub fn serve(&self, routes: RouteSet) -> bool {
         let is_changed = lock(&self.subscriber.served).replace(routes) != Some(routes);
         if is_changed {
             self.subscriptions.send_modify(|_| {});
@@ -322,7 +322,7 @@ impl Ownership {
 
     /// Picks a random lane for a new row. Prefers the lanes in which this instance owns the most
     /// routes, so that it also polls the row.
-    pub(crate) fn pick_lane(&self) -> u8 {
+    pub fn pick_lane(&self) -> u8 {
         let lanes = self.lanes().valid();
 
         let mut best = Vec::new();
@@ -342,7 +342,7 @@ impl Ownership {
     }
 
     /// Waits until the group of every served sink has assigned its lanes. Cancel safe.
-    pub(crate) async fn wait_assigned(&self) {
+    pub async fn wait_assigned(&self) {
         let is_assigned = |lanes: &LanesBySink| {
             let mut routes = self.subscriber.served().iter();
             routes.all(|route| lanes.contains_key(&self.subscriber.routes[route].sink))
@@ -351,12 +351,12 @@ impl Ownership {
         let _ = self.lanes.clone().wait_for(is_assigned).await;
     }
 
-    pub(crate) fn mark_unchanged(&mut self) {
+    pub fn mark_unchanged(&mut self) {
         self.lanes.mark_unchanged();
     }
 
     /// Waits until the assignment of any sink changes. Cancel safe.
-    pub(crate) async fn changed(&mut self) {
+    pub async fn changed(&mut self) {
         // `subscriber` keeps the sender alive, so this never fails.
         let _ = self.lanes.changed().await;
     }
@@ -364,18 +364,18 @@ impl Ownership {
 
 /// The lanes of one assignment per sink.
 #[derive(Clone)]
-pub(crate) struct Lanes {
+pub struct Lanes {
     sinks: Vec<Arc<SinkLanes>>,
     filter: RouteSet,
 }
 
 /// The time-limited right to deliver a row on some routes.
 #[derive(Clone)]
-pub(crate) struct Lease {
-    pub(crate) routes: RouteSet,
-    pub(crate) deadline: LeaseDeadline,
+pub struct Lease {
+    pub routes: RouteSet,
+    pub deadline: LeaseDeadline,
     /// Whether it comes from writing the row (protected by `pending`) instead of owning its lane.
-    pub(crate) by_writer: bool,
+    pub by_writer: bool,
 }
 
 impl SinkLanes {
@@ -400,12 +400,12 @@ impl SinkLanes {
 
 impl Lanes {
     /// Returns the lanes in which a route is owned, in ascending order.
-    pub(crate) fn list(&self) -> Vec<u8> {
+    pub fn list(&self) -> Vec<u8> {
         self.list_for(RouteSet::all())
     }
 
     /// Returns the lanes in which one of `routes` is owned, in ascending order.
-    pub(crate) fn list_for(&self, routes: RouteSet) -> Vec<u8> {
+    pub fn list_for(&self, routes: RouteSet) -> Vec<u8> {
         let lanes = self.clone().valid();
         (0..LANES)
             .filter(|&lane| lanes.routes(lane).intersects(routes))
@@ -424,12 +424,12 @@ impl Lanes {
     }
 
     /// Returns the routes owned in at least one of `lanes`.
-    pub(crate) fn routes_for(&self, lanes: &[u8]) -> RouteSet {
+    pub fn routes_for(&self, lanes: &[u8]) -> RouteSet {
         lanes.iter().map(|&lane| self.routes(lane)).collect()
     }
 
     /// Returns one lease for each sink for which `lane` is owned.
-    pub(crate) fn leases(&self, lane: u8) -> Vec<Lease> {
+    pub fn leases(&self, lane: u8) -> Vec<Lease> {
         let leases = self.sinks.iter().filter_map(|sink| {
             let routes = sink.routes(lane).intersection(self.filter);
             (!routes.is_empty() && sink.deadline.is_valid()).then(|| Lease {
@@ -442,14 +442,14 @@ impl Lanes {
     }
 
     /// Returns the lease on the cursor, in a view that is restricted to one ordered sink.
-    pub(crate) fn cursor_lease(mut self) -> Option<Lease> {
+    pub fn cursor_lease(mut self) -> Option<Lease> {
         self.sinks.retain(|sink| sink.owns_cursor);
         self.leases(0).pop()
     }
 }
 
 /// Returns the routes that `leases` cover.
-pub(crate) fn leased_routes(leases: &[Lease]) -> RouteSet {
+pub fn leased_routes(leases: &[Lease]) -> RouteSet {
     leases.iter().map(|lease| lease.routes).collect()
 }
 

@@ -28,11 +28,11 @@ const LOG_RESET: Duration = Duration::from_secs(60);
 
 /// All operations of one instance.
 #[derive(Clone, Default)]
-pub(crate) struct Operations(Arc<Mutex<Vec<Weak<Record>>>>);
+pub struct Operations(Arc<Mutex<Vec<Weak<Record>>>>);
 
 /// A handle to one operation. The operation is forgotten once all handles are dropped.
 #[derive(Clone, Default)]
-pub(crate) struct Operation(Arc<Record>);
+pub struct Operation(Arc<Record>);
 
 #[derive(Default)]
 struct Record {
@@ -58,33 +58,28 @@ struct State {
 
 impl Operations {
     /// Adds an operation that only this instance's readiness reports.
-    pub(crate) fn add(&self, name: String) -> Operation {
+    pub fn add(&self, name: String) -> Operation {
         self.insert(name, None, None)
     }
 
     /// Adds an operation whose failure is also an issue of every sink.
-    pub(crate) fn add_for_all(&self, name: String, scope: IssueScope) -> Operation {
+    pub fn add_for_all(&self, name: String, scope: IssueScope) -> Operation {
         self.insert(name, Some(scope), None)
     }
 
     /// Adds an operation whose failure is also an issue of one sink.
-    pub(crate) fn add_for_sink(&self, name: String, sink: &str, scope: IssueScope) -> Operation {
+    pub fn add_for_sink(&self, name: String, sink: &str, scope: IssueScope) -> Operation {
         self.insert(name, Some(scope), Some(vec![sink.into()]))
     }
 
     /// Adds an operation whose failure is also an issue of `sinks`.
-    pub(crate) fn add_for(
-        &self,
-        name: String,
-        sinks: Vec<Arc<str>>,
-        scope: IssueScope,
-    ) -> Operation {
+    pub fn add_for(&self, name: String, sinks: Vec<Arc<str>>, scope: IssueScope) -> Operation {
         self.insert(name, Some(scope), Some(sinks))
     }
 
     /// Reports a failure that the caller has logged, until the handle is dropped. It is an issue of
     /// `sinks`, or of all.
-    pub(crate) fn add_failure(
+    pub fn add_failure(
         &self,
         cause: String,
         scope: IssueScope,
@@ -119,18 +114,18 @@ impl Operations {
     }
 
     /// Describes every failing or stalled operation that delivery depends on.
-    pub(crate) fn failures(&self) -> Vec<String> {
+    pub fn failures(&self) -> Vec<String> {
         self.describe(Record::is_essential, Record::failure)
     }
 
     /// Describes the other failing operations.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         self.describe(Record::is_optional, Record::failure)
     }
 
     /// Returns the [`failures`](Self::failures) and the [`warnings`](Self::warnings) without their
     /// errors, in which the database can quote a row.
-    pub(crate) fn summaries(&self) -> (Vec<String>, Vec<String>) {
+    pub fn summaries(&self) -> (Vec<String>, Vec<String>) {
         (
             self.describe(Record::is_essential, Record::summary),
             self.describe(Record::is_optional, Record::summary),
@@ -150,7 +145,7 @@ impl Operations {
     }
 
     /// Returns the failures that affect `sink`.
-    pub(crate) fn failures_of(&self, sink: &Arc<str>) -> Vec<(IssueScope, String)> {
+    pub fn failures_of(&self, sink: &Arc<str>) -> Vec<(IssueScope, String)> {
         let mut failures: Vec<(IssueScope, String)> = Vec::new();
         for record in self.records() {
             let Some(scope) = record.scope_for(sink) else {
@@ -168,7 +163,7 @@ impl Operations {
     }
 
     /// Returns the longest time for which results of `sink` have been waiting in any outbox.
-    pub(crate) fn recording_delay(&self, sink: &Arc<str>) -> Duration {
+    pub fn recording_delay(&self, sink: &Arc<str>) -> Duration {
         self.records()
             .iter()
             .filter(|record| matches!(record.scope_for(sink), Some(IssueScope::Results(_))))
@@ -229,7 +224,7 @@ impl State {
 
 impl Operation {
     /// Reports and logs the error of the latest attempt, or clears it. The log is throttled.
-    pub(crate) fn set_error(&self, error: Option<&Error>) {
+    pub fn set_error(&self, error: Option<&Error>) {
         match error {
             Some(error) => self.fail(error, ""),
             None => lock(&self.0.state).error = None,
@@ -237,13 +232,13 @@ impl Operation {
     }
 
     /// Reports the error of an attempt like [`set_error`](Self::set_error), or returns its value.
-    pub(crate) fn record<T>(&self, result: Result<T>) -> Option<T> {
+    pub fn record<T>(&self, result: Result<T>) -> Option<T> {
         self.set_error(result.as_ref().err());
         result.ok()
     }
 
     /// Like [`set_error`](Self::set_error), and appends `advice` to the error.
-    pub(crate) fn fail(&self, error: &Error, advice: &str) {
+    pub fn fail(&self, error: &Error, advice: &str) {
         let cause = error.to_string();
         let mut state = lock(&self.0.state);
 
@@ -269,7 +264,7 @@ impl Operation {
     }
 
     /// Repeats `request` with a backoff until it succeeds, and reports its errors meanwhile.
-    pub(crate) async fn retry<T, F>(&self, request: impl Fn() -> F) -> T
+    pub async fn retry<T, F>(&self, request: impl Fn() -> F) -> T
     where
         F: Future<Output = Result<T>>,
     {
@@ -282,22 +277,22 @@ impl Operation {
         }
     }
 
-    pub(crate) fn is_failing(&self) -> bool {
+    pub fn is_failing(&self) -> bool {
         lock(&self.0.state).error.is_some()
     }
 
     /// Records progress, and that the next is due after `delay`.
-    pub(crate) fn expect_within(&self, delay: Duration) {
+    pub fn expect_within(&self, delay: Duration) {
         lock(&self.0.state).due_at = Instant::now().checked_add(delay);
     }
 
     /// Records that there is nothing to do.
-    pub(crate) fn set_idle(&self) {
+    pub fn set_idle(&self) {
         lock(&self.0.state).due_at = None;
     }
 
     /// Expects no progress while the operation waits for something that reports its own failures.
-    pub(crate) fn suspend(&self) -> Suspension<'_> {
+    pub fn suspend(&self) -> Suspension<'_> {
         Suspension {
             due_at: lock(&self.0.state).due_at.take(),
             operation: self,
@@ -305,7 +300,7 @@ impl Operation {
     }
 }
 
-pub(crate) struct Suspension<'a> {
+pub struct Suspension<'a> {
     operation: &'a Operation,
     due_at: Option<Instant>,
 }

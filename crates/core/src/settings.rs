@@ -1,13 +1,13 @@
 //! Library settings: defaults, validation and loading from the environment.
 
-pub(crate) mod de;
-pub(crate) mod env;
+pub mod de;
+pub mod env;
 mod events;
-pub(crate) mod keys;
-pub(crate) mod layer;
-pub(crate) mod query;
-pub(crate) mod quotes;
-pub(crate) mod section;
+pub mod keys;
+pub mod layer;
+pub mod query;
+pub mod quotes;
+pub mod section;
 mod uri;
 
 use std::{collections::HashMap, fmt, path::PathBuf, time::Duration};
@@ -25,12 +25,11 @@ use crate::{
 };
 use layer::Layer;
 
-#[cfg(feature = "amqp")]
-pub(crate) use uri::URI_SEPARATORS;
-pub(crate) use uri::mask_uris;
+pub use uri::URI_SEPARATORS;
+pub use uri::mask_uris;
 
 /// One for leases, and one for everything else.
-pub(crate) const MIN_CONNECTIONS: u32 = 2;
+pub const MIN_CONNECTIONS: u32 = 2;
 
 /// Settings of an outbox and its relay.
 ///
@@ -70,7 +69,7 @@ pub struct Settings {
     pub amqp_cert: Option<PathBuf>,
     /// PEM file with the client private key. Set by `TOA_OUTBOX_AMQP_KEY`.
     pub amqp_key: Option<PathBuf>,
-    /// The value of [`SinkOptions::mandatory`](crate::SinkOptions::mandatory) for the sinks that do
+    /// The value of [`SinkOptions::mandatory`](crate::sink::options::SinkOptions::mandatory) for the sinks that do
     /// not set it. Set by `TOA_OUTBOX_MANDATORY`.
     pub mandatory: Option<bool>,
     /// Poll interval of the pump, from 10 ms to 1 hour. Defaults to 5 s and determines
@@ -95,7 +94,7 @@ pub struct Settings {
     pub max_in_flight: Option<u32>,
     /// Memory budget per sink for the rows in flight and their message bodies, in bytes, from 1 KiB
     /// to 64 GiB. Defaults to 16 MiB. A larger row is still delivered. Also limits the buffer of a
-    /// [`Subscription`](crate::Subscription). Set by `TOA_OUTBOX_MAX_IN_FLIGHT_BYTES`, with a unit.
+    /// `Subscription`. Set by `TOA_OUTBOX_MAX_IN_FLIGHT_BYTES`, with a unit.
     #[serde(deserialize_with = "de::size")]
     pub max_in_flight_bytes: u64,
     /// Heartbeat interval, from 10 ms to 1 minute. Defaults to 2 s. An instance loses its lanes
@@ -104,7 +103,7 @@ pub struct Settings {
     #[serde(deserialize_with = "de::duration")]
     pub heartbeat: Duration,
     /// Creates the outbox collection and its indexes at startup, and the entity collection on the
-    /// first [`Outbox::create`](crate::Outbox::create). Defaults to `true`.
+    /// first `Outbox::create`. Defaults to `true`.
     /// Set by `TOA_OUTBOX_AUTO_MIGRATE`.
     pub auto_migrate: bool,
     /// Backlog size at which writes fail with [`Error::BacklogFull`]. Unlimited by default.
@@ -114,12 +113,12 @@ pub struct Settings {
     /// instance counts periodically, so concurrent writers can exceed it, and a failed count
     /// rejects nothing. It has no effect where no rows are written, such as on a standalone server.
     ///
-    /// Events from a [`consume_once`](crate::Builder::consume_once) handler count but are never
-    /// rejected. A [`consume`](crate::Builder::consume) handler that writes events can block itself
+    /// Events from a `consume_once` handler count but are never
+    /// rejected. A `consume` handler that writes events can block itself
     /// if the whole backlog is waiting for that handler.
     #[serde(deserialize_with = "de::from_str")]
     pub backlog_limit: Option<BacklogLimit>,
-    /// Restricts which [labels](crate::Label) and named events a component publishes to the default
+    /// Restricts which [labels](crate::routing::label::Label) and named events a component publishes to the default
     /// sink, `amqp`. A component without an entry publishes all of them, and one that lists nothing
     /// but labels still publishes all named events. Set by `TOA_EVENTS_<NAMESPACE>_<NAME>`
     /// (space-separated), with `_` in place of `-` and `.`. That variable's name is the map's key.
@@ -135,12 +134,12 @@ pub struct Settings {
     /// treating its unconfirmed messages as unsent. Defaults to 60 s.
     #[serde(skip)]
     pub confirm_timeout: Duration,
-    /// Timeout for one [handler](crate::Builder::consume) call, or one batch of a sink that sets no
-    /// [`Limits::timeout`](crate::Limits::timeout). Webhooks and RabbitMQ have their own timeouts.
+    /// Timeout for one handler call, or one batch of a sink that sets no
+    /// [`Limits::timeout`](crate::sink::Limits::timeout). Webhooks and RabbitMQ have their own timeouts.
     /// Defaults to 30 s.
     #[serde(skip)]
     pub sink_timeout: Duration,
-    /// How long rows wait for a [handler](crate::Builder::consume) that no instance runs, before it
+    /// How long rows wait for a handler that no instance runs, before it
     /// is abandoned and **misses later events**. Only time in which another instance runs counts.
     /// Must cover a deploy; the effective minimum is 4 to 16 s, depending on the interval. Defaults
     /// to `None`, with which rows wait until the handler returns or an operator removes it.
@@ -225,7 +224,8 @@ impl Settings {
         Self::load(&env::load(std::env::vars_os())?)
     }
 
-    pub(crate) fn load(layer: &Layer) -> Result<Self> {
+    #[doc(hidden)]
+    pub fn load(layer: &Layer) -> Result<Self> {
         let settings: Self = layer.deserialize()?;
         settings
             .validate("settings")
@@ -234,7 +234,8 @@ impl Settings {
     }
 
     /// Checks that every value is in range. Errors report `origin` as the source of the value.
-    pub(crate) fn validate(&self, origin: &'static str) -> Result<()> {
+    #[doc(hidden)]
+    pub fn validate(&self, origin: &'static str) -> Result<()> {
         const MILLISECOND: Duration = Duration::from_millis(1);
         const MINUTE: Duration = Duration::from_mins(1);
         const DAY: Duration = Duration::from_hours(24);

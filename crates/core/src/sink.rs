@@ -1,31 +1,13 @@
 //! Sinks: named destinations that receive messages and report an outcome for each.
 //!
 //! A sink speaks its protocol and classifies errors. Batching, concurrency, timeouts, retries and
-//! circuit breaking are the job of the relay's [driver](crate::relay::pipeline::driver).
+//! circuit breaking are the job of the relay's driver.
 //! Delivery state is keyed by sink name, so renaming a sink creates a new one.
 
-#[cfg(feature = "amqp")]
-pub(crate) mod amqp;
-#[cfg(feature = "aws")]
-pub(crate) mod aws;
-mod common;
-#[cfg(feature = "cli")]
-pub(crate) mod config;
-pub(crate) mod file;
-pub(crate) mod findings;
-#[cfg(test)]
-pub(crate) mod fixtures;
-mod handler;
-#[cfg(feature = "http")]
-pub(crate) mod http;
-#[cfg(feature = "kafka")]
-pub(crate) mod kafka;
-#[cfg(feature = "cli")]
-pub(crate) mod kinds;
-#[cfg(feature = "nats")]
-pub(crate) mod nats;
-pub(crate) mod options;
-pub(crate) mod stdout;
+pub mod findings;
+#[cfg(any(test, feature = "test-util"))]
+pub mod fixtures;
+pub mod options;
 
 use std::{borrow::Cow, fmt::Display, time::Duration};
 
@@ -41,8 +23,6 @@ use crate::{
 };
 use options::SinkOptions;
 
-pub(crate) use handler::{Consumer, Handler};
-
 /// A destination for messages.
 ///
 /// A sink sends a batch and reports what happened. The relay does the rest: it forms batches, runs
@@ -53,7 +33,7 @@ pub(crate) use handler::{Consumer, Handler};
 /// | --- | --- |
 /// | [`Delivered`](Outcome::Delivered) | The message is complete. |
 /// | [`Unroutable`](Outcome::Unroutable) | The message [waits for a consumer](SinkOptions::mandatory). |
-/// | [`Retry`](Outcome::Retry) | Counts an attempt. See [`RetryPolicy`](crate::RetryPolicy). |
+/// | [`Retry`](Outcome::Retry) | Counts an attempt. See [`RetryPolicy`](crate::model::retry::RetryPolicy). |
 /// | [`Reject`](Outcome::Reject) | The message is dead-lettered. |
 /// | [`Throttled`](Outcome::Throttled) | Delays the message without counting an attempt. |
 /// | [`Pause`](Outcome::Pause) | All instances stop sending until the sink is resumed. |
@@ -82,7 +62,7 @@ pub(crate) use handler::{Consumer, Handler};
 /// fails with `Retry`.
 ///
 /// The relay then sends one message as a probe, after the requested delay or after a backoff that
-/// doubles from 100 ms up to the poll [interval](crate::Settings::interval). The probe varies, so a
+/// doubles from 100 ms up to the poll [interval](crate::settings::Settings::interval). The probe varies, so a
 /// poison message cannot keep the breaker open. A delivered probe closes it, and the number of
 /// messages in flight doubles with each round trip until it reaches the limits. While nothing is
 /// delivered, the failing events take turns to send a probe.
@@ -139,7 +119,7 @@ pub trait Sink: Send + Sync + 'static {
         "custom"
     }
 
-    /// Returns the options that [`Builder::sink`](crate::Builder::sink) uses for this sink. Their
+    /// Returns the options that `Builder::sink` uses for this sink. Their
     /// retry policy also applies to other options that [set none](SinkOptions::retry).
     fn default_options(&self) -> SinkOptions {
         SinkOptions::for_kind(self.kind())
@@ -235,7 +215,7 @@ impl Default for Limits {
 }
 
 /// The error for a sink that [routes by content](Limits::routes_by_content) without `mandatory`.
-pub(crate) const MANDATORY_REQUIRED: &str = "the sink routes by content, so it cannot tell which \
+pub const MANDATORY_REQUIRED: &str = "the sink routes by content, so it cannot tell which \
     messages should have a consumer; set `mandatory` to true to keep unroutable messages, or to \
     false to skip them";
 
@@ -306,7 +286,8 @@ impl Outcome {
     }
 
     /// Returns the outcome of a message whose filter, template or encoding has failed.
-    pub(crate) fn unrenderable(row: &Row, reason: String) -> Self {
+    #[doc(hidden)]
+    pub fn unrenderable(row: &Row, reason: String) -> Self {
         let reason = Reason::unbuildable(reason);
         match row.event.payload().content_type() {
             // A rule that reads fields can never succeed on opaque bytes.
@@ -316,12 +297,14 @@ impl Outcome {
     }
 
     /// Returns the outcome of a message whose address or headers the protocol does not allow.
-    fn unsendable(reason: String) -> Self {
+    #[doc(hidden)]
+    pub fn unsendable(reason: String) -> Self {
         Self::Reject(Reason::unbuildable(reason))
     }
 
     /// Returns the failure reason, or `None` if the message was accepted.
-    pub(crate) fn error(&self) -> Option<&Reason> {
+    #[doc(hidden)]
+    pub fn error(&self) -> Option<&Reason> {
         match self {
             Self::Delivered | Self::Unroutable => None,
             Self::Retry(reason)
@@ -338,7 +321,7 @@ impl Outcome {
 pub enum BatchError {
     /// The destination cannot be reached, whatever the messages are. No attempt is counted.
     ///
-    /// A [handler](crate::Builder::consume) can return this too, if a dependency is down.
+    /// A handler can return this too, if a dependency is down.
     #[error("{0}")]
     Unavailable(Reason),
     /// The destination asks to slow down, whatever the messages are. No attempt is counted.
@@ -384,7 +367,7 @@ impl BatchError {
 
 /// A dyn-compatible version of [`Sink`], through which the relay makes every call. It catches the
 /// panics of the methods that run in the relay's tasks.
-pub(crate) trait DynSink: Send + Sync {
+pub trait DynSink: Send + Sync {
     fn send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Result<Vec<Outcome>, BatchError>>;
     fn limits(&self) -> Limits;
     fn format(&self) -> Format;
@@ -442,15 +425,15 @@ fn guard<T>(method: &str, call: impl FnOnce() -> T) -> Result<T, BoxError> {
 
 /// The name of the default sink, which the top-level `amqp` setting adds. The library's builder and
 /// the sidecar's configuration expand it into an ordinary sink.
-pub(crate) const DEFAULT_SINK: &str = "amqp";
+pub const DEFAULT_SINK: &str = "amqp";
 
 /// Returns the events of the default sink, unless it is given patterns.
-pub(crate) fn default_selector(settings: &Settings) -> Selector {
+pub fn default_selector(settings: &Settings) -> Selector {
     Selector::Labels(settings.events.clone().into_iter().collect())
 }
 
 /// Returns why `name` is not a valid sink name. Names appear in rows, routes and CLI arguments.
-pub(crate) fn name_error(name: &str) -> Option<&'static str> {
+pub fn name_error(name: &str) -> Option<&'static str> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
     match name {
         DEFAULT_SINK => Some("this name is reserved for the AMQP sink"),

@@ -4,29 +4,22 @@
 //! reads and updates rows, counts the [`Backlog`], answers operators as an [`Inspector`], and
 //! manages its [`Schema`].
 
-pub(crate) mod backlog;
-pub(crate) mod check;
-#[cfg(all(test, feature = "mongodb", feature = "sql"))]
-mod conformance;
-pub(crate) mod connect;
-pub(crate) mod copy_trigger;
-pub(crate) mod database;
-mod delivery_time;
-pub(crate) mod documents;
-pub(crate) mod evidence;
-pub(crate) mod feed;
-mod fetched;
-pub(crate) mod id;
-pub(crate) mod inherited;
-pub(crate) mod inspect;
-pub(crate) mod migration;
-#[cfg(feature = "mongodb")]
-pub(crate) mod mongo;
-mod scan;
-mod schema;
-#[cfg(feature = "sql")]
-pub(crate) mod sql;
-pub(crate) mod state;
+pub mod backlog;
+pub mod check;
+pub mod copy_trigger;
+pub mod database;
+pub(crate) mod delivery_time;
+pub mod documents;
+pub mod evidence;
+pub mod feed;
+pub mod fetched;
+pub mod id;
+pub mod inherited;
+pub mod inspect;
+pub mod migration;
+pub(crate) mod scan;
+pub(crate) mod schema;
+pub mod state;
 
 use std::{sync::Arc, time::Duration};
 
@@ -40,7 +33,7 @@ use crate::{
         route::RouteId,
         row::{RowRef, Sequence},
         sink::Order,
-        transition::{Transition, UpdateGroup},
+        transition::{RegisteredRoutes, Transition, UpdateGroup},
     },
 };
 use backlog::Backlog;
@@ -48,32 +41,26 @@ use feed::{InsertFeed, Position, ordered::OrderedRows};
 use inherited::InheritedRows;
 use inspect::Inspector;
 
-#[cfg(test)]
-pub(crate) use crate::model::transition::REGISTRY_MAX_AGE;
-pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
-use database::{Capabilities, NameFilter};
-pub(crate) use database::{
+pub use database::{
     ConnectError, ConnectOptions, Database, DatabaseRef, MONGODB, NewRows, RelayGuard, RelayRole,
     SampledContents, StoreOptions, open_store,
 };
-pub(crate) use fetched::{
+pub use fetched::{
     Defect, Fetched, Malformed, ReadLimit, RowBatch, RowCursor, fetched_ref, is_toa_managed,
     row_problem,
 };
-pub(crate) use id::{StoredId, any_rows};
-pub(crate) use scan::RowClass;
-pub(crate) use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema, try_set_retention};
-pub(crate) use state::{
-    Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error, sanitize_reason,
-};
+pub use id::{StoredId, any_rows};
+pub use scan::RowClass;
+pub use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema, try_set_retention};
+pub use state::{RemainingRoutes, sanitize_error, sanitize_reason};
 
 /// The maximum number of rows that a lookup returns for a subsequent update.
-pub(crate) const BATCH_SIZE: i64 = 1000;
+pub const BATCH_SIZE: i64 = 1000;
 
 /// The retention of a new outbox, unless one is configured.
-pub(crate) const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
+pub const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
 
-pub(crate) type StoreRef = Arc<dyn Store>;
+pub type StoreRef = Arc<dyn Store>;
 
 /// The rows of one outbox.
 ///
@@ -83,7 +70,7 @@ pub(crate) type StoreRef = Arc<dyn Store>;
 /// Polls and counts may omit a row for a while if it appears with a time long past, as after a late
 /// commit. `scan`, `first_ids` and `find_sequenced` never do.
 #[async_trait]
-pub(crate) trait Store: Backlog + InheritedRows + Inspector + Schema {
+pub trait Store: Backlog + InheritedRows + Inspector + Schema {
     /// Returns the name for logs and issues, such as `shop.orders`, or else the table.
     fn name(&self) -> &str {
         self.options().name.as_deref().unwrap_or(self.outbox())
@@ -209,12 +196,12 @@ pub(crate) trait Store: Backlog + InheritedRows + Inspector + Schema {
 
 impl dyn Store + '_ {
     /// Like [`apply_stored`](Store::apply_stored), for rows whose ids are valid.
-    pub(crate) async fn apply(&self, rows: &[RowRef], transition: &Transition<'_>) -> Result<u64> {
+    pub async fn apply(&self, rows: &[RowRef], transition: &Transition<'_>) -> Result<u64> {
         self.apply_stored(&id::stored_refs(rows), transition).await
     }
 
     /// Makes `route` due now in those of `rows` where it is outstanding without `nextAttemptAt`.
-    pub(crate) async fn schedule(&self, rows: &[RowRef], route: &RouteId) -> Result<()> {
+    pub async fn schedule(&self, rows: &[RowRef], route: &RouteId) -> Result<()> {
         let transition = Transition::Schedule(route);
         self.apply(rows, &transition).await.map(drop)
     }

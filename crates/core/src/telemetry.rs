@@ -1,6 +1,6 @@
 //! Metrics, log throttling and traces.
 
-pub(crate) mod command;
-pub(crate) mod log;
-pub(crate) mod metrics;
-pub(crate) mod trace;
+pub mod command;
+pub mod log;
+pub mod metrics;
+pub mod trace;

@@ -1,11 +1,12 @@
 //! Small helpers around the standard library and the operating system.
 
-pub(crate) mod backoff;
-pub(crate) mod clock;
-pub(crate) mod file_lock;
-pub(crate) mod hash;
-pub(crate) mod lock;
+pub mod backoff;
+pub mod clock;
+pub mod file_lock;
+pub mod hash;
+pub mod lock;
 pub(crate) mod panic;
-pub(crate) mod task;
-pub(crate) mod text;
-pub(crate) mod text_file;
+pub mod task;
+pub mod text;
+pub mod text_file;
+pub mod variant;

@@ -7,8 +7,8 @@ use bson::{
     spec::BinarySubtype,
 };
 
-pub(crate) use crate::store::state::get_i64;
-use crate::{
+pub(crate) use toa_outbox_core::store::state::get_i64;
+use toa_outbox_core::{
     error::Result,
     model::{
         canonical,
@@ -56,7 +56,7 @@ pub(crate) fn read_evidence(raw: &RawDocument) -> Evidence {
 
 pub(crate) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
 
-pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
+pub fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     let digest = canonical::digest(&canonical::encode_event(&row.event.decoded())?);
     let mut raw = encode(row)?;
 
@@ -69,7 +69,7 @@ pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::erro
 }
 
 /// Encodes a new row.
-pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
+pub fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     let mut raw = RawDocumentBuf::new();
     raw.append(cstr!("_id"), RawBson::try_from(id::to_bson(&row.id))?);
     raw.append(cstr!("lane"), i32::from(row.lane));
@@ -94,7 +94,7 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
 
 /// Decodes a row, and verifies its digest if it has one. The digest is the writer's hash of the
 /// event, which shows whether that was altered. Also returns the routes that still need the row.
-pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
+pub fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
     let malformed = |defect, problem: &str| describe_malformed(raw, options, defect, problem);
     let invalid = |problem: &str| malformed(Defect::Invalid, problem);
 
@@ -293,11 +293,11 @@ fn decode_event(fields: &Fields<'_>) -> Result<RawEvent, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{
+    use bson::{doc, oid::ObjectId};
+    use toa_outbox_core::model::{
         event::{Change, EventData, NamedEvent},
         row::RowId,
     };
-    use bson::{doc, oid::ObjectId};
 
     fn decode(raw: &RawDocument) -> Result<Row, Box<Malformed>> {
         Ok(Arc::unwrap_or_clone(
@@ -334,11 +334,12 @@ mod tests {
             stamp: None,
             is_toa_managed: false,
             trail: Vec::new(),
-            event: RawEvent::from(Change {
-                input: "in".into(),
-                trailers: doc! { "t": [1] }.into(),
-                headers: doc! { "tenant": "t1" },
-                ..Change::changed(doc! { "a": 1 }, doc! { "a": 2 })
+            event: RawEvent::from({
+                let mut change = Change::changed(doc! { "a": 1 }, doc! { "a": 2 });
+                change.input = "in".into();
+                change.trailers = doc! { "t": [1] }.into();
+                change.headers = doc! { "tenant": "t1" };
+                change
             }),
         };
 
@@ -481,9 +482,10 @@ mod tests {
             stamp: None,
             is_toa_managed: false,
             trail: Vec::new(),
-            event: RawEvent::from(Change {
-                input: "in".into(),
-                ..Change::changed(doc! { "a": 1, "b": 1 }, doc! { "a": 2 })
+            event: RawEvent::from({
+                let mut change = Change::changed(doc! { "a": 1, "b": 1 }, doc! { "a": 2 });
+                change.input = "in".into();
+                change
             }),
         };
 

@@ -1,5 +1,6 @@
 //! One outbox collection. The layers above add their requests to [`MongoStore`].
 
+use crate::error::store_error;
 use std::{
     collections::HashMap,
     sync::{Arc, Mutex, atomic::AtomicBool},
@@ -10,26 +11,26 @@ use bson::{Document, RawDocument, RawDocumentBuf};
 use mongodb::{
     Collection, Cursor, Database, error::Error as DriverError, options::AggregateOptions,
 };
+use toa_outbox_core::{
+    error::{Error, Result},
+    store::{Fetched, StoreOptions},
+    telemetry::log::LogThrottle,
+};
 use tokio::sync::OnceCell;
 
 use super::{
     codec,
     connection::{clients::MongoDatabase, request::with_hint},
 };
-use crate::{
-    error::{Error, Result},
-    store::{Fetched, StoreOptions},
-    telemetry::log::LogThrottle,
-};
 
-#[cfg(test)]
+#[cfg(feature = "test-util")]
 use super::rows::update::RowUpdate;
 
 /// Covers the default gap and some clock skew of writers.
 const MIN_HORIZON: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
-pub(crate) struct MongoStore {
+pub struct MongoStore {
     pub(super) db: MongoDatabase,
     pub(super) collection: Arc<str>,
     pub(super) options: StoreOptions,
@@ -41,16 +42,16 @@ pub(crate) struct MongoStore {
     pub(super) index_names: Arc<Mutex<HashMap<String, String>>>,
     pub(super) log_throttle: Arc<Mutex<LogThrottle>>,
     /// Lets tests delay or duplicate updates.
-    #[cfg(test)]
+    #[cfg(feature = "test-util")]
     pub(super) interceptor: Option<Interceptor>,
 }
 
-#[cfg(test)]
-pub(crate) type Interceptor =
+#[cfg(feature = "test-util")]
+pub type Interceptor =
     Arc<dyn Fn(RowUpdate) -> futures::future::BoxFuture<'static, RowUpdate> + Send + Sync>;
 
 impl MongoStore {
-    pub(crate) fn new(database: &Database, collection: &str) -> Self {
+    pub fn new(database: &Database, collection: &str) -> Self {
         Self::open(MongoDatabase::new(database), collection)
     }
 
@@ -63,7 +64,7 @@ impl MongoStore {
             has_ambiguous_ids: Arc::default(),
             index_names: Arc::default(),
             log_throttle: Arc::default(),
-            #[cfg(test)]
+            #[cfg(feature = "test-util")]
             interceptor: None,
         }
     }
@@ -81,7 +82,7 @@ impl MongoStore {
         self.db.streams().collection(&self.collection)
     }
 
-    pub(crate) fn with_options(mut self, options: StoreOptions) -> Self {
+    pub fn with_options(mut self, options: StoreOptions) -> Self {
         self.options = options;
         self
     }
@@ -91,8 +92,8 @@ impl MongoStore {
         MIN_HORIZON.saturating_add(self.options.gap)
     }
 
-    #[cfg(test)]
-    pub(crate) fn with_interceptor(mut self, interceptor: Interceptor) -> Self {
+    #[cfg(feature = "test-util")]
+    pub fn with_interceptor(mut self, interceptor: Interceptor) -> Self {
         self.interceptor = Some(interceptor);
         self
     }
@@ -129,6 +130,6 @@ impl MongoStore {
     }
 
     pub(super) fn error(&self, operation: &'static str, error: DriverError) -> Error {
-        Error::store(operation, self.namespace(), error)
+        store_error(operation, self.namespace(), error)
     }
 }

@@ -1,10 +1,10 @@
 //! Connects to the server, and sends requests.
 
 pub(super) mod clients;
-pub(crate) mod connector;
-#[cfg(feature = "mongodb-cloud-auth")]
+pub mod connector;
+#[cfg(feature = "cloud-auth")]
 mod metadata;
 pub(super) mod request;
-pub(crate) mod server;
+pub mod server;
 mod tls;
 mod url;

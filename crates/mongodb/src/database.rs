@@ -1,9 +1,26 @@
 //! A MongoDB database: its topology, its outboxes and the user's privileges.
 
+use crate::error::standalone_error;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bson::doc;
+use toa_outbox_core::{
+    error::{Error, Result, mongo::describe},
+    model::{issue::IssueKind, row::now_millis},
+    routing::naming::Naming,
+    settings::Settings,
+    store::{
+        ConnectError, ConnectOptions, Database, DatabaseRef, NewRows, RelayRole, SampledContents,
+        StoreOptions, StoreRef,
+        check::{ClockSkew, CommitStall, ServerReport, Wording},
+        database::{Capabilities, NameFilter},
+        documents::REGISTRY_COLLECTION,
+        feed::{InsertFeed, OutboxSet, change_stream::POLL_INTERVAL},
+    },
+    telemetry::command::CliCommand,
+    util::clock::format_secs,
+};
 
 use super::{
     collection::MongoStore,
@@ -11,21 +28,6 @@ use super::{
     documents,
     feed::change_stream::InsertStream,
     schema::{catalog, operators, sharding},
-};
-use crate::{
-    error::{Error, Result, describe_driver},
-    model::{issue::IssueKind, row::now_millis},
-    routing::naming::Naming,
-    settings::Settings,
-    store::{
-        Capabilities, ConnectError, ConnectOptions, Database, DatabaseRef, NameFilter, NewRows,
-        RelayRole, SampledContents, StoreOptions, StoreRef,
-        check::{ClockSkew, CommitStall, ServerReport, Wording},
-        documents::REGISTRY_COLLECTION,
-        feed::{InsertFeed, OutboxSet, change_stream::POLL_INTERVAL},
-    },
-    telemetry::command::CliCommand,
-    util::clock::format_secs,
 };
 
 /// Commits are stalled once the last one that a majority has is this old.
@@ -35,7 +37,7 @@ const MAX_MAJORITY_LAG: Duration = Duration::from_secs(5);
 const REPLICATION_DELAY: Duration = Duration::from_millis(500);
 
 impl MongoDatabase {
-    pub(crate) fn shared(database: &mongodb::Database) -> DatabaseRef {
+    pub fn shared(database: &mongodb::Database) -> DatabaseRef {
         Arc::new(Self::new(database))
     }
 }
@@ -59,7 +61,7 @@ impl Database for MongoDatabase {
         };
 
         Capabilities {
-            kind: crate::store::MONGODB,
+            kind: toa_outbox_core::store::MONGODB,
             // Rows can hold entity changes as well as named events.
             has_entities: true,
             // The library commits the application's transactions, and so learns of its own rows.
@@ -138,7 +140,7 @@ impl Database for MongoDatabase {
         let mut failures = Vec::new();
         if !hello.supports_transactions() {
             let reason = "supports neither transactions nor change streams";
-            let error = Error::standalone(&self.database(), reason);
+            let error = standalone_error(&self.database(), reason);
             failures.push((IssueKind::Database, error));
         } else if hello.is_secondary() {
             failures.push(unsupported(
@@ -171,7 +173,7 @@ impl Database for MongoDatabase {
             .run_command(doc! { "ping": 1 })
             .await
             .map(drop)
-            .map_err(|error| describe_driver(&error))
+            .map_err(|error| describe(&error))
     }
 
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {

@@ -2,6 +2,7 @@
 
 mod commands;
 
+use crate::error::MongoErrorExt;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -9,6 +10,21 @@ use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use mongodb::{
     Collection, Database, IndexModel,
     options::{CollectionOptions, IndexOptions, ReadConcern, WriteConcern},
+};
+use toa_outbox_core::{
+    error::{
+        Error, Result,
+        mongo::{codes::CONVERSION_FAILURE, describe},
+    },
+    lease::{
+        group::{GroupStore, codec::RequestError},
+        protocol::{Request, Response},
+    },
+    model::stats::SinkMinute,
+    store::documents::{
+        AUDIT_COLLECTION, AUDIT_RETENTION, Documents, Key, Query, REGISTRY_COLLECTION,
+        REGISTRY_FIELDS, STATS_RETENTION, outbox_id,
+    },
 };
 
 use super::{
@@ -20,18 +36,6 @@ use super::{
         server::Hello,
     },
     schema::{access, access::WriteKind, ddl},
-};
-use crate::{
-    error::{CONVERSION_FAILURE, Error, Result, describe_driver},
-    lease::{
-        group::{GroupStore, codec::RequestError},
-        protocol::{Request, Response},
-    },
-    model::stats::SinkMinute,
-    store::documents::{
-        AUDIT_COLLECTION, AUDIT_RETENTION, Documents, Key, Query, REGISTRY_COLLECTION,
-        REGISTRY_FIELDS, STATS_RETENTION, outbox_id,
-    },
 };
 
 const GROUPS_COLLECTION: &str = "outbox_members";
@@ -282,7 +286,7 @@ impl GroupStore for MongoDatabase {
         let command = commands::command(GROUPS_COLLECTION, group, request, timeout);
         match self.database().run_command(command).await {
             Ok(reply) => commands::parse_response(request, &reply),
-            Err(error) => Err(RequestError::Failed(describe_driver(&error))),
+            Err(error) => Err(RequestError::Failed(describe(&error))),
         }
     }
 
@@ -348,7 +352,7 @@ fn query_time(document: &Document) -> Option<i64> {
 }
 
 /// Returns an index that expires each document `retention` after its time `at`.
-pub(crate) fn ttl_index(retention: Duration) -> IndexModel {
+pub fn ttl_index(retention: Duration) -> IndexModel {
     let expiry = IndexOptions::builder().expire_after(retention).build();
     ddl::index(doc! { "at": 1 }, expiry)
 }

@@ -12,17 +12,12 @@ mod search;
 mod slice;
 pub(super) mod summary;
 
+use crate::error::MongoErrorExt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bson::{Document, RawDocumentBuf, doc};
-
-use super::{
-    codec,
-    collection::MongoStore,
-    connection::request::{fetch_all, timed},
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{event::EventKind, extended_json, route::RouteId},
     store::{
@@ -33,6 +28,12 @@ use crate::{
             SCAN_TIMEOUT, ScanDepth, Search, UnreadableReport,
         },
     },
+};
+
+use super::{
+    codec,
+    collection::MongoStore,
+    connection::request::{fetch_all, timed},
 };
 use search::MongoSearch;
 use summary::{summarize, summary_projection};

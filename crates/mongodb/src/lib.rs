@@ -1,4 +1,7 @@
-//! The MongoDB implementation of the storage interface.
+//! The MongoDB store of [toa-outbox]: the stored format, its queries and its change streams.
+//!
+//! This crate implements the traits of `toa_outbox_core::store`. It executes the transitions that
+//! it is given, and knows no sink and no relay. It has no stable API.
 //!
 //! A module imports only from later rows:
 //!
@@ -9,21 +12,26 @@
 //! - `schema`
 //! - `collection`
 //! - `connection`, `codec`, `expr`
+//!
+//! [toa-outbox]: https://docs.rs/toa-outbox
 
-pub(crate) mod codec;
+#![forbid(unsafe_code)]
+
+pub mod codec;
 mod collection;
-pub(crate) mod connection;
+pub mod connection;
 mod database;
 mod documents;
+pub mod error;
 mod expr;
 mod feed;
 mod inspect;
-pub(crate) mod rows;
+pub mod rows;
 mod schema;
 mod store;
 
-#[cfg(test)]
-pub(crate) use collection::Interceptor;
-pub(crate) use collection::MongoStore;
-pub(crate) use connection::{clients::MongoDatabase, request::primary};
-pub(crate) use documents::ttl_index;
+#[cfg(feature = "test-util")]
+pub use collection::Interceptor;
+pub use collection::MongoStore;
+pub use connection::{clients::MongoDatabase, request::primary};
+pub use documents::ttl_index;

@@ -4,6 +4,6 @@ pub(super) mod backlog;
 mod inherited;
 pub(super) mod scan;
 pub(crate) mod toa;
-pub(crate) mod update;
+pub mod update;
 mod waiting;
 mod writer;

@@ -14,14 +14,14 @@ pub(super) mod sharding;
 mod validation;
 
 use async_trait::async_trait;
-
-use super::collection::MongoStore;
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::retention::Retention,
     settings::Settings,
     store::{FinishedRows, Hazard, InitOptions, RelayRole, Schema, check::Drift},
 };
+
+use super::collection::MongoStore;
 use access::WriteKind;
 
 #[async_trait]

@@ -1,5 +1,6 @@
 //! The [`Store`] of an outbox collection.
 
+use crate::rows::backlog::{class_filter, class_index};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -8,6 +9,19 @@ use futures::TryStreamExt;
 use mongodb::{
     action::{Action, Find},
     options::ReadConcern,
+};
+use toa_outbox_core::{
+    error::Result,
+    model::{
+        row::{RowRef, Sequence},
+        sink::Order,
+        transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
+    },
+    store::{
+        ReadLimit, RowClass, RowCursor, Store, StoreOptions, StoredId,
+        backlog::RowFilter,
+        feed::{InsertFeed, Position, ordered::OrderedRows},
+    },
 };
 
 use super::{
@@ -20,19 +34,6 @@ use super::{
         update::RowUpdate,
     },
     schema::ddl,
-};
-use crate::{
-    error::Result,
-    model::{
-        row::{RowRef, Sequence},
-        sink::Order,
-        transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
-    },
-    store::{
-        ReadLimit, RowClass, RowCursor, Store, StoreOptions, StoredId,
-        backlog::RowFilter,
-        feed::{InsertFeed, Position, ordered::OrderedRows},
-    },
 };
 
 /// The most rows that one page of a scan for keys returns.
@@ -108,11 +109,11 @@ impl Store for MongoStore {
 
     async fn may_have_work(&self, until: i64) -> Result<bool> {
         for kind in [RowFilter::New, RowFilter::Partial] {
-            let mut filter = kind.filter();
+            let mut filter = class_filter(kind);
             // As a negated range, this includes the rows whose `pending` is invalid.
             filter.insert("pending", doc! { "$not": { "$gt": until } });
 
-            let mut rows = self.poll(filter, None, kind.index(), 1).await?;
+            let mut rows = self.poll(filter, None, class_index(kind), 1).await?;
             if rows
                 .next_batch()
                 .await?
@@ -240,7 +241,7 @@ impl Store for MongoStore {
 impl MongoStore {
     async fn update_rows(&self, update: RowUpdate) -> Result<u64> {
         let update = update.exclude_toa_managed(self.options.takes_over);
-        #[cfg(test)]
+        #[cfg(feature = "test-util")]
         let update = match &self.interceptor {
             Some(interceptor) => interceptor(update).await,
             None => update,

@@ -18,11 +18,11 @@
 //! | [`instance`] | This process | `relay::observe_instance` |
 //! | [`probe`] | Whatever is too slow for a relay to observe | `app::check` |
 
-pub(crate) mod instance;
+pub mod instance;
 mod members;
 pub(crate) mod outbox;
-pub(crate) mod probe;
-pub(crate) mod sink;
+pub mod probe;
+pub mod sink;
 #[cfg(test)]
 mod tests;
 mod verdict;
@@ -30,12 +30,12 @@ mod verdict;
 use std::cmp::Reverse;
 
 use serde::Serialize;
-
-use crate::{
+use toa_outbox_core::{
     lease::group::snapshot::MembershipSnapshot,
     model::issue::{Issue, IssueKind, Severity, SinkState},
     store::check::CommitStall,
 };
+
 use outbox::ObservedOutbox;
 use sink::{ConfiguredSink, SinkStatus};
 
@@ -46,55 +46,55 @@ const START_RELAY: &str = "start a relay with this configuration";
 
 /// Facts, without any judgement. What was not observed is empty.
 #[derive(Default)]
-pub(crate) struct Observations {
+pub struct Observations {
     /// Whether the database is known to have no outbox yet.
-    pub(crate) is_new_database: bool,
-    pub(crate) membership: MembershipSnapshot,
+    pub is_new_database: bool,
+    pub membership: MembershipSnapshot,
     /// Observed only while no instance is alive, which it would explain.
-    pub(crate) commit_stall: Option<CommitStall>,
-    pub(crate) outboxes: Vec<ObservedOutbox>,
+    pub commit_stall: Option<CommitStall>,
+    pub outboxes: Vec<ObservedOutbox>,
     /// Each registered sink of each outbox.
-    pub(crate) sinks: Vec<SinkStatus>,
+    pub sinks: Vec<SinkStatus>,
     /// Every known sink, whether or not it has an outbox.
-    pub(crate) configured: Vec<ConfiguredSink>,
-    pub(crate) probes: Vec<probe::Probe>,
-    pub(crate) instance: Option<instance::Instance>,
+    pub configured: Vec<ConfiguredSink>,
+    pub probes: Vec<probe::Probe>,
+    pub instance: Option<instance::Instance>,
 }
 
 #[derive(Default)]
-pub(crate) struct Report {
+pub struct Report {
     /// Most severe first.
-    pub(crate) issues: Vec<Issue>,
-    pub(crate) passed: Vec<Passed>,
-    pub(crate) sinks: Vec<SinkHealth>,
-    pub(crate) unbound: Vec<UnboundSink>,
+    pub issues: Vec<Issue>,
+    pub passed: Vec<Passed>,
+    pub sinks: Vec<SinkHealth>,
+    pub unbound: Vec<UnboundSink>,
 }
 
 /// Something that was examined and is in order.
-pub(crate) struct Passed {
-    pub(crate) subject: String,
-    pub(crate) message: String,
+pub struct Passed {
+    pub subject: String,
+    pub message: String,
 }
 
 /// A sink of one outbox, with the issues that affect it.
 #[derive(Serialize)]
-pub(crate) struct SinkHealth {
+pub struct SinkHealth {
     #[serde(flatten)]
-    pub(crate) status: SinkStatus,
-    pub(crate) state: SinkState,
+    pub status: SinkStatus,
+    pub state: SinkState,
     pub(crate) issues: Vec<Issue>,
 }
 
 /// A sink that is registered for no outbox.
 #[derive(Serialize)]
-pub(crate) struct UnboundSink {
-    pub(crate) sink: String,
-    pub(crate) state: SinkState,
+pub struct UnboundSink {
+    pub sink: String,
+    pub state: SinkState,
     pub(crate) issues: Vec<Issue>,
 }
 
 /// Turns observations into issues, and derives the state of each sink from those.
-pub(crate) fn assess(observed: Observations) -> Report {
+pub fn assess(observed: Observations) -> Report {
     let mut report = Report::default();
 
     // The order matters, because a rule omits an issue that an earlier one explains.
@@ -149,7 +149,7 @@ impl Observations {
     }
 
     /// Returns what was observed of the outbox in `table`.
-    pub(crate) fn outbox(&self, table: &str) -> Option<&ObservedOutbox> {
+    pub fn outbox(&self, table: &str) -> Option<&ObservedOutbox> {
         self.outboxes
             .iter()
             .find(|outbox| outbox.name.table == table)
@@ -207,14 +207,14 @@ impl Observations {
 
 impl Report {
     /// Returns `true` if any issue is an error.
-    pub(crate) fn has_errors(&self) -> bool {
+    pub fn has_errors(&self) -> bool {
         self.issues
             .iter()
             .any(|issue| issue.severity == Severity::Error)
     }
 
     /// Returns the issues that need no action.
-    pub(crate) fn notes(&self) -> impl Iterator<Item = &Issue> {
+    pub fn notes(&self) -> impl Iterator<Item = &Issue> {
         self.issues
             .iter()
             .filter(|issue| issue.severity == Severity::Note)

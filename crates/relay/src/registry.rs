@@ -20,52 +20,54 @@ mod admin;
 mod backfill;
 pub(crate) mod cache;
 mod consumers;
-pub(crate) mod cursors;
-pub(crate) mod discovery;
-pub(crate) mod edit;
+pub mod cursors;
+pub mod discovery;
+pub mod edit;
 mod health;
 mod issue;
 mod limit;
 mod manifest;
-pub(crate) mod moved;
+pub mod moved;
 mod outboxes;
 mod records;
 mod recovery;
 mod removal;
-pub(crate) mod renamed;
-mod snapshot;
+pub mod renamed;
+pub(crate) mod snapshot;
 mod streaks;
-#[cfg(all(test, feature = "mongodb"))]
+#[cfg(test)]
 mod tests;
 
 use std::{fmt::Display, time::Duration};
 
+use crate::registry::snapshot::REGISTRY_MAX_AGE;
 use bson::{Bson, DateTime, Document, doc};
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
-    model::{pause::Pause, route::RouteId, row::Date, sink::Order, transition::REGISTRY_MAX_AGE},
+    model::{pause::Pause, route::RouteId, row::Date, sink::Order},
     store::{
         DatabaseRef,
         documents::{Query, REGISTRY_COLLECTION, outbox_id},
     },
     util::clock::{BootInstant, millis},
 };
+
 use edit::{EditResult, array, entries_for, remove_entries, set_default, set_optional};
 
 pub(crate) use consumers::ConsumerHistory;
 pub(crate) use health::ISSUE_TTL;
 pub(crate) use issue::ReportedIssue;
-pub(crate) use manifest::Author;
-pub(crate) use records::RegistrationId;
-pub(crate) use snapshot::{Registration, RegistrySnapshot, RemovedRegistration, SinkRecord};
+pub use manifest::Author;
+pub use records::RegistrationId;
+pub(crate) use snapshot::{Registration, RemovedRegistration};
+pub use snapshot::{RegistrySnapshot, SinkRecord};
 
 /// The time after which a route's removal has taken effect everywhere: older registry snapshots
 /// are stale, and updates based on them have finished.
 pub(crate) const PROPAGATION_DELAY: Duration = Duration::from_secs(45);
 
 #[derive(Clone)]
-pub(crate) struct Registry {
+pub struct Registry {
     database: DatabaseRef,
 }
 
@@ -77,7 +79,7 @@ pub(crate) struct RegistrationRequest {
     pub(crate) order: Order,
     /// How long rows wait for a handler that no instance runs. `None` is forever.
     pub(crate) grace: Option<Duration>,
-    /// The declared routes, or one [selector](crate::routing::selector::Selector).
+    /// The declared routes, or one [selector](toa_outbox_core::routing::selector::Selector).
     pub(crate) routes: Vec<RouteId>,
     pub(crate) starts_now: bool,
     pub(crate) mandatory: Option<bool>,
@@ -202,7 +204,7 @@ impl RegistrySnapshot {
 }
 
 impl Registry {
-    pub(crate) fn new(database: &DatabaseRef) -> Self {
+    pub fn new(database: &DatabaseRef) -> Self {
         Self {
             database: database.clone(),
         }
@@ -286,7 +288,7 @@ impl Registry {
     /// # Errors
     ///
     /// [`Error::Store`] if it cannot be read. Callers must not complete any row then.
-    pub(crate) async fn load(&self) -> Result<RegistrySnapshot> {
+    pub async fn load(&self) -> Result<RegistrySnapshot> {
         let mut snapshot = self.read(Query::Registry).await?;
         snapshot.include_recorded();
         Ok(snapshot)
@@ -385,10 +387,13 @@ fn get_datetime(document: &Document, field: &str) -> Option<DateTime> {
 fn parse_pause(document: &Document) -> Option<Pause> {
     let paused = document.get_document("paused").ok()?;
     let retry_after = paused.get_i64("retryAfter").ok();
-    Some(Pause {
-        circuit: paused.get_str("circuit").ok()?.to_owned(),
-        reason: paused.get_str("reason").unwrap_or_default().to_owned(),
-        since: get_date(paused, "since")?,
-        retry_after_seconds: retry_after.and_then(|seconds| u64::try_from(seconds).ok()),
-    })
+    let circuit = paused.get_str("circuit").ok()?.to_owned();
+    let reason = paused.get_str("reason").unwrap_or_default().to_owned();
+    let retry_after_seconds = retry_after.and_then(|seconds| u64::try_from(seconds).ok());
+    Some(Pause::stored(
+        circuit,
+        reason,
+        get_date(paused, "since")?,
+        retry_after_seconds,
+    ))
 }

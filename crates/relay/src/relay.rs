@@ -12,7 +12,7 @@
 //! [worker](pipeline::worker) and one [driver](pipeline::driver) per process.
 //!
 //! Only [in-flight rows](pipeline::in_flight) and unwritten outcomes live in memory, so a crash
-//! needs no cleanup. Once the crashed instance's [lease](crate::lease) expires, another instance
+//! needs no cleanup. Once the crashed instance's [lease](toa_outbox_core::lease) expires, another instance
 //! takes over its lanes and repeats the unrecorded attempts as their rows become due.
 //!
 //! Shutdown stops the sources, drains the workers and flushes the completers. Only then does it
@@ -28,14 +28,10 @@
 //! - A sink *with a cursor* gets its rows in commit order, from an ordered stream of its own.
 //! - An *operation* tracks the errors of a recurring database request for the health report.
 
-pub(crate) mod attach;
-pub(crate) mod pipeline;
+pub mod attach;
 mod polls;
-mod source;
-#[cfg(feature = "mongodb")]
-pub(crate) mod standalone;
+pub mod standalone;
 mod supervisor;
-pub(crate) mod upkeep;
 
 use std::{
     sync::{
@@ -49,6 +45,16 @@ use futures::{
     FutureExt,
     future::{BoxFuture, Shared, join_all},
 };
+use toa_outbox_core::{
+    error::{Error, Result},
+    lease::{Leases, Membership, Ownership},
+    model::{issue::Issue, sink::IssueScope},
+    operations::{Operation, Operations},
+    settings::Settings,
+    store::{DatabaseRef, NewRows, RelayGuard, RelayRole, StoreRef},
+    telemetry::metrics,
+    util::lock::lock,
+};
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     task::JoinSet,
@@ -57,48 +63,40 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
-    error::{Error, Result},
     health::instance::Instance,
-    lease::{Leases, Membership, Ownership},
-    model::{issue::Issue, sink::IssueScope},
-    operations::{Operation, Operations},
+    pipeline::{
+        completer::{self, Completer, Rejections},
+        completion::Completion,
+        dispatcher::{Dispatcher, Dispatchers, routes_to},
+        in_flight::InFlight,
+        pump_timer::{PollRange, PumpTimer},
+        stats::{StatsCollector, StatsWriter},
+        worker::{SinkHandle, Worker, Workers, names_of},
+    },
     registry::cache::RegistryCache,
-    settings::Settings,
-    store::{DatabaseRef, NewRows, RelayGuard, RelayRole, StoreRef},
-    telemetry::metrics,
-    util::lock::lock,
+    source::{
+        canary::CanarySource,
+        commit_order::CommitOrderDelivery,
+        key_order::KeyOrderDelivery,
+        listener::ChangeListener,
+        pump::{self, Pump, ReadSize},
+    },
+    upkeep::{
+        abandonment::HandlerMonitor,
+        gauges::Gauges,
+        handover::Handover,
+        maintainer::{self, RegistryMaintainer},
+        rebalance::Rebalance,
+        renamed, repair,
+        reporter::Reporter,
+        rest, retention, sharding,
+        waiting::Prober,
+        watchdog,
+    },
 };
 use attach::{Attacher, PlannedOutbox};
-use pipeline::{
-    completer::{self, Completer, Rejections},
-    completion::Completion,
-    dispatcher::{Dispatcher, Dispatchers, routes_to},
-    in_flight::InFlight,
-    pump_timer::{PollRange, PumpTimer},
-    stats::{StatsCollector, StatsWriter},
-    worker::{SinkHandle, Worker, Workers, names_of},
-};
 use polls::Polls;
-use source::{
-    canary::CanarySource,
-    commit_order::CommitOrderDelivery,
-    key_order::KeyOrderDelivery,
-    listener::ChangeListener,
-    pump::{self, Pump, ReadSize},
-};
 use supervisor::{Supervisor, Task};
-use upkeep::{
-    abandonment::HandlerMonitor,
-    gauges::Gauges,
-    handover::Handover,
-    maintainer::{self, RegistryMaintainer},
-    rebalance::Rebalance,
-    renamed, repair,
-    reporter::Reporter,
-    rest, retention, sharding,
-    waiting::Prober,
-    watchdog,
-};
 
 pub use supervisor::ShutdownReport;
 
@@ -116,15 +114,15 @@ const DEDUP_FACTOR: usize = 10;
 const ASSUMED_IN_FLIGHT: u32 = 1000;
 
 /// Handle to the relay's tasks. Dropping it starts a graceful shutdown in the background.
-pub(crate) struct Relay {
-    pub(crate) settings: Settings,
+pub struct Relay {
+    pub settings: Settings,
     database: DatabaseRef,
-    pub(crate) leases: Leases,
-    pub(crate) dispatchers: Dispatchers,
-    pub(crate) registry: Arc<RegistryCache>,
-    pub(crate) operations: Operations,
+    pub leases: Leases,
+    pub dispatchers: Dispatchers,
+    pub registry: Arc<RegistryCache>,
+    pub operations: Operations,
     /// Notified when the change stream of a discovering relay sees a row in an unknown outbox.
-    pub(crate) new_outbox: Arc<Notify>,
+    pub new_outbox: Arc<Notify>,
     role: RelayRole,
     /// Whether the gauges include the totals of each outbox.
     with_backlog: bool,
@@ -140,7 +138,7 @@ pub(crate) struct Relay {
     /// Cancelled once all delivery tasks have ended.
     drained: CancellationToken,
     /// Cancelled when a task panics or the runtime drops it, which also ends the relay.
-    pub(crate) crashed: CancellationToken,
+    pub crashed: CancellationToken,
     crash_log: Once,
     /// Whether [`observe`](Self::observe) has seen every lease held.
     has_leased: AtomicBool,
@@ -154,7 +152,7 @@ impl Relay {
     ///
     /// `guard` excludes other relays if the database supports only one, and is held until the relay
     /// has finished. `with_backlog` enables the gauges that count the rows of each outbox.
-    pub(crate) fn start(
+    pub fn start(
         attacher: &Attacher,
         membership: Membership,
         workers: Workers,
@@ -265,7 +263,7 @@ impl Relay {
     /// Starts delivering the rows of these outboxes, in the lanes assigned to this instance.
     ///
     /// The first call also starts the tasks that watch all outboxes, so make it even without any.
-    pub(crate) fn attach(&self, outboxes: Vec<PlannedOutbox>) -> Vec<Arc<AttachedOutbox>> {
+    pub fn attach(&self, outboxes: Vec<PlannedOutbox>) -> Vec<Arc<AttachedOutbox>> {
         let total = self.dispatchers.list().len() + outboxes.len();
         let mut attached = Vec::new();
         let mut subscribers = Vec::new();
@@ -608,7 +606,7 @@ impl Relay {
         self.spawn_cancellable(gauges.run(self.leases.assigned()));
     }
 
-    pub(crate) fn spawn_cancellable(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn_cancellable(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         self.spawn(Task::Delivery(Box::pin(async move {
             stop.run_until_cancelled(task).await;
@@ -621,7 +619,7 @@ impl Relay {
     }
 
     /// Polls `outbox` once and waits until the outcomes are written or the relay has stopped.
-    pub(crate) async fn run_once(&self, outbox: &AttachedOutbox) -> Result<()> {
+    pub async fn run_once(&self, outbox: &AttachedOutbox) -> Result<()> {
         let poll = async {
             let assigned = outbox.dispatcher.lanes.wait_assigned();
             // Without an assignment, poll whatever lanes there are.
@@ -641,7 +639,7 @@ impl Relay {
     }
 
     /// Fails if the relay has [crashed](Self::crashed). The first failure is also logged.
-    pub(crate) fn check_alive(&self) -> Result<()> {
+    pub fn check_alive(&self) -> Result<()> {
         if !self.crashed.is_cancelled() {
             return Ok(());
         }
@@ -657,7 +655,7 @@ impl Relay {
 
     /// Returns the state of a library's relay, whose sinks are active once its outbox is open. It
     /// needs no ping, because an outage of the database fails its operations.
-    pub(crate) fn observe(&self) -> Instance {
+    pub fn observe(&self) -> Instance {
         let has_leases = self.has_leases();
         let lifecycle = Instance {
             is_active: true,
@@ -671,28 +669,28 @@ impl Relay {
     }
 
     /// Returns `true` if the lease of every sink is valid.
-    pub(crate) fn has_leases(&self) -> bool {
+    pub fn has_leases(&self) -> bool {
         self.dispatchers
             .workers
             .iter()
             .all(|worker| self.dispatchers.has_lease(&worker.name))
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
+    pub fn is_stopping(&self) -> bool {
         self.stop.is_cancelled()
     }
 
     /// Drains for up to the shutdown timeout, releases the lanes, and reports unfinished rows.
     ///
     /// Idempotent and cancel safe: draining continues in the background.
-    pub(crate) async fn shutdown(&self) -> ShutdownReport {
+    pub async fn shutdown(&self) -> ShutdownReport {
         self.stop.cancel();
         self.finished.clone().await
     }
 
     /// Like [`shutdown`](Self::shutdown), but an `outbox` that has only just been attached gets its
     /// [first poll](polls) before that. The wait uses up to half of the shutdown timeout.
-    pub(crate) async fn shutdown_after_poll(&self, outbox: &AttachedOutbox) -> ShutdownReport {
+    pub async fn shutdown_after_poll(&self, outbox: &AttachedOutbox) -> ShutdownReport {
         let max_wait = ASSIGNMENT_TIMEOUT.min(self.settings.shutdown_timeout / 2);
         let deadline = outbox.attached_at + max_wait;
         if outbox.polls.is_first_done() || Instant::now() >= deadline {
@@ -764,7 +762,7 @@ fn dedup_capacity(settings: &Settings, outboxes: usize) -> usize {
 
 /// Observes the sinks and operations of this process. `lifecycle` has what only the caller knows:
 /// how far the process has started or stopped.
-pub(crate) fn observe_instance(
+pub fn observe_instance(
     lifecycle: Instance,
     workers: &[Arc<Worker>],
     operations: &Operations,
@@ -777,8 +775,8 @@ pub(crate) fn observe_instance(
     }
 }
 
-pub(crate) struct AttachedOutbox {
-    pub(crate) dispatcher: Arc<Dispatcher>,
+pub struct AttachedOutbox {
+    pub dispatcher: Arc<Dispatcher>,
     polls: Polls,
     attached_at: Instant,
 }

@@ -1,7 +1,7 @@
 //! Background tasks that keep the registry, the outboxes and the health reports current.
 
 pub(super) mod abandonment;
-pub(crate) mod cleanup;
+pub mod cleanup;
 pub(super) mod gauges;
 pub(super) mod handover;
 pub(super) mod maintainer;

@@ -12,13 +12,13 @@
 //! as undelivered and a new [`Session`](session::Session) starts.
 
 mod addressing;
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 pub(super) mod config;
 mod connection;
 mod connector;
 mod exchange;
 mod isolation;
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 mod probe;
 mod properties;
 mod publish;
@@ -33,14 +33,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::{Notify, watch};
-use tokio_util::sync::{CancellationToken, DropGuard};
-
-use super::{
-    BatchError, Limits, Outcome, Sink,
-    common::{limits::Batching, monitor::ConnectionMonitor},
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::sink::HealthIssue,
     routing::{
@@ -48,9 +41,14 @@ use crate::{
         template::Template,
     },
     settings::Settings,
+    sink::{BatchError, Limits, Outcome, Sink},
     telemetry::metrics::ConnectionMetrics,
     util::task::spawn,
 };
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::common::{limits::Batching, monitor::ConnectionMonitor};
 use addressing::Addressing;
 use connector::Connector;
 use exchange::Presence;
@@ -115,7 +113,7 @@ impl Amqp {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`](crate::Error::Setting) if no URI is set, or if a setting such as
+    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if no URI is set, or if a setting such as
     /// a URI, certificate or key is invalid.
     pub fn start(settings: &Settings) -> Result<Self> {
         settings.validate("builder")?;
@@ -166,14 +164,14 @@ impl Amqp {
     ///
     /// If it depends only on the event's name, each key fails independently. Otherwise, as with a
     /// [function](Template::from_fn), the sink must set
-    /// [`SinkOptions::mandatory`](crate::SinkOptions::mandatory).
+    /// [`SinkOptions::mandatory`](toa_outbox_core::sink::options::SinkOptions::mandatory).
     #[must_use]
     pub fn routing_key(mut self, template: Template) -> Self {
         self.addressing.set_routing_key(template);
         self
     }
 
-    /// Adds a header, replacing the [event's](crate::Event::header). A null value removes it.
+    /// Adds a header, replacing the event's. A null value removes it.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, template: Template) -> Self {
         self.addressing.format.headers.push((name.into(), template));
@@ -268,15 +266,15 @@ impl Sink for Amqp {
     }
 
     fn limits(&self) -> Limits {
-        let mut limits = self.batching.apply(Limits {
-            batch_size: DEFAULT_BATCH_SIZE,
-            concurrency: DEFAULT_CONCURRENCY,
-            // The confirm timeout applies instead, which does not run while the broker blocks.
-            timeout: Some(Duration::MAX),
-            mixes_partitions: true,
-            routes_by_content: self.addressing.routes_by_content(),
-            ..Limits::default()
-        });
+        let mut defaults = Limits::default();
+        defaults.batch_size = DEFAULT_BATCH_SIZE;
+        defaults.concurrency = DEFAULT_CONCURRENCY;
+        // The confirm timeout applies instead, which does not run while the broker blocks.
+        defaults.timeout = Some(Duration::MAX);
+        defaults.mixes_partitions = true;
+        defaults.routes_by_content = self.addressing.routes_by_content();
+
+        let mut limits = self.batching.apply(defaults);
         limits.batch_size = limits.batch_size.min(MAX_BATCH_SIZE);
         limits
     }

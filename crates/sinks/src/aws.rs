@@ -1,10 +1,10 @@
 //! The Amazon SQS and SNS sinks. They share everything but the calls in [`client`].
 
 mod builder;
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 mod check;
 mod client;
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 pub(super) mod config;
 mod entry;
 mod failure;
@@ -12,14 +12,17 @@ mod service;
 
 use std::{borrow::Cow, fmt, time::Duration};
 
+use toa_outbox_core::{
+    routing::{format::Format, message::Message, template::Template},
+    sink::{BatchError, Limits, Outcome, Sink, options::SinkOptions},
+};
+
 use self::{
     client::{Client, Reply},
     entry::Entry,
     failure::{Failure, FailureKind},
     service::Service,
 };
-use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
-use crate::routing::{format::Format, message::Message, template::Template};
 
 pub use builder::AwsBuilder;
 
@@ -60,7 +63,7 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(50), Duration::from_m
 /// # Order
 ///
 /// A FIFO queue or topic has no default options. Pass it to
-/// [`Builder::sink_with`](crate::Builder::sink_with), usually with [`SinkOptions::key_order`]. Its
+/// `Builder::sink_with`, usually with [`SinkOptions::key_order`]. Its
 /// deduplication id is a hash of the message, so it drops retries for five minutes, but not replays.
 /// A standard queue or topic reorders messages, so opening an outbox fails if it is given an order.
 pub struct Aws {

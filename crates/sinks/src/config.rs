@@ -5,16 +5,15 @@ use std::{collections::BTreeSet, sync::Arc};
 use async_trait::async_trait;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-
-use super::{
-    DynSink,
-    findings::{Finding, NodeStatus},
-    options::OrderSupport,
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     routing::{format::Format, message::Message, template::Template},
     settings::{Settings, section::Section},
+    sink::{
+        DynSink,
+        findings::{Finding, NodeStatus},
+        options::OrderSupport,
+    },
 };
 
 /// The keys of a `[[sink]]` table that belong to one kind.
@@ -34,24 +33,24 @@ pub(super) trait Table: DeserializeOwned {
 }
 
 /// What a [`Table`] is built with.
-pub(crate) struct Context<'a> {
+pub struct Context<'a> {
     /// The sink's name.
-    pub(crate) name: &'a str,
-    pub(crate) section: &'a Section<'a>,
-    pub(crate) settings: &'a Settings,
+    pub name: &'a str,
+    pub section: &'a Section<'a>,
+    pub settings: &'a Settings,
 }
 
 /// A configured sink that has not been started.
 ///
-/// Errors about a key are [`Error::Setting`](crate::Error::Setting) with the bare key as the name,
+/// Errors about a key are [`Error::Setting`](toa_outbox_core::error::Error::Setting) with the bare key as the name,
 /// and the caller adds where it was set. Nothing that is returned may contain a secret.
 #[async_trait]
-pub(crate) trait Target: Send + Sync {
+pub trait Target: Send + Sync {
     /// Returns the effective settings for the `config` command, as an object. Its `to` says where
     /// messages go.
     fn summary(&self) -> Value;
 
-    /// Returns what [`Sink::format`](super::Sink::format) will.
+    /// Returns what [`Sink::format`](toa_outbox_core::sink::Sink::format) will.
     fn format(&self) -> Format;
 
     /// Returns which values the key `order` may have.
@@ -59,7 +58,7 @@ pub(crate) trait Target: Send + Sync {
         OrderSupport::Optional
     }
 
-    /// Returns the value of [`SinkOptions::mandatory`](crate::SinkOptions::mandatory), if the kind
+    /// Returns the value of [`SinkOptions::mandatory`](toa_outbox_core::sink::options::SinkOptions::mandatory), if the kind
     /// has that setting.
     fn mandatory(&self) -> Option<bool> {
         None
@@ -95,18 +94,18 @@ pub(crate) trait Target: Send + Sync {
 }
 
 /// The input of [`Target::check`].
-pub(crate) struct Check<'a> {
+pub struct Check<'a> {
     /// The sink's name.
-    pub(crate) sink: &'a str,
+    pub sink: &'a str,
     /// The result of [`Target::nodes`].
-    pub(crate) nodes: &'a [NodeStatus],
+    pub nodes: &'a [NodeStatus],
     /// The distinct destinations that do not depend on the name or the content of an event.
-    pub(crate) destinations: Vec<String>,
+    pub destinations: Vec<String>,
     /// What the other destinations start with.
     #[cfg_attr(not(feature = "broker"), expect(dead_code))]
-    pub(crate) prefixes: Vec<String>,
+    pub prefixes: Vec<String>,
     /// The destinations that have had a consumer.
-    pub(crate) consumed: &'a BTreeSet<String>,
+    pub consumed: &'a BTreeSet<String>,
 }
 
 /// Parses the template that `key` is set to, if any.

@@ -3,7 +3,7 @@
 //! Each batch is one write and one `fsync`, and the directory is synced on open. After a crash, a
 //! trailing partial line is truncated. Complete lines are kept, as they may have been acknowledged.
 
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 pub(super) mod config;
 
 use std::{
@@ -15,19 +15,17 @@ use std::{
     sync::Arc,
 };
 
-use tokio::sync::{Mutex, OnceCell, watch};
-
-use super::{
-    BatchError, Limits, Outcome, Sink,
-    common::{
-        json::{self, encode_lines},
-        output::{Output, OutputStatus},
-    },
-};
-use crate::{
+use toa_outbox_core::{
     model::sink::HealthIssue,
     routing::{encoding::Encoding, format::Format, message::Message, template::Template},
+    sink::{BatchError, Limits, Outcome, Sink},
     util::{file_lock::FileLock, task::spawn},
+};
+use tokio::sync::{Mutex, OnceCell, watch};
+
+use super::common::{
+    json::{self, encode_lines},
+    output::{Output, OutputStatus},
 };
 
 /// Read size when scanning backwards for the last newline.

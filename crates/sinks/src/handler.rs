@@ -1,23 +1,21 @@
 //! Adapts in-process message handlers to the [`Sink`] trait.
 
 use futures::future::BoxFuture;
-
-use super::{BatchError, Limits, Outcome, Sink};
-use crate::{
+use toa_outbox_core::{
     error::{BoxError, Error},
     routing::{label::pattern, message::Message},
+    sink::{BatchError, Limits, Outcome, Sink},
     telemetry::trace,
 };
 
 const CONCURRENCY: usize = 100;
 
-pub(crate) type Handler =
-    Box<dyn Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
+pub type Handler = Box<dyn Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
 /// The handlers registered under one sink name, with their non-overlapping event patterns.
 #[derive(Default)]
-pub(crate) struct Consumer {
-    pub(crate) handlers: Vec<(String, Handler)>,
+pub struct Consumer {
+    pub handlers: Vec<(String, Handler)>,
 }
 
 impl Consumer {
@@ -58,27 +56,26 @@ impl Sink for Consumer {
     }
 
     fn limits(&self) -> Limits {
-        Limits {
-            batch_size: 1,
-            concurrency: CONCURRENCY,
-            reports_unroutable: false,
-            ..Limits::default()
-        }
+        let mut limits = Limits::default();
+        limits.batch_size = 1;
+        limits.concurrency = CONCURRENCY;
+        limits.reports_unroutable = false;
+        limits
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use toa_outbox_core::sink::fixtures;
 
     use super::*;
-    use crate::sink::fixtures;
 
     #[tokio::test]
     async fn full_backlog_counts_no_attempt() {
         let handler: Handler = Box::new(|_| {
             let limit = "1 row".into();
-            async move { Err(BoxError::from(Error::BacklogFull { limit })) }.boxed()
+            async move { Err(BoxError::from(Error::backlog_full(limit))) }.boxed()
         });
         let consumer = Consumer {
             handlers: vec![("tea.pots.created".into(), handler)],

@@ -2,7 +2,7 @@
 
 mod body;
 pub(super) mod builder;
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 mod config;
 mod credentials;
 mod destinations;
@@ -24,6 +24,12 @@ use reqwest::{
     Method, Request, StatusCode, Url,
     header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue},
 };
+use toa_outbox_core::{
+    error::{BoxError, Error, old_certificate_remedy},
+    model::{failure::Reason, sink::HealthIssue},
+    routing::{cloud_event::delivery_kind, encoding::Encoding, format::Format, message::Message},
+    sink::{BatchError, Limits, Outcome, Sink},
+};
 
 use self::{
     body::BodyFormat,
@@ -33,12 +39,6 @@ use self::{
     response::Response,
     signature::{batch_id, sign, webhook_id},
     templates::Templates,
-};
-use super::{BatchError, Limits, Outcome, Sink};
-use crate::{
-    error::{BoxError, Error, old_certificate_remedy},
-    model::{failure::Reason, sink::HealthIssue},
-    routing::{cloud_event::delivery_kind, encoding::Encoding, format::Format, message::Message},
 };
 
 pub use builder::HttpBuilder;
@@ -68,7 +68,7 @@ const ORIGIN: &str = "http sink";
 ///
 /// | Header | Value |
 /// | --- | --- |
-/// | `webhook-id` | `<component>/<label>/<row>`; see [`WebhookId`](crate::WebhookId). For a batch, a hash of those of its messages. |
+/// | `webhook-id` | `<component>/<label>/<row>`; see `WebhookId`. For a batch, a hash of those of its messages. |
 /// | `webhook-timestamp` | The send time in Unix seconds. |
 /// | `webhook-signature` | One [Standard Webhooks] signature per [secret](HttpBuilder::secret), if any. |
 /// | `toa-delivery` | `replay` if the request has a message that an operator replayed, else `live`. |
@@ -106,7 +106,7 @@ const ORIGIN: &str = "http sink";
 /// | 3xx, 401, 402, 405 to 407, 414, 421, 423, 425, 426, 499 | `Throttled` without a delay; redirects are never followed |
 /// | 410 | `Pause`, or `Reject` if the URL is a template |
 /// | 409, if the request has an `Idempotency-Key` header | `Retry` |
-/// | Other 4xx, including 413 | `Reject`, which [`RetryPolicy::webhook`](crate::RetryPolicy::webhook) retries |
+/// | Other 4xx, including 413 | `Reject`, which [`RetryPolicy::webhook`](toa_outbox_core::model::retry::RetryPolicy::webhook) retries |
 /// | 403, 404, 408, other 5xx, or no response | `Retry` |
 ///
 /// A batch is bisected instead of getting `Reject` or `Retry` as a whole. A failure to connect is
@@ -156,7 +156,7 @@ pub struct Http {
 impl Http {
     /// Returns a builder for an `http://` or `https://` URL, which must not contain credentials.
     ///
-    /// The path and the query may be a [`Template`](crate::Template), such as
+    /// The path and the query may be a [`Template`](toa_outbox_core::routing::template::Template), such as
     /// `https://partner.example/hooks/{label}`. Its values are percent-encoded. That requires a
     /// [batch size](HttpBuilder::batch_size) of 1.
     pub fn builder(url: impl Into<String>) -> HttpBuilder {
@@ -311,13 +311,6 @@ impl Http {
             BatchError::failed(format!("no response from {address}: {details}"))
         }
     }
-}
-
-/// Returns `reason` without the excerpt of a webhook's response, which may echo the payload.
-#[cfg(all(feature = "cli", feature = "opentelemetry"))]
-pub(crate) fn without_excerpt(reason: &str) -> &str {
-    let parts = reason.split_once(response::EXCERPT_PREFIX);
-    parts.map_or(reason, |(reason, _)| reason)
 }
 
 impl Sink for Http {

@@ -6,11 +6,11 @@
 
 mod batch;
 mod builder;
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 mod config;
 mod monitor;
 pub(super) mod oauth;
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 mod probe;
 mod producer;
 mod properties;
@@ -23,19 +23,19 @@ mod statistics;
 
 use std::{borrow::Cow, fmt, sync::Arc};
 
-use tokio::sync::{Mutex, watch};
-
-use self::{monitor::Monitor, producer::Producer, settings::KafkaConfig};
-use super::{
-    BatchError, Limits, Outcome, Sink,
-    options::{OrderSupport, SinkOptions},
-};
-use crate::{
+use toa_outbox_core::{
     error::Error,
     model::sink::HealthIssue,
     routing::{format::Format, message::Message},
+    sink::{
+        BatchError, Limits, Outcome, Sink,
+        options::{OrderSupport, SinkOptions},
+    },
     util::lock::lock,
 };
+use tokio::sync::{Mutex, watch};
+
+use self::{monitor::Monitor, producer::Producer, settings::KafkaConfig};
 
 pub use builder::KafkaBuilder;
 pub use settings::{KafkaCompression, SaslMechanism};
@@ -76,8 +76,8 @@ const ORIGIN: &str = "kafka sink";
 /// # Order
 ///
 /// Sharing a partition does not order events, so this sink has no default options, and opening an
-/// outbox fails if it was added with [`Builder::sink`](crate::Builder::sink). Pass it to
-/// [`Builder::sink_with`](crate::Builder::sink_with), with [`SinkOptions::key_order`],
+/// outbox fails if it was added with `Builder::sink`. Pass it to
+/// `Builder::sink_with`, with [`SinkOptions::key_order`],
 /// [`SinkOptions::commit_order`], or [`SinkOptions::new`] for no order.
 pub struct Kafka {
     /// The current producer. Dropping this receiver stops it, without blocking.

@@ -5,18 +5,18 @@
 
 use config::{Map, Value as RawValue};
 use serde::de::DeserializeOwned;
+use toa_outbox_core::{
+    error::Result,
+    settings::{de, section::Section},
+};
 
 use super::{
     common::{content::Content, limits::Batching, secret::Login, tls::Tls},
     config::{Context, Table, Target},
     file, http, stdout,
 };
-use crate::{
-    error::Result,
-    settings::{de, section::Section},
-};
 
-pub(crate) const KINDS: &[Kind] = &[
+pub const KINDS: &[Kind] = &[
     #[cfg(feature = "amqp")]
     Kind::of::<super::amqp::config::AmqpTable>(),
     Kind::of::<http::builder::HttpConfig>(),
@@ -33,7 +33,7 @@ pub(crate) const KINDS: &[Kind] = &[
 ];
 
 /// The kinds that a build may leave out, each with its Cargo feature.
-pub(crate) const OPTIONAL_KINDS: &[(&str, &str)] = &[
+pub const OPTIONAL_KINDS: &[(&str, &str)] = &[
     ("amqp", "amqp"),
     ("kafka", "kafka"),
     ("nats", "nats"),
@@ -77,15 +77,15 @@ impl Group {
 }
 
 /// A [`Table`] type, as a value.
-pub(crate) struct Kind {
-    pub(crate) name: &'static str,
+pub struct Kind {
+    pub name: &'static str,
     /// See [`Table::DESTINATION`].
-    pub(crate) destination: Option<&'static str>,
+    pub destination: Option<&'static str>,
     /// See [`Table::SECRET_LOG_TARGETS`].
-    pub(crate) secret_log_targets: &'static [&'static str],
-    pub(crate) keys: fn() -> Vec<&'static str>,
+    pub secret_log_targets: &'static [&'static str],
+    pub keys: fn() -> Vec<&'static str>,
     /// Deserializes and builds a table, ignoring other keys than these.
-    pub(crate) load: fn(RawValue, &Context<'_>) -> Result<Box<dyn Target>>,
+    pub load: fn(RawValue, &Context<'_>) -> Result<Box<dyn Target>>,
 }
 
 impl Kind {
@@ -99,7 +99,7 @@ impl Kind {
         }
     }
 
-    pub(crate) fn is_broker(&self) -> bool {
+    pub fn is_broker(&self) -> bool {
         self.destination.is_some()
     }
 }

@@ -3,9 +3,9 @@
 mod ack;
 mod builder;
 mod capacity;
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 mod check;
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 mod config;
 mod connection;
 mod connector;
@@ -16,6 +16,13 @@ pub(super) mod settings;
 use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
+use toa_outbox_core::{
+    error::Error,
+    model::{failure::Reason, sink::HealthIssue},
+    routing::{format::Format, message::Message},
+    sink::{BatchError, Limits, Outcome, Sink},
+    util::text::abbreviate,
+};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
 
@@ -26,13 +33,6 @@ use self::{
     connector::Connector,
     encoder::Encoder,
     settings::NatsConfig,
-};
-use super::{BatchError, Limits, Outcome, Sink};
-use crate::{
-    error::Error,
-    model::{failure::Reason, sink::HealthIssue},
-    routing::{format::Format, message::Message},
-    util::text::abbreviate,
 };
 
 pub use builder::NatsBuilder;

@@ -1,6 +1,6 @@
 //! A sink that writes JSON Lines to standard output.
 
-#[cfg(feature = "cli")]
+#[cfg(feature = "config")]
 pub(super) mod config;
 
 use std::{
@@ -9,21 +9,19 @@ use std::{
     sync::Arc,
 };
 
-use tokio::sync::{Mutex, watch};
-
-use super::{
-    BatchError, Limits, Outcome, Sink,
-    common::{
-        json::{self, encode_lines},
-        output::{Output, OutputStatus},
-    },
-};
-use crate::{
+use toa_outbox_core::{
     model::sink::HealthIssue,
     routing::{encoding::Encoding, format::Format, message::Message, template::Template},
+    sink::{BatchError, Limits, Outcome, Sink},
+};
+use tokio::sync::{Mutex, watch};
+
+use super::common::{
+    json::{self, encode_lines},
+    output::{Output, OutputStatus},
 };
 
-/// A [`Sink`] that writes to standard output in the [`JsonLines`](crate::JsonLines) format.
+/// A [`Sink`] that writes to standard output in the [`JsonLines`](crate::file::JsonLines) format.
 ///
 /// A batch counts as delivered once flushed, even if the reader never processes it. After a partial
 /// write, the interrupted line is completed first. Do not write logs or anything else to standard

@@ -4,9 +4,9 @@
 //! header converter. See <https://debezium.io/documentation/reference/stable/connectors/>.
 
 use bson::{Binary, Bson, DateTime, spec::BinarySubtype};
+use toa_outbox_core::model::{json, row::Date};
 
 use super::dialect::Dialect;
-use crate::model::{json, row::Date};
 
 /// What a trigger calls the type of any binary value.
 pub(super) const BINARY: &str = "binary";

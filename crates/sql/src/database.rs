@@ -3,6 +3,20 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::{issue::IssueKind, row::now_millis},
+    routing::naming::{DEFAULT_OUTBOX, Naming},
+    settings::Settings,
+    store::{
+        ConnectError, ConnectOptions, Database, NewRows, RelayGuard, RelayRole, SampledContents,
+        StoreOptions, StoreRef,
+        backlog::RowFilter,
+        check::{ClockSkew, CommitStall, ServerReport, Wording},
+        database::{Capabilities, NameFilter},
+        feed::{InsertFeed, OutboxSet},
+    },
+};
 
 use super::{
     connection::{connector::stalled_commits, driver::NO_PARAMS, handle::SqlHandle},
@@ -11,19 +25,6 @@ use super::{
     names::{META, TableName},
     rows::table::Table,
     schema::{columns::OUTBOX_COLUMNS, install::Presence, section::Section},
-};
-use crate::{
-    error::{Error, Result},
-    model::{issue::IssueKind, row::now_millis},
-    routing::naming::{DEFAULT_OUTBOX, Naming},
-    settings::Settings,
-    store::{
-        Capabilities, ConnectError, ConnectOptions, Database, NameFilter, NewRows, RelayGuard,
-        RelayRole, SampledContents, StoreOptions, StoreRef,
-        backlog::RowFilter,
-        check::{ClockSkew, CommitStall, ServerReport, Wording},
-        feed::{InsertFeed, OutboxSet},
-    },
 };
 
 /// How long a stopping relay may hold its lock after the shutdown timeout, to leave its groups.

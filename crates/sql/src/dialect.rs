@@ -10,7 +10,7 @@ pub enum Dialect {
 
 impl Dialect {
     /// Accepts the names that JDBC, SQLAlchemy, Rails, Django and Doctrine use in URLs.
-    pub(crate) fn from_name(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         match name {
             "postgres" | "postgresql" | "postgis" | "pgsql" => Some(Self::Postgres),
             "mysql" | "mysql2" | "trilogy" | "mariadb" => Some(Self::MySql),
@@ -20,7 +20,7 @@ impl Dialect {
     }
 
     /// Returns the URL scheme, which is also the name of the Cargo feature.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Postgres => "postgres",
             Self::MySql => "mysql",
@@ -164,7 +164,7 @@ impl Dialect {
     }
 
     /// Returns the statement that starts a transaction which will write.
-    pub(crate) fn begin(self) -> &'static str {
+    pub fn begin(self) -> &'static str {
         match self {
             // A deferred transaction fails instead of waiting when it needs the write lock.
             Self::Sqlite => "BEGIN IMMEDIATE",

@@ -14,21 +14,8 @@ use std::{cmp::Reverse, time::Duration};
 
 use async_trait::async_trait;
 use bson::{Bson, Document, doc, oid::ObjectId};
-
-use super::{
-    connection::{
-        driver::{NO_PARAMS, Params, or_null},
-        handle::SqlHandle,
-        renewal_log::{Renewal, Renewals},
-        request::MAX_RETRIES,
-        session::Session,
-    },
-    dialect::Dialect,
-    names::{ACTIONS, MEMBERS, META, REGISTRY, STATS, record_name},
-    text::{self, parse_document},
-};
-use crate::{
-    error::{Error, Result, SqlFailure},
+use toa_outbox_core::{
+    error::{Error, Result},
     lease::{
         group::{
             GroupStore,
@@ -42,6 +29,20 @@ use crate::{
     },
     util::clock::millis,
 };
+
+use super::{
+    connection::{
+        driver::{NO_PARAMS, Params, or_null},
+        handle::SqlHandle,
+        renewal_log::{Renewal, Renewals},
+        request::MAX_RETRIES,
+        session::Session,
+    },
+    dialect::Dialect,
+    names::{ACTIONS, MEMBERS, META, REGISTRY, STATS, record_name},
+    text::{self, parse_document},
+};
+use crate::error::SqlFailure;
 
 /// The longest random delay after a conflict, in milliseconds.
 const MAX_JITTER_MS: u64 = 20;
@@ -259,9 +260,9 @@ impl SqlHandle {
                     return Ok(Some(output));
                 }
                 // Another writer has inserted the document first.
-                Err(error) if error.is_sql(SqlFailure::Duplicate) => return Ok(None),
+                Err(error) if SqlFailure::Duplicate.caused(&error) => return Ok(None),
                 // On MySQL, concurrent inserts of a deleted name can deadlock.
-                Err(error) if error.is_sql(SqlFailure::Conflict) && conflicts < MAX_RETRIES => {
+                Err(error) if SqlFailure::Conflict.caused(&error) && conflicts < MAX_RETRIES => {
                     conflicts += 1;
                     jitter().await;
                 }

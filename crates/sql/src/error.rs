@@ -4,7 +4,10 @@ mod codes;
 
 use std::path::PathBuf;
 
-use super::{BoxError, Error};
+use toa_outbox_core::error::{
+    BoxError, DECRYPT_KEY, Error, StoreErrorKind, old_certificate_remedy,
+};
+
 use codes::{sqlite, sqlstate};
 
 /// The text with which SQLite's size limit aborts an insert.
@@ -13,7 +16,7 @@ const FULL_MESSAGE: &str = "the outbox is full";
 const READ_ONLY_REMEDY: &str = "; connect to the primary, or list every host in the URL";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SqlFailure {
+pub enum SqlFailure {
     Unreachable,
     TooManyConnections,
     /// The server has cancelled a statement that took too long.
@@ -82,7 +85,7 @@ impl ConnectionError {
         let mut causes = Vec::new();
         for (index, error) in failures {
             let cause = match (SqlFailure::of_any(&error), error.downcast_ref()) {
-                (Some(failure), _) if failure.is_permanent() => return error,
+                (Some(failure), _) if failure.kind().is_permanent() => return error,
                 (Some(SqlFailure::ReadOnly), _) => "read-only".to_owned(),
                 (_, Some(error)) => explain(error),
                 (_, None) => error.to_string(),
@@ -94,20 +97,26 @@ impl ConnectionError {
     }
 }
 
-impl Error {
-    pub(super) fn sql_failure(&self) -> Option<SqlFailure> {
-        match self {
-            Self::Store { source, .. } => SqlFailure::of_any(source),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn is_sql(&self, failure: SqlFailure) -> bool {
-        self.sql_failure() == Some(failure)
-    }
+/// Classifies and describes an error of sqlx or of this module.
+pub fn store_error(
+    operation: &'static str,
+    table: impl Into<String>,
+    error: impl Into<BoxError>,
+) -> Error {
+    let source = error.into();
+    let kind = SqlFailure::of_any(&source).map_or(StoreErrorKind::Other, SqlFailure::kind);
+    let message = source
+        .downcast_ref()
+        .map_or_else(|| source.to_string(), describe);
+    Error::classified(operation, table, source, kind, message)
 }
 
 impl SqlFailure {
+    /// Returns `true` if `error` is an [`Error::Store`] with this failure.
+    pub fn caused(self, error: &Error) -> bool {
+        matches!(error, Error::Store { source, .. } if Self::of_any(source) == Some(self))
+    }
+
     /// Returns `None` unless `error` comes from sqlx or this module.
     pub(crate) fn of_any(error: &BoxError) -> Option<Self> {
         if error.is::<IgnoredUpdate>() {
@@ -247,15 +256,22 @@ impl SqlFailure {
         }
     }
 
-    pub(super) fn is_permanent(self) -> bool {
-        !self.is_outage() && !matches!(self, Self::ReadOnly | Self::Full | Self::Other)
-    }
-
-    pub(super) fn is_outage(self) -> bool {
-        matches!(
-            self,
-            Self::Unreachable | Self::TooManyConnections | Self::Timeout | Self::Conflict
-        )
+    fn kind(self) -> StoreErrorKind {
+        match self {
+            Self::Unreachable | Self::TooManyConnections | Self::Timeout | Self::Conflict => {
+                StoreErrorKind::Outage
+            }
+            Self::Unauthorized => StoreErrorKind::Unauthorized,
+            Self::MissingTable => StoreErrorKind::MissingTable,
+            Self::InvalidData => StoreErrorKind::InvalidRow,
+            Self::Incompatible
+            | Self::Authentication
+            | Self::MissingDatabase
+            | Self::MissingColumn
+            | Self::Duplicate
+            | Self::ReplicaIdentity => StoreErrorKind::Permanent,
+            Self::ReadOnly | Self::Full | Self::Other => StoreErrorKind::Other,
+        }
     }
 
     /// Returns `true` if only the statement has failed, and the connection is known to be intact.
@@ -276,18 +292,15 @@ impl SqlFailure {
 }
 
 /// Describes `error`, with a remedy if one is known.
-pub(super) fn describe(error: &sqlx::Error) -> String {
+fn describe(error: &sqlx::Error) -> String {
     // "no keys found" is how the driver reports a TLS client key that is encrypted or not PEM.
     if let sqlx::Error::Configuration(cause) = error
         && cause.to_string().contains("no keys found")
     {
-        return format!(
-            "the key file has no unencrypted PEM key; {}",
-            super::DECRYPT_KEY
-        );
+        return format!("the key file has no unencrypted PEM key; {}", DECRYPT_KEY);
     }
 
-    if let Some(remedy) = super::old_certificate_remedy(error) {
+    if let Some(remedy) = old_certificate_remedy(error) {
         return format!("{error}; {remedy}");
     }
 

@@ -12,6 +12,17 @@ pub(super) mod summary;
 use std::{collections::HashSet, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
+use toa_outbox_core::{
+    error::Result,
+    model::{failure::Fault, route::RouteId, row::Date, transition::PARKED},
+    store::{
+        ReadLimit, StoredId, any_rows,
+        inspect::{
+            FailureStats, Inspector, KnownRoute, MAX_UNREADABLE, RowDescription, RowQuery,
+            RowSummary, SAMPLE_ROWS, ScanDepth, Search, UnreadableReport, cause, group_by_cause,
+        },
+    },
+};
 
 use super::{
     connection::record::Record,
@@ -23,17 +34,6 @@ use super::{
     schema::columns::{
         State::{Dead, New, Partial},
         UNSCHEDULED,
-    },
-};
-use crate::{
-    error::Result,
-    model::{failure::Fault, route::RouteId, row::Date, transition::PARKED},
-    store::{
-        ReadLimit, StoredId, any_rows,
-        inspect::{
-            FailureStats, Inspector, KnownRoute, MAX_UNREADABLE, RowDescription, RowQuery,
-            RowSummary, SAMPLE_ROWS, ScanDepth, Search, UnreadableReport, cause, group_by_cause,
-        },
     },
 };
 use search::SqlSearch;

@@ -1,4 +1,8 @@
-//! Outboxes in PostgreSQL, MySQL, MariaDB and SQLite. `sql/schema/migrations/` has the tables.
+//! The SQL store of [toa-outbox], for PostgreSQL, MySQL, MariaDB and SQLite. `schema/migrations/`
+//! has the tables.
+//!
+//! This crate implements the traits of `toa_outbox_core::store`. It executes the transitions that
+//! it is given, and knows no sink and no relay. It has no stable API.
 //!
 //! A row's `delivery` column holds its whole delivery state, so any read of a row is consistent.
 //! `<table>_deliveries` only indexes that column, and has no entries for a row that every sink
@@ -13,21 +17,26 @@
 //! `schema`; `rows`; `documents`, `inspect` and `feed`; and last `store`, `maintenance` and
 //! `database`. The same goes for the methods that each adds to [`SqlHandle`] and
 //! [`Table`](rows::table::Table).
+//!
+//! [toa-outbox]: https://docs.rs/toa-outbox
+
+#![forbid(unsafe_code)]
 
 mod column_type;
-pub(super) mod connection;
+pub mod connection;
 mod database;
-pub(super) mod dialect;
+pub mod dialect;
 mod documents;
+pub mod error;
 mod feed;
 mod inspect;
 mod maintenance;
 mod names;
 mod rows;
-pub(super) mod schema;
+pub mod schema;
 mod store;
 mod text;
 
-pub(crate) use connection::{driver::SqlDriver, handle::SqlHandle};
-pub(crate) use names::TableName;
-pub(crate) use rows::writer::{Inserted, NewPayload, NewRow, Writer};
+pub use connection::{driver::SqlDriver, handle::SqlHandle};
+pub use names::TableName;
+pub use rows::writer::{Inserted, NewPayload, NewRow, Writer};

@@ -7,6 +7,17 @@
 use std::{cmp, time::Duration};
 
 use async_trait::async_trait;
+use toa_outbox_core::{
+    error::Result,
+    model::retention::Retention,
+    settings::Settings,
+    store::{
+        FinishedRows, Hazard, InitOptions, RelayRole, Schema, Store,
+        check::{Drift, DriftKind, Writers},
+        migration,
+    },
+    telemetry::command::CliCommand,
+};
 
 use super::{
     connection::{
@@ -18,17 +29,6 @@ use super::{
     schema::{
         columns::State::Finished, install::Presence, key_triggers::Numbering, section::Section,
     },
-};
-use crate::{
-    error::Result,
-    model::retention::Retention,
-    settings::Settings,
-    store::{
-        FinishedRows, Hazard, InitOptions, RelayRole, Schema, Store,
-        check::{Drift, DriftKind, Writers},
-        migration,
-    },
-    telemetry::command::CliCommand,
 };
 
 #[async_trait]

@@ -1,13 +1,13 @@
 //! The names of tables, and of the rows in `outbox_meta`.
 
 use bson::{Bson, Document};
-
-use super::dialect::Dialect;
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::canonical,
     settings::mask_uris,
 };
+
+use super::dialect::Dialect;
 
 /// Holds the registry, the groups, statistics and the audit log of all outboxes in a schema.
 pub(super) const META: &str = "outbox_meta";
@@ -30,13 +30,13 @@ const MAX_RECORD_NAME_LEN: usize = 512;
 /// A validated table name. Only lowercase is allowed, because the databases fold case differently
 /// and the registry must know a table under one name.
 #[derive(Clone, Debug)]
-pub(crate) struct TableName {
-    pub(crate) schema: Option<String>,
-    pub(crate) table: String,
+pub struct TableName {
+    pub schema: Option<String>,
+    pub table: String,
 }
 
 impl TableName {
-    pub(crate) fn parse(name: &str) -> Result<Self> {
+    pub fn parse(name: &str) -> Result<Self> {
         let (schema, table) = match name.split_once('.') {
             Some((schema, table)) => (Some(schema), table),
             None => (None, name),
@@ -57,7 +57,7 @@ impl TableName {
         })
     }
 
-    pub(crate) fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
+    pub fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
         let expected = if dialect == Dialect::Sqlite {
             "SQLite has no schemas; use an unqualified table name"
         } else if !is_identifier(name, MAX_NAME_LEN) {

@@ -18,6 +18,21 @@ use futures::{
     StreamExt, TryStreamExt,
     future::{BoxFuture, ready, try_join_all},
 };
+use toa_outbox_core::{
+    error::Result,
+    model::{
+        lane::LANES,
+        route::{NAMED_PREFIX, RouteId},
+        row::{RowRef, Sequence},
+        sink::Order,
+        transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
+    },
+    store::{
+        BATCH_SIZE, ReadLimit, RowClass, RowCursor, Store, StoreOptions, StoredId,
+        feed::{InsertFeed, Position, ordered::OrderedRows},
+    },
+    util::clock::millis,
+};
 
 use super::{
     connection::{
@@ -35,21 +50,7 @@ use super::{
         UNSCHEDULED,
     },
 };
-use crate::{
-    error::{Result, SqlFailure},
-    model::{
-        lane::LANES,
-        route::{NAMED_PREFIX, RouteId},
-        row::{RowRef, Sequence},
-        sink::Order,
-        transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
-    },
-    store::{
-        BATCH_SIZE, ReadLimit, RowClass, RowCursor, Store, StoreOptions, StoredId,
-        feed::{InsertFeed, Position, ordered::OrderedRows},
-    },
-    util::clock::millis,
-};
+use crate::error::SqlFailure;
 
 /// The most entries that one page of a scan for keys returns.
 const KEY_PAGE_SIZE: usize = 100;
@@ -122,7 +123,7 @@ impl Store for Table {
 
     async fn has_rows(&self) -> Result<bool> {
         match self.max_id().await {
-            Err(error) if error.is_sql(SqlFailure::MissingTable) => Ok(false),
+            Err(error) if SqlFailure::MissingTable.caused(&error) => Ok(false),
             result => Ok(result? != 0),
         }
     }

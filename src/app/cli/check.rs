@@ -4,6 +4,14 @@ use std::process::ExitCode;
 
 use clap::builder::styling::AnsiColor;
 use serde_json::json;
+use toa_outbox_core::model::issue::IssueKind;
+use toa_outbox_relay::{
+    admin::causes::find_causes,
+    health::{
+        Passed, Report, assess,
+        probe::{Probe, StartupFailure},
+    },
+};
 
 use super::{
     failure::{CliError, CliResult},
@@ -13,15 +21,7 @@ use super::{
     status::{print_causes, severity_label, tally},
     target::Target,
 };
-use crate::{
-    admin::causes::find_causes,
-    app::{check::inspect, config::Config, health::is_served_at, outboxes::check_patterns},
-    health::{
-        Passed, Report, assess,
-        probe::{Probe, StartupFailure},
-    },
-    model::issue::IssueKind,
-};
+use crate::app::{check::inspect, config::Config, health::is_served_at, outboxes::check_patterns};
 
 /// Prints each check that passed, each cause and each note. Fails if an issue is an error.
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {

@@ -2,16 +2,14 @@
 
 use bytesize::ByteSize;
 use serde_json::{Map, Value, json};
+use toa_outbox_core::util::clock::format_duration;
 
 use super::{
     failure::CliResult,
     options::Options,
     output::{Output, format_plain},
 };
-use crate::{
-    app::config::{Config, mask_uris, sinks::validate_patterns},
-    util::clock::format_duration,
-};
+use crate::app::config::{Config, mask_uris, sinks::validate_patterns};
 
 pub(super) fn run(options: &Options) -> CliResult {
     let mut output = Output::new(options.json);

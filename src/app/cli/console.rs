@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use toa_outbox_core::util::task::spawn;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -11,10 +12,7 @@ use super::{
     run::{SignInLink, bind, describe_console},
     signals::{SighupListener, Signals},
 };
-use crate::{
-    app::{console::Console, server},
-    util::task::spawn,
-};
+use crate::app::{console::Console, server};
 
 /// One above the sidecar's usual port, so that both can run on the same host.
 const DEFAULT_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9465);

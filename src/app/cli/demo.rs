@@ -7,6 +7,7 @@ mod warehouse;
 use std::{error, fs, path::Path, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, TryFutureExt, try_join};
+use toa_outbox_core::{model::retry::RetryPolicy, settings::layer::Layer, util::text::plural};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -18,9 +19,7 @@ use super::{
     run,
     signals::{SighupListener, Signals},
 };
-use crate::{
-    app::config::Config, model::retry::RetryPolicy, settings::layer::Layer, util::text::plural,
-};
+use crate::app::config::Config;
 use incident::Incident;
 use shop::Shop;
 use warehouse::Warehouse;

@@ -2,8 +2,10 @@
 
 use std::{io, process::ExitCode};
 
+use toa_outbox_core::{error::Error, telemetry::log::Escaped};
+
 use super::log;
-use crate::{error::Error, store::connect::describe_error, telemetry::log::Escaped};
+use crate::app::connect::describe_error;
 
 /// The exit code for invalid arguments or configuration.
 pub(super) const USAGE_EXIT_CODE: u8 = 2;

@@ -3,16 +3,19 @@
 use std::{pin::pin, time::Duration};
 
 use bson::Document;
-use clap::{Args, ValueEnum, builder::PossibleValue};
+use clap::{
+    Args,
+    builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
+};
+use toa_outbox_core::{
+    model::row::Date,
+    store::inspect::{RowQuery, StateFilter, query::Progress},
+    util::{text::plural, variant::unknown_variant},
+};
 use tokio::time::timeout;
 
 use super::failure::print_stderr;
-use crate::{
-    app::parse,
-    model::row::Date,
-    store::inspect::{RowQuery, StateFilter, query::Progress},
-    util::text::plural,
-};
+use crate::app::parse;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,7 +42,7 @@ pub(super) struct FilterArgs {
     #[arg(value_name = "ID")]
     ids: Vec<String>,
     /// Only rows in this state
-    #[arg(long)]
+    #[arg(long, value_parser = state_parser())]
     state: Option<StateFilter>,
     /// Only deliveries to this sink
     #[arg(long, value_name = "NAME")]
@@ -99,23 +102,29 @@ impl From<FilterArgs> for RowQuery {
     }
 }
 
-impl ValueEnum for StateFilter {
-    fn value_variants<'a>() -> &'a [Self] {
-        &Self::VALUES
-    }
-
-    fn to_possible_value(&self) -> Option<PossibleValue> {
-        let help = match self {
-            Self::Backlog => "Pending or retrying",
-            Self::Scheduled => "Scheduled for later",
-            Self::Pending => "Due, and not failed yet",
-            Self::Retrying => "Failed, and to be attempted again",
-            Self::Dead => "Dead-lettered",
-            Self::Delivered => "Delivered to every sink that wants it, or to --sink",
-            Self::Skipped => "Ended without reaching the sink, such as discarded or unroutable",
-            Self::Unreadable => "Malformed, altered or too large",
-            Self::All => "Any state",
+fn state_parser() -> impl TypedValueParser<Value = StateFilter> {
+    let values = StateFilter::VALUES.map(|state| {
+        #[deny(clippy::wildcard_enum_match_arm)]
+        let help = match state {
+            StateFilter::Backlog => "Pending or retrying",
+            StateFilter::Scheduled => "Scheduled for later",
+            StateFilter::Pending => "Due, and not failed yet",
+            StateFilter::Retrying => "Failed, and to be attempted again",
+            StateFilter::Dead => "Dead-lettered",
+            StateFilter::Delivered => "Delivered to every sink that wants it, or to --sink",
+            StateFilter::Skipped => {
+                "Ended without reaching the sink, such as discarded or unroutable"
+            }
+            StateFilter::Unreadable => "Malformed, altered or too large",
+            StateFilter::All => "Any state",
+            _ => unknown_variant(),
         };
-        Some(PossibleValue::new(self.as_str()).help(help))
-    }
+        PossibleValue::new(state.as_str()).help(help)
+    });
+    PossibleValuesParser::new(values).try_map(|name| {
+        let mut states = StateFilter::VALUES.into_iter();
+        states
+            .find(|state| state.as_str() == name)
+            .ok_or("unknown state")
+    })
 }

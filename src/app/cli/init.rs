@@ -10,6 +10,26 @@ mod moved;
 
 use clap::Args;
 use serde_json::{Value, json};
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::retention::Retention,
+    routing::{
+        component::{Component, Origin},
+        naming::{DEFAULT_OUTBOX, is_valid_name},
+    },
+    store::{
+        self, DatabaseRef, DdlOptions, InitOptions, StoreOptions, StoreRef,
+        check::DriftKind,
+        copy_trigger::{CopyTrigger, CopyTriggers},
+        migration::{self, LATEST, MIGRATIONS, Migration},
+    },
+    telemetry::command::{CliCommand, cli_option},
+    util::clock::format_duration,
+};
+use toa_outbox_relay::{
+    admin::invalid_arg,
+    registry::{Author, Registry, RegistrySnapshot, moved::Move, renamed::RenamedOutbox},
+};
 
 use self::{from::FromTable, moved::Moved};
 use super::{
@@ -18,28 +38,10 @@ use super::{
     output::Output,
     target::Target,
 };
-use crate::{
-    admin::invalid_arg,
-    app::{
-        config::Config,
-        outboxes::{Outboxes, locate_all},
-    },
-    error::{Error, Result},
-    model::retention::Retention,
-    registry::{Author, Registry, RegistrySnapshot, moved::Move, renamed::RenamedOutbox},
-    routing::{
-        component::{Component, Origin},
-        naming::{DEFAULT_OUTBOX, is_valid_name},
-    },
-    store::{
-        self, DatabaseRef, DdlOptions, InitOptions, StoreOptions, StoreRef,
-        check::DriftKind,
-        connect,
-        copy_trigger::{CopyTrigger, CopyTriggers},
-        migration::{self, LATEST, MIGRATIONS, Migration},
-    },
-    telemetry::command::{CliCommand, cli_option},
-    util::clock::format_duration,
+use crate::app::{
+    config::Config,
+    connect,
+    outboxes::{Outboxes, locate_all},
 };
 
 /// Separates printed statements. Drizzle splits a migration at the arrow, and the first two dashes
@@ -728,9 +730,9 @@ async fn upgrade_others(database: &DatabaseRef) -> Result<()> {
 }
 
 fn format_retention(retention: Option<Retention>, outbox: &str) -> String {
-    match retention {
-        Some(Retention::For(time)) => format!("for {}", format_duration(time)),
-        Some(Retention::Forever) => "forever".to_owned(),
+    match retention.map(Retention::period) {
+        Some(Some(time)) => format!("for {}", format_duration(time)),
+        Some(None) => "forever".to_owned(),
         None => {
             let init = CliCommand::init(outbox).flags("--retention DURATION");
             format!("until you run `{init}`")

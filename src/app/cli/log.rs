@@ -13,6 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use toa_outbox_core::telemetry::log::Escaped;
+use toa_outbox_sinks::kinds::KINDS;
 use tracing_subscriber::{
     EnvFilter,
     field::MakeExt,
@@ -22,7 +24,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::{app::config::ProcessConfig, sink::kinds::KINDS, telemetry::log::Escaped};
+use crate::app::config::ProcessConfig;
 
 const MAX_QUEUED_BYTES: usize = 8 << 20;
 

@@ -3,17 +3,19 @@
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
-
-use super::{failure::print_stderr, output::format_plain};
-use crate::{
-    admin::audit::Actor,
-    app::config::{Config, sinks::validate_files},
+use toa_outbox_core::{
     error::Result,
     settings::{
         keys::{KEYS, flag_name},
         layer::Layer,
     },
-    store::connect,
+};
+use toa_outbox_relay::admin::audit::Actor;
+
+use super::{failure::print_stderr, output::format_plain};
+use crate::app::{
+    config::{Config, sinks::validate_files},
+    connect,
 };
 
 const CONNECTION: &str = "Connection options";
@@ -198,7 +200,7 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::keys::KEYS;
+    use toa_outbox_core::settings::keys::KEYS;
 
     const BEGIN: &str = "cargo test --lib documentation -->\n";
     const END: &str = "<!-- end -->";
@@ -210,7 +212,7 @@ mod tests {
             let name = KEYS.into_iter().find(|key| argument.get_id() == key)?;
             let help = argument.get_help()?.to_string().replace('|', "\\|");
             let (description, _) = help.rsplit_once(" [")?;
-            let variable = crate::settings::keys::var_name(name);
+            let variable = toa_outbox_core::settings::keys::var_name(name);
             Some(format!("| `{name}` | `{variable}` | {description} |\n"))
         };
 

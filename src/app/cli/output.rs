@@ -13,8 +13,7 @@ use clap::builder::styling::{AnsiColor, Style};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
-
-use crate::{telemetry::log::Escaped, util::text::abbreviate};
+use toa_outbox_core::{telemetry::log::Escaped, util::text::abbreviate};
 
 /// Bounds the cells of [`Output::table`], which may show row data of any size. They set the width
 /// of their column, and `format!` panics on one above 65,535.

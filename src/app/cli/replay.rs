@@ -7,6 +7,11 @@ use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
 use serde_json::json;
+use toa_outbox_core::{error::Error, model::route::RouteId, store::inspect::RowQuery};
+use toa_outbox_relay::admin::{
+    limits::{ActionLimits, parse_approval},
+    replay::{Plan, RowAction, SkipReason},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -17,16 +22,7 @@ use super::{
     rows::Selector,
     signals::Signals,
 };
-use crate::{
-    admin::{
-        limits::{ActionLimits, parse_approval},
-        replay::{Plan, RowAction, SkipReason},
-    },
-    app::{outboxes::CLI_TERMS, parse},
-    error::Error,
-    model::route::RouteId,
-    store::inspect::RowQuery,
-};
+use crate::app::{outboxes::CLI_TERMS, parse};
 
 const BLOCKED_KEY_HINT: &str = "without --state, --key selects only dead letters; to unblock a key, find its first row with `toa-outbox list --key KEY --state backlog`, then pass that row's id and --sink";
 

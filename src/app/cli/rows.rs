@@ -5,6 +5,18 @@
 //! earlier row of its key.
 
 use clap::Args;
+use toa_outbox_core::{
+    error::Result,
+    model::row::now_millis,
+    store::inspect::{RowMatch, RowQuery, StateFilter},
+    util::clock::format_millis,
+};
+use toa_outbox_relay::admin::{
+    delivery::{NO_SINK, WAITING_FOR_KEY},
+    details::{RowDetails, row_details},
+    preview::{Rendered, body_json},
+    rows::{Listing, NO_MATCH_HINT},
+};
 
 use super::{
     failure::{CliError, CliResult, print_stderr},
@@ -13,19 +25,7 @@ use super::{
     output::{Column, Output, or_dash},
     target::Target,
 };
-use crate::{
-    admin::{
-        delivery::{NO_SINK, WAITING_FOR_KEY},
-        details::{RowDetails, row_details},
-        preview::{Rendered, body_json},
-        rows::{Listing, NO_MATCH_HINT},
-    },
-    app::{config::mask_uris, outboxes::Outboxes, timeline},
-    error::Result,
-    model::row::now_millis,
-    store::inspect::{RowMatch, RowQuery, StateFilter},
-    util::clock::format_millis,
-};
+use crate::app::{config::mask_uris, outboxes::Outboxes, timeline};
 
 /// The row selection that `list`, `replay` and `discard` share.
 #[derive(Args)]

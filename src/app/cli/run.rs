@@ -9,6 +9,10 @@ use std::{
 use axum::Router;
 use futures::{FutureExt, future::OptionFuture, join, try_join};
 use metrics_exporter_prometheus::PrometheusHandle;
+use toa_outbox_core::{
+    error::Result, settings::keys::BACKLOG_LIMIT_HINT, store::database::Purpose, util::task::spawn,
+};
+use toa_outbox_relay::pipeline::worker::Workers;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -18,19 +22,13 @@ use super::{
     options::Options,
     signals::{SighupListener, Signals},
 };
-use crate::{
-    app::{
-        config::Config,
-        console::Console,
-        health::{self, Health, ping_loop},
-        sidecar::{Connections, Sidecar, outlast_outage},
-    },
-    error::Result,
-    relay::pipeline::worker::Workers,
-    settings::keys::BACKLOG_LIMIT_HINT,
-    store::{connect::url_kind, database::Purpose},
-    telemetry::{metrics::prometheus, trace::export},
-    util::task::spawn,
+use crate::app::{
+    config::Config,
+    connect::url_kind,
+    console::Console,
+    health::{self, Health, ping_loop},
+    sidecar::{Connections, Sidecar, outlast_outage},
+    telemetry::{prometheus, traces},
 };
 
 /// What the listener serves besides the health checks.
@@ -87,7 +85,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
         // sink still sends its events to the services that consumed them from Toa.
         config.check_takeovers()?;
         // Set up the export of traces.
-        export::init(
+        traces::init(
             config
                 .sinks
                 .iter()
@@ -101,7 +99,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
 
         start(&config, listener, &mut signals, sighup).await?;
         tokio::select! {
-            () = export::flush() => {}
+            () = traces::flush() => {}
             () = signals.second() => {}
         }
         Ok::<_, CliError>(())

@@ -6,12 +6,11 @@ use futures::{
     StreamExt,
     stream::{self, BoxStream},
 };
+use toa_outbox_relay::pipeline::worker::Worker;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     time::{Instant, timeout_at},
 };
-
-use crate::relay::pipeline::worker::Worker;
 
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 

@@ -6,6 +6,7 @@ mod remove;
 
 use clap::Subcommand;
 use serde_json::json;
+use toa_outbox_relay::admin::{limits::ActionLimits, sinks};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -16,7 +17,6 @@ use super::{
     signals::Signals,
     target::Target,
 };
-use crate::admin::{limits::ActionLimits, sinks};
 
 /// Pause, resume, narrow or remove a sink, or forget its consumers.
 ///

@@ -6,21 +6,7 @@ use clap::builder::styling::AnsiColor;
 use futures::{future::try_join_all, try_join};
 use serde::Serialize;
 use serde_json::json;
-
-use super::{
-    failure::{CliError, CliResult},
-    options::Options,
-    output::{Column, Output, format_count, format_plain, or_dash},
-    target::Target,
-};
-use crate::{
-    admin::{
-        causes::{Cause, Shortlist, find_causes},
-        failures::{FailureSummary, uncounted_note},
-        status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
-    },
-    app::outboxes::Outboxes,
-    health::{Report, SinkHealth, UnboundSink, probe::Probe, sink::LAG_AGE},
+use toa_outbox_core::{
     model::{
         issue::{Issue, IssueKind, Severity, SinkState},
         row::now_millis,
@@ -31,8 +17,25 @@ use crate::{
     util::{
         clock::format_millis,
         text::{counted, plural},
+        variant::unknown_variant,
     },
 };
+use toa_outbox_relay::{
+    admin::{
+        causes::{Cause, Shortlist, find_causes},
+        failures::{FailureSummary, uncounted_note},
+        status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
+    },
+    health::{Report, SinkHealth, UnboundSink, probe::Probe, sink::LAG_AGE},
+};
+
+use super::{
+    failure::{CliError, CliResult},
+    options::Options,
+    output::{Column, Output, format_count, format_plain, or_dash},
+    target::Target,
+};
+use crate::app::outboxes::Outboxes;
 
 // How much each section lists that needs no attention, so that a good report fits one screen.
 const MAX_ROWS: usize = 4;
@@ -235,10 +238,12 @@ pub(super) fn tally(causes: &[Cause<'_>]) -> String {
 }
 
 pub(super) fn severity_label(issue: &Issue) -> (AnsiColor, Severity) {
+    #[deny(clippy::wildcard_enum_match_arm)]
     let color = match issue.severity {
         Severity::Note => AnsiColor::Cyan,
         Severity::Warning => AnsiColor::Yellow,
         Severity::Error => AnsiColor::Red,
+        _ => unknown_variant(),
     };
     (color, issue.severity)
 }

@@ -2,6 +2,16 @@
 
 use clap::Args;
 use serde::Serialize;
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::{extended_json, json::exact::ExactJson, row::Date},
+    routing::component::Component,
+    store::{
+        DatabaseRef,
+        feed::{InsertFeed, OutboxSet},
+    },
+};
+use toa_outbox_relay::{admin::preview::written_json, registry::Registry};
 
 use super::{
     failure::{CliError, CliResult, print_stderr},
@@ -10,18 +20,7 @@ use super::{
     signals::Signals,
     target::Target,
 };
-use crate::{
-    admin::{Date, preview::written_json},
-    app::{config::Config, outboxes::Outboxes},
-    error::{Error, Result},
-    model::{extended_json, json::exact::ExactJson},
-    registry::Registry,
-    routing::component::Component,
-    store::{
-        DatabaseRef,
-        feed::{InsertFeed, OutboxSet},
-    },
-};
+use crate::app::{config::Config, outboxes::Outboxes};
 
 /// Print rows as they are committed, until Ctrl-C.
 ///
@@ -62,7 +61,9 @@ impl Tail {
 
         // `self.state` is the flag `--state`, which includes each event's payload.
         let mut stream = match RowTail::open(&outboxes, watch_all, self.state).await {
-            Err(Error::Unsupported { database, problem }) => {
+            Err(Error::Unsupported {
+                database, problem, ..
+            }) => {
                 return Err(CliError::Failed(format!(
                     "cannot tail {database}: {problem}"
                 )));
@@ -108,7 +109,7 @@ struct CommittedRow {
     /// The name of a named event.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
-    /// See [`RowSummary::key`](crate::store::inspect::RowSummary::key).
+    /// See [`RowSummary::key`](toa_outbox_core::store::inspect::RowSummary::key).
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     /// The entity's new state or the named event's payload, if requested.

@@ -1,13 +1,11 @@
 //! The `--outbox` option.
 
 use clap::Args;
+use toa_outbox_core::error::Result;
+use toa_outbox_relay::registry::Registry;
 
 use super::options::Options;
-use crate::{
-    app::{config::Config, outboxes::Outboxes},
-    error::Result,
-    registry::Registry,
-};
+use crate::app::{config::Config, outboxes::Outboxes};
 
 /// The outboxes that a command applies to. Defaults to all declared or discovered ones.
 #[derive(Args, Default)]

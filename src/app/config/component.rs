@@ -9,10 +9,7 @@ use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-
-use super::expressions::{compile_condition, compile_payload};
-use super::process::entity_fields;
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::entity_fields::EntityFields,
     routing::{
@@ -21,6 +18,11 @@ use crate::{
         selector::Selector,
     },
     settings::section::Section,
+};
+
+use super::{
+    expressions::{compile_condition, compile_payload},
+    process::entity_fields,
 };
 
 /// The declaration of a component, for the `config` command.
@@ -74,10 +76,8 @@ pub(super) fn build_all(
         let section = root.element("component", index);
         let mut component = table.build(&section, default_fields)?;
         let origin = section.location("name");
-        let invalid = |problem: &str| Error::Component {
-            component: component.id(),
-            problem: format!("{problem} ({origin})"),
-        };
+        let invalid =
+            |problem: &str| Error::component(component.id(), format!("{problem} ({origin})"));
 
         if !ids.insert(component.id()) {
             return Err(invalid("declared twice; remove one declaration"));

@@ -2,11 +2,13 @@
 
 use std::{collections::HashSet, path::PathBuf};
 
-use super::Config;
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
-    store::{ConnectError, ConnectOptions, DatabaseRef, connect, database::Purpose},
+    store::{ConnectError, ConnectOptions, DatabaseRef, database::Purpose},
 };
+
+use super::Config;
+use crate::app::connect;
 
 impl Config {
     /// Validates the declared outboxes for a database of `kind`. A qualified name sets the schema.
@@ -23,10 +25,7 @@ impl Config {
 
             if !names.insert(name.clone()) {
                 let problem = format!("another component uses {name}; give each its own outbox");
-                return Err(Error::Component {
-                    component: component.id(),
-                    problem,
-                });
+                return Err(Error::component(component.id(), problem));
             }
             *component = component.clone().outbox(name);
         }

@@ -8,23 +8,26 @@
 use std::{collections::HashMap, path::PathBuf};
 
 use serde_json::{Value, json};
-
-use super::{
-    Config, mask_uris,
-    sinks::{SinkConfig, build_default},
-};
-use crate::{
-    admin::{OutboxHandle, preview::Preview},
+use toa_outbox_core::{
     error::Result,
-    health::{SinkHealth, probe::Probe},
-    registry::RegistrySnapshot,
     routing::selector::Selector,
     settings::{
         Settings,
         layer::{Layer, mask_path},
         section::Section,
     },
-    sink::{DEFAULT_SINK, config::Check},
+    sink::DEFAULT_SINK,
+};
+use toa_outbox_relay::{
+    admin::{OutboxHandle, preview::Preview},
+    health::{SinkHealth, probe::Probe},
+    registry::RegistrySnapshot,
+};
+use toa_outbox_sinks::config::Check;
+
+use super::{
+    Config, mask_uris,
+    sinks::{SinkConfig, build_default},
 };
 
 /// Builds the default sink with default settings, and therefore without a broker. Returns `None` in

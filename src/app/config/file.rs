@@ -6,12 +6,7 @@
 use std::io::ErrorKind;
 
 use config::{Map, Value};
-use toml::{
-    Spanned,
-    de::{DeTable, DeValue},
-};
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     settings::{
         keys::{KEYS, library_hint, successor_hint},
@@ -19,6 +14,10 @@ use crate::{
         quotes::require_unquoted,
     },
     util::text_file::{describe_read_error, read_text},
+};
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
 };
 
 const DEFAULT_PATH: &str = "toa-outbox.toml";
@@ -180,14 +179,12 @@ fn expand(mut text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        app::config::{ProcessConfig, Tables, component, sinks},
+    use crate::app::config::{ProcessConfig, Tables, component, sinks};
+    use toa_outbox_core::{
         settings::{Settings, de, section::Section},
-        sink::{
-            default_selector,
-            kinds::{KINDS, OPTIONAL_KINDS},
-        },
+        sink::default_selector,
     };
+    use toa_outbox_sinks::kinds::{KINDS, OPTIONAL_KINDS};
 
     /// The documents that contain configuration snippets.
     const PAGES: &[&str] = &[

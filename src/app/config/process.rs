@@ -4,8 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use secrecy::SecretString;
 use serde::{Deserialize, Deserializer};
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::entity_fields::EntityFields,
     settings::{de::parse, layer::Layer, quotes::require_unquoted},

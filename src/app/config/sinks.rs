@@ -10,10 +10,7 @@ use std::{sync::Arc, time::Duration};
 use config::{Map, Value as RawValue};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-
-use super::expressions::compile_filter;
-use crate::{
-    admin::preview::Preview,
+use toa_outbox_core::{
     error::Result,
     model::{
         rate_limit::{MAX_WINDOW, RateLimit},
@@ -32,15 +29,18 @@ use crate::{
         section::Section,
     },
     sink::{
-        DEFAULT_SINK,
-        config::{Context, Target},
-        default_selector,
-        kinds::{KINDS, Kind, OPTIONAL_KINDS},
-        name_error,
+        DEFAULT_SINK, default_selector, name_error,
         options::{AfterOutage, START_NEEDS_CURSOR, SinkOptions},
     },
     util::clock::format_duration,
 };
+use toa_outbox_relay::admin::preview::Preview;
+use toa_outbox_sinks::{
+    config::{Context, Target},
+    kinds::{KINDS, Kind, OPTIONAL_KINDS},
+};
+
+use super::expressions::compile_filter;
 
 /// The kind of the default sink.
 const DEFAULT_KIND: &str = "amqp";

@@ -10,14 +10,14 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep};
-
-use super::{cached_tls_files, url_kind, validate_url};
-use crate::{
+use toa_outbox_core::{
     settings::layer::read_secret,
     store::{ConnectError, ConnectOptions, Database},
     telemetry::log::LogThrottle,
 };
+use tokio::time::{Instant, sleep};
+
+use super::{cached_tls_files, url_kind, validate_url};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -4,6 +4,8 @@ use std::fmt::Display;
 
 use maud::{Markup, html};
 use serde_json::json;
+use toa_outbox_core::{error::Result, model::row::Date, util::text::plural};
+use toa_outbox_relay::admin::audit_log::{ActionStatus, AuditEntry};
 use uuid::Uuid;
 
 use super::{
@@ -11,14 +13,6 @@ use super::{
     auth::Session,
     form::{Fields, url},
     view::{View, badge, button, empty_state, format_count, relative_time, row_link, table},
-};
-use crate::{
-    admin::{
-        Date,
-        audit_log::{ActionStatus, AuditEntry},
-    },
-    error::Result,
-    util::text::plural,
 };
 
 /// A page of the audit log, newest first, or the single entry selected by `id`.

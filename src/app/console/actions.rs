@@ -13,6 +13,15 @@ use axum::{
     response::{IntoResponse, Redirect, Response},
 };
 use serde_json::json;
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::canonical::digest,
+    util::lock::lock,
+};
+use toa_outbox_relay::admin::{
+    audit::{Actor, Audit},
+    invalid_arg,
+};
 use tokio::{sync::OnceCell, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -25,15 +34,6 @@ use super::{
     response::{HttpError, json_response},
     review::Review,
     view::page_handler,
-};
-use crate::{
-    admin::{
-        audit::{Actor, Audit},
-        invalid_arg,
-    },
-    error::{Error, Result},
-    model::canonical::digest,
-    util::lock::lock,
 };
 
 /// How long a request waits for its action, so that quick actions appear as already finished.

@@ -31,13 +31,14 @@ use axum::{
     response::{IntoResponse, Redirect, Response},
 };
 use maud::{Markup, html};
+use toa_outbox_core::util::lock::lock;
 
 use super::{
     Console,
     form::{Fields, hidden_inputs, url},
     response::{HttpError, layout},
 };
-use crate::{app::config::Token, util::lock::lock};
+use crate::app::config::Token;
 use form_token::FormTokens;
 use logins::{LIFETIME, Login, Logins};
 use secret::Secret;

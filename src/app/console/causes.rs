@@ -1,6 +1,16 @@
-//! The overview's list of [causes](crate::admin::causes), each with a button for its remedy.
+//! The overview's list of [causes](toa_outbox_relay::admin::causes), each with a button for its remedy.
 
 use maud::{Markup, html};
+use toa_outbox_core::{
+    model::issue::{Issue, IssueKind, Severity, SinkState},
+    store::inspect::cause,
+    util::text::plural,
+};
+use toa_outbox_relay::admin::{
+    causes::{Cause, Shortlist, find_causes},
+    failures::{FailureSummary, uncounted_note},
+    status::Status,
+};
 
 use super::{
     auth::Session,
@@ -10,73 +20,61 @@ use super::{
     sinks,
     view::{badge, button, format_count, relative_time},
 };
-use crate::{
-    admin::{
-        causes::{Cause, Shortlist, find_causes},
-        failures::{FailureSummary, uncounted_note},
-        status::Status,
-    },
-    model::issue::{Issue, IssueKind, Severity, SinkState},
-    store::inspect::cause,
-    util::text::plural,
-};
 
-impl Cause<'_> {
-    fn badge(&self) -> Markup {
-        if let Some(failure) = self.failure {
-            let count = format_count(failure.reason.deliveries, failure.truncated);
-            return badge(failures::tone(failure), &failure.describe_count(&count));
-        }
-
-        match self.urgency() {
-            (_, SinkState::Down) => badge("bad", "down"),
-            (Severity::Error, _) => badge("bad", "error"),
-            _ => badge("warn", "warning"),
-        }
+fn cause_badge(cause: &Cause<'_>) -> Markup {
+    if let Some(failure) = cause.failure {
+        let count = format_count(failure.reason.deliveries, failure.truncated);
+        return badge(failures::tone(failure), &failure.describe_count(&count));
     }
 
-    /// Renders one line, which unfolds to the details, and the button for the remedy.
-    fn render(&self, session: &Session) -> Markup {
-        // A cause is a group of failed deliveries, or else its first issue is the cause itself.
-        let (subject, error, action) = match self.failure {
-            Some(failure) => (
-                failures::describe_route(failure),
-                &failure.reason.error,
-                failures::remedy(failure, self.health, session),
-            ),
-            None => {
-                let issue = self.issues[0];
-                (
-                    issue.subject.clone(),
-                    &issue.cause,
-                    remedy(issue, &self.issues, session),
-                )
-            }
-        };
-        let text = cause::brief(error);
+    match cause.urgency() {
+        (_, SinkState::Down) => badge("bad", "down"),
+        (Severity::Error, _) => badge("bad", "error"),
+        _ => badge("warn", "warning"),
+    }
+}
 
-        html! {
-            li {
-                // The script uses `data-key` to keep this entry unfolded when the page refreshes.
-                // `cause::of` masks the values in the error, which may change between refreshes.
-                details data-key={ (subject) " " (cause::of(&text)) } {
-                    summary {
-                        (self.badge())
-                        strong.subject { (subject) }
-                        span.reason { (text.replace('`', "")) }
-                        @if let Some(at) = self.failure.and_then(|failure| failure.reason.next_attempt) {
-                            small.next { (failures::next_attempt(at)) }
-                        }
-                        @if let Some(since) = self.since() { small.since { "started " (relative_time(since)) } }
+/// Renders one line, which unfolds to the details, and the button for the remedy.
+fn render_cause(cause: &Cause<'_>, session: &Session) -> Markup {
+    // A cause is a group of failed deliveries, or else its first issue is the cause itcause.
+    let (subject, error, action) = match cause.failure {
+        Some(failure) => (
+            failures::describe_route(failure),
+            &failure.reason.error,
+            failures::remedy(failure, cause.health, session),
+        ),
+        None => {
+            let issue = cause.issues[0];
+            (
+                issue.subject.clone(),
+                &issue.cause,
+                remedy(issue, &cause.issues, session),
+            )
+        }
+    };
+    let text = cause::brief(error);
+
+    html! {
+        li {
+            // The script uses `data-key` to keep this entry unfolded when the page refreshes.
+            // `cause::of` masks the values in the error, which may change between refreshes.
+            details data-key={ (subject) " " (cause::of(&text)) } {
+                summary {
+                    (cause_badge(cause))
+                    strong.subject { (subject) }
+                    span.reason { (text.replace('`', "")) }
+                    @if let Some(at) = cause.failure.and_then(|failure| failure.reason.next_attempt) {
+                        small.next { (failures::next_attempt(at)) }
                     }
-                    @if let Some(failure) = self.failure {
-                        (render_failure(failure))
-                        @if !self.issues.is_empty() { p.hint { "It is part of these issues:" } }
-                    }
-                    (render_issues(&self.issues))
+                    @if let Some(since) = cause.since() { small.since { "started " (relative_time(since)) } }
                 }
-                (action)
+                @if let Some(failure) = cause.failure {
+                    (render_failure(failure))
+                    @if !cause.issues.is_empty() { p.hint { "It is part of these issues:" } }
+                }
+                (render_issues(&cause.issues))
             }
+            (action)
         }
     }
 }
@@ -90,7 +88,7 @@ pub(super) fn render_causes(status: &Status, session: &Session) -> Markup {
     html! {
         @if !causes.is_empty() {
             h2 { (plural(causes.len(), "cause")) }
-            ol.causes { @for cause in &shortlist.causes { (cause.render(session)) } }
+            ol.causes { @for cause in &shortlist.causes { (render_cause(cause, session)) } }
             @if let Some(omission) = shortlist.omission() {
                 p.omission { (omission) " " a href="/failures" { "See all failures" } }
             }

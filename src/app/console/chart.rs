@@ -6,14 +6,14 @@
 use std::sync::Arc;
 
 use maud::{Markup, html};
-
-use super::view::{empty_state, format_count};
-use crate::{
-    admin::stats::{LastHour, SinkStats},
+use toa_outbox_core::{
     error::Result,
     model::stats::{Counts, MINUTE_MS},
     util::clock::format_millis,
 };
+use toa_outbox_relay::admin::stats::{LastHour, SinkStats};
+
+use super::view::{empty_state, format_count};
 
 /// The width of one minute and the height of the plot, in SVG user units.
 const STEP: usize = 10;

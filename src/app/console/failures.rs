@@ -4,6 +4,21 @@ use std::{fmt::Display, sync::Arc};
 
 use maud::{Markup, html};
 use serde_json::json;
+use toa_outbox_core::{
+    error::Result,
+    model::{issue::IssueKind, row::Date},
+};
+use toa_outbox_relay::{
+    admin::{
+        failures::{
+            FailureSummary, LikelyCause,
+            page::{FailureCursor, FailurePage},
+            uncounted_note,
+        },
+        status::Status,
+    },
+    health::Report,
+};
 
 use super::{
     Console,
@@ -12,20 +27,6 @@ use super::{
     issues::render_issues,
     sinks::{resume_button, retry_form, sink_url},
     view::{View, badge, button, empty_state, error_cell, format_count, list, relative_time},
-};
-use crate::{
-    admin::{
-        Date,
-        failures::{
-            FailureSummary, LikelyCause,
-            page::{FailureCursor, FailurePage},
-            uncounted_note,
-        },
-        status::Status,
-    },
-    error::Result,
-    health::Report,
-    model::issue::IssueKind,
 };
 
 pub(super) struct Failures {

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use axum::{extract::State, response::Redirect};
+use toa_outbox_core::error::Result;
+use toa_outbox_relay::admin::lookup::find_row_id;
 
 use super::{
     Console,
@@ -10,7 +12,6 @@ use super::{
     form::{Fields, url},
     response::HttpError,
 };
-use crate::{admin::lookup::find_row_id, error::Result};
 
 /// Handles the search box: redirects to the row that `q` is the id or a message id of, or else to
 /// the rows with that key.

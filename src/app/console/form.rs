@@ -6,8 +6,8 @@ use axum::{
 };
 use form_urlencoded::Serializer;
 use maud::{Markup, html};
-
-use crate::{admin::invalid_arg, error::Result};
+use toa_outbox_core::error::Result;
+use toa_outbox_relay::admin::invalid_arg;
 
 /// Ordered name-value pairs. Names may repeat, and a pair with a blank value counts as absent.
 #[derive(Clone, Debug, Default)]

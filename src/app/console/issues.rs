@@ -1,9 +1,9 @@
 //! Lists of health issues, with their remedies.
 
 use maud::{Markup, html};
+use toa_outbox_core::{model::issue::Issue, util::text::plural};
 
 use super::view::{relative_time, row_link};
-use crate::{model::issue::Issue, util::text::plural};
 
 /// The shortest word after "row" that is taken for an id: the length of an `ObjectId`.
 const MIN_ID_LEN: usize = 24;

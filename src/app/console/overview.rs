@@ -4,6 +4,22 @@ use std::{fmt::Display, sync::Arc};
 
 use maud::{Markup, html};
 use serde_json::json;
+use toa_outbox_core::{
+    error::Result,
+    model::issue::{IssueKind, Severity, SinkState},
+    util::{clock::format_secs, text::plural},
+};
+use toa_outbox_relay::{
+    admin::{
+        causes::{Shortlist, find_causes},
+        stats::LastHour,
+        status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
+    },
+    health::{
+        Report,
+        sink::{SinkStatus, is_truncated},
+    },
+};
 
 use super::{
     Console,
@@ -13,21 +29,6 @@ use super::{
     form::{Fields, url},
     sinks,
     view::{View, badge, empty_state, format_count, table},
-};
-use crate::{
-    admin::{
-        causes::{Shortlist, find_causes},
-        format_secs,
-        stats::LastHour,
-        status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
-    },
-    error::Result,
-    health::{
-        Report,
-        sink::{SinkStatus, is_truncated},
-    },
-    model::issue::{IssueKind, Severity, SinkState},
-    util::text::plural,
 };
 
 pub(super) struct Overview {

@@ -5,6 +5,18 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::route::RouteId,
+    store::inspect::RowQuery,
+};
+use toa_outbox_relay::admin::{
+    ActionLimits, Operator, Terms,
+    audit::{Audit, Intent},
+    audit_log::{ActionStatus, AuditResult},
+    replay::{Plan, SkipReason, outcomes::Outcomes, subject::describe_action},
+    sinks::{pause, resume},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -12,19 +24,7 @@ use super::{
     request::{ActionKind, ActionRequest, RowsRequest},
     view::format_count,
 };
-use crate::{
-    admin::{
-        ActionLimits, Operator, Terms,
-        audit::{Audit, Intent},
-        audit_log::{ActionStatus, AuditResult},
-        replay::{Plan, SkipReason, outcomes::Outcomes, subject::describe_action},
-        sinks::{pause, resume},
-    },
-    app::outboxes::Outboxes,
-    error::{Error, Result},
-    model::route::RouteId,
-    store::inspect::RowQuery,
-};
+use crate::app::outboxes::Outboxes;
 
 const TERMS: Terms = Terms {
     ids: "id",

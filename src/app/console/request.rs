@@ -1,17 +1,14 @@
 //! Parses the parameters of an action strictly, because ignoring any of them could widen it.
 
 use clap::ValueEnum;
+use toa_outbox_core::{error::Result, store::inspect::StateFilter};
+use toa_outbox_relay::admin::{
+    invalid_arg,
+    limits::{ActionLimits, parse_approval},
+    replay::RowAction,
+};
 
 use super::{form::Fields, search::Search};
-use crate::{
-    admin::{
-        invalid_arg,
-        limits::{ActionLimits, parse_approval},
-        replay::RowAction,
-    },
-    error::Result,
-    store::inspect::StateFilter,
-};
 
 /// The optional inputs of the confirmation form, which a browser submits even if they are empty.
 pub(super) const OPTIONAL_INPUTS: [&str; 2] = ["max_rows", "approval"];

@@ -14,8 +14,9 @@ use axum::{
 };
 use maud::{DOCTYPE, Markup, html};
 use serde_json::json;
+use toa_outbox_core::error::Error;
 
-use crate::{app::privacy::Privacy, error::Error};
+use crate::app::privacy::Privacy;
 
 /// Allows same-origin resources only, and forbids framing and inline scripts or styles.
 const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; \

@@ -4,6 +4,26 @@ use std::fmt::Display;
 
 use maud::{Markup, html};
 use serde_json::json;
+use toa_outbox_core::{
+    error::Result,
+    model::{retry::APPROVAL_THRESHOLD, row::Date},
+    store::inspect::StateFilter,
+    util::text::{counted, plural},
+};
+use toa_outbox_relay::{
+    admin::{
+        ActionLimits,
+        limits::MAX_APPROVAL_CHARS,
+        load_registry,
+        replay::{
+            SelectedDeadLetter,
+            subject::{deliveries_name, describe_selection},
+        },
+        sinks::{sink_backlog, store_with_rows},
+    },
+    health::sink::{MAX_COUNT, is_truncated},
+    registry::Registry,
+};
 
 use super::{
     Console,
@@ -16,24 +36,6 @@ use super::{
         View, empty_state, error_cell, event_name, format_count, list, relative_time, row_key,
         row_link,
     },
-};
-use crate::{
-    admin::{
-        ActionLimits, Date,
-        limits::MAX_APPROVAL_CHARS,
-        load_registry,
-        replay::{
-            SelectedDeadLetter,
-            subject::{deliveries_name, describe_selection},
-        },
-        sinks::{sink_backlog, store_with_rows},
-    },
-    error::Result,
-    health::sink::{MAX_COUNT, is_truncated},
-    model::retry::APPROVAL_THRESHOLD,
-    registry::Registry,
-    store::inspect::StateFilter,
-    util::text::{counted, plural},
 };
 
 /// The parameters that the form has its own inputs for, or that only mark where a request is from.

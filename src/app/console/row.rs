@@ -7,6 +7,22 @@ use std::fmt::Display;
 
 use maud::{Markup, html};
 use serde_json::Value;
+use toa_outbox_core::{
+    error::Result,
+    model::{
+        json::exact::ExactJson,
+        transition::{SkipCause, history::TimelineKind},
+    },
+    store::inspect::DeliveryState,
+    util::variant::unknown_variant,
+};
+use toa_outbox_relay::admin::{
+    Delivery, Operator,
+    details::{RowDetails, row_details},
+    diff::FieldChange,
+    invalid_arg,
+    preview::{Rendered, body_json},
+};
 
 use super::{
     Console,
@@ -15,18 +31,7 @@ use super::{
     search::Search,
     view::{View, button, empty_state, relative_time, row_key, state_badge, table},
 };
-use crate::{
-    admin::{
-        Delivery, DeliveryState, Operator, TimelineKind,
-        details::{RowDetails, row_details},
-        diff::FieldChange,
-        invalid_arg,
-        preview::{Rendered, body_json},
-    },
-    app::timeline::{self, Line},
-    error::Result,
-    model::{json::exact::ExactJson, transition::SkipCause},
-};
+use crate::app::timeline::{self, Line};
 
 /// The rows that match an id. There is usually one.
 pub(super) struct RowPage {
@@ -139,6 +144,7 @@ impl RowPage {
             .chain([&SkipCause::Unconfirmed])
             .any(|cause| delivery.skip_reason == Some(cause.as_str()));
 
+        #[deny(clippy::wildcard_enum_match_arm)]
         let buttons = match delivery.state {
             DeliveryState::Dead => html! { (replay("dead")) (discard("dead")) },
             DeliveryState::Skipped => {
@@ -152,6 +158,7 @@ impl RowPage {
             DeliveryState::Unreadable => discard("unreadable"),
             DeliveryState::Delivered => review("Replay …", "replay", "delivered"),
             DeliveryState::Scheduled => return html! {},
+            _ => unknown_variant(),
         };
         html! { div.inline-form { (buttons) } }
     }

@@ -7,6 +7,18 @@ use std::{fmt::Display, sync::Arc};
 use axum::{Router, extract::State, http::StatusCode, response::IntoResponse, routing::get};
 use maud::{Markup, html};
 use serde_json::json;
+use toa_outbox_core::{
+    error::Result,
+    model::transition::DeadDelivery,
+    store::inspect::{Cursor, RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter, cause},
+    util::text::plural,
+};
+use toa_outbox_relay::admin::{
+    Operator,
+    delivery::{NO_SINK, WAITING_FOR_KEY},
+    invalid_arg, load_registry,
+    rows::{Effort, NO_MATCH_HINT, Page, load_page},
+};
 
 use self::form::SearchForm;
 use super::{
@@ -18,20 +30,6 @@ use super::{
         View, button, error_cell, event_name, format_count, json_handler, list, page_handler,
         relative_time, row_key, row_link, state_badge,
     },
-};
-use crate::{
-    admin::{
-        Operator,
-        delivery::{NO_SINK, WAITING_FOR_KEY},
-        invalid_arg, load_registry,
-        rows::{Effort, NO_MATCH_HINT, Page, load_page},
-    },
-    error::Result,
-    store::{
-        DeadDelivery,
-        inspect::{Cursor, RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter, cause},
-    },
-    util::text::plural,
 };
 
 /// The parameters of the list itself, which are not part of its [`Search`].

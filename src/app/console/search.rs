@@ -1,13 +1,14 @@
 //! The row filter that lists, confirmation pages and actions share.
 
-use super::form::Fields;
-use crate::{
-    admin::{Date, OutboxHandle, invalid_arg},
-    app::{outboxes::Outboxes, parse},
+use toa_outbox_core::{
     error::Result,
-    model::route::RouteId,
+    model::{route::RouteId, row::Date},
     store::inspect::{RowQuery, StateFilter},
 };
+use toa_outbox_relay::admin::{OutboxHandle, invalid_arg};
+
+use super::form::Fields;
+use crate::app::{outboxes::Outboxes, parse};
 
 /// The parameters of a search. `older_than` is an input only, and is resolved into `until`.
 const PARAMS: [&str; 13] = [

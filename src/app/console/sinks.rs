@@ -1,9 +1,21 @@
 //! The Sinks page: backlog and health per sink, with pause and resume controls.
 
 use std::{collections::BTreeMap, fmt::Display, sync::Arc};
+use toa_outbox_core::{
+    error::Result,
+    model::{issue::SinkState, pause::Pause},
+    util::{
+        clock::{format_millis, format_secs},
+        variant::unknown_variant,
+    },
+};
 
 use maud::{Markup, html};
 use serde_json::json;
+use toa_outbox_relay::{
+    admin::status::Status,
+    health::{SinkHealth, UnboundSink},
+};
 
 use super::{
     Console,
@@ -11,13 +23,6 @@ use super::{
     form::{Fields, url},
     issues::fold_issues,
     view::{View, badge, button, empty_state, format_count, relative_time, table},
-};
-use crate::{
-    admin::status::Status,
-    error::Result,
-    health::{SinkHealth, UnboundSink},
-    model::{issue::SinkState, pause::Pause},
-    util::clock::{format_millis, format_secs},
 };
 
 pub(super) const NO_SINKS: &str =
@@ -185,10 +190,12 @@ pub(super) fn sink_url(name: &str) -> String {
 }
 
 pub(super) fn state_badge(state: SinkState) -> Markup {
+    #[deny(clippy::wildcard_enum_match_arm)]
     let kind = match state {
         SinkState::Healthy => "good",
         SinkState::Idle | SinkState::Lagging | SinkState::Degraded | SinkState::Paused => "warn",
         SinkState::Down => "bad",
+        _ => unknown_variant(),
     };
     badge(kind, &state.to_string())
 }

@@ -1,6 +1,12 @@
 //! The [`View`] trait, the navigation and shared HTML helpers.
 
 use std::{fmt::Display, sync::Arc};
+use toa_outbox_core::{
+    error::Result,
+    model::row::{Date, now_millis},
+    store::inspect::{DeliveryState, cause},
+    util::{clock::format_millis, variant::unknown_variant},
+};
 
 use axum::{Router, extract::State, response::Response, routing::get};
 use maud::{Markup, html};
@@ -10,13 +16,6 @@ use super::{
     auth::Session,
     form::{Fields, url},
     response::{HttpError, json_response, layout},
-};
-use crate::{
-    admin::{Date, DeliveryState},
-    error::Result,
-    model::row::now_millis,
-    store::inspect::cause,
-    util::clock::format_millis,
 };
 
 /// Navigation entries, as path and title.
@@ -197,11 +196,13 @@ pub(super) fn badge(kind: &str, text: &str) -> Markup {
 }
 
 pub(super) fn state_badge(state: DeliveryState) -> Markup {
+    #[deny(clippy::wildcard_enum_match_arm)]
     let kind = match state {
         DeliveryState::Delivered => "good",
         DeliveryState::Scheduled | DeliveryState::Pending | DeliveryState::Skipped => "plain",
         DeliveryState::Retrying => "warn",
         DeliveryState::Dead | DeliveryState::Unreadable => "bad",
+        _ => unknown_variant(),
     };
     badge(kind, state.as_str())
 }

@@ -1,10 +1,10 @@
+use toa_outbox::{BatchError, Error, Message, Outcome, Settings, Sink, SinkOptions};
+use toa_outbox_core::model::sink::HealthIssue;
+use toa_outbox_relay::pipeline::worker::Workers;
 use tokio::sync::watch;
 
 use super::*;
-use crate::{
-    BatchError, Error, Message, Outcome, Settings, Sink, SinkOptions, model::sink::HealthIssue,
-    relay::pipeline::worker::Workers, telemetry::metrics::prometheus::recorder,
-};
+use crate::app::telemetry::prometheus::recorder;
 
 /// A sink whose readiness and health issue the test sets.
 #[derive(Clone, Default)]
@@ -61,7 +61,7 @@ impl TestServer {
 
         let recorder = recorder().unwrap();
         metrics::with_local_recorder(&recorder, || {
-            crate::telemetry::metrics::set_members("amqp", 3)
+            toa_outbox_core::telemetry::metrics::set_members("amqp", 3)
         });
 
         let stop = CancellationToken::new();

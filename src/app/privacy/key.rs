@@ -8,8 +8,7 @@ use std::sync::{LazyLock, Once, OnceLock};
 
 use aws_lc_rs::hmac;
 use bson::doc;
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     store::{
         DatabaseRef,

@@ -1,9 +1,7 @@
 //! The Prometheus recorder.
 
-use metrics::gauge;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusRecorder};
-
-use super::catalog::{BUILD_INFO, COMMIT_TO_CONFIRM, POLL_DURATION, PUBLISH_LATENCY, describe};
+use toa_outbox_core::telemetry::metrics::{HISTOGRAMS, describe, set_build_info};
 
 /// Histogram bounds in seconds, from a fast publisher confirm to an hour-old backlog.
 const BUCKETS: [f64; 16] = [
@@ -14,7 +12,7 @@ const BUCKETS: [f64; 16] = [
 /// Builds the recorder. The caller must run its periodic upkeep, as the health server does.
 pub(crate) fn recorder() -> Result<PrometheusRecorder, BuildError> {
     let mut builder = PrometheusBuilder::new();
-    for name in [POLL_DURATION, PUBLISH_LATENCY, COMMIT_TO_CONFIRM] {
+    for name in HISTOGRAMS {
         builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), &BUCKETS)?;
     }
     Ok(builder.build_recorder())
@@ -23,18 +21,19 @@ pub(crate) fn recorder() -> Result<PrometheusRecorder, BuildError> {
 /// Registers the help texts and the build information with the installed recorder.
 pub(crate) fn init() {
     describe();
-    gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1);
+    set_build_info();
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use super::*;
-    use crate::telemetry::metrics::{
+    use toa_outbox_core::telemetry::metrics::{
         BacklogMetrics, ConnectionMetrics, FailureKind, KINDS, MAX_EVENT_NAMES, SinkMetrics,
-        catalog::DELIVERED, record_reopen, set_failed_outboxes, set_members, streamed_counter,
+        record_reopen, set_failed_outboxes, set_members, streamed_counter,
     };
+
+    use super::*;
 
     /// Records sample values and returns the Prometheus exposition text.
     fn render_all() -> String {
@@ -128,7 +127,7 @@ mod tests {
         let text = recorder.handle().render();
         let series: Vec<_> = text
             .lines()
-            .filter(|line| line.starts_with(DELIVERED))
+            .filter(|line| line.starts_with("toa_outbox_delivered_total"))
             .collect();
         assert_eq!(series.len(), MAX_EVENT_NAMES + 1, "{text}");
         for end in ["event=\"event-0\"} 2", "event=\"*other\"} 5"] {

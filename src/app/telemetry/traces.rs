@@ -15,7 +15,7 @@ use provider::start;
 use variable::Variable;
 
 #[cfg(feature = "opentelemetry")]
-pub(crate) use provider::{DeliveryTracer, flush};
+pub(crate) use provider::flush;
 
 /// Starts exporting if the environment asks for it. `sinks` yields the name and kind of each sink.
 pub(crate) fn init<'a>(sinks: impl Iterator<Item = (&'a str, &'static str)>) {

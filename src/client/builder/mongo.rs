@@ -7,29 +7,28 @@ use std::sync::{
 
 use futures::future::BoxFuture;
 use mongodb::Database;
-use tokio::sync::{OnceCell, watch};
-
-use super::Builder;
-use crate::{
-    admin::Admin,
-    client::{
-        backlog::BacklogLimiter,
-        dedup::dedup_key,
-        inbox::Inbox,
-        outbox::{Inner, Mode, Outbox, Transaction, commit::transient_label},
-        subscription::SubscriptionHub,
-    },
+use toa_outbox_core::{
     error::{BoxError, Error, Result},
     model::sink::Order,
     operations::Operations,
-    relay::{attach::registration::Activation, pipeline::stats::StatsWriter},
     routing::{component::Component, message::Message, routes::Routes},
     settings::Settings,
     sink::BatchError,
-    store::{
-        DatabaseRef, Schema, StoreOptions,
-        mongo::{MongoDatabase, MongoStore},
-    },
+    store::{DatabaseRef, Schema, StoreOptions},
+};
+use toa_outbox_mongodb::{MongoDatabase, MongoStore, error::standalone_error};
+use toa_outbox_relay::{
+    admin::Admin, pipeline::stats::StatsWriter, relay::attach::registration::Activation,
+};
+use tokio::sync::{OnceCell, watch};
+
+use super::Builder;
+use crate::client::{
+    backlog::BacklogLimiter,
+    dedup::dedup_key,
+    inbox::Inbox,
+    outbox::{Inner, Mode, Outbox, Transaction, commit::transient_label},
+    subscription::SubscriptionHub,
 };
 
 /// Passes the opened outbox to `consume_once` handlers. Weak, because the outbox owns them.
@@ -279,7 +278,7 @@ impl Builder<Database> {
         let (database, has_transactions) = self.connect().await?;
         if !has_transactions {
             let reason = "has no transactions, which a writer needs";
-            return Err(Error::standalone(&self.database, reason));
+            return Err(standalone_error(&self.database, reason));
         }
         self.start_writer(&database).await
     }
@@ -396,7 +395,7 @@ impl Builder<Database> {
                 "has no change streams, which the ordered sink {:?} needs",
                 worker.name
             );
-            return Err(Error::standalone(&self.database, &reason));
+            return Err(standalone_error(&self.database, &reason));
         }
 
         tracing::warn!(

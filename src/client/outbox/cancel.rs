@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use mongodb::ClientSession;
+use toa_outbox_core::{error::Result, model::row::RowId};
 
 use super::{Outbox, commit::require_transaction};
-use crate::{
-    client::event::Cancellation,
-    error::{Error, Result},
-    model::row::RowId,
-};
+use crate::client::event::Cancellation;
+use toa_outbox_mongodb::error::standalone_error;
 
 impl Outbox {
     /// Cancels a scheduled event in the transaction that the caller has started on `session`.
@@ -26,7 +24,7 @@ impl Outbox {
         let store = &self.inner.store;
         if self.is_inline() {
             let reason = "stores no rows, so events cannot be cancelled";
-            return Err(Error::standalone(&inner.database, reason));
+            return Err(standalone_error(&inner.database, reason));
         }
         require_transaction(session, inner.database.name()).await?;
 

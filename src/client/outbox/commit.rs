@@ -9,6 +9,10 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+use toa_outbox_mongodb::{
+    error::{is_transient, store_error},
+    primary,
+};
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use bson::{Document, doc};
@@ -24,14 +28,13 @@ use mongodb::{
     },
     options::WriteConcern,
 };
+use toa_outbox_core::error::{
+    AsStdError, Error, Result,
+    mongo::{code, codes::NO_SUCH_TRANSACTION},
+};
 use tokio::{
     runtime::Handle,
     sync::{Mutex, OwnedMutexGuard},
-};
-
-use crate::{
-    error::{AsStdError, Error, NO_SUCH_TRANSACTION, Result, code},
-    store::mongo::primary,
 };
 
 /// Retry limit for a body whose error hides why the server aborted the transaction.
@@ -47,7 +50,7 @@ pub(crate) type Session = OwnedMutexGuard<ClientSession>;
 /// Starts a session. `collection` is only used in errors.
 pub(crate) async fn start_session(client: &Client, collection: &str) -> Result<Session> {
     let result = client.start_session().await;
-    let session = result.map_err(|error| Error::store("starting a session", collection, error))?;
+    let session = result.map_err(|error| store_error("starting a session", collection, error))?;
     Ok(Arc::new(Mutex::new(session)).lock_owned().await)
 }
 
@@ -103,7 +106,7 @@ where
                 match commit_with_retry(collection, timeout, session, &mut backoff).await {
                     Ok(()) => break Ok(value),
                     Err(error) => {
-                        let is_transient = error.is_transient();
+                        let is_transient = is_transient(&error);
                         (error.into(), is_transient)
                     }
                 }
@@ -233,8 +236,8 @@ async fn begin(collection: &str, timeout: Duration, session: &mut ClientSession)
         // Transactions must read from the primary, so override the client's read preference.
         .selection_criteria(primary())
         .write_concern(majority);
-    let store_error = |error| Error::store("starting a transaction", collection, error);
-    action.await.map_err(store_error)
+    let to_error = |error| store_error("starting a transaction", collection, error);
+    action.await.map_err(to_error)
 }
 
 /// Fails if `session` has no open transaction, so that a write would commit on its own.
@@ -244,7 +247,7 @@ pub(super) async fn require_transaction(session: &mut ClientSession, database: &
     match probe.write_concern(WriteConcern::majority()).await {
         Ok(()) => abort(session).await,
         Err(error) if matches!(*error.kind, ErrorKind::Transaction { .. }) => return Ok(()),
-        Err(error) => return Err(Error::store("checking the transaction", database, error)),
+        Err(error) => return Err(store_error("checking the transaction", database, error)),
     }
 
     let problem = "the session has no open transaction; start one, or retry it if it was aborted";
@@ -263,15 +266,15 @@ async fn commit_with_retry(
             return Ok(());
         };
         if !error.contains_label(UNKNOWN_TRANSACTION_COMMIT_RESULT) {
-            return Err(Error::store("committing a transaction", collection, error));
+            return Err(store_error("committing a transaction", collection, error));
         }
 
         if !backoff.wait().await {
-            return Err(Error::OutcomeUnknown {
-                collection: collection.to_owned(),
-                seconds: timeout.as_secs(),
-                source: Box::new(error),
-            });
+            return Err(Error::outcome_unknown(
+                collection.to_owned(),
+                timeout.as_secs(),
+                Box::new(error),
+            ));
         }
     }
 }
@@ -300,7 +303,7 @@ pub(crate) fn transient_label(error: &(dyn StdError + 'static)) -> Option<bool> 
     if let Some(error) = error.downcast_ref::<Error>() {
         return Some(match error {
             Error::Aborted(reason) => transient_label(reason.as_ref()).unwrap_or(false),
-            _ => error.is_transient(),
+            _ => is_transient(&error),
         });
     }
     match as_driver_error(error) {

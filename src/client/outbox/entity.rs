@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use bson::{Bson, DateTime, Document, RawDocumentBuf, doc, oid::ObjectId};
 use mongodb::options::{ReturnDocument, WriteConcern};
-
-use super::Outbox;
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::{entity_fields::EntityFields, event::Change},
-    registry::edit::get_number,
-    store::mongo::primary,
 };
+use toa_outbox_mongodb::primary;
+use toa_outbox_relay::registry::edit::get_number;
+
+use super::Outbox;
 
 /// Attempts per change before a version conflict is returned to the caller.
 const MAX_ATTEMPTS: u32 = 32;
@@ -43,10 +43,8 @@ impl Outbox {
         entity.extend(state);
         entity.insert(self.version_field(), INITIAL_VERSION);
 
-        let change = Change {
-            input: input.into(),
-            ..Change::created(entity.clone())
-        };
+        let mut change = Change::created(entity.clone());
+        change.input = input.into();
 
         if self.inner.settings.auto_migrate {
             let created = &self.inner.entities_created;
@@ -106,11 +104,9 @@ impl Outbox {
             let field = self.version_field();
             state.insert(field, get_number(&origin, field).unwrap_or(0) + 1);
 
-            let change = Change {
-                input: input.clone(),
-                trailers: trailers.into(),
-                ..Change::changed(origin, state.clone())
-            };
+            let mut change = Change::changed(origin, state.clone());
+            change.input = input.clone();
+            change.trailers = trailers.into();
             // `save` replaces the entity and emits the change in one transaction. It returns
             // `false` if the stored version is no longer that of `origin`.
             if self.save(change).await? {
@@ -226,10 +222,8 @@ impl Outbox {
                 return Ok(None);
             };
 
-            let change = Change {
-                input: input.clone(),
-                ..Change::changed(origin, state.clone())
-            };
+            let mut change = Change::changed(origin, state.clone());
+            change.input = input.clone();
             // The event may use another name for the `_id` field than the stored entity does.
             tx.emit(rename_ids(change, &fields)).await?;
             Ok(Some(state))
@@ -262,18 +256,11 @@ impl Outbox {
     }
 
     fn not_found(&self, entity: &Bson) -> Error {
-        Error::NotFound {
-            entity: entity.to_string(),
-            component: self.inner.component.id(),
-        }
+        Error::not_found(entity.to_string(), self.inner.component.id())
     }
 
     fn conflict(&self, entity: &Bson) -> Error {
-        Error::Conflict {
-            entity: entity.to_string(),
-            component: self.inner.component.id(),
-            attempts: MAX_ATTEMPTS,
-        }
+        Error::conflict(entity.to_string(), self.inner.component.id(), MAX_ATTEMPTS)
     }
 
     /// Called before the transaction starts, so that invalid values fail early.

@@ -11,18 +11,19 @@ use futures::{
     future::{BoxFuture, join_all},
 };
 use mongodb::{ClientSession, Collection, Database};
+use toa_outbox_core::{
+    error::{AsStdError, Error, Result},
+    model::row::{Row, RowId},
+    store::Store,
+};
+use toa_outbox_relay::relay::standalone;
 
 use super::{
     Mode, Outbox, StagedRow,
     commit::{Session, TransactionContext, run_transaction, start_session},
 };
-use crate::{
-    client::event::{Cancellation, Event},
-    error::{AsStdError, Error, Result},
-    model::row::{Row, RowId},
-    relay::standalone,
-    store::Store,
-};
+use crate::client::event::{Cancellation, Event};
+use toa_outbox_mongodb::error::standalone_error;
 
 /// The handle passed to the body of [`Outbox::transaction`].
 pub struct Transaction {
@@ -122,7 +123,7 @@ impl Transaction {
             }
             Mode::Inline { .. } if event.is_delayed() => {
                 let reason = "stores no rows, so events cannot be scheduled";
-                return Err(Error::standalone(&outbox.inner.database, reason));
+                return Err(standalone_error(&outbox.inner.database, reason));
             }
             Mode::Inline { .. } => {
                 let content = super::prepare_content(&outbox.inner.component, event.content)?;
@@ -311,10 +312,8 @@ async fn publish_inline(rows: Vec<(Outbox, Row)>, timeout: Duration) -> Result<(
         };
         standalone::deliver(workers, &outbox.inner.routes, &Arc::new(row), deadline)
             .await
-            .map_err(|reason| Error::NotPublished {
-                component: outbox.inner.component.id(),
-                seconds: timeout.as_secs(),
-                reason,
+            .map_err(|reason| {
+                Error::not_published(outbox.inner.component.id(), timeout.as_secs(), reason)
             })
     });
     join_all(sends).await.into_iter().collect()

@@ -8,23 +8,20 @@ use std::{
 
 use futures::future::BoxFuture;
 use sqlx::{Pool, Transaction};
-use tokio::sync::Semaphore;
-
-use super::SqlDatabase;
-use crate::{
-    client::{
-        builder::Builder,
-        dedup::{InboxMessage, dedup_key},
-    },
+use toa_outbox_core::{
     error::{BoxError, Error, Result},
     routing::message::Message,
     settings::MIN_CONNECTIONS,
     sink::BatchError,
-    store::{
-        sql,
-        sql::{Inserted, TableName, Writer},
-    },
     util::lock::lock,
+};
+use toa_outbox_sql::{Inserted, SqlHandle, TableName, Writer, error::store_error};
+use tokio::sync::Semaphore;
+
+use super::SqlDatabase;
+use crate::client::{
+    builder::Builder,
+    dedup::{InboxMessage, dedup_key},
 };
 
 const DEFAULT_TABLE: &str = "inbox";
@@ -79,7 +76,7 @@ impl<DB: SqlDatabase> SqlInbox<DB> {
     /// Returns [`Error::Setting`] for an invalid name. See also [`open`](Self::open).
     pub async fn open_in(pool: &Pool<DB>, table: &str) -> Result<Self> {
         let name = TableName::parse(table)?;
-        let database = sql::SqlHandle::beside(pool, name.schema.as_deref(), MIN_CONNECTIONS)?;
+        let database = SqlHandle::beside(pool, name.schema.as_deref(), MIN_CONNECTIONS)?;
         database.ensure_inbox(&name.table).await?;
         Ok(Self {
             pool: pool.clone(),
@@ -111,7 +108,7 @@ impl<DB: SqlDatabase> SqlInbox<DB> {
     ///
     /// Returns [`Error::Store`] if the database fails.
     pub async fn prune(&self, age: Duration) -> Result<u64> {
-        let to_error = |error| Error::store("opening a connection", &self.writer.name, error);
+        let to_error = |error| store_error("opening a connection", &self.writer.name, error);
         let mut connection = self.pool.acquire().await.map_err(to_error)?;
         self.writer.prune(DB::erase(&mut connection), age).await
     }
@@ -121,10 +118,7 @@ fn message_key(consumer: &str, message: &impl InboxMessage) -> Result<String> {
     let key = dedup_key(consumer, message)?;
     if key.len() > MAX_KEY_LEN {
         let missing = "consumer, component, label and id together exceed 768 bytes";
-        return Err(Error::MissingMessageId {
-            consumer: consumer.to_owned(),
-            missing,
-        });
+        return Err(Error::missing_message_id(consumer.to_owned(), missing));
     }
     Ok(key)
 }

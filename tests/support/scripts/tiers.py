@@ -22,7 +22,7 @@ from dataclasses import dataclass
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 NEXTEST = [str(ROOT / ".servers/nextest/bin/cargo-nextest"), "nextest"]
-TARGETS = ["--lib", "--test", "*", "--run-ignored", "all"]
+TARGETS = ["--lib", "--bins", "--test", "*", "--run-ignored", "all"]
 
 # In the gate's order of preference.
 STORES = ["mongodb", "postgres", "sqlite", "mysql", "mariadb", "pgbouncer"]
@@ -44,7 +44,10 @@ WITHOUT_FEATURE = re.compile(r"#\[cfg\(not\(feature\b.*?\bfn \w+", re.DOTALL)
 # The folder of each binary's root module.
 FOLDERS = {
     "toa-outbox": "src",
-    "membership-model": "src",
+    "toa-outbox::bin/toa-outbox": "src",
+    **{f"toa-outbox-{name}": f"crates/{name}/src" for name in ["core", "mongodb", "relay", "sinks", "sql"]},
+    "conformance": "tests/conformance",
+    "membership-model": "crates/core/src",
     "toa-outbox::integration": "tests/integration",
     "toa-outbox::chaos": "tests/chaos",
     "toa-outbox::upgrade": "tests/upgrade",
@@ -107,7 +110,7 @@ def select_gate(cases):
     """Each test that the README's commands have not run, once. Conformance and upgrades on every store."""
     cases = [case for case in cases if not case.tags & {"nightly", "rotating", "third_party"}]
     for siblings in group_by_function(cases):
-        if siblings[0].function.startswith("store::conformance::") or siblings[0].binary == "toa-outbox::upgrade":
+        if siblings[0].binary in ("conformance", "toa-outbox::upgrade"):
             yield from (case for case in siblings if not case.is_in_readme_commands)
         elif not any(case.is_in_readme_commands for case in siblings):
             yield min(siblings, key=gate_rank)
@@ -161,9 +164,9 @@ def find_missing_functions(cases):
     """Yields an error for each test function in the sources that has no case."""
     paths = [source_path(case) for case in cases]
 
-    for folder in ["benches", "examples", "src", "tests"]:
+    for folder in ["benches", "crates", "examples", "src", "tests"]:
         for file in sorted((ROOT / folder).rglob("*.rs")):
-            module = str(file.relative_to(ROOT).with_suffix(""))
+            module = str(file.relative_to(ROOT).with_suffix("")).removesuffix("/lib")
             compiled = {path.rsplit("/", 1)[1] for path in paths if path.startswith(module + "/")}
             source = WITHOUT_FEATURE.sub("", file.read_text())
 

@@ -1,66 +1,21 @@
 //! Classifies and describes the errors of the MongoDB driver.
+//!
+//! This belongs to the MongoDB store, but cannot be there. A transaction body uses `?` on the
+//! driver's errors, and Rust allows that `From` only in the crate that defines [`Error`]. The
+//! resulting [`Error::Driver`] must then print no secret, and know whether it is retryable.
 
-mod codes;
-pub(crate) mod topology;
+pub mod codes;
+pub mod topology;
 
 use mongodb::error::{
     Error as DriverError, ErrorKind, TRANSIENT_TRANSACTION_ERROR, WriteFailure::WriteError,
 };
 
-use super::Error;
-pub(crate) use codes::*;
+use super::{Error, StoreErrorKind};
+use codes::*;
 
 /// Amazon DocumentDB reports disabled change streams with the code of a transient error.
 const STREAMS_DISABLED: &str = "modifyChangeStreams has not been run";
-
-impl Error {
-    /// Reports a feature that needs a replica set. `reason` continues "a standalone server ...".
-    pub(crate) fn standalone(database: &mongodb::Database, reason: &str) -> Self {
-        let problem = format!(
-            "a standalone server {reason}; run MongoDB as a replica set (one member is enough): \
-             mongod --replSet rs0, then rs.initiate()"
-        );
-        Self::unsupported(database.name(), problem)
-    }
-
-    /// Returns the source of an [`Error::Store`] that comes from MongoDB.
-    pub(crate) fn mongo_source(&self) -> Option<&DriverError> {
-        match self {
-            Self::Store { source, .. } => source.downcast_ref(),
-            _ => None,
-        }
-    }
-
-    /// Returns `true` if the server cancelled a query that exceeded its time limit.
-    pub(crate) fn is_timeout(&self) -> bool {
-        self.has_code(MAX_TIME_EXPIRED)
-    }
-
-    pub(crate) fn is_duplicate(&self) -> bool {
-        self.mongo_source()
-            .is_some_and(|source| write_code(source).or(code(source)) == Some(DUPLICATE_KEY))
-    }
-
-    /// Returns `true` if a change stream cannot resume from its position.
-    pub(crate) fn is_history_lost(&self) -> bool {
-        self.mongo_source()
-            .and_then(code)
-            .is_some_and(|code| HISTORY_LOST_CODES.contains(&code))
-    }
-
-    pub(crate) fn has_code(&self, expected: i32) -> bool {
-        self.mongo_source().and_then(code) == Some(expected)
-    }
-
-    /// Returns `true` if the whole transaction can be retried.
-    pub(crate) fn is_transient(&self) -> bool {
-        let source = match self {
-            Self::Driver(source) => Some(&**source),
-            _ => self.mongo_source(),
-        };
-        source.is_some_and(|source| source.contains_label(TRANSIENT_TRANSACTION_ERROR))
-    }
-}
 
 impl From<DriverError> for Error {
     fn from(source: DriverError) -> Self {
@@ -69,7 +24,7 @@ impl From<DriverError> for Error {
 }
 
 /// Returns the code of a command error.
-pub(crate) fn code(error: &DriverError) -> Option<i32> {
+pub fn code(error: &DriverError) -> Option<i32> {
     match error.kind.as_ref() {
         ErrorKind::Command(failure) => Some(failure.code),
         _ => None,
@@ -77,7 +32,7 @@ pub(crate) fn code(error: &DriverError) -> Option<i32> {
 }
 
 /// Returns the code of a per-document write error, which does not fail the command itself.
-fn write_code(error: &DriverError) -> Option<i32> {
+pub fn write_code(error: &DriverError) -> Option<i32> {
     match error.kind.as_ref() {
         ErrorKind::Write(WriteError(failure)) => Some(failure.code),
         _ => None,
@@ -91,7 +46,7 @@ fn message(error: &DriverError) -> &str {
     }
 }
 
-pub(crate) fn is_unauthorized(error: &DriverError) -> bool {
+pub fn is_unauthorized(error: &DriverError) -> bool {
     match code(error) {
         Some(ATLAS_ERROR) => message(error).contains("not allowed to do action"),
         code => code == Some(UNAUTHORIZED),
@@ -100,13 +55,13 @@ pub(crate) fn is_unauthorized(error: &DriverError) -> bool {
 
 /// Returns `true` if the server does not permit or does not support a command. That is never an
 /// outage: an optional step is skipped, and any other fails.
-pub(crate) fn is_refused(error: &DriverError) -> bool {
+pub fn is_refused(error: &DriverError) -> bool {
     code(error).is_some_and(|code| REFUSAL_CODES.contains(&code))
         || message(error).contains(STREAMS_DISABLED)
 }
 
 /// Returns `true` if the same request would fail again.
-pub(super) fn is_permanent(error: &DriverError) -> bool {
+pub(crate) fn is_permanent(error: &DriverError) -> bool {
     let is_invalid = matches!(
         *error.kind,
         ErrorKind::Authentication { .. } | ErrorKind::Bson(_) | ErrorKind::InvalidArgument { .. }
@@ -122,21 +77,33 @@ pub(super) fn is_permanent(error: &DriverError) -> bool {
     is_invalid || is_rejected || write_code(error).is_some() || is_refused(error)
 }
 
-pub(super) fn is_outage(error: &DriverError) -> bool {
-    !is_permanent(error) && !matches!(*error.kind, ErrorKind::InvalidTlsConfig { .. })
-}
-
-pub(super) fn is_bad_document(error: &DriverError) -> bool {
+fn is_bad_document(error: &DriverError) -> bool {
     write_code(error).is_some_and(|code| BAD_DOCUMENT_CODES.contains(&code))
 }
 
-pub(super) fn is_too_large(error: &DriverError) -> bool {
-    is_bad_document(error) && write_code(error) != Some(DOCUMENT_VALIDATION_FAILURE)
+pub fn classify(error: &DriverError) -> StoreErrorKind {
+    if is_unauthorized(error) {
+        StoreErrorKind::Unauthorized
+    } else if is_refused(error) {
+        StoreErrorKind::Unsupported
+    } else if write_code(error) == Some(DOCUMENT_VALIDATION_FAILURE) {
+        StoreErrorKind::InvalidRow
+    } else if is_bad_document(error) {
+        StoreErrorKind::RowTooLarge
+    } else if is_permanent(error) {
+        StoreErrorKind::Permanent
+    } else if error.contains_label(TRANSIENT_TRANSACTION_ERROR) {
+        StoreErrorKind::TransactionAborted
+    } else if matches!(*error.kind, ErrorKind::InvalidTlsConfig { .. }) {
+        StoreErrorKind::Other
+    } else {
+        StoreErrorKind::Outage
+    }
 }
 
 /// Describes a driver error without the raw server reply, which its `Display` includes, and without
 /// the arguments of the command, which can hold rows or a validator.
-pub(crate) fn describe(error: &DriverError) -> String {
+pub fn describe(error: &DriverError) -> String {
     if let ErrorKind::ServerSelection { message, .. } = error.kind.as_ref() {
         return topology::diagnose(message).unwrap_or_else(|| topology::summarize(message));
     }
@@ -177,27 +144,23 @@ fn omit_arguments(text: String) -> String {
 mod tests {
     use super::*;
 
-    fn failure(code: i32, message: &str) -> Error {
+    fn kind(code: i32, message: &str) -> StoreErrorKind {
         let reply = bson::doc! { "code": code, "errmsg": message };
         let kind = ErrorKind::Command(bson::deserialize_from_document(reply).unwrap());
-        Error::store("watching", "shop", DriverError::from(kind))
+        classify(&kind.into())
     }
 
     /// A fail point cannot imitate these, because it does not set the message.
     #[test]
     fn hosted_services_are_classified_by_message() {
-        let disabled = failure(
-            136,
-            "modifyChangeStreams has not been run for this collection",
-        );
-        assert!(disabled.is_refused() && !disabled.is_outage());
-        assert!(failure(136, "CollectionScan died").is_outage());
+        use StoreErrorKind::{Outage, Unauthorized, Unsupported};
 
-        let denied = failure(
-            8000,
-            "user is not allowed to do action [collMod] on [shop.a]",
-        );
-        assert!(denied.is_unauthorized() && !denied.is_outage());
-        assert!(!failure(8000, "over your space quota").is_unauthorized());
+        let disabled = "modifyChangeStreams has not been run for this collection";
+        assert_eq!(kind(136, disabled), Unsupported);
+        assert_eq!(kind(136, "CollectionScan died"), Outage);
+
+        let denied = "user is not allowed to do action [collMod] on [shop.a]";
+        assert_eq!(kind(8000, denied), Unauthorized);
+        assert_eq!(kind(8000, "over your space quota"), Unsupported);
     }
 }

@@ -1,8 +1,8 @@
 //! The stored membership groups, one per sink.
 
-pub(crate) mod codec;
+pub mod codec;
 mod owners;
-pub(crate) mod snapshot;
+pub mod snapshot;
 pub(crate) mod watch;
 
 use std::{fmt::Display, sync::Arc, time::Duration};
@@ -14,13 +14,13 @@ use super::protocol::{Request, Response};
 use crate::{error::Result, model::route::RouteId, routing::routes::covers};
 use codec::RequestError;
 
-pub(crate) use owners::Owners;
+pub use owners::Owners;
 
 pub(crate) type GroupStoreRef = Arc<dyn GroupStore>;
 
 /// Stores the group documents, in the form of [`codec`].
 #[async_trait]
-pub(crate) trait GroupStore: Send + Sync {
+pub trait GroupStore: Send + Sync {
     /// Returns the qualified name of the collection or table, for errors.
     fn groups_name(&self) -> String;
 
@@ -68,7 +68,7 @@ pub(crate) fn declaration_name(outbox: &str, digest: &str) -> String {
 }
 
 /// Returns the instance of a member. The member ids of one instance differ only in their suffix.
-pub(crate) fn instance_of(member: &str) -> &str {
+pub fn instance_of(member: &str) -> &str {
     member
         .rsplit_once('.')
         .map_or(member, |(instance, _)| instance)

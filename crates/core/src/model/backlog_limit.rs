@@ -9,7 +9,7 @@ use crate::{
     util::text::plural,
 };
 
-/// The maximum backlog size. See [`Settings::backlog_limit`](crate::Settings::backlog_limit).
+/// The maximum backlog size. See [`Settings::backlog_limit`](crate::settings::Settings::backlog_limit).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BacklogLimit {
@@ -22,7 +22,8 @@ pub enum BacklogLimit {
 pub(crate) const EXPECTED: &str = "a positive row count such as 100000, or a size such as 64MiB";
 
 impl BacklogLimit {
-    pub(crate) fn value(self) -> u64 {
+    #[doc(hidden)]
+    pub fn value(self) -> u64 {
         match self {
             Self::Rows(value) | Self::Bytes(value) => value,
         }
@@ -33,7 +34,8 @@ impl BacklogLimit {
         (1..=i64::MAX.unsigned_abs()).contains(&self.value())
     }
 
-    pub(crate) fn describe(self) -> String {
+    #[doc(hidden)]
+    pub fn describe(self) -> String {
         match self {
             Self::Rows(rows) => plural(rows, "row"),
             Self::Bytes(_) => self.to_string(),
@@ -41,7 +43,8 @@ impl BacklogLimit {
     }
 
     /// Returns how much a row of `size` bytes counts towards the limit.
-    pub(crate) fn weight(self, size: usize) -> u64 {
+    #[doc(hidden)]
+    pub fn weight(self, size: usize) -> u64 {
         match self {
             Self::Rows(_) => 1,
             Self::Bytes(_) => u64::try_from(size).unwrap_or(u64::MAX),

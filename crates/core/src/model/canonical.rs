@@ -1,6 +1,6 @@
 //! Canonical BSON encoding, independent of field order and of the writer's language.
 //!
-//! [`Component::integrity`](crate::Component::integrity) specifies the format.
+//! [`Component::integrity`](crate::routing::component::Component::integrity) specifies the format.
 
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN};
 use bson::{Bson, Document, JavaScriptCodeWithScope, RawDocumentBuf, doc};
@@ -8,7 +8,7 @@ use bson::{Bson, Document, JavaScriptCodeWithScope, RawDocumentBuf, doc};
 use crate::model::event::EventData;
 
 /// Encodes an event with its headers. Fails on invalid BSON, such as a key with a null character.
-pub(crate) fn encode_event(event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
+pub fn encode_event(event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
     let mut fields = event.clone().into_document();
     if !event.headers().is_empty() {
         fields.insert("headers", event.headers());
@@ -17,23 +17,23 @@ pub(crate) fn encode_event(event: &EventData) -> Result<Vec<u8>, bson::error::Er
 }
 
 /// Omits the headers, because a retried operation can have different ones, such as a new trace id.
-pub(crate) fn encode_without_headers(event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
+pub fn encode_without_headers(event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
     encode_document(&event.clone().into_document())
 }
 
 /// Encodes `{ value }`, because BSON has no top-level scalars.
-pub(crate) fn encode_value(value: &Bson) -> Result<Vec<u8>, bson::error::Error> {
+pub fn encode_value(value: &Bson) -> Result<Vec<u8>, bson::error::Error> {
     encode_document(&doc! { "value": value })
 }
 
-pub(crate) fn digest(bytes: &[u8]) -> [u8; SHA256_OUTPUT_LEN] {
+pub fn digest(bytes: &[u8]) -> [u8; SHA256_OUTPUT_LEN] {
     let mut digest = [0; SHA256_OUTPUT_LEN];
     digest.copy_from_slice(aws_lc_rs::digest::digest(&SHA256, bytes).as_ref());
     digest
 }
 
 /// Returns a short digest by which instances compare their configuration.
-pub(crate) fn short_digest(text: &str) -> String {
+pub fn short_digest(text: &str) -> String {
     hex::encode(&digest(text.as_bytes())[..4])
 }
 

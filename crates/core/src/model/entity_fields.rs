@@ -18,9 +18,9 @@ pub(crate) static TOA_FIELDS: EntityFields = EntityFields {
 ///
 /// | Field | Default | Used by |
 /// | --- | --- | --- |
-/// | Identity | `_id` | [`Message::entity_id`](crate::Message::entity_id), the CloudEvents subject and the [ordering key](crate::Component::ordered) |
-/// | Version | `_version` | Entity helpers such as [`Outbox::transit`](crate::Outbox::transit) |
-/// | Deletion | `_deleted` | The `updated` and `deleted` [labels](crate::Label), and [`Outbox::terminate`](crate::Outbox::terminate) |
+/// | Identity | `_id` | [`Message::entity_id`](crate::routing::message::Message::entity_id), the CloudEvents subject and the [ordering key](crate::routing::component::Component::ordered) |
+/// | Version | `_version` | Entity helpers such as `Outbox::transit` |
+/// | Deletion | `_deleted` | The `updated` and `deleted` [labels](crate::routing::label::Label), and `Outbox::terminate` |
 ///
 /// The entity helpers store and look up entities by `_id`, whatever the identity field is. If an
 /// entity lacks that field, their events carry its `_id` under that name instead.
@@ -37,8 +37,10 @@ pub(crate) static TOA_FIELDS: EntityFields = EntityFields {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntityFields {
     pub(crate) id: Cow<'static, str>,
-    pub(crate) version: Cow<'static, str>,
-    pub(crate) deleted: Cow<'static, str>,
+    #[doc(hidden)]
+    pub version: Cow<'static, str>,
+    #[doc(hidden)]
+    pub deleted: Cow<'static, str>,
 }
 
 impl Default for EntityFields {
@@ -56,14 +58,15 @@ impl fmt::Display for EntityFields {
 
 impl EntityFields {
     /// The rule that [`is_valid`](Self::is_valid) checks, for error messages.
-    pub(crate) const EXPECTED: &str = "three different top-level field names (identity, version \
+    #[doc(hidden)]
+    pub const EXPECTED: &str = "three different top-level field names (identity, version \
         and deletion) such as \"id VERSION DELETED\", of which only the first may be _id";
 
     /// Creates a set of names.
     ///
     /// They must be three different top-level fields without whitespace, `.` or `$`, and only `id`
     /// may be `_id`. Otherwise, opening the outbox fails with
-    /// [`Error::Component`](crate::Error::Component).
+    /// [`Error::Component`](crate::error::Error::Component).
     pub fn new(
         id: impl Into<Cow<'static, str>>,
         version: impl Into<Cow<'static, str>>,
@@ -88,7 +91,8 @@ impl EntityFields {
     }
 
     /// Parses the [`Display`](fmt::Display) format. Returns `None` if the names are invalid.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    #[doc(hidden)]
+    pub fn parse(text: &str) -> Option<Self> {
         let names: Vec<String> = text
             .replace(',', " ")
             .split_whitespace()
@@ -114,7 +118,8 @@ impl EntityFields {
 
     /// Converts a stored entity to its form in an event, by renaming `_id` to the identity field
     /// unless the entity already has that field.
-    pub(crate) fn rename_id(&self, entity: Document) -> Document {
+    #[doc(hidden)]
+    pub fn rename_id(&self, entity: Document) -> Document {
         if entity.contains_key(&*self.id) {
             return entity;
         }

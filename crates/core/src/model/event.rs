@@ -1,6 +1,6 @@
 //! Decoded events: an entity change, or a named payload.
 
-pub(crate) mod source_record;
+pub mod source_record;
 
 use bson::{Bson, Document, doc};
 
@@ -10,7 +10,7 @@ use bson::{Bson, Document, doc};
 pub struct Change {
     /// The complete entity before the change, or `None` if it was just created.
     pub origin: Option<Document>,
-    /// The entity after the change, including its [version](crate::EntityFields).
+    /// The entity after the change, including its [version](crate::model::entity_fields::EntityFields).
     pub state: Document,
     /// Extra data that the operation attached to the event. Not stored in the entity.
     pub trailers: Bson,
@@ -21,7 +21,8 @@ pub struct Change {
 }
 
 impl Change {
-    pub(crate) fn created(state: Document) -> Self {
+    #[doc(hidden)]
+    pub fn created(state: Document) -> Self {
         Self {
             origin: None,
             state,
@@ -31,7 +32,8 @@ impl Change {
         }
     }
 
-    pub(crate) fn changed(origin: Document, state: Document) -> Self {
+    #[doc(hidden)]
+    pub fn changed(origin: Document, state: Document) -> Self {
         Self {
             origin: Some(origin),
             ..Self::created(state)
@@ -40,27 +42,27 @@ impl Change {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct NamedEvent {
+pub struct NamedEvent {
     /// Used as the message's label.
-    pub(crate) name: String,
-    pub(crate) payload: Bson,
+    pub name: String,
+    pub payload: Bson,
     /// Set if the payload is opaque bytes. It is then a [`Bson::Binary`].
-    pub(crate) content_type: Option<String>,
+    pub content_type: Option<String>,
     /// The id of the related entity, or null.
-    pub(crate) key: Bson,
-    pub(crate) headers: Document,
+    pub key: Bson,
+    pub headers: Document,
 }
 
 /// In characters. Leaves room for the component prefix in an exchange name.
-pub(crate) const MAX_NAME_LEN: usize = 128;
+pub const MAX_NAME_LEN: usize = 128;
 
 /// The characters that [`event_name_error`] refuses, for the databases to refuse them too.
-pub(crate) const NOT_IN_NAME: &str = "*/ \t\n\u{b}\u{c}\r\u{85}\u{a0}\u{1680}\u{2000}\u{2001}\
+pub const NOT_IN_NAME: &str = "*/ \t\n\u{b}\u{c}\r\u{85}\u{a0}\u{1680}\u{2000}\u{2001}\
     \u{2002}\u{2003}\u{2004}\u{2005}\u{2006}\u{2007}\u{2008}\u{2009}\u{200a}\u{2028}\u{2029}\
     \u{202f}\u{205f}\u{3000}";
 
 /// Returns why `name` is not a valid event name, if it is not.
-pub(crate) fn event_name_error(name: &str) -> Option<&'static str> {
+pub fn event_name_error(name: &str) -> Option<&'static str> {
     if name.is_empty() {
         Some("it is empty")
     } else if name.contains(char::is_whitespace) {
@@ -77,7 +79,7 @@ pub(crate) fn event_name_error(name: &str) -> Option<&'static str> {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum EventData {
+pub enum EventData {
     Change(Change),
     Named(NamedEvent),
 }
@@ -88,7 +90,7 @@ pub(crate) const EVENT_FIELDS: [&str; 7] = [
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum EventKind {
+pub enum EventKind {
     Change,
     Named,
 }
@@ -107,7 +109,7 @@ impl EventData {
         }
     }
 
-    pub(crate) fn headers_mut(&mut self) -> &mut Document {
+    pub fn headers_mut(&mut self) -> &mut Document {
         match self {
             Self::Change(change) => &mut change.headers,
             Self::Named(named) => &mut named.headers,

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::row::Date;
 
 /// Converts to relaxed Extended JSON. Unlike the driver, always writes dates with milliseconds.
-pub(crate) fn relaxed(value: Bson) -> Value {
+pub fn relaxed(value: Bson) -> Value {
     match value {
         Bson::Document(document) => {
             let fields = document.into_iter();

@@ -11,13 +11,22 @@ use serde::{Serialize, Serializer};
 use super::row::Date;
 
 /// The error of a dead letter of an abandoned handler, if it was never attempted.
-pub(crate) const ABANDONED: &str = "no instance ran the handler for its grace period";
+pub const ABANDONED: &str = "no instance ran the handler for its grace period";
+
+/// Separates a reason from the excerpt of the destination's response that ends it.
+pub const EXCERPT_PREFIX: &str = "; response:";
+
+/// Returns `reason` without the excerpt of a response, which may echo the payload.
+pub fn without_excerpt(reason: &str) -> &str {
+    let parts = reason.split_once(EXCERPT_PREFIX);
+    parts.map_or(reason, |(reason, _)| reason)
+}
 
 /// Why the relay failed before it sent a message. This says nothing about the destination.
 ///
 /// Rows, cursors and health reports store it in a `fault` field, next to the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Fault {
+pub enum Fault {
     /// A template, filter or other expression fails on the event, or yields an unusable value.
     Configuration,
     /// The row cannot be decoded.
@@ -37,7 +46,7 @@ impl Fault {
     ];
 
     /// Returns the stored form.
-    pub(crate) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Configuration => "configuration",
             Self::Row => "row",
@@ -47,7 +56,7 @@ impl Fault {
     }
 
     /// Reads the stored form.
-    pub(crate) fn parse(name: &str) -> Option<Self> {
+    pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|fault| fault.as_str() == name)
     }
 }
@@ -67,14 +76,17 @@ impl Fault {
 pub struct Reason {
     text: Arc<str>,
     /// Only the relay sets this, so no response of a destination can pass for a fault.
-    pub(crate) fault: Option<Fault>,
+    #[doc(hidden)]
+    pub fault: Option<Fault>,
     /// Marks a rejection that the sink infers from a general status such as HTTP 400, whose cause
     /// may also be the destination's configuration. The retry policy decides whether it is final.
-    pub(crate) is_inferred: bool,
+    #[doc(hidden)]
+    pub is_inferred: bool,
 }
 
 impl Reason {
-    pub(crate) fn new(text: impl Into<Arc<str>>, fault: Option<Fault>) -> Self {
+    #[doc(hidden)]
+    pub fn new(text: impl Into<Arc<str>>, fault: Option<Fault>) -> Self {
         Self {
             text: text.into(),
             fault,
@@ -83,13 +95,15 @@ impl Reason {
     }
 
     /// Returns the reason for a message that the configuration cannot produce.
-    pub(crate) fn unbuildable(problem: impl Display) -> Self {
+    #[doc(hidden)]
+    pub fn unbuildable(problem: impl Display) -> Self {
         let text = format!("cannot build the message: {problem}");
         Self::new(text, Some(Fault::Configuration))
     }
 
     /// Returns the reason for a row that cannot be decoded.
-    pub(crate) fn unreadable(problem: impl Display) -> Self {
+    #[doc(hidden)]
+    pub fn unreadable(problem: impl Display) -> Self {
         Self::new(
             format!("the row is unreadable: {problem}"),
             Some(Fault::Row),
@@ -97,24 +111,28 @@ impl Reason {
     }
 
     /// Returns the reason for a delivery to an abandoned handler that was never attempted.
-    pub(crate) fn abandoned() -> Self {
+    #[doc(hidden)]
+    pub fn abandoned() -> Self {
         Self::new(ABANDONED, Some(Fault::Abandoned))
     }
 
     /// Returns the reason for a delivery that an ordered sink's cursor has left to the pump. It
     /// lasts only if the pump cannot read the row either.
-    pub(crate) fn passed_over() -> Self {
+    #[doc(hidden)]
+    pub fn passed_over() -> Self {
         let text = "passed over in commit order, probably as unreadable";
         Self::new(text, Some(Fault::PassedOver))
     }
 
     /// Returns the same failure in other words, such as with added context.
-    pub(crate) fn with_text(&self, text: impl Into<Arc<str>>) -> Self {
+    #[doc(hidden)]
+    pub fn with_text(&self, text: impl Into<Arc<str>>) -> Self {
         Self::new(text, self.fault)
     }
 
     /// Returns the stored form of the fault.
-    pub(crate) fn fault_name(&self) -> Option<&'static str> {
+    #[doc(hidden)]
+    pub fn fault_name(&self) -> Option<&'static str> {
         self.fault.map(Fault::as_str)
     }
 }
@@ -157,26 +175,26 @@ impl Serialize for Reason {
 /// Only first attempts count, because a failed retry may be due to a poison message. So neither
 /// retries nor the passing of time change a streak.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Streak {
+pub struct Streak {
     /// Whether a delivery precedes the failures.
-    pub(crate) has_delivered: bool,
+    pub has_delivered: bool,
     /// At most [`Self::OUTAGE`].
-    pub(crate) failures: u32,
+    pub failures: u32,
     /// When the first of them failed.
-    pub(crate) since: Option<Date>,
+    pub since: Option<Date>,
 }
 
 impl Streak {
     /// This many failures in a row indicate an outage.
-    pub(crate) const OUTAGE: u32 = 5;
+    pub const OUTAGE: u32 = 5;
 
-    pub(crate) const DELIVERED: Self = Self {
+    pub const DELIVERED: Self = Self {
         has_delivered: true,
         failures: 0,
         since: None,
     };
 
-    pub(crate) fn failed(at: Date) -> Self {
+    pub fn failed(at: Date) -> Self {
         Self {
             has_delivered: false,
             failures: 1,
@@ -185,7 +203,7 @@ impl Streak {
     }
 
     /// Returns the streak after the `later` results.
-    pub(crate) fn then(self, later: Self) -> Self {
+    pub fn then(self, later: Self) -> Self {
         if later.has_delivered {
             return later;
         }

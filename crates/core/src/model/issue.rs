@@ -13,27 +13,38 @@ use crate::telemetry::log::Escaped;
 /// texts can quote event data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Issue {
-    pub(crate) kind: IssueKind,
-    pub(crate) severity: Severity,
+    #[doc(hidden)]
+    pub kind: IssueKind,
+    #[doc(hidden)]
+    pub severity: Severity,
     /// What the issue is about, as shown to the operator.
-    pub(crate) subject: String,
+    #[doc(hidden)]
+    pub subject: String,
     /// The affected sink. Without an `outbox`, it is affected in every outbox.
-    pub(crate) sink: Option<String>,
+    #[doc(hidden)]
+    pub sink: Option<String>,
     /// The sink whose destination this process has probed. Its state is unaffected, because a relay
     /// may have other credentials or another network.
     #[serde(skip)]
-    pub(crate) probed_sink: Option<String>,
+    #[doc(hidden)]
+    pub probed_sink: Option<String>,
     /// The affected outbox. Without a `sink`, all of its sinks are affected.
-    pub(crate) outbox: Option<String>,
+    #[doc(hidden)]
+    pub outbox: Option<String>,
     /// The affected part of the sink, such as an exchange, if the remedy applies only to that.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) partition: Option<String>,
-    pub(crate) cause: String,
+    #[doc(hidden)]
+    pub partition: Option<String>,
+    #[doc(hidden)]
+    pub cause: String,
     /// The fault of the failure that `cause` quotes.
     #[serde(skip)]
-    pub(crate) fault: Option<Fault>,
-    pub(crate) remedy: String,
-    pub(crate) since: Option<Date>,
+    #[doc(hidden)]
+    pub fault: Option<Fault>,
+    #[doc(hidden)]
+    pub remedy: String,
+    #[doc(hidden)]
+    pub since: Option<Date>,
 }
 
 /// How urgent an [`Issue`] is, from least to most.
@@ -52,7 +63,7 @@ pub enum Severity {
 /// The class of an [`Issue`]. Its name is stable, and appears in JSON and in metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum IssueKind {
+pub enum IssueKind {
     // Sinks.
     Paused,
     /// The whole sink cannot send.
@@ -157,7 +168,8 @@ pub enum SinkState {
 
 impl SinkState {
     /// The states of a sink that has an outbox.
-    pub(crate) const OF_OUTBOX: [Self; 5] = [
+    #[doc(hidden)]
+    pub const OF_OUTBOX: [Self; 5] = [
         Self::Healthy,
         Self::Lagging,
         Self::Degraded,
@@ -193,7 +205,8 @@ impl Issue {
     }
 
     /// Creates an issue that affects no sink.
-    pub(crate) fn new(
+    #[doc(hidden)]
+    pub fn new(
         kind: IssueKind,
         severity: Severity,
         subject: impl Into<String>,
@@ -216,7 +229,8 @@ impl Issue {
     }
 
     /// Returns `true` if the issue affects `sink` in `outbox`.
-    pub(crate) fn affects(&self, sink: &str, outbox: Option<&str>) -> bool {
+    #[doc(hidden)]
+    pub fn affects(&self, sink: &str, outbox: Option<&str>) -> bool {
         let own_sink = self.sink.as_deref();
         let own_outbox = self.outbox.as_deref();
         (own_sink.is_some() || own_outbox.is_some())
@@ -225,7 +239,8 @@ impl Issue {
     }
 
     /// Returns `true` if the issue can be why outstanding rows wait.
-    pub(crate) fn may_delay_rows(&self) -> bool {
+    #[doc(hidden)]
+    pub fn may_delay_rows(&self) -> bool {
         use IssueKind::*;
         let is_about_past = matches!(
             self.kind,
@@ -243,7 +258,8 @@ impl Issue {
 
     /// Ranks the issue for an operator. A sink that is down counts as an error, although the
     /// relay itself is in order.
-    pub(crate) fn urgency(&self) -> (Severity, SinkState) {
+    #[doc(hidden)]
+    pub fn urgency(&self) -> (Severity, SinkState) {
         match self.state() {
             SinkState::Down => (Severity::Error, SinkState::Down),
             state => (self.severity, state),
@@ -251,7 +267,8 @@ impl Issue {
     }
 
     /// Returns the state that this issue causes in the sinks that it affects.
-    pub(crate) fn state(&self) -> SinkState {
+    #[doc(hidden)]
+    pub fn state(&self) -> SinkState {
         use IssueKind::*;
         if self.severity == Severity::Note {
             return SinkState::Healthy;

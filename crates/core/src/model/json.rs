@@ -1,6 +1,6 @@
 //! The plain JSON of SQL payloads and headers, in which keys such as `$date` have no meaning.
 
-pub(crate) mod exact;
+pub mod exact;
 
 use std::{fmt, ops::Range};
 
@@ -10,12 +10,12 @@ use serde::de::{Deserialize, DeserializeSeed, Deserializer, Error, MapAccess, Se
 const NULL_IN_KEY: &str = "a key contains a null character";
 
 /// Fails if [`parse`] would fail.
-pub(crate) fn validate(json: &str) -> serde_json::Result<()> {
+pub fn validate(json: &str) -> serde_json::Result<()> {
     serde_json::from_str(json).map(|ValidValue { .. }| ())
 }
 
 /// Converts JSON to BSON without rounding. See [`parse_number`].
-pub(crate) fn parse(json: &[u8]) -> serde_json::Result<RawBson> {
+pub fn parse(json: &[u8]) -> serde_json::Result<RawBson> {
     let mut input = serde_json::Deserializer::from_slice(json);
     let value = BsonSeed(json).deserialize(&mut input)?;
     input.end()?;
@@ -23,7 +23,7 @@ pub(crate) fn parse(json: &[u8]) -> serde_json::Result<RawBson> {
 }
 
 /// Removes the whitespace between the tokens of valid JSON, so that it fits on one line.
-pub(crate) fn minify(json: &mut Vec<u8>) {
+pub fn minify(json: &mut Vec<u8>) {
     // The first bytes usually give formatted JSON away.
     let head = json.get(..32).unwrap_or_default();
     if !may_have_whitespace(head) && !may_have_whitespace(json) {

@@ -9,19 +9,19 @@ pub const LANES: u8 = 128;
 
 /// An instance's share of the lanes: those where `lane % count == index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Slot {
+pub struct Slot {
     index: u8,
     count: u8,
 }
 
 impl Slot {
     /// Creates slot `index` of `count`. Returns `None` unless `index < count <= 128`.
-    pub(crate) fn new(index: u8, count: u8) -> Option<Self> {
+    pub fn new(index: u8, count: u8) -> Option<Self> {
         (index < count && count <= LANES).then_some(Self { index, count })
     }
 
     /// Returns `true` if this slot owns `lane`.
-    pub(crate) fn owns(self, lane: u8) -> bool {
+    pub fn owns(self, lane: u8) -> bool {
         lane < LANES && lane % self.count == self.index
     }
 }

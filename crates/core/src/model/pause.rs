@@ -11,7 +11,7 @@ const MAX_CIRCUIT_LEN: usize = 128;
 
 /// This instance's view of whether a sink is paused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PauseState {
+pub enum PauseState {
     Running,
     /// The destination requested a pause, which is not stored in the registry yet.
     Requested(Pause),
@@ -28,14 +28,33 @@ pub struct Pause {
     pub circuit: String,
     /// A single line from the operator or the relay, never from the destination.
     pub reason: String,
-    pub(crate) since: Date,
+    #[doc(hidden)]
+    pub since: Date,
     /// The delay that the destination requested.
-    pub(crate) retry_after_seconds: Option<u64>,
+    #[doc(hidden)]
+    pub retry_after_seconds: Option<u64>,
 }
 
 impl Pause {
+    /// Restores a pause from its stored fields.
+    #[doc(hidden)]
+    pub fn stored(
+        circuit: String,
+        reason: String,
+        since: Date,
+        retry_after_seconds: Option<u64>,
+    ) -> Self {
+        Self {
+            circuit,
+            reason,
+            since,
+            retry_after_seconds,
+        }
+    }
+
     /// Returns the command that ends this pause of `sink`.
-    pub(crate) fn resume_command(&self, sink: &str) -> CliCommand {
+    #[doc(hidden)]
+    pub fn resume_command(&self, sink: &str) -> CliCommand {
         CliCommand::new("sinks resume")
             .arg(sink)
             .option("--circuit", &self.circuit)
@@ -46,11 +65,8 @@ impl Pause {
         self.since.into()
     }
 
-    pub(crate) fn new(
-        circuit: Option<String>,
-        reason: String,
-        retry_after: Option<Duration>,
-    ) -> Self {
+    #[doc(hidden)]
+    pub fn new(circuit: Option<String>, reason: String, retry_after: Option<Duration>) -> Self {
         let circuit = circuit.filter(|id| is_valid_circuit(id));
         Self {
             circuit: circuit.unwrap_or_else(|| Uuid::now_v7().simple().to_string()),
@@ -63,19 +79,19 @@ impl Pause {
 
 /// Identifies a request for a *canary*: the one message that a paused sink may send.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct CanaryId(pub(crate) String);
+pub struct CanaryId(pub String);
 
 /// The message that a relay has chosen as the canary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct CanaryMessage {
-    pub(crate) outbox: String,
-    pub(crate) row: String,
+pub struct CanaryMessage {
+    pub outbox: String,
+    pub row: String,
     /// The label or event name. Empty if the row is unreadable.
-    pub(crate) label: String,
+    pub label: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum CanaryState {
+pub enum CanaryState {
     /// No relay has claimed the request yet.
     Requested,
     Sending(CanaryMessage),
@@ -86,7 +102,7 @@ pub(crate) enum CanaryState {
     },
 }
 
-pub(crate) fn is_valid_circuit(id: &str) -> bool {
+pub fn is_valid_circuit(id: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
     (1..=MAX_CIRCUIT_LEN).contains(&id.len()) && id.chars().all(is_allowed)
 }

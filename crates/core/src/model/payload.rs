@@ -12,7 +12,7 @@ const MAX_CONTENT_TYPE_LEN: usize = 255;
 
 /// A validated payload. It owns its buffer, because a slice would pin the driver's whole batch.
 #[derive(Clone, Debug)]
-pub(crate) enum Payload {
+pub enum Payload {
     /// JSON without whitespace between its tokens.
     Json(Bytes),
     /// A whole `event` document, because a label can publish any part of a change.
@@ -23,7 +23,7 @@ pub(crate) enum Payload {
 
 impl Payload {
     /// Validates and minifies `text` in its own buffer. The error describes the problem.
-    pub(crate) fn json(text: String) -> Result<Self, String> {
+    pub fn json(text: String) -> Result<Self, String> {
         json::validate(&text).map_err(|error| format!("payload is unsupported JSON: {error}"))?;
         let mut bytes = text.into_bytes();
         json::minify(&mut bytes);
@@ -31,7 +31,7 @@ impl Payload {
     }
 
     /// Returns a JSON payload if `text` is valid as one, and otherwise a binary payload.
-    pub(crate) fn json_or_text(mut text: Vec<u8>) -> Self {
+    pub fn json_or_text(mut text: Vec<u8>) -> Self {
         if str::from_utf8(&text).is_ok_and(|text| json::validate(text).is_ok()) {
             json::minify(&mut text);
             return Self::Json(to_shared(text));
@@ -43,7 +43,7 @@ impl Payload {
     }
 
     /// Fails if the content type is invalid.
-    pub(crate) fn binary(content_type: &str, data: Vec<u8>) -> Result<Self, String> {
+    pub fn binary(content_type: &str, data: Vec<u8>) -> Result<Self, String> {
         check_content_type(content_type)?;
         Ok(Self::Binary {
             content_type: content_type.into(),
@@ -52,7 +52,7 @@ impl Payload {
     }
 
     /// Returns the content type of a binary payload.
-    pub(crate) fn content_type(&self) -> Option<&str> {
+    pub fn content_type(&self) -> Option<&str> {
         match self {
             Self::Binary { content_type, .. } => Some(content_type),
             Self::Json(_) | Self::Bson(_) => None,
@@ -68,7 +68,7 @@ impl Payload {
 }
 
 /// Releases spare capacity, which the memory bound would not count.
-pub(crate) fn to_shared(bytes: Vec<u8>) -> Bytes {
+pub fn to_shared(bytes: Vec<u8>) -> Bytes {
     bytes.into_boxed_slice().into()
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn is_sendable(content_type: &str) -> bool {
 }
 
 /// Fails unless `content_type` is [sendable](is_sendable) and has a subtype.
-pub(crate) fn check_content_type(content_type: &str) -> Result<(), String> {
+pub fn check_content_type(content_type: &str) -> Result<(), String> {
     if is_sendable(content_type) && content_type.contains('/') {
         return Ok(());
     }

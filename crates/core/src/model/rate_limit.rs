@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-pub(crate) const MAX_WINDOW: Duration = Duration::from_hours(24);
+pub const MAX_WINDOW: Duration = Duration::from_hours(24);
 
 /// Limits how fast each instance sends to a sink, within any window of the given length.
 ///
@@ -51,14 +51,15 @@ impl RateLimit {
         Self { bytes, ..self }
     }
 
-    pub(crate) fn max_bytes(&self) -> usize {
+    #[doc(hidden)]
+    pub fn max_bytes(&self) -> usize {
         usize::try_from(self.bytes).unwrap_or(usize::MAX)
     }
 }
 
 /// Tracks the requests in the current window. Callers must pass a monotonic `now`.
 #[derive(Clone, Debug)]
-pub(crate) struct SlidingWindow {
+pub struct SlidingWindow {
     limit: RateLimit,
     /// Expiry time and size of each request, oldest first.
     sent: VecDeque<(Instant, u64)>,
@@ -67,7 +68,7 @@ pub(crate) struct SlidingWindow {
 }
 
 impl SlidingWindow {
-    pub(crate) fn new(limit: RateLimit) -> Self {
+    pub fn new(limit: RateLimit) -> Self {
         Self {
             limit,
             sent: VecDeque::new(),
@@ -77,7 +78,7 @@ impl SlidingWindow {
 
     /// Reserves capacity for a request. If the window is full, returns when its oldest request
     /// expires, which is the earliest time to try again.
-    pub(crate) fn reserve(&mut self, now: Instant, bytes: u64) -> Result<(), Instant> {
+    pub fn reserve(&mut self, now: Instant, bytes: u64) -> Result<(), Instant> {
         while let Some(&(expires_at, size)) = self.sent.front()
             && expires_at <= now
         {

@@ -4,7 +4,9 @@
 //! it costs more than the rest of a delivery. The relay therefore keeps events raw, and decodes
 //! them only for user code and CEL expressions.
 
-pub(crate) mod fields;
+pub mod fields;
+#[cfg(any(test, feature = "test-util"))]
+mod fixtures;
 
 use std::{
     borrow::Cow,
@@ -47,7 +49,7 @@ const MAX_CONVERTED_BYTES: usize = 16 << 10;
 type ToJson = fn(RawBsonRef<'_>) -> Result<Vec<u8>, BoxError>;
 
 /// A validated event. Only the fields that every delivery needs are decoded.
-pub(crate) struct RawEvent {
+pub struct RawEvent {
     /// `None` for an entity change.
     name: Option<Arc<str>>,
     payload: Payload,
@@ -65,14 +67,14 @@ pub(crate) struct RawEvent {
 }
 
 /// Dereferences to the decoded event, decoding it on first use.
-pub(crate) struct Decoded<'a> {
+pub struct Decoded<'a> {
     raw: &'a RawEvent,
     event: Arc<OnceLock<EventData>>,
 }
 
 impl RawEvent {
     /// Encodes `event`. Fails on data that BSON cannot represent, such as a NUL in a key.
-    pub(crate) fn encode(event: &EventData) -> Result<Self, BsonError> {
+    pub fn encode(event: &EventData) -> Result<Self, BsonError> {
         let headers = RawDocumentBuf::try_from(event.headers())?;
 
         match event {
@@ -104,7 +106,7 @@ impl RawEvent {
     ///
     /// Parsing BSON is most of the cost of both validating and encoding a payload, and most sinks
     /// send JSON. So a document is validated by converting it with `to_json`, and that is kept.
-    pub(crate) fn parse(
+    pub fn parse(
         event: &RawDocument,
         headers: Option<&RawDocument>,
         to_json: ToJson,
@@ -147,7 +149,7 @@ impl RawEvent {
     }
 
     /// Validates a named event whose headers are JSON. The error describes the problem.
-    pub(crate) fn named(
+    pub fn named(
         name: &str,
         key: Option<&str>,
         payload: Payload,
@@ -209,7 +211,7 @@ impl RawEvent {
     }
 
     /// Lets `restore` rewrite the headers and the payload of an event that was just read.
-    pub(crate) fn restore_source(
+    pub fn restore_source(
         &mut self,
         restore: impl FnOnce(&mut Document, &mut Payload) -> Option<SourceRecord>,
     ) {
@@ -218,11 +220,11 @@ impl RawEvent {
     }
 
     /// Returns `None` unless `init --from` has copied the event.
-    pub(crate) fn source(&self) -> Option<&SourceRecord> {
+    pub fn source(&self) -> Option<&SourceRecord> {
         self.source.as_deref()
     }
 
-    pub(crate) fn kind(&self) -> EventKind {
+    pub fn kind(&self) -> EventKind {
         match self.name {
             None => EventKind::Change,
             Some(_) => EventKind::Named,
@@ -230,17 +232,17 @@ impl RawEvent {
     }
 
     /// Returns the name of a named event, or `None` for an entity change.
-    pub(crate) fn name(&self) -> Option<&str> {
+    pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
     }
 
     /// Like [`name`](Self::name), for a caller that keeps it.
-    pub(crate) fn shared_name(&self) -> Option<&Arc<str>> {
+    pub fn shared_name(&self) -> Option<&Arc<str>> {
         self.name.as_ref()
     }
 
     /// Returns the identity of the changed entity or the key of a named event, or null.
-    pub(crate) fn entity_id(&self, names: &EntityFields) -> Bson {
+    pub fn entity_id(&self, names: &EntityFields) -> Bson {
         let id = match self.change_field("state") {
             Some(state) => get(state, &names.of(state).id),
             None => self.key(),
@@ -249,12 +251,12 @@ impl RawEvent {
         Bson::try_from(id).unwrap_or_default()
     }
 
-    pub(crate) fn headers(&self) -> &Document {
+    pub fn headers(&self) -> &Document {
         &self.headers
     }
 
     /// Returns the approximate memory use in bytes.
-    pub(crate) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         self.size
     }
 
@@ -280,7 +282,7 @@ impl RawEvent {
         }
     }
 
-    pub(crate) fn payload(&self) -> &Payload {
+    pub fn payload(&self) -> &Payload {
         &self.payload
     }
 
@@ -293,7 +295,7 @@ impl RawEvent {
     }
 
     /// Returns the event as the `event` document of a MongoDB row.
-    pub(crate) fn fields(&self) -> Cow<'_, RawDocument> {
+    pub fn fields(&self) -> Cow<'_, RawDocument> {
         match &self.payload {
             Payload::Bson(fields) => Cow::Borrowed(fields),
             Payload::Json(_) | Payload::Binary { .. } => Cow::Owned(self.to_document()),
@@ -315,7 +317,7 @@ impl RawEvent {
     }
 
     /// Decodes the default payload.
-    pub(crate) fn payload_value(&self) -> Bson {
+    pub fn payload_value(&self) -> Bson {
         // The conversion cannot fail, because the event was validated.
         self.with_bson_payload(|payload| Bson::try_from(payload).unwrap_or_default())
     }
@@ -367,7 +369,7 @@ impl RawEvent {
 
     /// Returns a handle to the decoded event. Handles that exist at the same time share one copy,
     /// which is freed with the last of them.
-    pub(crate) fn decoded(&self) -> Decoded<'_> {
+    pub fn decoded(&self) -> Decoded<'_> {
         let mut shared = lock(&self.shared);
         let event = shared.upgrade().unwrap_or_default();
         *shared = Arc::downgrade(&event);
@@ -518,7 +520,7 @@ fn invalid_bson(error: impl fmt::Display) -> String {
 }
 
 /// Fails if decoding `value` would fail. The server limits the depth of the recursion.
-pub(crate) fn validate(value: RawBsonRef<'_>) -> Result<(), BsonError> {
+pub fn validate(value: RawBsonRef<'_>) -> Result<(), BsonError> {
     let document = match value {
         RawBsonRef::Array(values) => {
             return values.into_iter().try_for_each(|item| validate(item?));

@@ -7,7 +7,7 @@ use crate::{
     util::clock::{format_duration, parse_duration},
 };
 
-/// How long published rows are kept. See [`Settings::retention`](crate::Settings::retention).
+/// How long published rows are kept. See [`Settings::retention`](crate::settings::Settings::retention).
 ///
 /// ```
 /// # use std::time::Duration;
@@ -35,7 +35,17 @@ pub(crate) const EXPECTED: &str =
     "`forever`, or a duration such as \"7d\" in whole seconds from 1s to 2147483647s";
 
 impl Retention {
-    pub(crate) fn is_valid(self) -> bool {
+    /// Returns `None` if rows are kept forever.
+    #[doc(hidden)]
+    pub fn period(self) -> Option<Duration> {
+        match self {
+            Self::For(period) => Some(period),
+            Self::Forever => None,
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn is_valid(self) -> bool {
         match self {
             Self::For(duration) => {
                 duration.subsec_nanos() == 0 && (1..=MAX_SECONDS).contains(&duration.as_secs())
@@ -45,7 +55,8 @@ impl Retention {
     }
 
     /// Formats it for a person, such as `7 days`. `Display` gives the stored form, in seconds.
-    pub(crate) fn describe(self) -> String {
+    #[doc(hidden)]
+    pub fn describe(self) -> String {
         match self {
             Self::For(duration) => format_duration(duration),
             Self::Forever => FOREVER.into(),

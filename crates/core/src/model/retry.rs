@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The most rows that an operator can send again without an approval.
-pub(crate) const APPROVAL_THRESHOLD: u64 = 100;
+pub const APPROVAL_THRESHOLD: u64 = 100;
 
 const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(300);
@@ -17,8 +17,8 @@ const WEBHOOK_DELAY_MINUTES: [u64; 7] = [1, 5, 30, 2 * 60, 6 * 60, 12 * 60, 24 *
 /// When a failed message is retried, and when it becomes a dead letter.
 ///
 /// Only a failure of the individual message counts as an attempt, not a failed batch or an
-/// [unavailable](crate::BatchError::Unavailable) destination. A
-/// [rejected](crate::Outcome::Reject) message is dead-lettered immediately, except as described for
+/// [unavailable](crate::sink::BatchError::Unavailable) destination. A
+/// [rejected](crate::sink::Outcome::Reject) message is dead-lettered immediately, except as described for
 /// [`forever`](Self::forever) and [`webhook`](Self::webhook). A dead letter stays in the outbox
 /// until it is replayed or discarded.
 ///
@@ -45,7 +45,7 @@ enum Strategy {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RetryDecision {
+pub enum RetryDecision {
     Retry(Duration),
     Dead,
 }
@@ -113,27 +113,32 @@ impl RetryPolicy {
         self
     }
 
-    pub(crate) fn dead_letters(&self) -> bool {
+    #[doc(hidden)]
+    pub fn dead_letters(&self) -> bool {
         self.strategy != Strategy::Forever
     }
 
     /// Returns the number of attempts after which a message is dead-lettered, if it ever is.
-    pub(crate) fn attempt_limit(&self) -> Option<u32> {
+    #[doc(hidden)]
+    pub fn attempt_limit(&self) -> Option<u32> {
         self.dead_letters().then_some(self.max_attempts)
     }
 
-    pub(crate) fn retention(&self) -> Option<Duration> {
+    #[doc(hidden)]
+    pub fn retention(&self) -> Option<Duration> {
         self.retention
     }
 
     /// Returns `true` if an [inferred](super::failure::Reason::is_inferred) rejection counts as an
     /// ordinary failure.
-    pub(crate) fn retries_inferred_rejections(&self) -> bool {
+    #[doc(hidden)]
+    pub fn retries_inferred_rejections(&self) -> bool {
         self.retries_inferred_rejections
     }
 
     /// `attempts` includes the one that just failed.
-    pub(crate) fn after_failure(&self, attempts: u32) -> RetryDecision {
+    #[doc(hidden)]
+    pub fn after_failure(&self, attempts: u32) -> RetryDecision {
         if self.dead_letters() && attempts >= self.max_attempts {
             RetryDecision::Dead
         } else {
@@ -141,14 +146,16 @@ impl RetryPolicy {
         }
     }
 
-    pub(crate) fn after_rejection(&self, attempts: u32) -> RetryDecision {
+    #[doc(hidden)]
+    pub fn after_rejection(&self, attempts: u32) -> RetryDecision {
         match &self.strategy {
             Strategy::Forever => RetryDecision::Retry(exponential(attempts, MAX_DELAY)),
             Strategy::Exponential | Strategy::Schedule(_) => RetryDecision::Dead,
         }
     }
 
-    pub(crate) fn delay(&self, attempts: u32) -> Duration {
+    #[doc(hidden)]
+    pub fn delay(&self, attempts: u32) -> Duration {
         match &self.strategy {
             Strategy::Schedule(delays) => {
                 let index = attempts.saturating_sub(1) as usize;

@@ -8,23 +8,23 @@ use super::{canonical, event::EventKind};
 
 /// Starts the label of a route for named events: `*` matches all names, and `*:<pattern>` some.
 /// The label of a change cannot contain it.
-pub(crate) const NAMED_PREFIX: &str = "*";
+pub const NAMED_PREFIX: &str = "*";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct RouteId {
-    pub(crate) sink: Arc<str>,
-    pub(crate) label: Arc<str>,
+pub struct RouteId {
+    pub sink: Arc<str>,
+    pub label: Arc<str>,
 }
 
 impl RouteId {
-    pub(crate) fn new(sink: &str, label: &str) -> Self {
+    pub fn new(sink: &str, label: &str) -> Self {
         Self {
             sink: sink.into(),
             label: label.into(),
         }
     }
 
-    pub(crate) fn kind(&self) -> EventKind {
+    pub fn kind(&self) -> EventKind {
         if self.label.starts_with(NAMED_PREFIX) {
             EventKind::Named
         } else {
@@ -33,7 +33,7 @@ impl RouteId {
     }
 
     /// Returns the route as it is displayed for a row: an event's `name` replaces the pattern.
-    pub(crate) fn for_event(&self, name: Option<&str>) -> Self {
+    pub fn for_event(&self, name: Option<&str>) -> Self {
         match (self.kind(), name) {
             (EventKind::Named, Some(name)) => Self::new(&self.sink, name),
             _ => self.clone(),
@@ -41,20 +41,20 @@ impl RouteId {
     }
 
     /// Returns a short, stable hash, by which a row records that it was routed here.
-    pub(crate) fn fingerprint(&self) -> i32 {
+    pub fn fingerprint(&self) -> i32 {
         let [a, b, c, d, ..] = canonical::digest(self.to_string().as_bytes());
         i32::from_be_bytes([a, b, c, d])
     }
 
     /// Parses `<sink>/<label>`. Sink names cannot contain a slash.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let (sink, label) = text.split_once('/')?;
         Some(Self::new(sink, label))
     }
 }
 
 /// Returns the events that a route's `label` stands for: a pattern of names, or an entity label.
-pub(crate) fn events_of(label: &str) -> &str {
+pub fn events_of(label: &str) -> &str {
     label
         .strip_prefix(NAMED_PREFIX)
         .and_then(|rest| rest.strip_prefix(':'))
@@ -62,7 +62,7 @@ pub(crate) fn events_of(label: &str) -> &str {
 }
 
 /// Removes the `unused` routes from a list that is displayed, unless that would leave none.
-pub(crate) fn retain_used(routes: &mut Vec<RouteId>, unused: &[RouteId]) {
+pub fn retain_used(routes: &mut Vec<RouteId>, unused: &[RouteId]) {
     if routes.iter().any(|route| !unused.contains(route)) {
         routes.retain(|route| !unused.contains(route));
     }

@@ -16,44 +16,44 @@ use crate::telemetry::log::Escaped;
 
 /// An event as stored in the outbox. Messages are rendered from it at delivery time.
 #[derive(Debug)]
-#[cfg_attr(test, derive(Clone, PartialEq))]
-pub(crate) struct Row {
-    pub(crate) id: RowId,
+#[cfg_attr(any(test, feature = "test-util"), derive(Clone, PartialEq))]
+pub struct Row {
+    pub id: RowId,
     /// The partition, below [`LANES`]. It selects an instance and implies no order.
-    pub(crate) lane: u8,
+    pub lane: u8,
     /// Until this time, in Unix milliseconds, only the writer may publish the row.
-    pub(crate) pending: i64,
+    pub pending: i64,
     /// Set if the writer numbered the row. Always `None` for a scheduled row.
-    pub(crate) sequence: Option<Sequence>,
+    pub sequence: Option<Sequence>,
     /// When a scheduled row is due, in Unix milliseconds. Never later than `pending`.
-    pub(crate) not_before: Option<i64>,
+    pub not_before: Option<i64>,
     /// Set by a store that does not [derive](Stamp::derive) the stamp from `pending` and `lane`.
-    pub(crate) stamp: Option<Stamp>,
-    pub(crate) event: RawEvent,
+    pub stamp: Option<Stamp>,
+    pub event: RawEvent,
     /// Whether Toa delivers and finishes the row, so that we must not modify it.
-    pub(crate) is_toa_managed: bool,
+    pub is_toa_managed: bool,
     /// The calls and events that led Toa to write the row. Toa detects cycles by them.
-    pub(crate) trail: Vec<String>,
+    pub trail: Vec<String>,
 }
 
 /// The maximum length of an ordering key, in bytes.
-pub(crate) const MAX_KEY_LEN: usize = 255;
+pub const MAX_KEY_LEN: usize = 255;
 
 /// A row's position among the rows of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Sequence {
-    pub(crate) key: Arc<str>,
+pub struct Sequence {
+    pub key: Arc<str>,
     /// Starts at 1 and increases in commit order.
-    pub(crate) number: i64,
+    pub number: i64,
 }
 
 impl Row {
     /// Returns the id's timestamp in Unix milliseconds, or `pending` if the id has none.
-    pub(crate) fn created_at(&self) -> i64 {
+    pub fn created_at(&self) -> i64 {
         self.id.timestamp_millis().unwrap_or(self.pending)
     }
 
-    pub(crate) fn to_ref(&self) -> RowRef {
+    pub fn to_ref(&self) -> RowRef {
         RowRef {
             id: self.id.clone(),
             stamp: self.stamp.or(Stamp::derive(self.pending, self.lane)),
@@ -65,16 +65,16 @@ impl Row {
 ///
 /// It is computed from fields that are set when the row is inserted, and that we never update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
-pub(crate) struct Stamp(pub(crate) i64);
+pub struct Stamp(pub i64);
 
 impl Stamp {
     /// Returns `None` if `pending` is millions of years away.
-    pub(crate) fn derive(pending: i64, lane: u8) -> Option<Self> {
+    pub fn derive(pending: i64, lane: u8) -> Option<Self> {
         Some(Self(pending.checked_mul(LANES.into())? + i64::from(lane)))
     }
 
     /// Returns the `pending` and `lane` of a derived stamp.
-    pub(crate) fn parts(self) -> (i64, i64) {
+    pub fn parts(self) -> (i64, i64) {
         let lanes = LANES.into();
         (self.0.div_euclid(lanes), self.0.rem_euclid(lanes))
     }
@@ -82,20 +82,20 @@ impl Stamp {
 
 /// Refers to a row that was read. Ids can repeat, so remember this rather than the id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
-pub(crate) struct RowRef<Id = RowId> {
-    pub(crate) id: Id,
+pub struct RowRef<Id = RowId> {
+    pub id: Id,
     /// `None` refers to any row with the id. A row that can be delivered has a stamp.
-    pub(crate) stamp: Option<Stamp>,
+    pub stamp: Option<Stamp>,
 }
 
 impl<Id: PartialEq> RowRef<Id> {
     /// Refers to whichever row has `id`, for an update that depends only on the row's own state.
-    pub(crate) fn any(id: Id) -> Self {
+    pub fn any(id: Id) -> Self {
         Self { id, stamp: None }
     }
 
     /// Returns `true` if this refers to the row that `current` was read from.
-    pub(crate) fn matches(&self, current: &Self) -> bool {
+    pub fn matches(&self, current: &Self) -> bool {
         self.id == current.id && (self.stamp.is_none() || self.stamp == current.stamp)
     }
 }
@@ -175,15 +175,15 @@ impl fmt::Display for RowId {
 /// Scheduling arithmetic uses `i64`. [`DateTime`] is only for reading and writing BSON, which
 /// includes the structs that are stored through serde.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Date(pub(crate) i64);
+pub struct Date(pub i64);
 
 impl Date {
-    pub(crate) fn now() -> Self {
+    pub fn now() -> Self {
         Self(now_millis())
     }
 
     /// Returns the time since `earlier`, or zero if that is later.
-    pub(crate) fn duration_since(self, earlier: Self) -> Duration {
+    pub fn duration_since(self, earlier: Self) -> Duration {
         let millis = self.0.saturating_sub(earlier.0);
         Duration::from_millis(millis.try_into().unwrap_or(0))
     }
@@ -191,7 +191,7 @@ impl Date {
     /// Formats as `2026-01-02T03:04:05.000Z`. The width is fixed, so text order is time order.
     ///
     /// Returns `None` outside the years 0 to 9999, which RFC 3339 cannot represent.
-    pub(crate) fn to_rfc3339(self) -> Option<String> {
+    pub fn to_rfc3339(self) -> Option<String> {
         const YEARS_0_TO_9999: RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
         if !YEARS_0_TO_9999.contains(&self.0) {
             return None;
@@ -243,10 +243,10 @@ impl Serialize for Date {
     }
 }
 
-pub(crate) fn random_lane() -> u8 {
+pub fn random_lane() -> u8 {
     rand::random_range(0..LANES)
 }
 
-pub(crate) fn now_millis() -> i64 {
+pub fn now_millis() -> i64 {
     DateTime::now().timestamp_millis()
 }

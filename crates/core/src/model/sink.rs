@@ -7,7 +7,7 @@ use super::{failure::Reason, transition::PARKED};
 /// A sink's ordering mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Order {
+pub enum Order {
     #[default]
     None,
     Key,
@@ -16,7 +16,7 @@ pub(crate) enum Order {
 }
 
 impl Order {
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::None => "none",
             Self::Key => "key",
@@ -26,7 +26,7 @@ impl Order {
     }
 
     /// Returns `true` if a cursor tracks the sink's progress.
-    pub(crate) fn has_cursor(self) -> bool {
+    pub fn has_cursor(self) -> bool {
         matches!(self, Self::Commit | Self::Audit)
     }
 
@@ -34,7 +34,7 @@ impl Order {
     ///
     /// A delivery without one belongs to the sink's cursor, and a parked one to the owner of its
     /// key. If the sink has neither, they were written under another mode and are due.
-    pub(crate) fn is_due(self, next_attempt_at: Option<i64>, now: i64) -> bool {
+    pub fn is_due(self, next_attempt_at: Option<i64>, now: i64) -> bool {
         match next_attempt_at {
             None => !self.has_cursor(),
             Some(PARKED) => self != Self::Key,
@@ -44,7 +44,7 @@ impl Order {
 }
 
 /// Returns `true` if `partition` is `destination`, or one of its routing keys.
-pub(crate) fn is_part_of(partition: &str, destination: &str) -> bool {
+pub fn is_part_of(partition: &str, destination: &str) -> bool {
     let key = partition.strip_prefix(destination);
     key.is_some_and(|key| key.is_empty() || key.starts_with('/'))
 }
@@ -52,8 +52,10 @@ pub(crate) fn is_part_of(partition: &str, destination: &str) -> bool {
 /// A problem that `status`, the console and `/readyz` show for a sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthIssue {
-    pub(crate) scope: IssueScope,
-    pub(crate) reason: Reason,
+    #[doc(hidden)]
+    pub scope: IssueScope,
+    #[doc(hidden)]
+    pub reason: Reason,
 }
 
 impl HealthIssue {
@@ -66,7 +68,8 @@ impl HealthIssue {
     }
 
     /// Creates the issue of a sink that goes on with its previous credentials.
-    pub(crate) fn credentials(reason: String) -> Self {
+    #[doc(hidden)]
+    pub fn credentials(reason: String) -> Self {
         let scope = IssueScope::Credentials;
         Self {
             scope,
@@ -78,7 +81,7 @@ impl HealthIssue {
 /// The part of a sink that a health issue affects.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum IssueScope {
+pub enum IssueScope {
     Sink,
     /// The rows of one outbox, which cannot be read for the sink.
     Outbox(String),
@@ -114,7 +117,7 @@ pub(crate) enum IssueScope {
 
 impl IssueScope {
     /// Returns the outbox that the scope is limited to.
-    pub(crate) fn outbox(&self) -> Option<&str> {
+    pub fn outbox(&self) -> Option<&str> {
         match self {
             Self::Outbox(name) | Self::Results(name) | Self::Sharding(name) => Some(name),
             Self::Maintenance(name) | Self::Unattached(name) => name.as_deref(),

@@ -10,15 +10,15 @@
 //!
 //! A new row lists no deliveries and is outstanding on every registered route. The first transition
 //! *routes* it, which requires knowing all of them. Such transitions therefore carry a registry
-//! snapshot, and match nothing once it is [`REGISTRY_MAX_AGE`] old by the server's clock. A row
-//! that another instance has completed does not match either, so the caller tells the two cases
-//! apart by its own clock.
+//! snapshot, and match nothing once that has expired by the server's clock. A row that another
+//! instance has completed does not match either, so the caller tells the two cases apart by its own
+//! clock.
 //!
 //! No transition routes a row before its `notBefore`, by the server's clock. Until then it has no
 //! delivery that could be made due.
 
-pub(crate) mod apply;
-pub(crate) mod history;
+pub mod apply;
+pub mod history;
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,21 +31,13 @@ use super::{
 };
 use history::HistoryEntry;
 
-/// How long a registry snapshot may be used to complete rows, by the server's clock.
-pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
-    // Shortened so that tests can outwait it.
-    Duration::from_millis(400)
-} else {
-    Duration::from_secs(10)
-};
-
 /// The next attempt time of a delivery that waits for an earlier row of its key. The owner of the
 /// key sends it in turn. For a sink that no longer has key order, it is due.
-pub(crate) const PARKED: i64 = i64::MAX;
+pub const PARKED: i64 = i64::MAX;
 
 /// A change to the delivery state of rows. It leaves rows that it does not match unchanged.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Transition<'a> {
+pub enum Transition<'a> {
     /// Marks new rows as delivered on every registered route. This cheap update covers the common
     /// case. Does not match a row that lists any delivery; use [`Complete`](Self::Complete) then.
     Publish { registry: &'a RegisteredRoutes },
@@ -72,8 +64,8 @@ pub(crate) enum Transition<'a> {
         to: &'a [RouteId],
     },
     /// Skips the outstanding deliveries of a removed route, keeping its dead letters. Does not
-    /// match if `read_at` is stale, because the route may have been registered again.
-    Cancel { route: &'a RouteId, read_at: i64 },
+    /// match from `expires_at` on, because the route may have been registered again.
+    Cancel { route: &'a RouteId, expires_at: i64 },
     /// Skips the sink's dead letters that are older than `before`.
     PruneDead {
         sink: &'a str,
@@ -120,15 +112,15 @@ pub(crate) enum Transition<'a> {
 
 /// Selects the deliveries that [wait](SkippedDelivery::waits_in) in one partition of a sink.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Waiting<'a> {
-    pub(crate) sink: &'a str,
-    pub(crate) partition: &'a str,
+pub struct Waiting<'a> {
+    pub sink: &'a str,
+    pub partition: &'a str,
     /// Limits them to one route.
-    pub(crate) label: Option<&'a str>,
+    pub label: Option<&'a str>,
 }
 
 impl Waiting<'_> {
-    pub(crate) fn selects(&self, entry: &SkippedDelivery) -> bool {
+    pub fn selects(&self, entry: &SkippedDelivery) -> bool {
         *entry.route.sink == *self.sink
             && entry.waits_in() == Some(self.partition)
             && self.label.is_none_or(|label| *entry.route.label == *label)
@@ -137,32 +129,32 @@ impl Waiting<'_> {
 
 /// Rows that get the same [`Transition::Complete`].
 #[derive(Debug)]
-pub(crate) struct UpdateGroup {
-    pub(crate) rows: Vec<RowRef>,
-    pub(crate) updates: Vec<(RouteId, DeliveryUpdate)>,
+pub struct UpdateGroup {
+    pub rows: Vec<RowRef>,
+    pub updates: Vec<(RouteId, DeliveryUpdate)>,
 }
 
 /// Identifies one attempt of a delivery. Later attempts compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-pub(crate) struct Attempt {
+pub struct Attempt {
     /// The number of operator replays before this attempt.
-    pub(crate) replays: u32,
+    pub replays: u32,
     /// The number of failed attempts since the last replay.
-    pub(crate) attempts: u32,
+    pub attempts: u32,
 }
 
 /// An entry of a row's `deliveries` array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct PendingDelivery {
+pub struct PendingDelivery {
     #[serde(flatten)]
-    pub(crate) route: RouteId,
+    pub route: RouteId,
     /// In Unix milliseconds. `None` if an ordered sink's cursor schedules the delivery.
     #[serde(serialize_with = "as_date")]
-    pub(crate) next_attempt_at: Option<i64>,
+    pub next_attempt_at: Option<i64>,
     #[serde(flatten)]
-    pub(crate) attempt: Attempt,
-    pub(crate) error: Option<Reason>,
+    pub attempt: Attempt,
+    pub error: Option<Reason>,
 }
 
 fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, S::Error> {
@@ -172,44 +164,44 @@ fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, 
 
 /// An entry of a row's `dead` array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct DeadDelivery {
+pub struct DeadDelivery {
     #[serde(flatten)]
-    pub(crate) route: RouteId,
+    pub route: RouteId,
     #[serde(flatten)]
-    pub(crate) attempt: Attempt,
-    pub(crate) error: Reason,
+    pub attempt: Attempt,
+    pub error: Reason,
     /// When it was dead-lettered. Distinguishes successive dead letters on the same route.
     #[serde(rename = "deadAt")]
-    pub(crate) at: Date,
+    pub at: Date,
 }
 
 /// An entry of a row's `skipped` array: a delivery that ended without reaching its destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct SkippedDelivery {
+pub struct SkippedDelivery {
     #[serde(flatten)]
-    pub(crate) route: RouteId,
-    pub(crate) replays: u32,
+    pub route: RouteId,
+    pub replays: u32,
     #[serde(rename = "reason")]
-    pub(crate) cause: SkipCause,
+    pub cause: SkipCause,
     /// Set on exactly the waiting and the abandoned deliveries, which the stores index by it. It
     /// names what had no consumer, such as an exchange, and is empty for the whole sink.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) partition: Option<String>,
+    pub partition: Option<String>,
     #[serde(rename = "skippedAt")]
-    pub(crate) at: Date,
+    pub at: Date,
 }
 
 impl SkippedDelivery {
     /// Returns the partition in which an unroutable message *waits* for a consumer. The relay sends
     /// it once there is one, and until then its row does not expire.
-    pub(crate) fn waits_in(&self) -> Option<&str> {
+    pub fn waits_in(&self) -> Option<&str> {
         let partition = self.partition.as_deref();
         partition.filter(|_| self.cause == SkipCause::Unroutable)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SkipCause {
+pub enum SkipCause {
     /// An operator discarded the delivery.
     Discarded,
     /// The dead letter outlived the sink's dead-letter retention.
@@ -232,7 +224,7 @@ pub(crate) enum SkipCause {
 
 impl SkipCause {
     /// The causes that are stored.
-    pub(crate) const ALL: [Self; 6] = [
+    pub const ALL: [Self; 6] = [
         Self::Discarded,
         Self::Expired,
         Self::Cancelled,
@@ -242,9 +234,9 @@ impl SkipCause {
     ];
 
     /// The causes of a delivery that had no consumer.
-    pub(crate) const DROPPED: [Self; 2] = [Self::Unroutable, Self::Abandoned];
+    pub const DROPPED: [Self; 2] = [Self::Unroutable, Self::Abandoned];
 
-    pub(crate) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Discarded => "discarded",
             Self::Expired => "expired",
@@ -267,7 +259,7 @@ impl Serialize for SkipCause {
 
 /// The result of a delivery attempt, to be recorded in the row.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum DeliveryUpdate {
+pub enum DeliveryUpdate {
     Delivered,
     /// The route's pattern does not select the event. Ends it like a success, without a history.
     Unselected,
@@ -314,32 +306,33 @@ pub(crate) enum DeliveryUpdate {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct RegisteredRoute {
-    pub(crate) route: RouteId,
-    pub(crate) has_cursor: bool,
+pub struct RegisteredRoute {
+    pub route: RouteId,
+    pub has_cursor: bool,
     /// Set by a row's writer on routes that it does not serve. Other instances may then deliver
     /// immediately instead of waiting until `pending`.
-    pub(crate) is_remote: bool,
+    pub is_remote: bool,
 }
 
-/// The routes registered for one outbox as of `read_at` (server time, Unix milliseconds).
+/// The routes registered for one outbox.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RegisteredRoutes {
-    pub(crate) routes: Vec<RegisteredRoute>,
+pub struct RegisteredRoutes {
+    pub routes: Vec<RegisteredRoute>,
     /// Routes that are no longer registered, but that rows may still list.
-    pub(crate) removed: Vec<RouteId>,
-    pub(crate) read_at: i64,
+    pub removed: Vec<RouteId>,
+    /// When these routes are too old to complete rows with, in Unix milliseconds of server time.
+    pub expires_at: i64,
 }
 
 impl RegisteredRoutes {
-    pub(crate) fn fingerprints(&self) -> Vec<i32> {
+    pub fn fingerprints(&self) -> Vec<i32> {
         self.routes
             .iter()
             .map(|entry| entry.route.fingerprint())
             .collect()
     }
 
-    pub(crate) fn routes_to(&self, sink: &str) -> Vec<RouteId> {
+    pub fn routes_to(&self, sink: &str) -> Vec<RouteId> {
         self.routes
             .iter()
             .map(|entry| &entry.route)
@@ -348,7 +341,7 @@ impl RegisteredRoutes {
             .collect()
     }
 
-    pub(crate) fn for_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {
+    pub fn for_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {
         for registered in &mut self.routes {
             registered.is_remote = !serves(&registered.route);
         }

@@ -4,9 +4,9 @@ use bson::Document;
 
 /// The evaluated templates of a [`Format`](super::format::Format).
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Address {
-    pub(crate) destination: String,
-    pub(crate) routing_key: Option<String>,
+pub struct Address {
+    pub destination: String,
+    pub routing_key: Option<String>,
     /// The bytes that `routing_key` encodes, if the template has yielded bytes.
     pub(super) binary_key: Option<Box<[u8]>>,
     /// `None` if the sink adds no headers.

@@ -48,7 +48,6 @@ mod budget;
 mod decimal;
 mod expression;
 mod functions;
-#[cfg(feature = "cli")]
 mod label;
 mod message;
 mod payload;
@@ -59,8 +58,7 @@ mod value;
 use bson::Bson;
 
 pub(crate) use self::message::Expression;
-#[cfg(feature = "cli")]
-pub(crate) use self::{
+pub use self::{
     label::{compile_condition, compile_payload},
     message::compile_filter,
 };
@@ -75,5 +73,5 @@ fn as_bool(value: &Bson) -> Result<bool, String> {
     }
 }
 
-#[cfg(all(test, feature = "cli"))]
+#[cfg(test)]
 mod tests;

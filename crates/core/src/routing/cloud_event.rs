@@ -25,19 +25,19 @@ const RESERVED_ATTRIBUTES: [&str; 12] = [
 ];
 
 /// Returns `<row id>.<label>`. Dots in the row id are escaped to keep the result unique.
-pub(crate) fn message_id(message: &Message) -> String {
+pub fn message_id(message: &Message) -> String {
     let row = escape(message.row_id()).replace('.', "%2E");
     format!("{row}.{}", escape(message.label()))
 }
 
 /// Returns the row id in a [`message_id`].
-pub(crate) fn row_id_of(message_id: &str) -> Option<Cow<'_, str>> {
+pub fn row_id_of(message_id: &str) -> Option<Cow<'_, str>> {
     let (row, _) = message_id.split_once('.')?;
     percent_decode_str(row).decode_utf8().ok()
 }
 
 /// Returns the CloudEvents attributes, except `data` and `datacontenttype`.
-pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Value)>, BoxError> {
+pub fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Value)>, BoxError> {
     let mut attributes = Vec::new();
     let mut add = |name, value| attributes.push((Cow::Borrowed(name), value));
 
@@ -76,7 +76,7 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
 /// Returns the message's headers with its attributes added under `prefix`, for binary content mode.
 ///
 /// An event cannot set attributes directly, but the sink's own headers can add some.
-pub(crate) fn binary_headers(message: &Message, prefix: &str) -> Result<Document, BoxError> {
+pub fn binary_headers(message: &Message, prefix: &str) -> Result<Document, BoxError> {
     // The SDKs ignore the case of header names.
     let is_forged = |name: &str| {
         name.to_ascii_lowercase().starts_with(prefix) && !message.address.sets_header(name)
@@ -115,7 +115,7 @@ fn extensions(message: &Message) -> Result<BTreeMap<String, String>, BoxError> {
     Ok(extensions)
 }
 
-pub(crate) fn delivery_kind(message: &Message) -> &'static str {
+pub fn delivery_kind(message: &Message) -> &'static str {
     if message.is_replay() {
         "replay"
     } else {
@@ -124,13 +124,13 @@ pub(crate) fn delivery_kind(message: &Message) -> &'static str {
 }
 
 /// Percent-encodes `%` and everything except visible ASCII, for use in a header value.
-pub(crate) fn escape(text: &str) -> Cow<'_, str> {
+pub fn escape(text: &str) -> Cow<'_, str> {
     const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
     utf8_percent_encode(text, RESERVED).into()
 }
 
 /// Like [`escape`], but keeps spaces and `%`, for header values that are already encoded.
-pub(crate) fn escape_controls(text: &str) -> String {
+pub fn escape_controls(text: &str) -> String {
     utf8_percent_encode(text, CONTROLS).to_string()
 }
 

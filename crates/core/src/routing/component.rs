@@ -54,16 +54,21 @@ pub struct Component {
     outbox: Option<String>,
     entity_fields: EntityFields,
     labels: Vec<Label>,
-    pub(crate) integrity: bool,
-    pub(crate) ordered: bool,
-    pub(crate) was_taken_over: bool,
-    pub(crate) redactions: Vec<Redact>,
-    pub(crate) origin: Origin,
+    #[doc(hidden)]
+    pub integrity: bool,
+    #[doc(hidden)]
+    pub ordered: bool,
+    #[doc(hidden)]
+    pub was_taken_over: bool,
+    #[doc(hidden)]
+    pub redactions: Vec<Redact>,
+    #[doc(hidden)]
+    pub origin: Origin,
 }
 
 /// How an instance knows a component.
 #[derive(Clone)]
-pub(crate) enum Origin {
+pub enum Origin {
     Declared {
         /// The source text of settings that are held only in compiled form. Part of the digest.
         expressions: String,
@@ -124,7 +129,7 @@ impl Component {
 
     /// Sets the labels for entity changes: at most 64, with unique names.
     ///
-    /// Defaults to [`Label::defaults`]. [Named events](crate::Event::named) need no label.
+    /// Defaults to [`Label::defaults`]. Named events need no label.
     pub fn labels(mut self, labels: impl IntoIterator<Item = Label>) -> Self {
         self.labels = labels.into_iter().collect();
         self
@@ -135,7 +140,7 @@ impl Component {
     /// - The entity fields become `id`, `VERSION` and `DELETED`.
     /// - The labels become Toa's `created`, `updated`, `deleted` and `sync`, and `custom_events`.
     ///   As in Toa, a deletion is also `updated`. A custom event replaces the label of its name.
-    /// - RabbitMQ sinks send [Toa's envelope](crate::Envelope::Toa), unless they have another.
+    /// - RabbitMQ sinks send [Toa's envelope](crate::routing::envelope::Envelope::Toa), unless they have another.
     /// - Rows that wait only for Toa's `events` destination are delivered and finished.
     ///
     /// `custom_events` must have a label for **every** event that the Toa component defines. Rows
@@ -158,13 +163,13 @@ impl Component {
     }
 
     /// Numbers the events of each key in commit order, which sinks with
-    /// [key order](crate::SinkOptions::key_order) need. Defaults to `false`.
+    /// [key order](crate::sink::options::SinkOptions::key_order) need. Defaults to `false`.
     ///
-    /// The key is the [`key`](crate::Event::key) of a named event, or the
+    /// The key is the `key` of a named event, or the
     /// [identity](EntityFields) of a changed entity, by default its `_id`. It must be a string of 1
     /// to 255 bytes, an ObjectId, a UUID or an integer. Otherwise, emitting fails with
     /// [`Error::Unencodable`]. Keys are compared as text, so `7` and `"7"` are the same. Events
-    /// without a key and [scheduled](crate::Event::not_before) events are not numbered.
+    /// without a key and scheduled events are not numbered.
     ///
     /// Each numbered event costs one more request, which increments the key's counter in the
     /// collection `<outbox>_keys`. Concurrent transactions on one key conflict and are retried.
@@ -232,7 +237,8 @@ impl Component {
     }
 
     /// Returns the undeclared component `id` of an outbox, or `None` if `id` has no namespace.
-    pub(crate) fn discovered(id: &str, outbox: &str) -> Option<Self> {
+    #[doc(hidden)]
+    pub fn discovered(id: &str, outbox: &str) -> Option<Self> {
         let (namespace, name) = id.split_once('.')?;
         Some(Self {
             origin: Origin::Discovered,
@@ -242,11 +248,13 @@ impl Component {
     }
 
     /// Returns `true` if the declaration determines the outbox, so that it is not looked up.
-    pub(crate) fn names_outbox(&self) -> bool {
+    #[doc(hidden)]
+    pub fn names_outbox(&self) -> bool {
         self.outbox.is_some() || self.collection.is_some()
     }
 
-    pub(crate) fn to_json(&self) -> serde_json::Value {
+    #[doc(hidden)]
+    pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "namespace": self.namespace,
             "name": self.name,
@@ -259,28 +267,34 @@ impl Component {
         })
     }
 
-    pub(crate) fn id(&self) -> String {
+    #[doc(hidden)]
+    pub fn id(&self) -> String {
         format!("{}.{}", self.namespace, self.name)
     }
 
-    pub(crate) fn table_and_name(&self) -> (String, String) {
+    #[doc(hidden)]
+    pub fn table_and_name(&self) -> (String, String) {
         (self.outbox_name(), self.id())
     }
 
-    pub(crate) fn fields(&self) -> &EntityFields {
+    #[doc(hidden)]
+    pub fn fields(&self) -> &EntityFields {
         &self.entity_fields
     }
 
-    pub(crate) fn label_names(&self) -> Vec<&str> {
+    #[doc(hidden)]
+    pub fn label_names(&self) -> Vec<&str> {
         self.labels.iter().map(Label::name).collect()
     }
 
-    pub(crate) fn entity_collection(&self) -> String {
+    #[doc(hidden)]
+    pub fn entity_collection(&self) -> String {
         let default = || format!("{}_{}", self.namespace, self.name);
         self.collection.clone().unwrap_or_else(default)
     }
 
-    pub(crate) fn outbox_name(&self) -> String {
+    #[doc(hidden)]
+    pub fn outbox_name(&self) -> String {
         let default = || format!("{}_outbox", self.entity_collection());
         self.outbox.clone().unwrap_or_else(default)
     }
@@ -325,7 +339,8 @@ impl Component {
     }
 
     /// Returns the routes that match the sink's `patterns`.
-    pub(crate) fn sink_routes(&self, sink: &Arc<str>, patterns: &[String]) -> Vec<Route> {
+    #[doc(hidden)]
+    pub fn sink_routes(&self, sink: &Arc<str>, patterns: &[String]) -> Vec<Route> {
         let prefix = format!("{}.", self.id());
         let is_selected = |label: &str| {
             let name = format!("{prefix}{label}");
@@ -377,7 +392,8 @@ impl Component {
     }
 
     /// Explains why `pattern` matches no event of this component.
-    pub(crate) fn pattern_error(&self, pattern: &str) -> Option<String> {
+    #[doc(hidden)]
+    pub fn pattern_error(&self, pattern: &str) -> Option<String> {
         if let Some(problem) = pattern_form_error(pattern, slice::from_ref(self)) {
             return Some(problem);
         }
@@ -391,7 +407,8 @@ impl Component {
 
     /// Corrects a pattern that refers to this component in the wrong form, such as
     /// `shop_orders.created`, `orders.created` or `shop.orders`.
-    pub(crate) fn suggest_prefix(&self, pattern: &str) -> Option<String> {
+    #[doc(hidden)]
+    pub fn suggest_prefix(&self, pattern: &str) -> Option<String> {
         let id = self.id();
         if pattern::coverage(pattern, &format!("{id}.")) != Coverage::None {
             return None;
@@ -412,7 +429,8 @@ impl Component {
     }
 
     /// Suggests a label for a likely typo. Only a hint, since the pattern may match a named event.
-    pub(crate) fn suggest_label(&self, pattern: &str) -> Option<String> {
+    #[doc(hidden)]
+    pub fn suggest_label(&self, pattern: &str) -> Option<String> {
         let id = self.id();
         let Coverage::Exact(name) = pattern::coverage(pattern, &format!("{id}.")) else {
             return None;
@@ -435,10 +453,11 @@ impl Component {
     }
 
     /// Checks the declaration, and fails with [`Error::Component`] for the first problem.
-    pub(crate) fn validate(&self) -> Result<()> {
+    #[doc(hidden)]
+    pub fn validate(&self) -> Result<()> {
         let invalid = |problem: String| {
             let component = self.id();
-            Err(Error::Component { component, problem })
+            Err(Error::component(component, problem))
         };
 
         if self.namespace.is_empty() || self.name.is_empty() {
@@ -497,7 +516,7 @@ impl Component {
 
 /// Explains why `pattern` can match no event of any outbox, or misspells one of the `known`
 /// components. A well-formed pattern for another outbox passes, because that may not exist yet.
-pub(crate) fn pattern_form_error(pattern: &str, known: &[Component]) -> Option<String> {
+pub fn pattern_form_error(pattern: &str, known: &[Component]) -> Option<String> {
     if pattern.contains(',') {
         return Some(format!(
             "{pattern:?} has a comma: give each pattern as a string of its own"

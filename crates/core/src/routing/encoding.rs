@@ -65,15 +65,18 @@ impl Encoding {
         }
     }
 
-    pub(crate) fn is_json(self) -> bool {
+    #[doc(hidden)]
+    pub fn is_json(self) -> bool {
         self.content_type() == Self::Json.content_type()
     }
 
-    pub(crate) fn encode(self, value: &Bson) -> Result<Vec<u8>, BoxError> {
+    #[doc(hidden)]
+    pub fn encode(self, value: &Bson) -> Result<Vec<u8>, BoxError> {
         self.encode_raw(to_raw(value)?.as_raw_bson_ref())
     }
 
-    pub(crate) fn encode_document(self, document: &bson::Document) -> Result<Vec<u8>, BoxError> {
+    #[doc(hidden)]
+    pub fn encode_document(self, document: &bson::Document) -> Result<Vec<u8>, BoxError> {
         let raw = bson::RawDocumentBuf::try_from(document)?;
         self.encode_raw(RawBsonRef::Document(&raw))
     }
@@ -112,7 +115,8 @@ impl Encoding {
         Ok(parts.concat())
     }
 
-    pub(crate) fn encode_raw(self, value: RawBsonRef<'_>) -> Result<Vec<u8>, BoxError> {
+    #[doc(hidden)]
+    pub fn encode_raw(self, value: RawBsonRef<'_>) -> Result<Vec<u8>, BoxError> {
         self.encode_from(value, StoredFormat::Bson)
     }
 
@@ -139,14 +143,14 @@ impl Encoding {
 }
 
 /// Converts a value to [plain JSON](Encoding::Json). Fails if it is invalid BSON.
-pub(crate) fn to_json(value: RawBsonRef<'_>) -> Result<Vec<u8>, BoxError> {
+pub fn to_json(value: RawBsonRef<'_>) -> Result<Vec<u8>, BoxError> {
     Encoding::Json.encode_raw(value)
 }
 
 /// Formats a value for a header or routing key: a string unquoted, anything else as JSON.
 ///
 /// JSON has no non-finite numbers, so they become `NaN`, `Infinity` and `-Infinity`.
-pub(crate) fn to_text(value: &Bson) -> Result<String, BoxError> {
+pub fn to_text(value: &Bson) -> Result<String, BoxError> {
     Ok(match value {
         Bson::String(text) => text.clone(),
         Bson::Double(number) if number.is_nan() => "NaN".into(),
@@ -303,7 +307,7 @@ fn format_regex(regex: RawRegexRef<'_>) -> String {
 }
 
 /// 2^53. A double represents every smaller integer exactly.
-pub(crate) const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_992.0;
+pub const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_992.0;
 
 #[cfg(test)]
 mod property_tests;

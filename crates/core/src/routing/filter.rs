@@ -9,7 +9,7 @@ type FilterFn = dyn Fn(&Message) -> Result<bool, BoxError> + Send + Sync;
 
 /// The condition under which a sink gets a message.
 #[derive(Clone)]
-pub(crate) struct Condition {
+pub struct Condition {
     pub(crate) condition: Arc<FilterFn>,
     /// The CEL expression, or `None` for a function.
     pub(crate) source: Option<String>,

@@ -15,13 +15,13 @@ use super::{
 use crate::{error::BoxError, model::canonical::short_digest};
 
 /// The template of an event's full name.
-pub(crate) const EVENT_NAME: &str = "{namespace}.{name}.{label}";
+pub const EVENT_NAME: &str = "{namespace}.{name}.{label}";
 
 /// No broker accepts a longer name, and the name ends up in logs and in the health report.
 const MAX_DESTINATION_BYTES: usize = 4096;
 
 /// How the relay addresses and encodes the messages of a sink. See
-/// [`Sink::format`](crate::Sink::format).
+/// [`Sink::format`](crate::sink::Sink::format).
 ///
 /// The templates are evaluated once per attempt, before the message reaches the sink. If one fails,
 /// so does the attempt.
@@ -39,16 +39,21 @@ const MAX_DESTINATION_BYTES: usize = 4096;
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Format {
-    pub(crate) destination: Option<Template>,
-    pub(crate) routing_key: Option<Template>,
-    pub(crate) headers: Vec<(String, Template)>,
-    pub(crate) encoding: Encoding,
-    pub(crate) envelope: Envelope,
+    #[doc(hidden)]
+    pub destination: Option<Template>,
+    #[doc(hidden)]
+    pub routing_key: Option<Template>,
+    #[doc(hidden)]
+    pub headers: Vec<(String, Template)>,
+    #[doc(hidden)]
+    pub encoding: Encoding,
+    #[doc(hidden)]
+    pub envelope: Envelope,
 }
 
 impl Format {
     /// Sets the template of [`Message::destination`], which must yield 1 to 4096 bytes. Each
-    /// destination is a [partition](crate::Sink::partition).
+    /// destination is a [partition](crate::sink::Sink::partition).
     pub fn destination(mut self, template: Template) -> Self {
         self.destination = Some(template);
         self
@@ -73,7 +78,8 @@ impl Format {
     }
 
     /// Returns `true` if Toa's receivers get the events of a component that was taken over.
-    pub(crate) fn reaches_toa(&self) -> bool {
+    #[doc(hidden)]
+    pub fn reaches_toa(&self) -> bool {
         let destination = self.destination.as_ref().map(Template::outline);
         self.envelope.is_toa(true) && destination.as_deref() == Some(EVENT_NAME)
     }
@@ -137,17 +143,17 @@ impl Format {
 
 /// What a sink contributes to [rendering](super::routes::Route::render) a row.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Renderer {
-    pub(crate) format: Format,
-    pub(crate) filter: Option<Condition>,
+pub struct Renderer {
+    pub format: Format,
+    pub filter: Option<Condition>,
     /// Whether the body is the whole event instead of the label's payload.
-    pub(crate) full_event: bool,
+    pub full_event: bool,
 }
 
 impl Renderer {
     /// Returns a digest by which instances compare a sink's filter and format, or `None` for the
     /// defaults. It ignores header values, which may be credentials, and what functions do.
-    pub(crate) fn digest(&self) -> Option<String> {
+    pub fn digest(&self) -> Option<String> {
         // Exhaustive, so that a new setting cannot be forgotten here.
         let Format {
             destination,

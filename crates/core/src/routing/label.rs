@@ -1,6 +1,6 @@
 //! Labels, which decide when an entity change is published and with what payload.
 
-pub(crate) mod pattern;
+pub mod pattern;
 
 use std::{borrow::Cow, fmt, sync::Arc};
 
@@ -38,9 +38,11 @@ pub(super) type PayloadFn =
 #[derive(Clone)]
 pub struct Label {
     name: Cow<'static, str>,
-    pub(crate) condition: Arc<ConditionFn>,
+    #[doc(hidden)]
+    pub condition: Arc<ConditionFn>,
     /// Returns `None` to publish the entity's new state.
-    pub(crate) payload: Arc<PayloadFn>,
+    #[doc(hidden)]
+    pub payload: Arc<PayloadFn>,
 }
 
 impl Label {

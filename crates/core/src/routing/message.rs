@@ -27,38 +27,55 @@ use crate::{
 /// [`row_id`](Self::row_id) and [`label`](Self::label) together identify it, for deduplication.
 #[derive(Clone, Debug)]
 pub struct Message {
-    pub(crate) row_id: String,
-    pub(crate) row: Arc<Row>,
+    #[doc(hidden)]
+    pub row_id: String,
+    #[doc(hidden)]
+    pub row: Arc<Row>,
     /// The label's custom payload, if it has one.
     pub(crate) payload: Option<Arc<RawBson>>,
     /// Shares the buffer of the row's payload, if that needed no conversion.
-    pub(crate) body: Bytes,
+    #[doc(hidden)]
+    pub body: Bytes,
     /// Whether the body is the whole event instead of the payload.
     pub(crate) is_full_event: bool,
-    pub(crate) encoding: Encoding,
-    /// Whether the body is wrapped in [Toa's envelope](crate::Envelope::Toa).
-    pub(crate) has_toa_envelope: bool,
-    pub(crate) message_type: Arc<MessageType>,
-    pub(crate) address: Address,
-    /// The sink's [partition](crate::Sink::partition), unless that is the destination.
-    pub(crate) partition: Option<Box<str>>,
+    #[doc(hidden)]
+    pub encoding: Encoding,
+    /// Whether the body is wrapped in [Toa's envelope](crate::routing::envelope::Envelope::Toa).
+    #[doc(hidden)]
+    pub has_toa_envelope: bool,
+    #[doc(hidden)]
+    pub message_type: Arc<MessageType>,
+    #[doc(hidden)]
+    pub address: Address,
+    /// The sink's [partition](crate::sink::Sink::partition), unless that is the destination.
+    #[doc(hidden)]
+    pub partition: Option<Box<str>>,
     pub(crate) entity: OnceLock<Box<Entity>>,
-    pub(crate) attempt: u32,
-    pub(crate) replays: u32,
+    #[doc(hidden)]
+    pub attempt: u32,
+    #[doc(hidden)]
+    pub replays: u32,
     /// Whether the sink has commit order, so that the rest of the batch must not overtake this
     /// message. Set by the driver.
-    pub(crate) is_ordered: bool,
+    #[doc(hidden)]
+    pub is_ordered: bool,
     /// Whether the message is one of several of its key that are sent in order.
-    pub(crate) is_in_run: bool,
+    #[doc(hidden)]
+    pub is_in_run: bool,
     /// Whether the delivery has failed or was postponed before.
-    pub(crate) is_waiting: bool,
+    #[doc(hidden)]
+    pub is_waiting: bool,
     /// Whether a message of its partition is known to have been delivered. Set by the driver.
-    pub(crate) has_had_consumer: bool,
+    #[doc(hidden)]
+    pub has_had_consumer: bool,
     /// The name of the sink, for the commands that its errors suggest.
-    pub(crate) sink: Arc<str>,
-    pub(crate) position: Option<Arc<str>>,
+    #[doc(hidden)]
+    pub sink: Arc<str>,
+    #[doc(hidden)]
+    pub position: Option<Arc<str>>,
     /// The lease deadline. Check it immediately before sending, after any wait.
-    pub(crate) deadline: LeaseDeadline,
+    #[doc(hidden)]
+    pub deadline: LeaseDeadline,
 }
 
 /// The identity of the entity that an event is about.
@@ -70,7 +87,8 @@ pub(crate) struct Entity {
 
 impl Message {
     /// Returns what an operator is shown besides the body, unless the sink has its own form.
-    pub(crate) fn properties(&self) -> serde_json::Value {
+    #[doc(hidden)]
+    pub fn properties(&self) -> serde_json::Value {
         serde_json::json!({
             "content_type": self.content_type(),
             "key": self.routing_key().or(self.key()),
@@ -94,7 +112,8 @@ impl Message {
     }
 
     /// Returns `<namespace>.<name>.<label>`.
-    pub(crate) fn full_name(&self) -> String {
+    #[doc(hidden)]
+    pub fn full_name(&self) -> String {
         [self.component(), self.label()].join(".")
     }
 
@@ -132,26 +151,29 @@ impl Message {
     }
 
     /// Returns the key if no later message with the same result may overtake this one.
-    pub(crate) fn run_key(&self) -> Option<&str> {
+    #[doc(hidden)]
+    pub fn run_key(&self) -> Option<&str> {
         if self.is_in_run { self.key() } else { None }
     }
 
     /// Returns the key and the sequence number of a numbered row.
-    pub(crate) fn numbering(&self) -> Option<(&str, u64)> {
+    #[doc(hidden)]
+    pub fn numbering(&self) -> Option<(&str, u64)> {
         Some((&self.row.sequence.as_ref()?.key, self.sequence()?))
     }
 
-    /// Returns the sink's rendered [destination](crate::Format::destination), such as an exchange
+    /// Returns the sink's rendered [destination](crate::routing::format::Format::destination), such as an exchange
     /// or a topic. It is empty if the sink has no such template.
     pub fn destination(&self) -> &str {
         &self.address.destination
     }
 
-    pub(crate) fn partition(&self) -> &str {
+    #[doc(hidden)]
+    pub fn partition(&self) -> &str {
         self.partition.as_deref().unwrap_or(self.destination())
     }
 
-    /// Returns the sink's rendered [routing key](crate::Format::routing_key), or `None` if the sink
+    /// Returns the sink's rendered [routing key](crate::routing::format::Format::routing_key), or `None` if the sink
     /// has no such template or it evaluates to null.
     pub fn routing_key(&self) -> Option<&str> {
         self.address.routing_key.as_deref()
@@ -171,7 +193,7 @@ impl Message {
     /// Numbers can repeat after a restore or failover, so do not deduplicate on them.
     ///
     /// Returns `None` for scheduled events, events without a key, and outboxes that are not
-    /// [ordered](crate::Component::ordered).
+    /// [ordered](crate::routing::component::Component::ordered).
     pub fn sequence(&self) -> Option<u64> {
         u64::try_from(self.row.sequence.as_ref()?.number).ok()
     }
@@ -181,7 +203,8 @@ impl Message {
         u64::try_from(self.row.created_at() / 1000).ok()
     }
 
-    pub(crate) fn rfc3339_time(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn rfc3339_time(&self) -> Option<String> {
         let millis = self.row.created_at();
         if millis < 0 {
             return None;
@@ -189,7 +212,7 @@ impl Message {
         Date(millis).to_rfc3339()
     }
 
-    /// Returns the event's headers, merged with [those of the sink](crate::Format::header).
+    /// Returns the event's headers, merged with [those of the sink](crate::routing::format::Format::header).
     pub fn headers(&self) -> &Document {
         match &self.address.headers {
             Some(headers) => &headers.merged,
@@ -230,13 +253,14 @@ impl Message {
     /// Returns the entity change, or `None` for a named event.
     ///
     /// The first call decodes the change, which then stays in memory with the row and does not
-    /// count towards [`Settings::max_in_flight_bytes`](crate::Settings::max_in_flight_bytes).
+    /// count towards [`Settings::max_in_flight_bytes`](crate::settings::Settings::max_in_flight_bytes).
     pub fn change(&self) -> Option<&Change> {
         self.row.event.change()
     }
 
     /// Returns the approximate memory use in bytes, including the row.
-    pub(crate) fn size(&self) -> usize {
+    #[doc(hidden)]
+    pub fn size(&self) -> usize {
         let event = &self.row.event;
         let mut size = event.size() + self.address.size();
 
@@ -273,7 +297,7 @@ impl Message {
         self.replays
     }
 
-    /// Returns the row's opaque position in [commit order](crate::SinkOptions::commit_order).
+    /// Returns the row's opaque position in [commit order](crate::sink::options::SinkOptions::commit_order).
     ///
     /// Returns `None` for unordered sinks, for replays, and for rows that predate the sink.
     pub fn position(&self) -> Option<&str> {
@@ -290,7 +314,8 @@ impl Message {
     }
 
     /// Returns the content type of the source's record, unless the body is no longer its payload.
-    pub(crate) fn copied_type(&self) -> Option<&str> {
+    #[doc(hidden)]
+    pub fn copied_type(&self) -> Option<&str> {
         let content_type = self.row.event.source()?.content_type.as_deref();
         let is_wrapped = self.is_full_event || self.has_toa_envelope;
         let is_unconverted = self.is_binary() || self.encoding.is_json();
@@ -311,12 +336,12 @@ impl Message {
 
 /// The properties that all messages of one label share.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MessageType {
+pub struct MessageType {
     /// `<namespace>.<name>`.
-    pub(crate) component: Arc<str>,
+    pub component: Arc<str>,
     /// In bytes. Both parts of the component may contain dots.
     pub(crate) namespace_len: usize,
-    pub(crate) label: Arc<str>,
+    pub label: Arc<str>,
     pub(crate) entity_fields: EntityFields,
     /// Whether the component was taken over from Toa.
     pub(crate) was_taken_over: bool,

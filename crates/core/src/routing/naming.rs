@@ -5,15 +5,15 @@ use crate::model::event::event_name_error;
 const SUFFIX: &str = "_outbox";
 
 /// The outbox of an SQL database for which none is named.
-pub(crate) const DEFAULT_OUTBOX: &str = "outbox";
+pub const DEFAULT_OUTBOX: &str = "outbox";
 
 /// The discovery rule of one database.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Naming {
+pub struct Naming {
     /// The name of the database, or of the PostgreSQL schema unless that is `public`.
-    pub(crate) namespace: String,
+    pub namespace: String,
     /// The outbox that is discovered in addition to those named `*_outbox`.
-    pub(crate) default_outbox: Option<&'static str>,
+    pub default_outbox: Option<&'static str>,
 }
 
 impl Naming {
@@ -22,7 +22,7 @@ impl Naming {
     /// In the database `shop`, both `shop_orders_outbox` and `orders_outbox` give `shop.orders`,
     /// and the default outbox gives `shop.outbox`. No other prefix is a namespace, so
     /// `order_items_outbox` gives `shop.order_items`.
-    pub(crate) fn derive(&self, outbox: &str) -> Option<String> {
+    pub fn derive(&self, outbox: &str) -> Option<String> {
         let entities = match entity_collection(outbox) {
             Some(entities) => entities,
             None => self.default_outbox.filter(|default| *default == outbox)?,
@@ -37,7 +37,7 @@ impl Naming {
     }
 
     /// Returns the outbox without a namespace prefix whose derived name is `component`.
-    pub(crate) fn unprefixed_outbox(&self, component: &str) -> Option<String> {
+    pub fn unprefixed_outbox(&self, component: &str) -> Option<String> {
         let name = component.strip_prefix(&self.namespace)?.strip_prefix('.')?;
         let outbox = if self.default_outbox == Some(name) {
             name.to_owned()
@@ -50,7 +50,7 @@ impl Naming {
 
 /// Returns the component whose outbox the Toa framework calls `outbox`, such as `tea.pots` for
 /// `tea_pots_outbox`. Toa keeps all namespaces in one database.
-pub(crate) fn toa_component(outbox: &str) -> Option<String> {
+pub fn toa_component(outbox: &str) -> Option<String> {
     let (namespace, name) = entity_collection(outbox)?.split_once('_')?;
     (!namespace.is_empty() && !name.is_empty()).then(|| format!("{namespace}.{name}"))
 }
@@ -62,7 +62,7 @@ pub(super) fn entity_collection(outbox: &str) -> Option<&str> {
 
 /// Returns `true` if an operator may choose `name` for an outbox. It needs no escaping in SQL or
 /// JSON.
-pub(crate) fn is_valid_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
     let is_part = |part: &str| !part.is_empty() && part.chars().all(is_name_char);
     name.contains('.') && name.split('.').all(is_part) && event_name_error(name).is_none()

@@ -8,15 +8,15 @@ use std::{collections::BTreeMap, fmt};
 
 /// Displays as the name, followed by the table if another outbox has that name too.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct OutboxName {
-    pub(crate) name: String,
-    pub(crate) table: String,
+pub struct OutboxName {
+    pub name: String,
+    pub table: String,
     is_shared: bool,
 }
 
 impl OutboxName {
     /// Returns the name and the table, for messages about the table.
-    pub(crate) fn with_table(&self) -> String {
+    pub fn with_table(&self) -> String {
         if self.name == self.table {
             return self.table.clone();
         }
@@ -24,7 +24,7 @@ impl OutboxName {
     }
 
     /// Returns the parameter value that selects this outbox and no other.
-    pub(crate) fn selector(&self) -> &str {
+    pub fn selector(&self) -> &str {
         if self.is_shared {
             &self.table
         } else {
@@ -45,14 +45,14 @@ impl fmt::Display for OutboxName {
 
 /// The names of the outboxes of one database.
 #[derive(Default)]
-pub(crate) struct OutboxNames {
+pub struct OutboxNames {
     /// By table.
-    pub(crate) current: BTreeMap<String, String>,
+    pub current: BTreeMap<String, String>,
 }
 
 impl OutboxNames {
     /// Returns the name of the outbox in `table`. An unknown one is called by its table.
-    pub(crate) fn get(&self, table: &str) -> OutboxName {
+    pub fn get(&self, table: &str) -> OutboxName {
         let name = self.current.get(table).map_or(table, String::as_str);
         OutboxName {
             name: name.to_owned(),
@@ -62,7 +62,7 @@ impl OutboxNames {
     }
 
     /// Returns the tables that `text` selects: as a table, or else as a name.
-    pub(crate) fn select(&self, text: &str) -> Vec<&str> {
+    pub fn select(&self, text: &str) -> Vec<&str> {
         if let Some((table, _)) = self.current.get_key_value(text) {
             return vec![table];
         }
@@ -79,7 +79,7 @@ impl OutboxNames {
     /// # Errors
     ///
     /// Explains what to pass instead if `text` selects several.
-    pub(crate) fn table<'a>(&'a self, text: &'a str) -> Result<&'a str, String> {
+    pub fn table<'a>(&'a self, text: &'a str) -> Result<&'a str, String> {
         match self.select(text)[..] {
             [] => Ok(text),
             [table] => Ok(table),

@@ -17,7 +17,7 @@ use crate::{
 /// In bytes. A shorter key could be brute-forced.
 const MIN_KEY_LEN: usize = 16;
 
-/// Removes or hashes an event field. See [`Component::redact`](crate::Component::redact).
+/// Removes or hashes an event field. See [`Component::redact`](crate::routing::component::Component::redact).
 ///
 /// The field is a dotted path such as `state.email`, `payload.card.number`, `trailers` or `key`.
 /// Paths apply to every element of an array. Missing fields are ignored, and a field with a dot in
@@ -25,7 +25,7 @@ const MIN_KEY_LEN: usize = 16;
 ///
 /// A rule for `state` also applies to `origin` and vice versa, except with [`only`](Self::only).
 ///
-/// A [binary payload](crate::Event::binary) can only be redacted as a whole. If a rule names a
+/// A binary payload can only be redacted as a whole. If a rule names a
 /// field of `payload`, emitting one fails.
 #[derive(Clone)]
 pub struct Redact {
@@ -178,21 +178,21 @@ impl Redact {
         vec![path, mirror]
     }
 
-    pub(crate) fn is_removal(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_removal(&self) -> bool {
         matches!(self.method, Method::Remove)
     }
 
     /// Returns the path within the payload of a named event, if the rule applies to that.
-    pub(crate) fn payload_path(&self) -> Option<Vec<&str>> {
+    #[doc(hidden)]
+    pub fn payload_path(&self) -> Option<Vec<&str>> {
         let mut names = self.path.split('.');
         (names.next() == Some("payload")).then(|| names.collect())
     }
 
     /// Applies `rules` in order. Fails if one names a field inside a binary payload.
-    pub(crate) fn apply(
-        rules: &[Self],
-        mut event: EventData,
-    ) -> std::result::Result<EventData, BoxError> {
+    #[doc(hidden)]
+    pub fn apply(rules: &[Self], mut event: EventData) -> std::result::Result<EventData, BoxError> {
         for rule in rules {
             if let EventData::Named(named) = &mut event
                 && named.content_type.is_some()
@@ -275,7 +275,8 @@ impl Redact {
     }
 
     /// Returns the hash of `value`, or null for a removal.
-    pub(crate) fn replacement(&self, value: &Bson) -> Result<Bson> {
+    #[doc(hidden)]
+    pub fn replacement(&self, value: &Bson) -> Result<Bson> {
         Ok(match &self.method {
             Method::Remove => Bson::Null,
             Method::Hash => {

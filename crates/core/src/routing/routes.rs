@@ -31,23 +31,23 @@ use crate::{
 
 /// A component's routes, grouped by sink, with labels in declaration order.
 #[derive(Debug, Default)]
-pub(crate) struct Routes {
-    pub(crate) list: Vec<Route>,
+pub struct Routes {
+    pub list: Vec<Route>,
     /// A digest of the component's declaration, or `None` if the outbox was discovered.
-    pub(crate) declaration: Option<String>,
-    pub(crate) entity_fields: EntityFields,
+    pub declaration: Option<String>,
+    pub entity_fields: EntityFields,
 }
 
 /// Connects one label, or one pattern of named events, to one sink.
 #[derive(Clone)]
-pub(crate) struct Route {
-    pub(crate) id: RouteId,
+pub struct Route {
+    pub id: RouteId,
     /// `None` for a route of named events.
     label: Option<Label>,
-    pub(crate) message_type: Arc<MessageType>,
-    pub(crate) order: Order,
+    pub message_type: Arc<MessageType>,
+    pub order: Order,
     /// The [digest](Renderer::digest) of the sink's filter and format.
-    pub(crate) sink_digest: Option<String>,
+    pub sink_digest: Option<String>,
 }
 
 impl fmt::Debug for Route {
@@ -63,7 +63,7 @@ impl fmt::Debug for Route {
 ///
 /// Each pattern is a separate route, so a new pattern stays outstanding during a rolling deploy.
 /// With a shared route, an older instance would complete the delivery without sending anything.
-pub(crate) fn matches_name(route: &RouteId, name: &str) -> bool {
+pub fn matches_name(route: &RouteId, name: &str) -> bool {
     &*route.label == NAMED_PREFIX
         || name_pattern(route).is_some_and(|pattern| pattern::matches(pattern, name))
 }
@@ -75,7 +75,7 @@ fn name_pattern(route: &RouteId) -> Option<&str> {
 
 /// Returns `true` if `route` can carry the event called `name`, or else an entity change. Does not
 /// evaluate the condition of a label.
-pub(crate) fn carries(route: &RouteId, name: Option<&str>) -> bool {
+pub fn carries(route: &RouteId, name: Option<&str>) -> bool {
     match name {
         Some(name) => matches_name(route, name),
         None => route.kind() == EventKind::Change,
@@ -83,7 +83,7 @@ pub(crate) fn carries(route: &RouteId, name: Option<&str>) -> bool {
 }
 
 /// Returns `true` if `route` carries every named event that `other` carries to the same sink.
-pub(crate) fn covers(route: &RouteId, other: &RouteId) -> bool {
+pub fn covers(route: &RouteId, other: &RouteId) -> bool {
     // Matching `other`'s pattern as a name is sound, because only a `*` can match a literal `*`.
     route.sink == other.sink
         && name_pattern(other).is_some_and(|pattern| matches_name(route, pattern))
@@ -105,7 +105,7 @@ impl Route {
 
     /// Returns the label or event name that this route would publish `event` under, if any. Does
     /// not evaluate the label's condition.
-    pub(crate) fn event_name<'a>(&'a self, event: &'a RawEvent) -> Option<&'a str> {
+    pub fn event_name<'a>(&'a self, event: &'a RawEvent) -> Option<&'a str> {
         match event.name() {
             None => self.label.as_ref().map(Label::name),
             Some(name) => matches_name(&self.id, name).then_some(name),
@@ -122,7 +122,7 @@ impl Route {
     }
 
     /// Renders `row` for the given attempt. A panic is an error.
-    pub(crate) fn render(
+    pub fn render(
         &self,
         row: &Arc<Row>,
         renderer: &Renderer,
@@ -214,11 +214,7 @@ impl Route {
     }
 
     /// Renders `row` as for a first attempt, for a message that no sink will send.
-    pub(crate) fn preview(
-        &self,
-        row: &Arc<Row>,
-        renderer: &Renderer,
-    ) -> Result<Rendering, BoxError> {
+    pub fn preview(&self, row: &Arc<Row>, renderer: &Renderer) -> Result<Rendering, BoxError> {
         self.render(row, renderer, Attempt::default(), &LeaseDeadline::Never)
     }
 }
@@ -228,7 +224,7 @@ impl Route {
     clippy::large_enum_variant,
     reason = "it is never stored, and a box would cost an allocation per message"
 )]
-pub(crate) enum Rendering {
+pub enum Rendering {
     Message(Message),
     /// The label's condition is false, or the route carries other events.
     Unmatched,
@@ -239,49 +235,49 @@ pub(crate) enum Rendering {
 /// A bit set of indexes into [`Routes::list`]. Only a relay uses it, after [`Routes::check_limit`].
 /// Other code works with ids, because it may see an outbox that has too many routes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct RouteSet(u128);
+pub struct RouteSet(u128);
 
 impl RouteSet {
-    pub(crate) const CAPACITY: usize = u128::BITS as usize;
+    pub const CAPACITY: usize = u128::BITS as usize;
 
-    pub(crate) fn all() -> Self {
+    pub fn all() -> Self {
         Self(u128::MAX)
     }
 
-    pub(crate) fn single(index: usize) -> Self {
+    pub fn single(index: usize) -> Self {
         Self(1 << index)
     }
 
-    pub(crate) fn insert(&mut self, index: usize) {
+    pub fn insert(&mut self, index: usize) {
         self.0 |= 1 << index;
     }
 
-    pub(crate) fn contains(self, index: usize) -> bool {
+    pub fn contains(self, index: usize) -> bool {
         self.0 & (1 << index) != 0
     }
 
-    pub(crate) fn union(self, other: Self) -> Self {
+    pub fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    pub(crate) fn intersection(self, other: Self) -> Self {
+    pub fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    pub(crate) fn difference(self, other: Self) -> Self {
+    pub fn difference(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
-    pub(crate) fn intersects(self, other: Self) -> bool {
+    pub fn intersects(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }
 
-    pub(crate) fn is_empty(self) -> bool {
+    pub fn is_empty(self) -> bool {
         self.0 == 0
     }
 
     /// Yields the indexes in ascending order.
-    pub(crate) fn iter(self) -> impl Iterator<Item = usize> {
+    pub fn iter(self) -> impl Iterator<Item = usize> {
         let mut bits = self.0;
         std::iter::from_fn(move || {
             let next = bits.trailing_zeros() as usize;
@@ -306,35 +302,35 @@ impl FromIterator<Self> for RouteSet {
 }
 
 /// Fails if `count` routes of one outbox are more than a [`RouteSet`] holds.
-pub(crate) fn check_route_count(component: String, count: usize) -> Result<()> {
+pub fn check_route_count(component: String, count: usize) -> Result<()> {
     if count <= RouteSet::CAPACITY {
         return Ok(());
     }
 
-    Err(Error::Component {
+    Err(Error::component(
         component,
-        problem: format!(
+        format!(
             "its sinks need {count} routes, expected at most {}; a sink needs one for each label \
              and each pattern that it selects, so by default 4; use fewer sinks, or name only the \
              events that each needs in `events`",
             RouteSet::CAPACITY
         ),
-    })
+    ))
 }
 
 impl Routes {
     /// Fails if there are more routes than a [`RouteSet`] holds.
-    pub(crate) fn check_limit(&self, component: String) -> Result<()> {
+    pub fn check_limit(&self, component: String) -> Result<()> {
         check_route_count(component, self.list.len())
     }
 
-    pub(crate) fn for_sink_mut(&mut self, sink: &str) -> impl Iterator<Item = &mut Route> {
+    pub fn for_sink_mut(&mut self, sink: &str) -> impl Iterator<Item = &mut Route> {
         self.list
             .iter_mut()
             .filter(move |route| &*route.id.sink == sink)
     }
 
-    pub(crate) fn ids_for_sink(&self, sink: &str) -> Vec<RouteId> {
+    pub fn ids_for_sink(&self, sink: &str) -> Vec<RouteId> {
         self.list
             .iter()
             .filter(|route| &*route.id.sink == sink)
@@ -342,21 +338,21 @@ impl Routes {
             .collect()
     }
 
-    pub(crate) fn for_sink(&self, sink: &str) -> RouteSet {
+    pub fn for_sink(&self, sink: &str) -> RouteSet {
         self.select(|route| &*route.id.sink == sink)
     }
 
-    pub(crate) fn select(&self, predicate: impl Fn(&Route) -> bool) -> RouteSet {
+    pub fn select(&self, predicate: impl Fn(&Route) -> bool) -> RouteSet {
         (0..self.list.len())
             .filter(|&index| predicate(&self.list[index]))
             .collect()
     }
 
-    pub(crate) fn index_of(&self, id: &RouteId) -> Option<usize> {
+    pub fn index_of(&self, id: &RouteId) -> Option<usize> {
         self.list.iter().position(|route| route.id == *id)
     }
 
-    pub(crate) fn is_declared(&self) -> bool {
+    pub fn is_declared(&self) -> bool {
         self.declaration.is_some()
     }
 
@@ -371,7 +367,7 @@ impl Routes {
         is_renamed.then(|| short_digest(&self.entity_fields.to_string()))
     }
 
-    pub(crate) fn component(&self) -> &str {
+    pub fn component(&self) -> &str {
         self.list
             .first()
             .map_or("", |route| &route.message_type.component)
@@ -379,7 +375,7 @@ impl Routes {
 
     /// Creates the metric handles for `sink`, indexed like the routes. Entity labels get counters
     /// only if the store `has_entities`.
-    pub(crate) fn metrics(&self, sink: &str, has_entities: bool) -> SinkMetrics {
+    pub fn metrics(&self, sink: &str, has_entities: bool) -> SinkMetrics {
         let has_counters =
             |route: &Route| has_entities && *route.id.sink == *sink && route.label.is_some();
         let labels = self
@@ -391,7 +387,7 @@ impl Routes {
 
     /// Returns the routes for the event's kind. If there are none, returns all routes, so that an
     /// instance still picks up the row and completes it.
-    pub(crate) fn candidates(&self, event: &RawEvent) -> RouteSet {
+    pub fn candidates(&self, event: &RawEvent) -> RouteSet {
         let routes = self.select(|route| route.id.kind() == event.kind());
         if routes.is_empty() {
             RouteSet::all()
@@ -400,7 +396,7 @@ impl Routes {
         }
     }
 
-    pub(crate) fn ids(&self, set: RouteSet) -> Vec<RouteId> {
+    pub fn ids(&self, set: RouteSet) -> Vec<RouteId> {
         set.iter()
             .filter_map(|index| self.list.get(index))
             .map(|route| route.id.clone())
@@ -408,5 +404,7 @@ impl Routes {
     }
 }
 
+#[cfg(any(test, feature = "test-util"))]
+pub mod fixtures;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

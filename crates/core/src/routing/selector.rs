@@ -21,7 +21,7 @@ use crate::{
 /// its selector and the name of an outbox.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(untagged)]
-pub(crate) enum Selector {
+pub enum Selector {
     /// The sink's event patterns.
     Patterns(Vec<String>),
     /// All events, except that a component with an entry publishes only the
@@ -33,7 +33,7 @@ pub(crate) enum Selector {
 /// Validates `component`, and returns its routes to `sinks`.
 ///
 /// Routes from a list of labels come first, and the others in the order of their sinks.
-pub(crate) fn build_routes<'a>(
+pub fn build_routes<'a>(
     component: &Component,
     sinks: impl IntoIterator<Item = (&'a str, &'a Selector)>,
 ) -> Result<Routes> {
@@ -57,7 +57,7 @@ pub(crate) fn build_routes<'a>(
 
 /// Returns a component for each kind of outbox that `selectors` tell apart, so that their routes
 /// can be counted before the outboxes exist. A `*` in its name stands for any other text.
-pub(crate) fn possible_components<'a>(
+pub fn possible_components<'a>(
     selectors: impl IntoIterator<Item = &'a Selector>,
 ) -> Vec<Component> {
     let named: BTreeSet<_> = selectors
@@ -81,22 +81,22 @@ pub(crate) fn possible_components<'a>(
 }
 
 impl Selector {
-    pub(crate) fn all() -> Self {
+    pub fn all() -> Self {
         Self::Patterns(vec!["*".into()])
     }
 
     /// Encodes the selector as a route, under which it is registered and removed.
-    pub(crate) fn to_route(&self, sink: &str) -> RouteId {
+    pub fn to_route(&self, sink: &str) -> RouteId {
         RouteId::new(sink, &serde_json::json!(self).to_string())
     }
 
     /// Decodes [`to_route`](Self::to_route). An unknown format selects all events.
-    pub(crate) fn from_route(route: &RouteId) -> Self {
+    pub fn from_route(route: &RouteId) -> Self {
         serde_json::from_str(&route.label).unwrap_or_else(|_| Self::all())
     }
 
     /// Returns the patterns as they were written, or `None` for lists of labels.
-    pub(crate) fn as_patterns(&self) -> Option<&[String]> {
+    pub fn as_patterns(&self) -> Option<&[String]> {
         match self {
             Self::Patterns(patterns) => Some(patterns),
             Self::Labels(_) => None,
@@ -104,7 +104,7 @@ impl Selector {
     }
 
     /// Returns the variables that list labels for none of `components`.
-    pub(crate) fn unused_variables<'a>(
+    pub fn unused_variables<'a>(
         &self,
         components: impl Iterator<Item = &'a Component>,
     ) -> Vec<String> {
@@ -124,10 +124,7 @@ impl Selector {
 
     /// Returns the patterns as they were written, or the full name of each event that is listed for
     /// one of `components`.
-    pub(crate) fn full_names<'a>(
-        &self,
-        components: impl Iterator<Item = &'a Component>,
-    ) -> Vec<String> {
+    pub fn full_names<'a>(&self, components: impl Iterator<Item = &'a Component>) -> Vec<String> {
         if let Self::Patterns(patterns) = self {
             return patterns.clone();
         }
@@ -140,14 +137,14 @@ impl Selector {
     }
 
     /// Fails if a name is listed for `component` that cannot select any of its events.
-    pub(crate) fn check_labels(&self, component: &Component) -> Result<()> {
+    pub fn check_labels(&self, component: &Component) -> Result<()> {
         for name in self.listed(component).into_iter().flatten() {
             if let Some(problem) = component.listed_name_error(name) {
                 let variable = labels_var(&component.id());
-                return Err(Error::Component {
-                    component: component.id(),
-                    problem: format!("{variable} cannot list {name:?}: {problem}"),
-                });
+                return Err(Error::component(
+                    component.id(),
+                    format!("{variable} cannot list {name:?}: {problem}"),
+                ));
             }
         }
         Ok(())
@@ -184,7 +181,7 @@ impl Selector {
     }
 
     /// Returns the routes of `sink` for a discovered component.
-    pub(crate) fn routes(&self, sink: &str, component: &Component) -> Vec<RouteId> {
+    pub fn routes(&self, sink: &str, component: &Component) -> Vec<RouteId> {
         self.select(sink, component)
             .into_iter()
             .map(|route| route.id)

@@ -57,10 +57,10 @@ pub struct Template {
 }
 
 /// The start of a template's text that does not depend on the event.
-pub(crate) struct Prefix {
-    pub(crate) text: String,
+pub struct Prefix {
+    pub text: String,
     /// `true` if nothing follows it.
-    pub(crate) is_whole: bool,
+    pub is_whole: bool,
 }
 
 #[derive(Clone)]
@@ -96,18 +96,21 @@ impl Template {
     }
 
     /// Returns a template that is part of this crate's source.
-    pub(crate) fn built_in(source: &'static str) -> Self {
+    #[doc(hidden)]
+    pub fn built_in(source: &'static str) -> Self {
         Self::parse(source).expect("built-in templates are valid")
     }
 
     /// Makes errors start with the name of `setting`.
-    pub(crate) fn named(mut self, setting: &'static str) -> Self {
+    #[doc(hidden)]
+    pub fn named(mut self, setting: &'static str) -> Self {
         self.setting = Some(setting);
         self
     }
 
     /// Returns a template that yields `text`, followed by this one's text.
-    pub(crate) fn prefixed(&self, text: &str) -> Self {
+    #[doc(hidden)]
+    pub fn prefixed(&self, text: &str) -> Self {
         let prefix = [Segment::Literal(text.into())];
         Self {
             segments: prefix.iter().chain(&*self.segments).cloned().collect(),
@@ -118,7 +121,8 @@ impl Template {
     /// Splits `source` into literals and the parts in braces.
     ///
     /// Rejects an expression without braces, which would otherwise be sent as a literal.
-    pub(crate) fn parse(source: &str) -> Result<Self, String> {
+    #[doc(hidden)]
+    pub fn parse(source: &str) -> Result<Self, String> {
         #[cfg(feature = "cel")]
         if !source.contains('{') && is_expression(source) {
             return Err(format!(
@@ -150,7 +154,8 @@ impl Template {
         Ok(Self::new(segments))
     }
 
-    pub(crate) fn as_literal(&self) -> Option<&str> {
+    #[doc(hidden)]
+    pub fn as_literal(&self) -> Option<&str> {
         match &self.segments[..] {
             [Segment::Literal(text)] => Some(text),
             _ => None,
@@ -158,7 +163,8 @@ impl Template {
     }
 
     /// Returns `true` if the template is known to have one value for all events with one name.
-    pub(crate) fn depends_only_on_name(&self) -> bool {
+    #[doc(hidden)]
+    pub fn depends_only_on_name(&self) -> bool {
         self.segments.iter().all(|segment| match segment {
             Segment::Literal(_) | Segment::Namespace | Segment::Name | Segment::Label => true,
             #[cfg(feature = "cel")]
@@ -168,7 +174,8 @@ impl Template {
     }
 
     /// Returns the template as text, with `{}` for a function.
-    pub(crate) fn outline(&self) -> String {
+    #[doc(hidden)]
+    pub fn outline(&self) -> String {
         let outline = |segment: &Segment| match segment {
             Segment::Literal(text) => text.clone(),
             Segment::Namespace => "{namespace}".into(),
@@ -182,7 +189,8 @@ impl Template {
     }
 
     /// Returns what all messages of a route share. `has_label` is `false` for named events.
-    pub(crate) fn prefix(&self, route: &MessageType, has_label: bool) -> Prefix {
+    #[doc(hidden)]
+    pub fn prefix(&self, route: &MessageType, has_label: bool) -> Prefix {
         let known: Vec<_> = self
             .segments
             .iter()
@@ -197,7 +205,8 @@ impl Template {
     }
 
     /// Evaluates to a string, unless the template is a single expression, which keeps its type.
-    pub(crate) fn eval(&self, message: &Message) -> Result<Bson, BoxError> {
+    #[doc(hidden)]
+    pub fn eval(&self, message: &Message) -> Result<Bson, BoxError> {
         match &self.segments[..] {
             [segment] => segment.eval(message).map_err(|error| self.error(error)),
             _ => self.render(message).map(Bson::String),
@@ -205,7 +214,8 @@ impl Template {
     }
 
     /// Evaluates to a string. Fails if any expression is null.
-    pub(crate) fn render(&self, message: &Message) -> Result<String, BoxError> {
+    #[doc(hidden)]
+    pub fn render(&self, message: &Message) -> Result<String, BoxError> {
         self.render_with(message, |value, text| {
             text.push_str(value);
             Ok(())
@@ -213,7 +223,8 @@ impl Template {
     }
 
     /// Like [`render`](Self::render), but everything in braces is added by `append`.
-    pub(crate) fn render_with(
+    #[doc(hidden)]
+    pub fn render_with(
         &self,
         message: &Message,
         append: impl Fn(&str, &mut String) -> Result<(), BoxError>,
@@ -234,7 +245,8 @@ impl Template {
         Ok(text)
     }
 
-    pub(crate) fn error(&self, problem: impl Display) -> BoxError {
+    #[doc(hidden)]
+    pub fn error(&self, problem: impl Display) -> BoxError {
         match self.setting {
             Some(setting) => format!("{setting}: {problem}").into(),
             None => problem.to_string().into(),

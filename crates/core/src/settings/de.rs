@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use crate::{error::Error, util::clock::parse_duration};
 
 /// Deserializes a string and converts it with `convert`, or fails with "expected `expected`".
-pub(crate) fn parse<'de, D: Deserializer<'de>, X, T: From<X>>(
+pub fn parse<'de, D: Deserializer<'de>, X, T: From<X>>(
     input: D,
     expected: &str,
     convert: impl FnOnce(&str) -> Option<X>,
@@ -21,9 +21,7 @@ pub(crate) fn parse<'de, D: Deserializer<'de>, X, T: From<X>>(
     value.ok_or_else(|| D::Error::custom(format_args!("expected {expected}")))
 }
 
-pub(crate) fn duration<'de, D: Deserializer<'de>, T: From<Duration>>(
-    input: D,
-) -> Result<T, D::Error> {
+pub fn duration<'de, D: Deserializer<'de>, T: From<Duration>>(input: D) -> Result<T, D::Error> {
     let text = String::deserialize(input).unwrap_or_default();
     parse_duration(&text).map(T::from).map_err(|problem| {
         let expected = problem.expected("a duration such as \"5s\"");
@@ -31,13 +29,13 @@ pub(crate) fn duration<'de, D: Deserializer<'de>, T: From<Duration>>(
     })
 }
 
-pub(crate) fn positive<'de, D: Deserializer<'de>, T: From<u32>>(input: D) -> Result<T, D::Error> {
+pub fn positive<'de, D: Deserializer<'de>, T: From<u32>>(input: D) -> Result<T, D::Error> {
     let convert = |text: &str| text.parse::<u32>().ok().filter(|number| *number > 0);
     parse(input, "a positive integer", convert)
 }
 
 /// Deserializes a nonzero size that has a unit.
-pub(crate) fn size<'de, D: Deserializer<'de>, T: From<u64>>(input: D) -> Result<T, D::Error> {
+pub fn size<'de, D: Deserializer<'de>, T: From<u64>>(input: D) -> Result<T, D::Error> {
     parse(input, "a size such as \"2MiB\"", |text| {
         let bytes = text.parse::<ByteSize>().ok()?.as_u64();
         (bytes > 0 && text.ends_with(char::is_alphabetic)).then_some(bytes)
@@ -55,7 +53,7 @@ pub(super) fn from_str<'de, D: Deserializer<'de>, T: FromStr<Err = Error>>(
 }
 
 /// Accepts an array of strings or one whitespace-separated string.
-pub(crate) fn words<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, D::Error> {
+pub fn words<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, D::Error> {
     let value = Value::deserialize(input)?;
     let words: Option<Vec<String>> = match &value.kind {
         ValueKind::String(text) => Some(text.split_whitespace().map(Into::into).collect()),
@@ -67,7 +65,7 @@ pub(crate) fn words<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, 
 
 /// Deserializes a unit enum from a string in any case. Unlike `config`, it lists the valid variants
 /// on error.
-pub(crate) fn variant<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub fn variant<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     input: D,
 ) -> Result<Option<T>, D::Error> {
     use serde::de::IntoDeserializer;
@@ -82,7 +80,7 @@ pub(crate) fn variant<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 /// Returns the field names of a struct that derives `Deserialize`.
 ///
 /// The derived code passes them to `deserialize_struct`, so a stub deserializer can record them.
-pub(crate) fn keys<T: serde::de::DeserializeOwned>() -> &'static [&'static str] {
+pub fn keys<T: serde::de::DeserializeOwned>() -> &'static [&'static str] {
     use serde::de::{Visitor, value};
 
     struct Recorder<'a>(&'a mut &'static [&'static str]);

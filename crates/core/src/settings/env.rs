@@ -20,7 +20,7 @@ fn is_service_link(name: &str, value: &str) -> bool {
 
 /// Collects the settings in `vars`. An unknown `TOA_OUTBOX_*` variable is an error, unless it is a
 /// service link: a variable that Kubernetes or Docker injects for a service named `toa-outbox`.
-pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<Layer> {
+pub fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<Layer> {
     let mut layer = Layer::default();
     let mut events = Map::new();
 

@@ -4,7 +4,7 @@ pub(super) const PREFIX: &str = "TOA_OUTBOX_";
 pub(super) const EVENTS_PREFIX: &str = "TOA_EVENTS_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
-pub(crate) const KEYS: [&str; 27] = [
+pub const KEYS: [&str; 27] = [
     "store",
     "store_file",
     "database",
@@ -38,12 +38,12 @@ pub(crate) const KEYS: [&str; 27] = [
 pub(super) const FILE_KEYS: [(&str, &str); 2] = [("store", "store_file"), ("amqp", "amqp_file")];
 
 /// Says where `backlog_limit` belongs. A relay cannot enforce it, because it sees no writes.
-pub(crate) const BACKLOG_LIMIT_HINT: &str = "only a service that writes with the Rust library \
+pub const BACKLOG_LIMIT_HINT: &str = "only a service that writes with the Rust library \
     enforces it, not the sidecar or the Python and Node.js clients; set TOA_OUTBOX_BACKLOG_LIMIT \
     for such a service";
 
 /// Says where a setting belongs, if `key` is one that only the Rust library has.
-pub(crate) fn library_hint(key: &str) -> Option<String> {
+pub fn library_hint(key: &str) -> Option<String> {
     match key {
         "backlog_limit" => Some(BACKLOG_LIMIT_HINT.into()),
         "transaction_timeout"
@@ -58,7 +58,7 @@ pub(crate) fn library_hint(key: &str) -> Option<String> {
 }
 
 /// Names the setting that has replaced `key`, if any. `spell` turns a key into a flag or variable.
-pub(crate) fn successor_hint(key: &str, spell: fn(&str) -> String) -> Option<String> {
+pub fn successor_hint(key: &str, spell: fn(&str) -> String) -> Option<String> {
     let successor = match key {
         "mongodb" => "store",
         "mongodb_file" => "store_file",
@@ -67,12 +67,11 @@ pub(crate) fn successor_hint(key: &str, spell: fn(&str) -> String) -> Option<Str
     Some(format!("it was renamed; use {}", spell(successor)))
 }
 
-#[cfg(feature = "cli")]
-pub(crate) fn flag_name(key: &str) -> String {
+pub fn flag_name(key: &str) -> String {
     format!("--{}", key.replace('_', "-"))
 }
 
-pub(crate) fn var_name(key: &str) -> String {
+pub fn var_name(key: &str) -> String {
     match key {
         "heartbeat" => "TOA_ATOMICITY_INTERVAL".to_owned(),
         key => format!("{PREFIX}{}", key.to_uppercase()),
@@ -80,11 +79,11 @@ pub(crate) fn var_name(key: &str) -> String {
 }
 
 /// Returns the variable that lists the labels of the component `id`.
-pub(crate) fn labels_var(id: &str) -> String {
+pub fn labels_var(id: &str) -> String {
     let name = id.to_uppercase().replace(['-', '.'], "_");
     format!("{EVENTS_PREFIX}{name}")
 }
 
-pub(crate) fn key_for_var(name: &str) -> Option<&'static str> {
+pub fn key_for_var(name: &str) -> Option<&'static str> {
     KEYS.into_iter().find(|key| var_name(key) == name)
 }

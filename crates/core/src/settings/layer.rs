@@ -19,21 +19,21 @@ use crate::{
 ///
 /// Every scalar is a string, so a setting parses the same way in every source.
 #[derive(Default)]
-pub(crate) struct Layer {
-    pub(crate) values: Map<String, Value>,
+pub struct Layer {
+    pub values: Map<String, Value>,
     /// Keyed by path, such as `interval` or `sink[0].timeout`.
-    pub(crate) origins: HashMap<String, Origin>,
+    pub origins: HashMap<String, Origin>,
 }
 
-pub(crate) struct Origin {
+pub struct Origin {
     /// The key, variable or flag as the user wrote it.
-    pub(crate) name: String,
+    pub name: String,
     /// `environment`, `command line`, or a file and line.
-    pub(crate) location: String,
+    pub location: String,
 }
 
 impl Layer {
-    pub(crate) fn insert(&mut self, key: &str, value: String, name: &str, location: &str) {
+    pub fn insert(&mut self, key: &str, value: String, name: &str, location: &str) {
         let name = name.to_owned();
         let location = location.to_owned();
         self.values.insert(key.into(), value.into());
@@ -42,7 +42,7 @@ impl Layer {
 
     /// Rejects empty and quoted values, and loads the values that are given as files: `store_file`,
     /// for example, sets `store`. Fails if a key is set in both ways.
-    pub(crate) fn finish(mut self) -> Result<Self> {
+    pub fn finish(mut self) -> Result<Self> {
         for (key, value) in &self.values {
             let Ok(text) = value.clone().into_string() else {
                 continue;
@@ -78,7 +78,7 @@ impl Layer {
     }
 
     /// Returns the path that `key` is set to and the content of that file, which must not be empty.
-    pub(crate) fn read_file(&self, key: &str) -> Result<(String, String)> {
+    pub fn read_file(&self, key: &str) -> Result<(String, String)> {
         let path: String =
             self.deserialize_value(key, self.values.get(key).cloned().unwrap_or_default())?;
         let content =
@@ -86,16 +86,12 @@ impl Layer {
         Ok((path, content))
     }
 
-    pub(crate) fn deserialize<T: DeserializeOwned>(&self) -> Result<T> {
+    pub fn deserialize<T: DeserializeOwned>(&self) -> Result<T> {
         self.deserialize_value("", self.values.clone().into())
     }
 
     /// Deserializes `value`, which is located at `path`. Errors never include a value.
-    pub(crate) fn deserialize_value<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        value: Value,
-    ) -> Result<T> {
+    pub fn deserialize_value<T: DeserializeOwned>(&self, path: &str, value: Value) -> Result<T> {
         value.try_deserialize().map_err(|error| {
             let (key, problem) = describe(error);
             // `config` omits the dot after an index, as in `sink[0]timeout`.
@@ -105,7 +101,7 @@ impl Layer {
     }
 
     /// Returns where `path` was set or, if it is not set, where its table starts.
-    pub(crate) fn location(&self, path: &str) -> String {
+    pub fn location(&self, path: &str) -> String {
         match (self.origins.get(path), path.rsplit_once('.')) {
             (Some(origin), _) => origin.location.clone(),
             (None, Some((table, _))) => self.location(table),
@@ -113,13 +109,13 @@ impl Layer {
         }
     }
 
-    pub(crate) fn error(&self, path: &str, value: &str, problem: impl Into<String>) -> Error {
+    pub fn error(&self, path: &str, value: &str, problem: impl Into<String>) -> Error {
         let name = self.origins.get(path).map_or(path, |origin| &origin.name);
         Error::setting(name, self.location(path), mask_uris(value), problem)
     }
 
     /// Adds the origin to a validation error about a key or variable of `table`.
-    pub(crate) fn locate(&self, table: &str, error: Error) -> Error {
+    pub fn locate(&self, table: &str, error: Error) -> Error {
         let Error::Setting {
             name,
             value,
@@ -135,7 +131,7 @@ impl Layer {
 }
 
 /// Returns the content of a file, or why it is unreadable, empty or in quotes.
-pub(crate) fn read_secret(path: impl AsRef<Path>) -> Result<String, String> {
+pub fn read_secret(path: impl AsRef<Path>) -> Result<String, String> {
     let content = read_text(path).map_err(|error| describe_read_error(&error))?;
     if content.trim().is_empty() {
         return Err("the file is empty".to_owned());
@@ -147,12 +143,12 @@ pub(crate) fn read_secret(path: impl AsRef<Path>) -> Result<String, String> {
 
 /// Returns the path of a secret's file for display. Hides a path that does not exist, because it
 /// may be the secret itself.
-pub(crate) fn mask_path(path: impl AsRef<Path>) -> String {
+pub fn mask_path(path: impl AsRef<Path>) -> String {
     let path = Some(path.as_ref()).filter(|path| path.exists());
     path.map_or_else(|| "…".to_owned(), |path| path.display().to_string())
 }
 
-pub(crate) fn join(table: &str, key: &str) -> String {
+pub fn join(table: &str, key: &str) -> String {
     format!("{table}.{key}").trim_matches('.').to_owned()
 }
 
@@ -184,7 +180,7 @@ fn describe(error: ConfigError) -> (String, String) {
     }
 }
 
-pub(crate) fn unknown_name<S: Borrow<str>>(name: &str, known: &[S]) -> String {
+pub fn unknown_name<S: Borrow<str>>(name: &str, known: &[S]) -> String {
     let distance = |known: &&str| strsim::damerau_levenshtein(known, name);
     match known.iter().map(S::borrow).min_by_key(distance) {
         Some(closest) if distance(&closest) <= 3 => {

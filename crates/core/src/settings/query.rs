@@ -17,12 +17,12 @@ const SECURITY_WORDS: &str = "ssl tls cert cafile capath cadata crl ocsp key pfx
     require proxy ssh factory";
 
 /// The values of a boolean parameter.
-pub(crate) const BOOLEAN: &[&str] = &["true 1 yes", "false 0 no"];
+pub const BOOLEAN: &[&str] = &["true 1 yes", "false 0 no"];
 
 /// Maps space-separated parameter names to their rule. Names match regardless of case, `-` and `_`.
-pub(crate) type Rules = [(&'static str, Rule)];
+pub type Rules = [(&'static str, Rule)];
 
-pub(crate) enum Rule {
+pub enum Rule {
     /// Kept under the first name. The value must be one of these, if any. Each lists its
     /// space-separated spellings, and is kept as the first.
     Apply(&'static [&'static str]),
@@ -35,7 +35,7 @@ pub(crate) enum Rule {
 }
 
 /// A URL with only the parameters that apply.
-pub(crate) struct Query<'a> {
+pub struct Query<'a> {
     base: &'a str,
     /// Canonical names and percent-encoded values.
     params: Vec<(&'static str, String)>,
@@ -43,7 +43,7 @@ pub(crate) struct Query<'a> {
 
 impl<'a> Query<'a> {
     /// Splits `url`, and keeps, drops or refuses each parameter according to `rules`.
-    pub(crate) fn parse(url: &'a str, rules: &Rules) -> Result<Self, String> {
+    pub fn parse(url: &'a str, rules: &Rules) -> Result<Self, String> {
         check_delimiters(url)?;
         let (base, text) = url.split_once('?').unwrap_or((url, ""));
         let mut query = Self {
@@ -83,7 +83,7 @@ impl<'a> Query<'a> {
     }
 
     /// Handles one parameter according to its rule. Returns `false` if it has none.
-    pub(crate) fn add(&mut self, name: &str, value: &str, rules: &Rules) -> Result<bool, String> {
+    pub fn add(&mut self, name: &str, value: &str, rules: &Rules) -> Result<bool, String> {
         let wanted = normalize(name);
         let Some(known) = known_names(rules).find(|known| normalize(known.name) == wanted) else {
             return Ok(false);
@@ -107,21 +107,21 @@ impl<'a> Query<'a> {
     }
 
     /// Returns the decoded value of the parameter with this canonical name.
-    pub(crate) fn get(&self, name: &str) -> Option<Cow<'_, str>> {
+    pub fn get(&self, name: &str) -> Option<Cow<'_, str>> {
         let (_, value) = self.params.iter().find(|(key, _)| *key == name)?;
         Some(decode(value))
     }
 
-    pub(crate) fn is(&self, name: &str, value: &str) -> bool {
+    pub fn is(&self, name: &str, value: &str) -> bool {
         self.get(name).is_some_and(|actual| actual == value)
     }
 
-    pub(crate) fn remove(&mut self, name: &str) {
+    pub fn remove(&mut self, name: &str) {
         self.params.retain(|(key, _)| *key != name);
     }
 
     /// Renames the parameter `from`, unless `to` is set.
-    pub(crate) fn rename(&mut self, from: &str, to: &'static str) {
+    pub fn rename(&mut self, from: &str, to: &'static str) {
         if self.get(to).is_none()
             && let Some((name, _)) = self.params.iter_mut().find(|(key, _)| *key == from)
         {
@@ -129,7 +129,7 @@ impl<'a> Query<'a> {
         }
     }
 
-    pub(crate) fn to_url(&self) -> String {
+    pub fn to_url(&self) -> String {
         let pairs: Vec<_> = self
             .params
             .iter()

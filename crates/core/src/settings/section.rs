@@ -4,50 +4,50 @@ use super::layer::{Layer, join};
 use crate::error::{Error, Result};
 
 /// The position of a table in the file, used to report errors about its keys.
-pub(crate) struct Section<'a> {
-    pub(crate) layer: &'a Layer,
-    pub(crate) path: String,
+pub struct Section<'a> {
+    pub layer: &'a Layer,
+    pub path: String,
 }
 
 impl<'a> Section<'a> {
-    pub(crate) fn root(layer: &'a Layer) -> Self {
+    pub fn root(layer: &'a Layer) -> Self {
         let path = String::new();
         Self { layer, path }
     }
 
     /// Returns the section of element `index` in the array of tables `key`.
-    pub(crate) fn element(&self, key: &str, index: usize) -> Self {
+    pub fn element(&self, key: &str, index: usize) -> Self {
         let path = join(&self.path, &format!("{key}[{index}]"));
         Self { path, ..*self }
     }
 
-    pub(crate) fn location(&self, key: &str) -> String {
+    pub fn location(&self, key: &str) -> String {
         self.layer.location(&join(&self.path, key))
     }
 
-    pub(crate) fn is_set(&self, key: &str) -> bool {
+    pub fn is_set(&self, key: &str) -> bool {
         self.layer.origins.contains_key(&join(&self.path, key))
     }
 
     /// Fails if `value`, the value of `key`, is empty.
-    pub(crate) fn require(&self, key: &str, value: &str) -> Result<()> {
+    pub fn require(&self, key: &str, value: &str) -> Result<()> {
         if value.is_empty() {
             return Err(self.error(key, "this key is required"));
         }
         Ok(())
     }
 
-    pub(crate) fn error(&self, key: &str, problem: impl Into<String>) -> Error {
+    pub fn error(&self, key: &str, problem: impl Into<String>) -> Error {
         self.layer.error(&join(&self.path, key), "…", problem)
     }
 
     /// Adds the origin to a validation error that names a key of this table.
-    pub(crate) fn locate(&self, error: Error) -> Error {
+    pub fn locate(&self, error: Error) -> Error {
         self.layer.locate(&self.path, error)
     }
 
     /// Fails if both keys are set.
-    pub(crate) fn check_exclusive(&self, key: &str, alternative: &str) -> Result<()> {
+    pub fn check_exclusive(&self, key: &str, alternative: &str) -> Result<()> {
         if self.is_set(key) && self.is_set(alternative) {
             let problem = format!("{key} is also set; remove one of them");
             return Err(self.error(alternative, problem));
@@ -56,7 +56,7 @@ impl<'a> Section<'a> {
     }
 
     /// Fails if `key` is set without `required`.
-    pub(crate) fn check_requires(&self, key: &str, required: &str) -> Result<()> {
+    pub fn check_requires(&self, key: &str, required: &str) -> Result<()> {
         if self.is_set(key) && !self.is_set(required) {
             return Err(self.error(key, format!("also set `{required}`")));
         }

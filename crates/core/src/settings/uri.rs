@@ -1,8 +1,7 @@
 //! Splits lists of connection strings, and masks their credentials.
 
 /// What other clients put between the URIs of a cluster.
-#[cfg(any(feature = "amqp", feature = "cli"))]
-pub(crate) const URI_SEPARATORS: [char; 2] = [',', ';'];
+pub const URI_SEPARATORS: [char; 2] = [',', ';'];
 
 /// Query parameters that are safe to show. All other values are masked.
 const SAFE_PARAMS: [&str; 12] = [
@@ -20,17 +19,15 @@ const SAFE_PARAMS: [&str; 12] = [
     "heartbeat",
 ];
 
-#[cfg(any(feature = "amqp", feature = "cli"))]
 impl super::Settings {
     /// Returns the URIs in `amqp`, of which an element may have several.
-    pub(crate) fn amqp_uris(&self) -> Vec<&str> {
+    pub fn amqp_uris(&self) -> Vec<&str> {
         let uris = self.amqp.iter().flat_map(|list| split_uris(list));
         uris.filter(|uri| !uri.is_empty()).collect()
     }
 }
 
 /// Splits `list` only at the separators that precede a scheme, since a password may have one too.
-#[cfg(any(feature = "amqp", feature = "cli"))]
 fn split_uris(list: &str) -> Vec<&str> {
     let is_uri = |text: &str| text.starts_with("amqp://") || text.starts_with("amqps://");
     let ends = list
@@ -49,7 +46,7 @@ fn split_uris(list: &str) -> Vec<&str> {
 }
 
 /// Masks the credentials of every URI in `text`, as in `mongodb://…@host/shop?replicaSet=rs0`.
-pub(crate) fn mask_uris(text: &str) -> String {
+pub fn mask_uris(text: &str) -> String {
     let mut uris: Vec<String> = Vec::new();
     for word in text.split(' ') {
         match uris.last_mut() {

@@ -2,12 +2,12 @@
 
 use crate::model::issue::{Issue, IssueKind, Severity};
 
-pub(crate) struct NodeStatus {
-    pub(crate) address: String,
-    pub(crate) state: NodeState,
+pub struct NodeStatus {
+    pub address: String,
+    pub state: NodeState,
 }
 
-pub(crate) enum NodeState {
+pub enum NodeState {
     /// The node accepts a connection, which does not show that it accepts messages.
     Up,
     Unreachable {
@@ -15,24 +15,23 @@ pub(crate) enum NodeState {
         remedy: &'static str,
     },
     /// This process has no credentials to log in with, for the given reason. A relay may have some.
-    #[cfg_attr(not(feature = "kafka"), expect(dead_code))]
     Unchecked(String),
 }
 
 impl NodeStatus {
-    pub(crate) fn is_reachable(&self) -> bool {
+    pub fn is_reachable(&self) -> bool {
         matches!(self.state, NodeState::Up)
     }
 }
 
 /// A result of checking a configured sink.
-pub(crate) enum Finding {
+pub enum Finding {
     Passed { subject: String, message: String },
     Issue(Issue),
 }
 
 impl Finding {
-    pub(crate) fn error(
+    pub fn error(
         kind: IssueKind,
         subject: impl Into<String>,
         cause: impl Into<String>,

@@ -19,26 +19,26 @@ use crate::{
 };
 
 /// Builds a message with a JSON body.
-pub(crate) fn message(row: &str, body: &str) -> Message {
+pub fn message(row: &str, body: &str) -> Message {
     encoded_message(row, body.as_bytes(), Encoding::Json)
 }
 
 /// Builds a message for `event`, with an empty body.
-pub(crate) fn event_message(event: impl Into<RawEvent>) -> Message {
+pub fn event_message(event: impl Into<RawEvent>) -> Message {
     let mut message = message("a", "");
     Arc::make_mut(&mut message.row).event = event.into();
     message
 }
 
 /// Builds a message whose row has a sequence number.
-pub(crate) fn keyed_message(key: &str, number: i64) -> Message {
+pub fn keyed_message(key: &str, number: i64) -> Message {
     let mut message = message("a", "{}");
     let key = key.into();
     Arc::make_mut(&mut message.row).sequence = Some(Sequence { key, number });
     message
 }
 
-pub(super) fn encoded_message(row: &str, body: &[u8], encoding: Encoding) -> Message {
+pub fn encoded_message(row: &str, body: &[u8], encoding: Encoding) -> Message {
     let route = MessageType {
         component: "tea.pots".into(),
         namespace_len: 3,

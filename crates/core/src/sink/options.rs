@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Why a sink without a cursor cannot start now.
-pub(crate) const START_NEEDS_CURSOR: &str = "only a sink with commit or audit order can start \
+pub const START_NEEDS_CURSOR: &str = "only a sink with commit or audit order can start \
     now; to drop the backlog of this one, run `toa-outbox sinks pause`, start it, and `discard` \
     its backlog";
 
@@ -20,7 +20,7 @@ const ORDERED_MAX_ATTEMPTS: u32 = 5;
 
 const HANDLER_MAX_ATTEMPTS: u32 = 10;
 
-/// Delivery options for one sink. See [`Builder::sink_with`](crate::Builder::sink_with).
+/// Delivery options for one sink. See `Builder::sink_with`.
 ///
 /// ```
 /// use toa_outbox::{RetryPolicy, SinkOptions};
@@ -29,43 +29,50 @@ const HANDLER_MAX_ATTEMPTS: u32 = 10;
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct SinkOptions {
-    pub(crate) retry: RetryPolicy,
+    #[doc(hidden)]
+    pub retry: RetryPolicy,
     /// Whether `retry` was chosen. Otherwise the sink's default replaces it.
-    pub(crate) has_retry: bool,
-    pub(crate) order: Order,
+    #[doc(hidden)]
+    pub has_retry: bool,
+    #[doc(hidden)]
+    pub order: Order,
     /// Set in the default options of a sink.
-    pub(crate) order_support: OrderSupport,
-    pub(crate) max_in_flight_per_key: Option<usize>,
-    /// Set by the relay from [`Sink::kind`](crate::Sink::kind).
-    pub(crate) kind: &'static str,
+    #[doc(hidden)]
+    pub order_support: OrderSupport,
+    #[doc(hidden)]
+    pub max_in_flight_per_key: Option<usize>,
+    /// Set by the relay from [`Sink::kind`](crate::sink::Sink::kind).
+    #[doc(hidden)]
+    pub kind: &'static str,
     /// How long rows wait for a handler that no instance runs. `None` is forever.
-    pub(crate) grace: Option<Duration>,
-    pub(crate) starts_now: bool,
-    pub(crate) rate_limit: Option<RateLimit>,
-    pub(crate) after_outage: AfterOutage,
-    pub(crate) mandatory: Option<bool>,
-    pub(crate) filter: Option<Condition>,
+    #[doc(hidden)]
+    pub grace: Option<Duration>,
+    #[doc(hidden)]
+    pub starts_now: bool,
+    #[doc(hidden)]
+    pub rate_limit: Option<RateLimit>,
+    #[doc(hidden)]
+    pub after_outage: AfterOutage,
+    #[doc(hidden)]
+    pub mandatory: Option<bool>,
+    #[doc(hidden)]
+    pub filter: Option<Condition>,
 }
 
 /// Which orders a sink may be given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum OrderSupport {
+pub enum OrderSupport {
     #[default]
     Optional,
     /// The user has to choose one, if only "none", because the destination suggests an order.
     Required,
     /// The destination cannot keep an order. The text says why, and what to do.
-    #[cfg_attr(not(feature = "aws"), expect(dead_code))]
     Refused(&'static str),
 }
 
 impl OrderSupport {
     /// Returns why the `chosen` order is invalid. `required` is the error if one must be chosen.
-    pub(crate) fn error(
-        self,
-        chosen: Option<Order>,
-        required: &'static str,
-    ) -> Option<&'static str> {
+    pub fn error(self, chosen: Option<Order>, required: &'static str) -> Option<&'static str> {
         match (self, chosen) {
             (Self::Required, None) => Some(required),
             (Self::Refused(reason), Some(order)) if order != Order::None => Some(reason),
@@ -76,7 +83,7 @@ impl OrderSupport {
 
 /// What a sink does with its backlog after an outage. See [`SinkOptions::after_outage`].
 ///
-/// An outage is an opening of the sink's [circuit breaker](crate::Sink#circuit-breaker), except for
+/// An outage is an opening of the sink's [circuit breaker](crate::sink::Sink#circuit-breaker), except for
 /// a single request to slow down. It is not remembered across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -93,15 +100,15 @@ pub enum AfterOutage {
 
 /// Batching for a sink that receives rows in commit order from a single instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct OrderOptions {
+pub struct OrderOptions {
     /// Maximum rows per batch and per checkpoint.
-    pub(crate) batch_size: usize,
+    pub batch_size: usize,
     /// How long to collect rows after the queue has run empty, unless a batch fills up.
-    pub(crate) interval: Duration,
+    pub interval: Duration,
     /// Sends the whole event instead of the label's payload.
-    pub(crate) full_event: bool,
+    pub full_event: bool,
     /// Waits for an operator before falling back to id order.
-    pub(crate) pauses_on_order_loss: bool,
+    pub pauses_on_order_loss: bool,
 }
 
 impl OrderOptions {
@@ -126,8 +133,9 @@ impl SinkOptions {
         Self::default()
     }
 
-    /// Returns the defaults for a [kind](crate::Sink::kind) of sink, in Rust and in TOML.
-    pub(crate) fn for_kind(kind: &str) -> Self {
+    /// Returns the defaults for a [kind](crate::sink::Sink::kind) of sink, in Rust and in TOML.
+    #[doc(hidden)]
+    pub fn for_kind(kind: &str) -> Self {
         Self::new().retry(match kind {
             "amqp" | "kafka" | "nats" | "sqs" | "sns" => RetryPolicy::forever(),
             "handler" => RetryPolicy::backoff().max_attempts(HANDLER_MAX_ATTEMPTS),
@@ -136,7 +144,8 @@ impl SinkOptions {
     }
 
     /// Takes the retry policy from `defaults`, unless one was chosen.
-    pub(crate) fn or(self, defaults: Self) -> Self {
+    #[doc(hidden)]
+    pub fn or(self, defaults: Self) -> Self {
         if self.has_retry {
             self
         } else {
@@ -152,7 +161,7 @@ impl SinkOptions {
     /// Delivers the events of each key in commit order, and different keys concurrently.
     ///
     /// The outbox's writers must number their rows; see
-    /// [`Component::ordered`](crate::Component::ordered). A key's next row is sent once the
+    /// [`Component::ordered`](crate::routing::component::Component::ordered). A key's next row is sent once the
     /// previous one is accepted or dead-lettered, and the results are stored in batches. A crash
     /// therefore repeats a key's [latest rows](Self::max_in_flight_per_key), in order. A failing row
     /// blocks only its key, until it is dead-lettered. With [`RetryPolicy::forever`], it never is.
@@ -172,7 +181,7 @@ impl SinkOptions {
     ///
     /// A new sink first receives all retained rows in id order. Rows committed meanwhile may arrive
     /// twice. One instance delivers at a time, and a failover repeats up to 128 rows. A request has
-    /// up to 128 rows, within the sink's [`Limits`](crate::Limits).
+    /// up to 128 rows, within the sink's [`Limits`](crate::sink::Limits).
     ///
     /// A failing row blocks later rows. It is read again from the outbox for each retry, so it can
     /// be edited, deleted or discarded. After five failures and a short delay, it is sent once
@@ -182,9 +191,9 @@ impl SinkOptions {
     ///   succeeds. A destination that recovers just before the next row is sent therefore receives
     ///   the two in reverse order.
     /// - If the next row fails too, the destination is considered down, and the failing row is
-    ///   retried about once per poll [interval](crate::Settings::interval).
+    ///   retried about once per poll [interval](crate::settings::Settings::interval).
     ///
-    /// A row that is [rejected](crate::Outcome::Reject) or fails to render is dead-lettered
+    /// A row that is [rejected](crate::sink::Outcome::Reject) or fails to render is dead-lettered
     /// immediately. [`RetryPolicy::forever`] disables dead-lettering, and no row then overtakes.
     ///
     /// Requires a replica set: opening the outbox fails on a standalone server.
@@ -211,7 +220,7 @@ impl SinkOptions {
     }
 
     /// Limits the rows of one key that are sent before their results are stored. Applies only to
-    /// [`key_order`](Self::key_order). Defaults to the sink's [batch size](crate::Limits::batch_size).
+    /// [`key_order`](Self::key_order). Defaults to the sink's [batch size](crate::sink::Limits::batch_size).
     /// A zero counts as one.
     ///
     /// A crash repeats up to this many rows of a key: 1, 2, 3, 1, 2, 3. With 1, it repeats only the
@@ -227,7 +236,7 @@ impl SinkOptions {
     /// [`RetryPolicy::forever`] for RabbitMQ, Kafka, NATS, SQS and SNS, and otherwise
     /// [`RetryPolicy::backoff`], with 10 attempts for handlers.
     ///
-    /// [`Sink::default_options`]: crate::Sink::default_options
+    /// [`Sink::default_options`]: crate::sink::Sink::default_options
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
         self.retry = retry;
         self.has_retry = true;
@@ -270,16 +279,16 @@ impl SinkOptions {
         self
     }
 
-    /// Sets what happens to an [unroutable](crate::Outcome::Unroutable) message, such as one that
+    /// Sets what happens to an [unroutable](crate::sink::Outcome::Unroutable) message, such as one that
     /// no RabbitMQ queue is bound for. Overrides
-    /// [`Settings::mandatory`](crate::Settings::mandatory).
+    /// [`Settings::mandatory`](crate::settings::Settings::mandatory).
     ///
     /// - By default it waits outside the backlog, and is sent once its
-    ///   [partition](crate::Sink::partition) has a consumer.
+    ///   [partition](crate::sink::Sink::partition) has a consumer.
     /// - `true` retries it in the backlog, where it holds back what is ordered after it.
     /// - `false` records it as skipped.
     ///
-    /// A sink that [routes by content](crate::Limits::routes_by_content) has no default, and
+    /// A sink that [routes by content](crate::sink::Limits::routes_by_content) has no default, and
     /// neither has a RabbitMQ sink with an order. Any other sink with an order defaults to `true`.
     pub fn mandatory(mut self, mandatory: bool) -> Self {
         self.mandatory = Some(mandatory);
@@ -287,7 +296,8 @@ impl SinkOptions {
     }
 
     /// Returns why the order of a sink of this `kind` needs [`mandatory`](Self::mandatory).
-    pub(crate) fn mandatory_error(&self, kind: &str) -> Option<&'static str> {
+    #[doc(hidden)]
+    pub fn mandatory_error(&self, kind: &str) -> Option<&'static str> {
         let is_missing = kind == "amqp" && self.order != Order::None && self.mandatory.is_none();
         is_missing.then_some(super::ORDER_NEEDS_MANDATORY)
     }
@@ -304,7 +314,8 @@ impl SinkOptions {
     }
 
     /// Returns the batching options if a cursor tracks the sink's progress.
-    pub(crate) fn cursor(&self) -> Option<OrderOptions> {
+    #[doc(hidden)]
+    pub fn cursor(&self) -> Option<OrderOptions> {
         match self.order {
             Order::None | Order::Key => None,
             Order::Commit => Some(OrderOptions::COMMIT),

@@ -20,7 +20,7 @@ use crate::{
 
 /// The bounded counts of one outbox, for metrics, health, `status` and the backlog limit.
 #[async_trait]
-pub(crate) trait Backlog: Send + Sync {
+pub trait Backlog: Send + Sync {
     /// Summarizes up to `max` rows of one class.
     async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats>;
 
@@ -78,7 +78,7 @@ pub(crate) trait Backlog: Send + Sync {
 
 /// Returns the ranges of all names other than `names`. Both bounds are exclusive, and the last
 /// range has no end.
-pub(super) fn ranges_between<'a>(names: &[&'a str]) -> Vec<(&'a str, Option<&'a str>)> {
+pub fn ranges_between<'a>(names: &[&'a str]) -> Vec<(&'a str, Option<&'a str>)> {
     let names: BTreeSet<_> = names.iter().copied().collect();
     let starts = [""].into_iter().chain(names.iter().copied());
     let ends = names.iter().copied().map(Some).chain([None]);
@@ -86,18 +86,18 @@ pub(super) fn ranges_between<'a>(names: &[&'a str]) -> Vec<(&'a str, Option<&'a 
 }
 
 /// A partition in which messages wait for a consumer, and the first of their rows.
-pub(crate) struct WaitingPartition {
-    pub(crate) name: String,
-    pub(crate) row: StoredId,
+pub struct WaitingPartition {
+    pub name: String,
+    pub row: StoredId,
     /// The lane of that row, or 0 if it is invalid.
-    pub(crate) lane: u8,
+    pub lane: u8,
     /// When that row became due.
-    pub(crate) since: Option<Date>,
+    pub since: Option<Date>,
 }
 
 impl WaitingPartition {
     /// Selects its deliveries on one route.
-    pub(crate) fn on<'a>(&'a self, route: &'a RouteId) -> Waiting<'a> {
+    pub fn on<'a>(&'a self, route: &'a RouteId) -> Waiting<'a> {
         Waiting {
             sink: &route.sink,
             partition: &self.name,
@@ -108,16 +108,16 @@ impl WaitingPartition {
 
 /// An outbox that Toa writes and relays.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ToaOutbox {
+pub struct ToaOutbox {
     /// How long after Toa has published a row the server deletes it, if that is known.
-    pub(crate) retention: Option<Duration>,
+    pub retention: Option<Duration>,
     /// Toa drops them whenever it starts.
-    pub(crate) has_our_indexes: bool,
+    pub has_our_indexes: bool,
 }
 
 /// A class of unfinished rows. Each is served by an index.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum RowFilter<'a> {
+pub enum RowFilter<'a> {
     /// Outstanding on every registered route: unpublished, without `deliveries`.
     New,
     /// The rows that counts of [`New`](Self::New) leave out, because they are due later.
@@ -133,30 +133,30 @@ pub(crate) enum RowFilter<'a> {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BacklogStats {
-    pub(crate) rows: u64,
+pub struct BacklogStats {
+    pub rows: u64,
     /// The rows that Toa manages. The other fields leave them out.
-    pub(crate) toa_rows: u64,
+    pub toa_rows: u64,
     /// The number of deliveries to the queried sink that are being retried.
-    pub(crate) failed: u64,
+    pub failed: u64,
     /// `true` if the row limit was reached, so `failed` is a lower bound.
-    pub(crate) failed_truncated: bool,
-    pub(crate) error: Option<Reason>,
-    pub(crate) oldest: Option<OldestRow>,
+    pub failed_truncated: bool,
+    pub error: Option<Reason>,
+    pub oldest: Option<OldestRow>,
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct OldestRow {
-    pub(crate) row: String,
-    pub(crate) since: Date,
+pub struct OldestRow {
+    pub row: String,
+    pub since: Date,
     /// Milliseconds since the row became due, by the server's clock. Negative if not yet due.
     #[serde(rename = "seconds", serialize_with = "as_seconds")]
-    pub(crate) age: i64,
+    pub age: i64,
 }
 
 impl OldestRow {
     /// Returns zero if the row is not due yet.
-    pub(crate) fn due_for(&self) -> Duration {
+    pub fn due_for(&self) -> Duration {
         Duration::from_millis(self.age.try_into().unwrap_or(0))
     }
 }
@@ -166,7 +166,7 @@ fn as_seconds<S: Serializer>(millis: &i64, serializer: S) -> Result<S::Ok, S::Er
 }
 
 impl BacklogStats {
-    pub(crate) fn merge(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.rows += other.rows;
         self.toa_rows += other.toa_rows;
         self.failed += other.failed;
@@ -176,7 +176,7 @@ impl BacklogStats {
         self.oldest = oldest.min_by_key(|oldest| oldest.since);
     }
 
-    pub(crate) fn age(&self) -> Duration {
+    pub fn age(&self) -> Duration {
         self.oldest
             .as_ref()
             .map_or(Duration::ZERO, OldestRow::due_for)
@@ -184,23 +184,23 @@ impl BacklogStats {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LaneBacklog {
-    pub(crate) unpublished: u64,
+pub struct LaneBacklog {
+    pub unpublished: u64,
     /// Whether `unpublished` was capped.
-    pub(crate) is_truncated: bool,
-    pub(crate) due: u64,
+    pub is_truncated: bool,
+    pub due: u64,
     /// Rows that are due later. The other counts leave them out.
-    pub(crate) scheduled: u64,
-    pub(crate) scheduled_truncated: bool,
+    pub scheduled: u64,
+    pub scheduled_truncated: bool,
     /// Milliseconds since the oldest row became due. Negative if not yet due.
-    pub(crate) oldest: Option<i64>,
-    pub(crate) by_lane: BTreeMap<u8, u64>,
+    pub oldest: Option<i64>,
+    pub by_lane: BTreeMap<u8, u64>,
     /// Rows with a dead letter. Those that are outstanding on another route are also `unpublished`.
-    pub(crate) dead: u64,
-    pub(crate) dead_truncated: bool,
+    pub dead: u64,
+    pub dead_truncated: bool,
     /// Rows with nothing outstanding or dead. MongoDB derives this from collection metadata, which
     /// can be off after a server crash. `None` if a count was capped.
-    pub(crate) finished: Option<u64>,
+    pub finished: Option<u64>,
 }
 
 #[cfg(test)]

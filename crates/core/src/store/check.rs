@@ -7,51 +7,47 @@ const MAX_SKEW_MS: i64 = 1000;
 
 /// What a server that responds says about itself.
 #[derive(Debug)]
-pub(crate) struct ServerReport {
+pub struct ServerReport {
     /// Such as `connected to a replica set`.
-    pub(crate) description: &'static str,
-    pub(crate) skew: ClockSkew,
+    pub description: &'static str,
+    pub skew: ClockSkew,
     /// The query operators that the relay needs and the server refuses.
-    pub(crate) missing_operators: Vec<&'static str>,
+    pub missing_operators: Vec<&'static str>,
     /// The process id and the age in seconds of each transaction that holds back vacuum.
-    pub(crate) old_snapshots: Vec<(i64, i64)>,
+    pub old_snapshots: Vec<(i64, i64)>,
 }
 
 /// Why a server that responds cannot commit.
-pub(crate) struct CommitStall {
-    pub(crate) cause: String,
-    pub(crate) remedy: &'static str,
+pub struct CommitStall {
+    pub cause: String,
+    pub remedy: &'static str,
 }
 
 /// The roles or accounts that can add, change or delete the events of an outbox.
-pub(crate) struct Writers {
-    pub(crate) names: Vec<String>,
+pub struct Writers {
+    pub names: Vec<String>,
     /// Who else can, such as `superusers`.
-    pub(crate) unlisted: &'static str,
-    pub(crate) exposure: Option<Exposure>,
+    pub unlisted: &'static str,
+    pub exposure: Option<Exposure>,
 }
 
 /// Access to the tables of an outbox by roles or accounts that are usually open to anyone.
-pub(crate) struct Exposure {
+pub struct Exposure {
     /// Their names, separated by commas.
-    pub(crate) roles: String,
-    pub(crate) remedy: String,
+    pub roles: String,
+    pub remedy: String,
 }
 
 /// A difference between an outbox and its expected schema.
 #[derive(Debug)]
-pub(crate) struct Drift {
-    pub(crate) kind: DriftKind,
-    pub(crate) message: String,
-    pub(crate) remedy: String,
+pub struct Drift {
+    pub kind: DriftKind,
+    pub message: String,
+    pub remedy: String,
 }
 
 impl Drift {
-    pub(crate) fn new(
-        kind: DriftKind,
-        message: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Self {
+    pub fn new(kind: DriftKind, message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             kind,
             message: message.into(),
@@ -60,13 +56,13 @@ impl Drift {
     }
 
     /// Returns a difference that running `init` on `outbox` removes.
-    pub(crate) fn repairable(kind: DriftKind, message: impl Into<String>, outbox: &str) -> Self {
+    pub fn repairable(kind: DriftKind, message: impl Into<String>, outbox: &str) -> Self {
         Self::new(kind, message, format!("run: {}", CliCommand::init(outbox)))
     }
 
     /// Reports key counters that are behind the rows, as after a restore of the outbox alone. A
     /// counter that is ahead only leaves a gap.
-    pub(super) fn counters_behind(kind: DriftKind, counters: &str, outbox: &str) -> Self {
+    pub fn counters_behind(kind: DriftKind, counters: &str, outbox: &str) -> Self {
         let message = format!(
             "counters in {counters} are behind the rows of their keys, so new events would repeat \
              numbers and overtake older ones"
@@ -76,7 +72,7 @@ impl Drift {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DriftKind {
+pub enum DriftKind {
     /// The outbox does not exist, so its rows are not checked.
     Missing,
     /// Polls are slow or incorrect, or inserts fail. This is the only kind that is an error.
@@ -94,26 +90,26 @@ pub(crate) enum DriftKind {
 }
 
 /// The texts of `check` that depend on the database.
-pub(crate) struct Wording {
+pub struct Wording {
     /// The remedy for an unreachable server.
-    pub(crate) check_connection: &'static str,
+    pub check_connection: &'static str,
     /// The message for an outbox without findings.
-    pub(crate) valid_outbox: &'static str,
+    pub valid_outbox: &'static str,
     /// Returns the remedy for malformed rows in an outbox. It continues "list them with ..., ".
-    pub(crate) fix_malformed: fn(&str) -> String,
+    pub fix_malformed: fn(&str) -> String,
 }
 
 /// The server's clock minus the local clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ClockSkew {
-    pub(crate) offset_ms: i64,
+pub struct ClockSkew {
+    pub offset_ms: i64,
     /// The measurement's margin of error: half the round-trip time.
-    pub(crate) margin_ms: i64,
+    pub margin_ms: i64,
 }
 
 impl ClockSkew {
     /// Compares `server_time` with the local times around the request that read it.
-    pub(super) fn estimate(sent: i64, server_time: i64, received: i64) -> Self {
+    pub fn estimate(sent: i64, server_time: i64, received: i64) -> Self {
         let margin_ms = (received - sent) / 2;
         Self {
             offset_ms: server_time - sent - margin_ms,
@@ -121,7 +117,7 @@ impl ClockSkew {
         }
     }
 
-    pub(crate) fn is_large(self) -> bool {
+    pub fn is_large(self) -> bool {
         self.offset_ms.abs() - self.margin_ms > MAX_SKEW_MS
     }
 }

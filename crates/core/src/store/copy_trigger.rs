@@ -13,14 +13,14 @@ use crate::error::Result;
 /// Only its quotes need escaping in SQL. It has nothing that is special in a string on MySQL, in
 /// PostgreSQL's `format` and dollar quotes, or in our templates.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Identifier(String);
+pub struct Identifier(String);
 
 const EXPECTED_NAME: &str = "expected a name of letters, digits, `_` and `-`, or any other name in \
     double quotes or backticks";
 
 impl Identifier {
     /// Takes the name as it is, without quotes.
-    pub(crate) fn new(name: &str) -> Result<Self, &'static str> {
+    pub fn new(name: &str) -> Result<Self, &'static str> {
         let is_special = |c: char| c.is_control() || r"\%{}".contains(c);
         if !(1..=64).contains(&name.chars().count())
             || name.contains(is_special)
@@ -55,7 +55,7 @@ impl Identifier {
         Ok((Self::new(&parts.join(&quote.to_string()))?, rest))
     }
 
-    pub(crate) fn as_str(&self) -> &str {
+    pub fn as_str(&self) -> &str {
         &self.0
     }
 }
@@ -87,10 +87,10 @@ impl fmt::Display for Identifier {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct SourceTable {
+pub struct SourceTable {
     /// Defaults to the schema of the outbox.
-    pub(crate) schema: Option<Identifier>,
-    pub(crate) table: Identifier,
+    pub schema: Option<Identifier>,
+    pub table: Identifier,
 }
 
 impl FromStr for SourceTable {
@@ -118,31 +118,31 @@ impl fmt::Display for SourceTable {
 
 /// How a row of the source becomes an event.
 #[derive(Clone)]
-pub(crate) struct CopyTrigger {
-    pub(crate) source: SourceTable,
+pub struct CopyTrigger {
+    pub source: SourceTable,
     /// The column of the event name.
-    pub(crate) name: Option<Identifier>,
-    pub(crate) key: Option<Identifier>,
-    pub(crate) payload: Identifier,
-    pub(crate) format: PayloadFormat,
+    pub name: Option<Identifier>,
+    pub key: Option<Identifier>,
+    pub payload: Identifier,
+    pub format: PayloadFormat,
     /// Whether a payload that is null or blank text becomes a plain null, in any `format`.
-    pub(crate) is_empty_null: bool,
-    pub(crate) headers: Vec<Header>,
+    pub is_empty_null: bool,
+    pub headers: Vec<Header>,
     /// A column with a JSON object of further headers.
-    pub(crate) headers_from: Option<Identifier>,
+    pub headers_from: Option<Identifier>,
     /// The column of the time at which the row is due.
-    pub(crate) not_before: Option<Identifier>,
+    pub not_before: Option<Identifier>,
     /// The types of columns, which MySQL's triggers cannot look up. They need no escaping in SQL.
-    pub(crate) types: Vec<(Identifier, String)>,
+    pub types: Vec<(Identifier, String)>,
     /// An SQL condition for the existing rows that are copied too.
-    pub(crate) unsent: Option<String>,
+    pub unsent: Option<String>,
     /// The columns by which those rows are sorted.
-    pub(crate) order_by: Vec<Identifier>,
+    pub order_by: Vec<Identifier>,
 }
 
 impl CopyTrigger {
     /// Returns each column that the trigger reads, once.
-    pub(crate) fn columns(&self) -> Vec<&Identifier> {
+    pub fn columns(&self) -> Vec<&Identifier> {
         let mut columns: Vec<_> = self.headers.iter().map(|header| &header.column).collect();
         let optional = [&self.name, &self.key, &self.headers_from, &self.not_before];
         columns.extend(optional.into_iter().flatten());
@@ -153,25 +153,25 @@ impl CopyTrigger {
         columns
     }
 
-    pub(crate) fn type_of(&self, column: &Identifier) -> Option<&str> {
+    pub fn type_of(&self, column: &Identifier) -> Option<&str> {
         let found = self.types.iter().rfind(|(name, _)| name == column);
         found.map(|(_, kind)| &**kind)
     }
 }
 
 #[derive(Clone)]
-pub(crate) struct Header {
-    pub(crate) name: Identifier,
-    pub(crate) column: Identifier,
+pub struct Header {
+    pub name: Identifier,
+    pub column: Identifier,
     /// `false` if the header only serves templates, and Debezium would not send it.
-    pub(crate) is_in_record: bool,
+    pub is_in_record: bool,
     /// Whether templates read the record's key from this header.
-    pub(crate) is_key: bool,
+    pub is_key: bool,
 }
 
 /// What becomes of a payload. Its texts must need no escaping in SQL.
 #[derive(Clone)]
-pub(crate) enum PayloadFormat {
+pub enum PayloadFormat {
     /// Text that is JSON becomes a JSON payload, and anything else a binary one.
     Detect,
     Binary {
@@ -183,16 +183,16 @@ pub(crate) enum PayloadFormat {
     },
 }
 
-pub(crate) struct Installed {
-    pub(crate) trigger: String,
+pub struct Installed {
+    pub trigger: String,
     /// The MySQL account that the trigger runs as.
-    pub(crate) definer: Option<String>,
+    pub definer: Option<String>,
     /// How messages differ from what the user may expect, given the types of the columns.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 #[async_trait]
-pub(crate) trait CopyTriggers: Send + Sync {
+pub trait CopyTriggers: Send + Sync {
     /// Fails unless the source is a table with the columns that `trigger` needs. Changes nothing.
     async fn check_source(&self, trigger: &CopyTrigger) -> Result<()>;
 

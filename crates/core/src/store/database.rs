@@ -21,18 +21,18 @@ use crate::{
 };
 
 /// The [kind](Capabilities::kind) of MongoDB.
-pub(crate) const MONGODB: &str = "mongodb";
+pub const MONGODB: &str = "mongodb";
 
-pub(crate) type DatabaseRef = Arc<dyn Database>;
+pub type DatabaseRef = Arc<dyn Database>;
 
 /// A locked file that excludes other relays, if the database supports only one.
-pub(crate) type RelayGuard = Option<FileLock>;
+pub type RelayGuard = Option<FileLock>;
 
-pub(crate) type NameFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
+pub type NameFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
 
 /// A connection pool for one database.
 #[async_trait]
-pub(crate) trait Database: Documents + GroupStore {
+pub trait Database: Documents + GroupStore {
     fn name(&self) -> &str;
 
     /// Sends no request. What depends on the topology, `is_sharded` and `new_rows`, is valid only
@@ -125,34 +125,34 @@ pub(crate) trait Database: Documents + GroupStore {
 
 impl dyn Database {
     /// Returns the names of all tables or collections that are named like an outbox.
-    pub(crate) async fn outbox_names(&self) -> Result<Vec<String>> {
+    pub async fn outbox_names(&self) -> Result<Vec<String>> {
         let outboxes = self.list_outboxes(&|_| true).await?;
         Ok(outboxes.into_iter().map(|(name, _)| name).collect())
     }
 }
 
 /// What sets one database apart from the others.
-pub(crate) struct Capabilities<'a> {
+pub struct Capabilities<'a> {
     /// The product's name in findings and health checks, such as `mongodb`.
-    pub(crate) kind: &'static str,
+    pub kind: &'static str,
     /// Whether rows can hold entity changes. Otherwise they hold only named events, and the routes
     /// of entity labels are registered but never used.
-    pub(crate) has_entities: bool,
+    pub has_entities: bool,
     /// Whether the library commits the application's transactions, and so learns of its own rows.
-    pub(crate) has_commit_hook: bool,
-    pub(crate) is_sharded: bool,
+    pub has_commit_hook: bool,
+    pub is_sharded: bool,
     /// Whether the database itself can refuse inserts into a full outbox.
-    pub(crate) can_limit_size: bool,
-    pub(crate) new_rows: NewRows,
+    pub can_limit_size: bool,
+    pub new_rows: NewRows,
     /// `None` if ids are in commit order.
-    pub(crate) commit_log: Option<&'a dyn CommitLog>,
+    pub commit_log: Option<&'a dyn CommitLog>,
     /// `None` if the database has no triggers.
-    pub(crate) copy_triggers: Option<&'a dyn CopyTriggers>,
-    pub(crate) wording: Wording,
+    pub copy_triggers: Option<&'a dyn CopyTriggers>,
+    pub wording: Wording,
 }
 
 /// What a table or collection that is named like an outbox holds.
-pub(crate) enum SampledContents {
+pub enum SampledContents {
     Rows,
     Empty,
     /// Documents that are not rows. Holds the names of the missing fields.
@@ -163,25 +163,25 @@ pub(crate) enum SampledContents {
 
 impl SampledContents {
     /// Explains why [`Foreign`](Self::Foreign) contents are not those of an outbox.
-    pub(crate) fn describe_foreign(missing: &str) -> String {
+    pub fn describe_foreign(missing: &str) -> String {
         format!("its documents are not outbox rows (missing fields: {missing})")
     }
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct StoreOptions {
+pub struct StoreOptions {
     /// The name of the outbox, such as `shop.orders`.
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
     /// Whether a row without a digest is malformed.
-    pub(crate) require_digest: bool,
+    pub require_digest: bool,
     /// How long a new row may be reserved for its writer. It counts as backlog meanwhile.
-    pub(crate) gap: Duration,
+    pub gap: Duration,
     /// Whether the rows that wait only for Toa's events are ours to deliver and finish.
-    pub(crate) takes_over: bool,
+    pub takes_over: bool,
 }
 
 /// Returns a handle to the outbox of `component`, for a process that does not write it.
-pub(crate) fn open_store(database: &DatabaseRef, component: &Component) -> StoreRef {
+pub fn open_store(database: &DatabaseRef, component: &Component) -> StoreRef {
     let options = StoreOptions {
         name: Some(component.id()),
         require_digest: component.integrity,
@@ -192,7 +192,7 @@ pub(crate) fn open_store(database: &DatabaseRef, component: &Component) -> Store
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RelayRole {
+pub enum RelayRole {
     /// Part of the service that writes the outbox.
     Embedded,
     /// A sidecar with declared components.
@@ -202,7 +202,7 @@ pub(crate) enum RelayRole {
 }
 
 /// How a relay learns of the rows of other writers before its next full poll.
-pub(crate) enum NewRows {
+pub enum NewRows {
     Stream(Arc<dyn ChangeSource>),
     /// By calling [`Store::find_recent`](super::Store::find_recent). The delay is `min` after a
     /// poll that found rows, and then doubles up to `max`.
@@ -213,22 +213,22 @@ pub(crate) enum NewRows {
 }
 
 #[derive(Clone)]
-pub(crate) struct ConnectOptions {
+pub struct ConnectOptions {
     /// The file that the URL comes from. Changes to it take effect.
-    pub(crate) url_file: Option<PathBuf>,
+    pub url_file: Option<PathBuf>,
     /// Overrides the database in the URL.
-    pub(crate) database: Option<String>,
+    pub database: Option<String>,
     /// The schema of the tables. Defaults to the current schema of a new connection.
-    pub(crate) schema: Option<String>,
+    pub schema: Option<String>,
     /// Whether to create a database file that does not exist.
-    pub(crate) may_create: bool,
-    pub(crate) max_connections: u32,
-    pub(crate) purpose: Purpose,
+    pub may_create: bool,
+    pub max_connections: u32,
+    pub purpose: Purpose,
 }
 
 /// What a MongoDB client is for, which determines its pool size and timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub enum Purpose {
     /// Requests wait long enough to survive a failover.
     General,
     /// Requests fail within seconds if no server responds.
@@ -238,14 +238,14 @@ pub(crate) enum Purpose {
 }
 
 /// Never quotes the URL, which may contain a password.
-pub(crate) enum ConnectError {
+pub enum ConnectError {
     InvalidUrl(String),
     NoDatabase { remedy: &'static str },
     Failed(Error),
 }
 
 impl ConnectError {
-    pub(super) fn other_database() -> Self {
+    pub fn other_database() -> Self {
         let problem = "it names another database or schema; restart to switch to that";
         Self::InvalidUrl(problem.into())
     }

@@ -7,12 +7,12 @@ use super::inspect::RowSummary;
 use crate::model::{route::RouteId, row::Date, transition::history::TimelineKind};
 
 impl RowSummary {
-    pub(crate) fn first_finished_at(&self) -> Option<Date> {
+    pub fn first_finished_at(&self) -> Option<Date> {
         self.first_published_at.or(self.published_at)
     }
 
     /// Returns when a delivered `route` last received the row, at the latest.
-    pub(crate) fn delivered_at(&self, route: &RouteId) -> Option<Date> {
+    pub fn delivered_at(&self, route: &RouteId) -> Option<Date> {
         let last = self.history.get(route).and_then(|entries| entries.last());
         if let Some(entry) = last.filter(|entry| entry.kind == TimelineKind::Delivered) {
             entry.at.map(Date::from)

@@ -8,20 +8,20 @@ use bson::{Document, doc, oid::ObjectId};
 
 use crate::{error::Result, model::stats::SinkMinute};
 
-pub(crate) const REGISTRY_COLLECTION: &str = "outbox_sinks";
+pub const REGISTRY_COLLECTION: &str = "outbox_sinks";
 
-pub(crate) const AUDIT_COLLECTION: &str = "outbox_actions";
+pub const AUDIT_COLLECTION: &str = "outbox_actions";
 
-pub(super) const AUDIT_RETENTION: Duration = Duration::from_hours(90 * 24);
+pub const AUDIT_RETENTION: Duration = Duration::from_hours(90 * 24);
 
 /// Twice the window that the console shows, to allow for clock skew.
-pub(super) const STATS_RETENTION: Duration = Duration::from_hours(2);
+pub const STATS_RETENTION: Duration = Duration::from_hours(2);
 
 /// The deadline of a swap that may take any time.
-pub(crate) const NO_DEADLINE: i64 = i64::MAX;
+pub const NO_DEADLINE: i64 = i64::MAX;
 
 /// The registry fields that a snapshot needs. The rest, such as resume tokens, can be large.
-pub(super) const REGISTRY_FIELDS: &[&str] = &[
+pub const REGISTRY_FIELDS: &[&str] = &[
     "kind",
     "order",
     "since",
@@ -66,7 +66,7 @@ pub(super) const REGISTRY_FIELDS: &[&str] = &[
 
 /// The kind and the `_id` of a document.
 #[derive(Clone, Copy)]
-pub(crate) enum Key<'a> {
+pub enum Key<'a> {
     Registry(&'a Document),
     /// An entry of the audit log, which expires after [`AUDIT_RETENTION`].
     Audit(&'a str),
@@ -74,7 +74,7 @@ pub(crate) enum Key<'a> {
 
 /// A set of documents of one kind.
 #[derive(Clone, Copy)]
-pub(crate) enum Query<'a> {
+pub enum Query<'a> {
     /// The durable registry documents, possibly without the fields that a snapshot ignores.
     Registry,
     /// Like `Registry`, but possibly only the documents that decide the routes of this outbox.
@@ -89,7 +89,7 @@ pub(crate) enum Query<'a> {
 /// Times are Unix milliseconds by the server's clock. `operation` describes the caller's purpose
 /// in errors.
 #[async_trait]
-pub(crate) trait Documents: Send + Sync {
+pub trait Documents: Send + Sync {
     /// Returns the qualified name of the collection or table that stores `collection`, for errors.
     fn qualified_name(&self, collection: &str) -> String;
 
@@ -134,6 +134,6 @@ pub(crate) trait Documents: Send + Sync {
 }
 
 /// Returns the `_id` of an outbox's registry document.
-pub(crate) fn outbox_id(outbox: &str) -> Document {
+pub fn outbox_id(outbox: &str) -> Document {
     doc! { "outbox": outbox }
 }

@@ -11,28 +11,28 @@ use crate::model::{route::RouteId, row::Date, transition::SkipCause};
 
 /// When someone else finished the row. Our first update stores it, because that changes
 /// `publishedAt`.
-pub(super) const FINISHED_ELSEWHERE_AT: &str = "finishedElsewhereAt";
+pub const FINISHED_ELSEWHERE_AT: &str = "finishedElsewhereAt";
 
 /// What a row records about the routes that were taken on.
 #[derive(Debug)]
-pub(crate) struct Evidence {
+pub struct Evidence {
     /// The fingerprints of the routes that were registered when a relay routed the row.
-    pub(super) routed: Option<Vec<i32>>,
+    pub routed: Option<Vec<i32>>,
     /// Whether the row is still outstanding on every registered route.
     is_new: bool,
     /// The routes that have an entry in any list.
-    pub(super) listed: Vec<RouteId>,
+    pub(crate) listed: Vec<RouteId>,
     /// The routes that were still outstanding when someone else finished the row.
-    pub(super) abandoned: Vec<RouteId>,
+    pub(crate) abandoned: Vec<RouteId>,
     /// When the row was first finished or, if that was not recorded, when it was due.
-    pub(crate) finished_at: Date,
+    pub finished_at: Date,
     /// Whether Toa manages the row, which then records no delivery.
-    pub(crate) is_toa_managed: bool,
+    pub is_toa_managed: bool,
 }
 
 impl Evidence {
     /// `lists` holds the delivery state, and `time` is the row's `publishedAt`, or else `pending`.
-    pub(crate) fn parse(lists: &RawDocument, is_published: bool, time: Option<Date>) -> Self {
+    pub fn parse(lists: &RawDocument, is_published: bool, time: Option<Date>) -> Self {
         let routes = |list| state::routes(lists, list);
         let first = lists.get_datetime(FINISHED_ELSEWHERE_AT).ok();
         Self {
@@ -46,7 +46,7 @@ impl Evidence {
     }
 
     /// Returns why `route`, registered at `since`, has not had the row although no list says so.
-    pub(crate) fn skip_cause(&self, route: &RouteId, since: Date) -> Option<SkipCause> {
+    pub fn skip_cause(&self, route: &RouteId, since: Date) -> Option<SkipCause> {
         if self.is_toa_managed && !self.is_new {
             return Some(SkipCause::ToaManaged);
         }
@@ -66,8 +66,8 @@ impl Evidence {
 }
 
 /// A row that someone else has finished.
-pub(crate) struct UnconfirmedRow {
+pub struct UnconfirmedRow {
     /// `None` for an entity change.
-    pub(crate) name: Option<String>,
-    pub(crate) evidence: Evidence,
+    pub name: Option<String>,
+    pub evidence: Evidence,
 }

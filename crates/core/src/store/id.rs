@@ -15,7 +15,7 @@ const OPAQUE: BinarySubtype = BinarySubtype::UserDefined(0x80);
 
 /// The id of any stored row. Operators and cleanup must also reach rows with an invalid one.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum StoredId {
+pub enum StoredId {
     Valid(RowId),
     /// It contains text that is not UTF-8. Only the store that returned it knows what the bytes
     /// mean.
@@ -26,14 +26,14 @@ pub(crate) enum StoredId {
 
 impl StoredId {
     /// Returns every id that `text` may denote.
-    pub(crate) fn candidates(text: &str) -> Vec<Self> {
+    pub fn candidates(text: &str) -> Vec<Self> {
         value_candidates(text)
             .into_iter()
             .map(Self::from_bson)
             .collect()
     }
 
-    pub(crate) fn from_bson(id: Bson) -> Self {
+    pub fn from_bson(id: Bson) -> Self {
         match id {
             Bson::String(text) => Self::Valid(RowId::Text(text)),
             Bson::ObjectId(id) => Self::Valid(RowId::ObjectId(id)),
@@ -46,7 +46,7 @@ impl StoredId {
         }
     }
 
-    pub(crate) fn to_bson(&self) -> Bson {
+    pub fn to_bson(&self) -> Bson {
         match self {
             Self::Valid(id) => to_bson(id),
             Self::Opaque(bytes) => Bson::Binary(bson::Binary {
@@ -57,7 +57,7 @@ impl StoredId {
         }
     }
 
-    pub(crate) fn into_valid(self) -> Option<RowId> {
+    pub fn into_valid(self) -> Option<RowId> {
         match self {
             Self::Valid(id) => Some(id),
             Self::Opaque(_) | Self::Unsupported(_) => None,
@@ -98,7 +98,7 @@ impl fmt::Display for StoredId {
     }
 }
 
-pub(crate) fn to_bson(id: &RowId) -> Bson {
+pub fn to_bson(id: &RowId) -> Bson {
     match id {
         RowId::Uuid(uuid) => bson::Uuid::from_bytes(*uuid.as_bytes()).into(),
         RowId::ObjectId(id) => (*id).into(),
@@ -106,7 +106,7 @@ pub(crate) fn to_bson(id: &RowId) -> Bson {
     }
 }
 
-pub(super) fn stored_refs(rows: &[RowRef]) -> Vec<RowRef<StoredId>> {
+pub fn stored_refs(rows: &[RowRef]) -> Vec<RowRef<StoredId>> {
     let convert = |row: &RowRef| RowRef {
         id: row.id.clone().into(),
         stamp: row.stamp,
@@ -115,14 +115,14 @@ pub(super) fn stored_refs(rows: &[RowRef]) -> Vec<RowRef<StoredId>> {
 }
 
 /// Refers to whichever rows have these ids; see [`RowRef::any`].
-pub(crate) fn any_rows(ids: impl IntoIterator<Item = StoredId>) -> Vec<RowRef<StoredId>> {
+pub fn any_rows(ids: impl IntoIterator<Item = StoredId>) -> Vec<RowRef<StoredId>> {
     ids.into_iter().map(RowRef::any).collect()
 }
 
 /// Returns every BSON value that `text` may denote as an `_id` or a key.
 ///
 /// An operator's input does not tell the stored type, so a query matches all of these with `$in`.
-pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
+pub fn value_candidates(text: &str) -> Vec<Bson> {
     use serde_json::Value;
 
     let mut values = vec![Bson::from(text)];

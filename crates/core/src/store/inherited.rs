@@ -10,7 +10,7 @@ use crate::{error::Result, model::row::Date};
 
 /// When a database was copied.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum CopyTime {
+pub enum CopyTime {
     /// Nothing has written to the copy yet, so it has inherited every row.
     Now,
     /// After the original wrote the last inherited row, and before the copy wrote its first.
@@ -18,7 +18,7 @@ pub(crate) enum CopyTime {
 }
 
 #[async_trait]
-pub(crate) trait InheritedRows: Send + Sync {
+pub trait InheritedRows: Send + Sync {
     /// Returns the unfinished rows that do not show whether they were written before the copy.
     async fn find_undated(&self, _copied: CopyTime) -> Result<Vec<StoredId>> {
         Ok(Vec::new())

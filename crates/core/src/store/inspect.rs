@@ -1,6 +1,6 @@
 //! The row queries of the CLI and console, with their filters and results.
 
-pub(crate) mod cause;
+pub mod cause;
 mod cursor;
 mod failures;
 mod key_walk;
@@ -8,7 +8,7 @@ mod malformed;
 mod merge;
 mod order;
 mod place;
-pub(crate) mod query;
+pub mod query;
 mod states;
 mod walk;
 
@@ -35,21 +35,20 @@ use crate::{
 
 pub use cursor::Cursor;
 pub(crate) use cursor::Mark;
-#[cfg(feature = "mongodb")]
-pub(crate) use failures::MAX_LABELS;
-pub(crate) use failures::{FailureStats, group_by_cause, merge_by_cause};
-pub(super) use malformed::{Diagnosis, SCAN_TIMEOUT, state_problem};
-pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, SAMPLE_ROWS, ScanDepth, UnreadableReport};
-pub(crate) use merge::MergedStream;
-pub(crate) use order::ListOrder;
-pub(crate) use place::{Place, PrimaryKey};
-pub(crate) use query::{Coverage, KnownRoute, RowMatch, RowQuery, SCAN_WINDOW};
+pub use failures::MAX_LABELS;
+pub use failures::{FailureStats, group_by_cause, merge_by_cause};
+pub use malformed::{Diagnosis, SCAN_TIMEOUT, state_problem};
+pub use malformed::{InvalidRows, MAX_UNREADABLE, SAMPLE_ROWS, ScanDepth, UnreadableReport};
+pub use merge::MergedStream;
+pub use order::ListOrder;
+pub use place::{Place, PrimaryKey};
+pub use query::{Coverage, KnownRoute, RowMatch, RowQuery, SCAN_WINDOW};
 pub use states::{DeliveryState, StateFilter};
-pub(crate) use walk::{MAX_ROUND, Search, Slice, SliceRequest, Start, Visit};
+pub use walk::{MAX_ROUND, Search, Slice, SliceRequest, Start, Visit};
 
 /// The read-only queries that operators run on one outbox.
 #[async_trait]
-pub(crate) trait Inspector: Send + Sync {
+pub trait Inspector: Send + Sync {
     /// Reads rows by id, without their payloads.
     async fn summaries(&self, ids: &[StoredId]) -> Result<Vec<RowSummary>>;
 
@@ -137,50 +136,50 @@ pub(crate) trait Inspector: Send + Sync {
     }
 }
 
-pub(crate) struct RowDescription {
-    pub(crate) summary: RowSummary,
-    pub(crate) fetched: Fetched,
+pub struct RowDescription {
+    pub summary: RowSummary,
+    pub fetched: Fetched,
     /// The stored fields, as relaxed Extended JSON in the shape of a MongoDB row.
-    pub(crate) fields: Value,
+    pub fields: Value,
     /// Why the row cannot be delivered, if it cannot.
-    pub(crate) problem: Option<String>,
+    pub problem: Option<String>,
 }
 
 /// A row without its payload. Can also represent a malformed row.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct RowSummary {
-    pub(crate) id: String,
-    pub(crate) lane: Option<i64>,
+pub struct RowSummary {
+    pub id: String,
+    pub lane: Option<i64>,
     #[serde(rename = "published")]
-    pub(crate) is_published: bool,
-    pub(crate) pending: Option<Date>,
+    pub is_published: bool,
+    pub pending: Option<Date>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) not_before: Option<Date>,
-    pub(crate) published_at: Option<Date>,
+    pub not_before: Option<Date>,
+    pub published_at: Option<Date>,
     /// `None` if the row is outstanding on every registered route.
     #[serde(rename = "backlog")]
-    pub(crate) outstanding: Option<Vec<PendingDelivery>>,
-    pub(crate) dead: Vec<DeadDelivery>,
-    pub(crate) skipped: Vec<SkippedDelivery>,
+    pub outstanding: Option<Vec<PendingDelivery>>,
+    pub dead: Vec<DeadDelivery>,
+    pub skipped: Vec<SkippedDelivery>,
     #[serde(skip)]
-    pub(super) reopened: Vec<(RouteId, u32)>,
+    pub reopened: Vec<(RouteId, u32)>,
     #[serde(skip)]
-    pub(crate) history: History,
+    pub history: History,
     #[serde(skip)]
-    pub(crate) first_published_at: Option<Date>,
+    pub first_published_at: Option<Date>,
     #[serde(skip)]
-    pub(super) evidence: Evidence,
+    pub evidence: Evidence,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
     /// The ordering key, or else the key of a named event or the id of the changed entity.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) key: Option<String>,
+    pub key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) seq: Option<i64>,
+    pub seq: Option<i64>,
 }
 
-pub(crate) enum RouteState<'a> {
+pub enum RouteState<'a> {
     /// Not outstanding, dead or skipped. Before [`RowSummary::skip_unless_sent`], that includes the
     /// routes that never had the row.
     Delivered,
@@ -193,19 +192,19 @@ pub(crate) enum RouteState<'a> {
 
 impl RowSummary {
     /// Returns when the row is due if it is scheduled for later, by the local clock.
-    pub(crate) fn scheduled_for(&self) -> Option<Date> {
+    pub fn scheduled_for(&self) -> Option<Date> {
         let is_new = self.outstanding.is_none();
         self.not_before.filter(|due| is_new && *due > Date::now())
     }
 
     /// Returns `true` if a problem with the row matters: it is neither settled nor only dead
     /// letters.
-    pub(super) fn is_stuck(&self) -> bool {
+    pub fn is_stuck(&self) -> bool {
         !self.is_published || (!self.is_settled() && self.dead.is_empty())
     }
 
     /// Returns `true` if the row is finished, or would be but for messages that wait for a consumer.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub fn is_settled(&self) -> bool {
         self.is_published
             && (self.published_at.is_some()
                 || (self.dead.is_empty() && self.waits_since().is_some()))
@@ -228,7 +227,7 @@ impl RowSummary {
     }
 
     /// Returns `route` with the name of a named event in place of its pattern.
-    pub(crate) fn display_route(&self, route: &RouteId) -> RouteId {
+    pub fn display_route(&self, route: &RouteId) -> RouteId {
         route.for_event(self.name.as_deref())
     }
 
@@ -262,7 +261,7 @@ impl RowSummary {
     }
 
     /// Returns `true` if the delivery on `route` waits for an earlier row of its key.
-    pub(crate) fn is_parked(&self, route: &RouteId) -> bool {
+    pub fn is_parked(&self, route: &RouteId) -> bool {
         self.outstanding
             .iter()
             .flatten()
@@ -270,7 +269,7 @@ impl RowSummary {
     }
 
     /// Returns `(is_dead, route, last_error)` for each entry of `deliveries` and `dead`.
-    pub(crate) fn unfinished(&self) -> impl Iterator<Item = (bool, &RouteId, Option<&str>)> {
+    pub fn unfinished(&self) -> impl Iterator<Item = (bool, &RouteId, Option<&str>)> {
         let outstanding = self
             .outstanding
             .iter()
@@ -283,7 +282,7 @@ impl RowSummary {
         outstanding.chain(dead)
     }
 
-    pub(crate) fn state(&self, route: &RouteId) -> RouteState<'_> {
+    pub fn state(&self, route: &RouteId) -> RouteState<'_> {
         if let Some(dead) = self.dead.iter().find(|dead| dead.route == *route) {
             return RouteState::Dead(dead);
         }
@@ -301,25 +300,25 @@ impl RowSummary {
     }
 
     /// Returns how often `route` was replayed, or `None` if it was never replayed or backfilled.
-    pub(crate) fn replays(&self, route: &RouteId) -> Option<u32> {
+    pub fn replays(&self, route: &RouteId) -> Option<u32> {
         let entry = self.reopened.iter().find(|(other, _)| other == route);
         entry.map(|(_, replays)| *replays)
     }
 
     /// Returns `true` if a relay took `route` on, and it is not outstanding, dead or skipped.
-    pub(crate) fn is_delivered_on(&self, route: &RouteId) -> bool {
+    pub fn is_delivered_on(&self, route: &RouteId) -> bool {
         let routed = self.evidence.routed.as_deref().unwrap_or_default();
         matches!(self.state(route), RouteState::Delivered)
             && (routed.contains(&route.fingerprint()) || self.replays(route).is_some())
     }
 
     /// Returns `false` if the row is new, or only someone else has handled it.
-    pub(crate) fn was_relayed(&self) -> bool {
+    pub fn was_relayed(&self) -> bool {
         self.evidence.routed.is_some() || !self.reopened.is_empty()
     }
 
     /// Adds `route`, registered at `since`, to `skipped` unless the row has [`Evidence`] for it.
-    pub(crate) fn skip_unless_sent(&mut self, route: &RouteId, since: Date) {
+    pub fn skip_unless_sent(&mut self, route: &RouteId, since: Date) {
         if let Some(cause) = self.evidence.skip_cause(route, since)
             && matches!(self.state(route), RouteState::Delivered)
         {
@@ -337,7 +336,7 @@ impl RowSummary {
     }
 
     /// Skips the deliveries that were outstanding when someone else finished the row.
-    pub(super) fn with_abandoned(mut self) -> Self {
+    pub fn with_abandoned(mut self) -> Self {
         for route in self.evidence.abandoned.clone() {
             self.skip_unless_sent(&route, Date(i64::MIN));
         }

@@ -6,7 +6,7 @@ use crate::model::{route::RouteId, row::Date, transition::Waiting};
 ///
 /// Callers scan until no row is left, so each class omits the rows that no update would change.
 #[derive(Clone, Copy)]
-pub(crate) enum RowClass<'a> {
+pub enum RowClass<'a> {
     /// Without `deliveries`, and not scheduled for later. Includes rows whose `pending` lies ahead.
     Unrouted,
     /// With the route in `deliveries`.

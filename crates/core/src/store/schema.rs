@@ -15,7 +15,7 @@ use crate::{
 
 /// Creates, migrates and verifies one outbox.
 #[async_trait]
-pub(crate) trait Schema: Send + Sync {
+pub trait Schema: Send + Sync {
     /// Fails if the user lacks a privilege that `role` needs on the outbox, which may not exist.
     async fn check_access(&self, role: RelayRole) -> Result<()>;
 
@@ -95,7 +95,7 @@ pub(crate) trait Schema: Send + Sync {
 
 /// Like [`Schema::set_retention`], but only warns if the server refuses. `check` and running relays
 /// report the difference.
-pub(crate) async fn try_set_retention(store: &dyn Store, retention: Retention) -> Result<()> {
+pub async fn try_set_retention(store: &dyn Store, retention: Retention) -> Result<()> {
     match store.set_retention(retention).await {
         Err(error) if error.is_refused() => {
             let init = CliCommand::init(store.outbox());
@@ -112,14 +112,14 @@ pub(crate) async fn try_set_retention(store: &dyn Store, retention: Retention) -
 
 /// A property of an outbox that lets the database delete unfinished rows. We never change it.
 #[derive(Debug)]
-pub(crate) struct Hazard {
-    pub(crate) cause: String,
-    pub(crate) remedy: String,
+pub struct Hazard {
+    pub cause: String,
+    pub remedy: String,
 }
 
 /// What an outbox without a manifest reveals about its retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FinishedRows {
+pub enum FinishedRows {
     /// It has no finished rows.
     None,
     /// The server deletes its finished rows already.
@@ -129,27 +129,27 @@ pub(crate) enum FinishedRows {
 }
 
 /// What the DDL for a migration tool includes.
-pub(crate) struct DdlOptions<'a> {
-    pub(crate) migrations: &'a [migration::Migration],
-    pub(crate) ordered: bool,
-    pub(crate) key_index: bool,
+pub struct DdlOptions<'a> {
+    pub migrations: &'a [migration::Migration],
+    pub ordered: bool,
+    pub key_index: bool,
     /// The inbox table, as `[schema.]table`. Its default schema is that of the outboxes.
-    pub(crate) inbox: Option<&'a str>,
+    pub inbox: Option<&'a str>,
     /// The name for an outbox that has none yet. It must be
     /// [valid](crate::routing::naming::is_valid_name).
-    pub(crate) name: Option<&'a str>,
+    pub name: Option<&'a str>,
     /// `None` keeps the current retention, or uses the default for a new outbox.
-    pub(crate) retention: Option<Retention>,
+    pub retention: Option<Retention>,
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct InitOptions {
+pub struct InitOptions {
     /// What to apply first to an existing outbox.
-    pub(crate) migrations: &'static [migration::Migration],
+    pub migrations: &'static [migration::Migration],
     /// Whether to create the key counters too.
-    pub(crate) ordered: bool,
+    pub ordered: bool,
     /// The limit on the size of the unfinished rows, if the database
     /// [enforces one](super::database::Capabilities::can_limit_size). `u64::MAX` removes it, and
     /// `None` keeps it.
-    pub(crate) max_size: Option<u64>,
+    pub max_size: Option<u64>,
 }

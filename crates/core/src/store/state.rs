@@ -37,27 +37,25 @@ use crate::model::{
     failure::{Fault, Reason},
     route::RouteId,
     row::Date,
-    transition::{DeadDelivery, SkipCause, SkippedDelivery, history::History},
-};
-
-pub(crate) use crate::model::transition::{
-    Attempt, DeliveryUpdate, PendingDelivery, RegisteredRoutes,
+    transition::{
+        Attempt, DeadDelivery, PendingDelivery, SkipCause, SkippedDelivery, history::History,
+    },
 };
 
 /// The arrays that have entries for routes.
-pub(super) const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
+pub const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
 
-pub(super) const FIRST_PUBLISHED_AT: &str = "firstPublishedAt";
+pub const FIRST_PUBLISHED_AT: &str = "firstPublishedAt";
 
 /// The stored `publishedAt` of a row that is unfinished only because a message waits for a
 /// consumer: 9999-01-01. Retention never reaches it, and the validator of a collection requires a
 /// date.
-pub(super) const NEVER: Date = Date(253_370_764_800_000);
+pub const NEVER: Date = Date(253_370_764_800_000);
 
-pub(super) const MAX_ERROR_LEN: usize = 256;
+pub(crate) const MAX_ERROR_LEN: usize = 256;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum RemainingRoutes {
+pub enum RemainingRoutes {
     #[default]
     All,
     /// Only these routes. Empty if the row is published.
@@ -66,7 +64,7 @@ pub(crate) enum RemainingRoutes {
 
 impl RemainingRoutes {
     /// Returns `true` if `route` is outstanding. Assumes that it is registered.
-    pub(crate) fn contains(&self, route: &RouteId) -> bool {
+    pub fn contains(&self, route: &RouteId) -> bool {
         match self {
             Self::All => true,
             Self::Only(pending) => pending.iter().any(|pending| pending.route == *route),
@@ -74,7 +72,7 @@ impl RemainingRoutes {
     }
 
     /// Returns `true` if `route` is outstanding because an operator has replayed it.
-    pub(crate) fn is_replayed(&self, route: &RouteId) -> bool {
+    pub fn is_replayed(&self, route: &RouteId) -> bool {
         let is_replay =
             |delivery: &PendingDelivery| delivery.route == *route && delivery.attempt.replays > 0;
         matches!(self, Self::Only(pending) if pending.iter().any(is_replay))
@@ -83,24 +81,24 @@ impl RemainingRoutes {
 
 /// Normalizes an error for storage to one line of at most [`MAX_ERROR_LEN`] characters. It is
 /// trimmed because operators copy it into exact-match filters.
-pub(crate) fn sanitize_error(reason: &str) -> Arc<str> {
+pub fn sanitize_error(reason: &str) -> Arc<str> {
     let line = reason.chars().map(|c| if c.is_control() { ' ' } else { c });
     line.take(MAX_ERROR_LEN).collect::<String>().trim().into()
 }
 
 /// Like [`sanitize_error`], and keeps the fault.
-pub(crate) fn sanitize_reason(reason: &Reason) -> Reason {
+pub fn sanitize_reason(reason: &Reason) -> Reason {
     reason.with_text(sanitize_error(reason))
 }
 
 /// Reads the fields `error` and `fault`.
-pub(crate) fn parse_error(entry: &RawDocument) -> Option<Reason> {
+pub fn parse_error(entry: &RawDocument) -> Option<Reason> {
     let fault = entry.get_str("fault").ok().and_then(Fault::parse);
     Some(Reason::new(entry.get_str("error").ok()?, fault))
 }
 
 /// Returns `false` if the row was routed without any of `routes`, and none was added later.
-pub(super) fn was_routed_to(raw: &RawDocument, routes: &[RouteId]) -> bool {
+pub fn was_routed_to(raw: &RawDocument, routes: &[RouteId]) -> bool {
     let mut reopened = self::routes(raw, "reopened");
     let has_route = |routed: Vec<i32>| {
         routes
@@ -111,7 +109,7 @@ pub(super) fn was_routed_to(raw: &RawDocument, routes: &[RouteId]) -> bool {
 }
 
 /// Returns the routes of `sink` that an operator has discarded.
-pub(super) fn discarded(raw: &RawDocument, sink: &str) -> Vec<RouteId> {
+pub fn discarded(raw: &RawDocument, sink: &str) -> Vec<RouteId> {
     let reason = Some(SkipCause::Discarded.as_str());
     entries(raw, "skipped")
         .filter(|entry| entry.get_str("reason").ok() == reason)
@@ -128,12 +126,12 @@ pub(crate) fn routes<'a>(
     entries(raw, list).filter_map(parse_route)
 }
 
-pub(super) fn parse_routed(raw: &RawDocument) -> Option<Vec<i32>> {
+pub fn parse_routed(raw: &RawDocument) -> Option<Vec<i32>> {
     let entries = raw.get_array("routed").ok()?.into_iter();
     Some(entries.filter_map(|entry| entry.ok()?.as_i32()).collect())
 }
 
-pub(super) fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'static str> {
+pub fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'static str> {
     let problem = "deliveries is not an array of { sink, label, ... } documents";
     match raw.get("deliveries").map_err(|_| problem)? {
         None | Some(RawBsonRef::Null) => Ok(RemainingRoutes::All),
@@ -147,7 +145,7 @@ pub(super) fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'st
     }
 }
 
-pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
+pub fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
     let entry = |entry: &RawDocument| {
         Some(DeadDelivery {
             route: parse_route(entry)?,
@@ -159,7 +157,7 @@ pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
     entries(raw, "dead").filter_map(entry).collect()
 }
 
-pub(super) fn parse_skipped(raw: &RawDocument) -> Vec<SkippedDelivery> {
+pub fn parse_skipped(raw: &RawDocument) -> Vec<SkippedDelivery> {
     let entry = |entry: &RawDocument| {
         let reason = entry.get_str("reason").ok()?;
         Some(SkippedDelivery {
@@ -176,12 +174,12 @@ pub(super) fn parse_skipped(raw: &RawDocument) -> Vec<SkippedDelivery> {
 }
 
 /// Returns the routes that were made outstanding after routing, with their replay counts.
-pub(super) fn parse_reopened(raw: &RawDocument) -> Vec<(RouteId, u32)> {
+pub fn parse_reopened(raw: &RawDocument) -> Vec<(RouteId, u32)> {
     let entry = |entry| Some((parse_route(entry)?, parse_attempt(entry).replays));
     entries(raw, "reopened").filter_map(entry).collect()
 }
 
-pub(super) fn parse_history(raw: &RawDocument) -> History {
+pub fn parse_history(raw: &RawDocument) -> History {
     let history = |route| {
         let entries = entries(route, "entries")
             .filter_map(|entry| bson::deserialize_from_slice(entry.as_bytes()).ok());
@@ -191,20 +189,20 @@ pub(super) fn parse_history(raw: &RawDocument) -> History {
 }
 
 /// Returns when a row finished, given its `stored` time.
-pub(super) fn finished_at(stored: Option<Date>) -> Option<Date> {
+pub fn finished_at(stored: Option<Date>) -> Option<Date> {
     stored.filter(|&time| time != NEVER)
 }
 
-pub(super) fn parse_first_published_at(raw: &RawDocument) -> Option<Date> {
+pub fn parse_first_published_at(raw: &RawDocument) -> Option<Date> {
     finished_at(raw.get_datetime(FIRST_PUBLISHED_AT).ok().map(Date::from))
 }
 
 /// Reads a number of any type, because other writers choose their own.
-pub(crate) fn get_i64(raw: &RawDocument, field: &str) -> Option<i64> {
+pub fn get_i64(raw: &RawDocument, field: &str) -> Option<i64> {
     to_i64(raw.get(field).ok()??)
 }
 
-pub(super) fn to_i64(number: RawBsonRef<'_>) -> Option<i64> {
+pub fn to_i64(number: RawBsonRef<'_>) -> Option<i64> {
     match number {
         RawBsonRef::Int32(number) => Some(number.into()),
         RawBsonRef::Int64(number) => Some(number),

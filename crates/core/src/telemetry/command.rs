@@ -9,7 +9,7 @@ use super::log::Escaped;
 
 /// A `toa-outbox` command line for a POSIX shell. Words appear in the order they are added.
 #[derive(Clone)]
-pub(crate) struct CliCommand {
+pub struct CliCommand {
     words: Vec<String>,
     /// The positional arguments that must follow `--`, so that they are not parsed as options.
     trailing: Vec<String>,
@@ -17,7 +17,7 @@ pub(crate) struct CliCommand {
 
 impl CliCommand {
     /// Starts with a subcommand, such as `sinks resume`, and any constant options.
-    pub(crate) fn new(subcommand: &'static str) -> Self {
+    pub fn new(subcommand: &'static str) -> Self {
         Self {
             words: vec![format!("toa-outbox {subcommand}")],
             trailing: Vec::new(),
@@ -25,12 +25,12 @@ impl CliCommand {
     }
 
     /// Returns `toa-outbox init OUTBOX`, the remedy for most defects of a schema.
-    pub(crate) fn init(outbox: &str) -> Self {
+    pub fn init(outbox: &str) -> Self {
         Self::new("init").arg(outbox)
     }
 
     /// Adds a positional argument.
-    pub(crate) fn arg(mut self, value: impl Display) -> Self {
+    pub fn arg(mut self, value: impl Display) -> Self {
         let value = value.to_string();
         if value.starts_with('-') || !self.trailing.is_empty() {
             self.trailing.push(quote(&value));
@@ -41,13 +41,13 @@ impl CliCommand {
     }
 
     /// Adds an option and its value.
-    pub(crate) fn option(mut self, name: &'static str, value: impl Display) -> Self {
+    pub fn option(mut self, name: &'static str, value: impl Display) -> Self {
         self.words.push(cli_option(name, value));
         self
     }
 
     /// Adds constant options, such as `--state skipped`.
-    pub(crate) fn flags(mut self, flags: &'static str) -> Self {
+    pub fn flags(mut self, flags: &'static str) -> Self {
         self.words.push(flags.to_owned());
         self
     }
@@ -64,7 +64,7 @@ impl Display for CliCommand {
 }
 
 /// Formats an option and its value, for advice that does not spell out a whole command.
-pub(crate) fn cli_option(name: &'static str, value: impl Display) -> String {
+pub fn cli_option(name: &'static str, value: impl Display) -> String {
     let value = value.to_string();
     // As a word of its own, such a value would be parsed as another option.
     let separator = if value.starts_with('-') { '=' } else { ' ' };

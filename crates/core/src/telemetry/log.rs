@@ -5,7 +5,7 @@ use std::{collections::HashMap, fmt};
 /// Displays a value on one line, with JSON escapes for the characters that control a terminal.
 ///
 /// Ids, keys and errors come from other programs, and must not be able to forge output.
-pub(crate) struct Escaped<T>(pub(crate) T);
+pub struct Escaped<T>(pub T);
 
 impl<T: fmt::Display> fmt::Display for Escaped<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,18 +34,18 @@ fn needs_escape(c: char) -> bool {
 const MAX_KEYS: usize = 1000;
 
 #[derive(Default)]
-pub(crate) struct LogThrottle {
+pub struct LogThrottle {
     counts: HashMap<String, u64>,
 }
 
 impl LogThrottle {
     /// Like [`log`](Self::log), but keyed by the [`fingerprint`] of an external error message.
-    pub(crate) fn log_similar(&mut self, message: &str, emit: impl FnOnce(u64)) {
+    pub fn log_similar(&mut self, message: &str, emit: impl FnOnce(u64)) {
         self.log(&fingerprint(message), emit);
     }
 
     /// Calls `emit` with the count on the 1st, 10th, 100th, ... occurrence of `key`.
-    pub(crate) fn log(&mut self, key: &str, emit: impl FnOnce(u64)) {
+    pub fn log(&mut self, key: &str, emit: impl FnOnce(u64)) {
         if self.counts.len() >= MAX_KEYS && !self.counts.contains_key(key) {
             self.counts.clear();
         }

@@ -5,10 +5,6 @@
 //! bounded by the configuration and [`MAX_EVENT_NAMES`].
 
 mod catalog;
-#[cfg(feature = "cli")]
-pub(crate) mod process;
-#[cfg(feature = "cli")]
-pub(crate) mod prometheus;
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -16,15 +12,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub(crate) use metrics::Counter;
+pub use metrics::Counter;
 use metrics::{Gauge, Histogram, counter, gauge, histogram};
 
-pub(crate) use catalog::describe;
+pub use catalog::describe;
 use catalog::*;
+
+/// The names of the histograms, which all measure seconds.
+pub const HISTOGRAMS: [&str; 3] = [POLL_DURATION, PUBLISH_LATENCY, COMMIT_TO_CONFIRM];
 
 /// The `kind` label of a failed delivery attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FailureKind {
+pub enum FailureKind {
     /// The connection, channel or lease was lost during the send.
     Interrupted,
     /// The sink failed, refused the message temporarily, or timed out.
@@ -35,7 +34,7 @@ pub(crate) enum FailureKind {
     Render,
 }
 
-const KINDS: [(FailureKind, &str); 4] = [
+pub const KINDS: [(FailureKind, &str); 4] = [
     (FailureKind::Interrupted, "interrupted"),
     (FailureKind::Unavailable, "unavailable"),
     (FailureKind::Rejected, "rejected"),
@@ -43,7 +42,7 @@ const KINDS: [(FailureKind, &str); 4] = [
 ];
 
 /// The number of event names per component and sink that get their own series.
-const MAX_EVENT_NAMES: usize = 100;
+pub const MAX_EVENT_NAMES: usize = 100;
 
 /// The `label` of all further event names. No name or label can contain `*`.
 const OTHER_EVENT_NAMES: &str = "*other";
@@ -52,20 +51,20 @@ const OTHER_EVENT_NAMES: &str = "*other";
 type Tag = (&'static str, String);
 
 /// Delivery metrics of one component and sink.
-pub(crate) struct SinkMetrics {
+pub struct SinkMetrics {
     labels: Vec<Option<LabelMetrics>>,
     names: NameMetrics,
-    pub(crate) deduplicated: Counter,
+    pub deduplicated: Counter,
     completed: Counter,
-    pub(crate) malformed: Counter,
+    pub malformed: Counter,
     in_flight: Gauge,
     poll_duration: Histogram,
     commit_to_confirm: Histogram,
-    pub(crate) unassigned: Counter,
+    pub unassigned: Counter,
     lanes: Gauge,
-    pub(crate) retried: Counter,
-    pub(crate) dead_lettered: Counter,
-    pub(crate) unroutable: Counter,
+    pub retried: Counter,
+    pub dead_lettered: Counter,
+    pub unroutable: Counter,
 }
 
 struct LabelMetrics {
@@ -84,7 +83,7 @@ struct NameMetrics {
 
 impl SinkMetrics {
     /// `labels` is indexed by route, with `None` for named events and the routes of other sinks.
-    pub(crate) fn new<'a>(
+    pub fn new<'a>(
         component: &str,
         sink: &str,
         labels: impl Iterator<Item = Option<&'a str>>,
@@ -119,7 +118,7 @@ impl SinkMetrics {
 
     /// Records a delivery. `age` is the milliseconds since the timestamp in the row id, if it has
     /// one. It includes clock skew, and an `ObjectId` has one-second resolution.
-    pub(crate) fn record_published(&self, route: usize, name: Option<&str>, age: Option<i64>) {
+    pub fn record_published(&self, route: usize, name: Option<&str>, age: Option<i64>) {
         if let Some(counters) = self.counters(route, name) {
             counters.published.increment(1);
         }
@@ -131,32 +130,32 @@ impl SinkMetrics {
         }
     }
 
-    pub(crate) fn record_failed(&self, route: usize, name: Option<&str>, failure: FailureKind) {
+    pub fn record_failed(&self, route: usize, name: Option<&str>, failure: FailureKind) {
         if let Some(counters) = self.counters(route, name) {
             counters.failed[failure as usize].increment(1);
         }
     }
 
-    pub(crate) fn record_completed(&self, rows: usize) {
+    pub fn record_completed(&self, rows: usize) {
         self.completed.increment(rows as u64);
     }
 
     /// Returns a guard that counts rows as in flight until it is dropped.
-    pub(crate) fn track_in_flight(&self) -> InFlightGuard {
+    pub fn track_in_flight(&self) -> InFlightGuard {
         InFlightGuard {
             gauge: self.in_flight.clone(),
             rows: 0,
         }
     }
 
-    pub(crate) fn time_poll(&self) -> Timer {
+    pub fn time_poll(&self) -> Timer {
         Timer {
             histogram: self.poll_duration.clone(),
             started_at: Instant::now(),
         }
     }
 
-    pub(crate) fn set_lanes(&self, owned: usize) {
+    pub fn set_lanes(&self, owned: usize) {
         self.lanes.set(owned as f64);
     }
 }
@@ -197,13 +196,13 @@ impl NameMetrics {
 }
 
 /// Adds `rows` to the gauge until it is dropped.
-pub(crate) struct InFlightGuard {
+pub struct InFlightGuard {
     gauge: Gauge,
     rows: usize,
 }
 
 impl InFlightGuard {
-    pub(crate) fn resize(&mut self, rows: usize) {
+    pub fn resize(&mut self, rows: usize) {
         self.gauge.increment(rows as f64 - self.rows as f64);
         self.rows = rows;
     }
@@ -216,7 +215,7 @@ impl Drop for InFlightGuard {
 }
 
 /// Records the elapsed time on drop.
-pub(crate) struct Timer {
+pub struct Timer {
     histogram: Histogram,
     started_at: Instant,
 }
@@ -228,14 +227,14 @@ impl Drop for Timer {
 }
 
 /// Metrics of the RabbitMQ connections.
-pub(crate) struct ConnectionMetrics {
+pub struct ConnectionMetrics {
     connected: Gauge,
     blocked: Gauge,
-    pub(crate) publish_latency: Histogram,
+    pub publish_latency: Histogram,
 }
 
 impl ConnectionMetrics {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self {
             connected: gauge!(CONNECTED),
             blocked: gauge!(BLOCKED),
@@ -244,28 +243,32 @@ impl ConnectionMetrics {
     }
 
     /// Adds deltas to the numbers of open and blocked connections.
-    pub(crate) fn adjust(&self, connected: i8, blocked: i8) {
+    pub fn adjust(&self, connected: i8, blocked: i8) {
         self.connected.increment(connected);
         self.blocked.increment(blocked);
     }
 }
 
-pub(crate) fn set_failed_outboxes(outboxes: usize) {
+pub fn set_build_info() {
+    gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1);
+}
+
+pub fn set_failed_outboxes(outboxes: usize) {
     gauge!(FAILED_OUTBOXES).set(outboxes as f64);
 }
 
-pub(crate) fn set_issues(kind: String, severity: String, count: u32) {
+pub fn set_issues(kind: String, severity: String, count: u32) {
     gauge!(ISSUES, &[("kind", kind), ("severity", severity)]).set(count);
 }
 
 /// The name of a sink's partition, as a metric may show it.
 #[derive(Default)]
-pub(crate) struct PartitionLabel(String);
+pub struct PartitionLabel(String);
 
 impl PartitionLabel {
     /// Masks a name that `may_quote_event`, because reading metrics needs no token. The mask is
     /// keyed, so that a reader cannot confirm a guess.
-    pub(crate) fn new(name: &str, may_quote_event: bool) -> Self {
+    pub fn new(name: &str, may_quote_event: bool) -> Self {
         static MASK_KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
         if may_quote_event && !name.is_empty() {
@@ -283,19 +286,19 @@ fn partition_tags(sink: &str, partition: &PartitionLabel) -> [Tag; 2] {
     ]
 }
 
-pub(crate) fn set_circuit_open(sink: &str, partition: &PartitionLabel, is_open: bool) {
+pub fn set_circuit_open(sink: &str, partition: &PartitionLabel, is_open: bool) {
     gauge!(CIRCUIT_OPEN, &partition_tags(sink, partition)).set(u8::from(is_open));
 }
 
-pub(crate) fn set_concurrency_limit(sink: &str, partition: &PartitionLabel, limit: usize) {
+pub fn set_concurrency_limit(sink: &str, partition: &PartitionLabel, limit: usize) {
     gauge!(CONCURRENCY_LIMIT, &partition_tags(sink, partition)).set(limit as f64);
 }
 
-pub(crate) fn set_members(sink: &str, members: usize) {
+pub fn set_members(sink: &str, members: usize) {
     gauge!(MEMBERS, "sink" => sink.to_owned()).set(members as f64);
 }
 
-pub(crate) fn set_cursor_lag(component: &str, sink: &str, lag: Duration) {
+pub fn set_cursor_lag(component: &str, sink: &str, lag: Duration) {
     gauge!(CURSOR_LAG, &sink_tags(component, sink)).set(lag.as_secs_f64());
 }
 
@@ -307,14 +310,14 @@ fn sink_tags(component: &str, sink: &str) -> [Tag; 2] {
 }
 
 /// Backlog gauges of one outbox, across all instances.
-pub(crate) struct BacklogMetrics {
-    pub(crate) unpublished: Gauge,
+pub struct BacklogMetrics {
+    pub unpublished: Gauge,
     /// Keeps growing while MongoDB is unreachable, so that it exposes any kind of failure.
-    pub(crate) oldest: Gauge,
+    pub oldest: Gauge,
 }
 
 impl BacklogMetrics {
-    pub(crate) fn new(component: &str) -> Self {
+    pub fn new(component: &str) -> Self {
         let tags = [("component", component.to_owned())];
         Self {
             unpublished: gauge!(BACKLOG, &tags),
@@ -323,29 +326,29 @@ impl BacklogMetrics {
     }
 }
 
-pub(crate) fn streamed_counter(component: &str) -> Counter {
+pub fn streamed_counter(component: &str) -> Counter {
     counter!(STREAMED, "component" => component.to_owned())
 }
 
-pub(crate) fn record_reopen() {
+pub fn record_reopen() {
     counter!(REOPENED).increment(1);
 }
 
 /// Backlog gauges of one component and registered sink. All instances report the same values.
-pub(crate) struct SinkBacklogMetrics {
-    pub(crate) outstanding: Gauge,
-    pub(crate) oldest: Gauge,
-    pub(crate) retrying: Gauge,
-    pub(crate) dead: Gauge,
-    pub(crate) waiting: Gauge,
-    pub(crate) waiting_age: Gauge,
+pub struct SinkBacklogMetrics {
+    pub outstanding: Gauge,
+    pub oldest: Gauge,
+    pub retrying: Gauge,
+    pub dead: Gauge,
+    pub waiting: Gauge,
+    pub waiting_age: Gauge,
     states: Vec<(String, Gauge)>,
     orphaned: Gauge,
 }
 
 impl SinkBacklogMetrics {
     /// `states` names every state that a sink can have.
-    pub(crate) fn new(component: &str, sink: &str, states: &[String]) -> Self {
+    pub fn new(component: &str, sink: &str, states: &[String]) -> Self {
         let tags = sink_tags(component, sink);
         let state_gauge = |state: String| {
             let tags = [&tags[..], &[("state", state.clone())]].concat();
@@ -365,18 +368,18 @@ impl SinkBacklogMetrics {
     }
 
     /// Sets the series of `current` to 1 and all others to 0. A removed sink has no state.
-    pub(crate) fn set_state(&self, current: Option<&str>) {
+    pub fn set_state(&self, current: Option<&str>) {
         for (state, gauge) in &self.states {
             gauge.set(u8::from(current == Some(state)));
         }
     }
 
-    pub(crate) fn set_orphaned(&self, has_orphaned_route: bool) {
+    pub fn set_orphaned(&self, has_orphaned_route: bool) {
         self.orphaned.set(u8::from(has_orphaned_route));
     }
 
     /// Clears the gauges of a sink that is no longer registered, except for its `dead` letters.
-    pub(crate) fn set_unregistered(&self, dead: u64) {
+    pub fn set_unregistered(&self, dead: u64) {
         self.outstanding.set(0);
         self.oldest.set(0);
         self.retrying.set(0);
@@ -391,8 +394,8 @@ impl SinkBacklogMetrics {
 #[cfg(test)]
 mod tests {
     const EXAMPLES: [&str; 2] = [
-        include_str!("../../examples/deploy/alerts.yaml"),
-        include_str!("../../examples/deploy/grafana.json"),
+        include_str!("../../../../examples/deploy/alerts.yaml"),
+        include_str!("../../../../examples/deploy/grafana.json"),
     ];
 
     #[test]

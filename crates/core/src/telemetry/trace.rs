@@ -1,15 +1,11 @@
 //! Stores the [W3C trace context](https://www.w3.org/TR/trace-context/) in event headers, so that
 //! consumers continue the writer's trace. These are no-ops without the `opentelemetry` feature.
 
-#[cfg(feature = "cli")]
-pub(crate) mod export;
 #[cfg(feature = "opentelemetry")]
 mod headers;
 
-#[cfg(all(feature = "cli", feature = "opentelemetry"))]
-pub(crate) use headers::writer_context;
 #[cfg(feature = "opentelemetry")]
-pub(crate) use headers::{in_trace, inject};
+pub use headers::{in_trace, inject, writer_context};
 
 #[cfg(not(feature = "opentelemetry"))]
 pub(crate) fn inject(_: &mut bson::Document) {}

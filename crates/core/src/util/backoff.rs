@@ -6,7 +6,7 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 
 /// Returns the delays between retries of a database request: an endless exponential backoff from
 /// 100 ms to 5 s, plus jitter.
-pub(crate) fn retry_delays() -> impl Iterator<Item = Duration> {
+pub fn retry_delays() -> impl Iterator<Item = Duration> {
     ExponentialBuilder::default()
         .with_min_delay(Duration::from_millis(100))
         .with_max_delay(Duration::from_secs(5))

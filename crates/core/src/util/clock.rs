@@ -27,10 +27,10 @@ const CLOCK: ClockId = ClockId::Monotonic;
 
 /// A reading of the monotonic clock. Not comparable between machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct BootInstant(pub(crate) Duration);
+pub struct BootInstant(pub Duration);
 
 impl BootInstant {
-    pub(crate) fn now() -> Self {
+    pub fn now() -> Self {
         let now = clock_gettime(CLOCK);
         let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
         let nanos = u32::try_from(now.tv_nsec).unwrap_or(0);
@@ -38,7 +38,7 @@ impl BootInstant {
     }
 
     /// Returns the time elapsed since `earlier`, saturating at zero.
-    pub(crate) fn duration_since(self, earlier: Self) -> Duration {
+    pub fn duration_since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 }
@@ -53,7 +53,7 @@ impl Add<Duration> for BootInstant {
 
 /// Sleeps until `deadline`, or forever if it is `None`. Not for leases: tokio's clock may stop
 /// during system suspend.
-pub(crate) async fn sleep_until_opt(deadline: Option<Instant>) {
+pub async fn sleep_until_opt(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
@@ -61,7 +61,7 @@ pub(crate) async fn sleep_until_opt(deadline: Option<Instant>) {
 }
 
 /// Returns an interval that ticks immediately and does not catch up on missed ticks.
-pub(crate) fn ticker(period: Duration) -> tokio::time::Interval {
+pub fn ticker(period: Duration) -> tokio::time::Interval {
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
@@ -69,7 +69,7 @@ pub(crate) fn ticker(period: Duration) -> tokio::time::Interval {
 
 /// Returns the first time after `after` that is a multiple of `period`, from a fixed origin. Tasks
 /// that wait for it wake together, so a store can combine their requests.
-pub(crate) fn next_tick(after: Instant, period: Duration) -> Instant {
+pub fn next_tick(after: Instant, period: Duration) -> Instant {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
 
     let elapsed = after.duration_since(*ORIGIN.get_or_init(|| after));
@@ -77,20 +77,20 @@ pub(crate) fn next_tick(after: Instant, period: Duration) -> Instant {
     after + (period - Duration::from_nanos_u128(phase.unwrap_or(0)))
 }
 
-pub(crate) fn millis(duration: Duration) -> i64 {
+pub fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// A simultaneous reading of the monotonic and wall clocks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ClockSample {
-    pub(crate) now: BootInstant,
+pub struct ClockSample {
+    pub now: BootInstant,
     /// Wall clock minus monotonic clock, in milliseconds. Only changes in it are meaningful.
     wall_offset: i64,
 }
 
 impl ClockSample {
-    pub(crate) fn now() -> Self {
+    pub fn now() -> Self {
         let now = BootInstant::now();
         let wall = UNIX_EPOCH.elapsed().unwrap_or_default();
         Self {
@@ -100,18 +100,18 @@ impl ClockSample {
     }
 
     /// Returns `true` if the wall clock gained at least `threshold` since `earlier`.
-    pub(crate) fn jumped_ahead(self, earlier: Self, threshold: Duration) -> bool {
+    pub fn jumped_ahead(self, earlier: Self, threshold: Duration) -> bool {
         i128::from(self.wall_offset) - i128::from(earlier.wall_offset)
             >= threshold.as_millis() as i128
     }
 }
 
 /// How often to check a lease while waiting, because its expiry and renewal send no notification.
-pub(crate) const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+pub const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// When a lease ends. Holders check it before each use, so expiry does not depend on another task.
 #[derive(Clone, Debug)]
-pub(crate) enum LeaseDeadline {
+pub enum LeaseDeadline {
     Never,
     At(BootInstant),
     Shared(Arc<SharedDeadline>),
@@ -119,7 +119,7 @@ pub(crate) enum LeaseDeadline {
 
 /// A deadline that its issuer can extend or revoke for all holders at once.
 #[derive(Debug)]
-pub(crate) struct SharedDeadline {
+pub struct SharedDeadline {
     /// A forward wall clock jump of this size invalidates the deadline.
     max_drift: Duration,
     /// The deadline, and the clocks when it was last extended.
@@ -127,7 +127,7 @@ pub(crate) struct SharedDeadline {
 }
 
 impl LeaseDeadline {
-    pub(crate) fn is_valid(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         match self {
             Self::Never => true,
             Self::At(end) => BootInstant::now() < *end,
@@ -137,22 +137,22 @@ impl LeaseDeadline {
 }
 
 impl SharedDeadline {
-    pub(crate) fn new(max_drift: Duration) -> Arc<Self> {
+    pub fn new(max_drift: Duration) -> Arc<Self> {
         Arc::new(Self {
             max_drift,
             expiry: watch::Sender::default(),
         })
     }
 
-    pub(crate) fn extend(&self, until: BootInstant, renewed: ClockSample) {
+    pub fn extend(&self, until: BootInstant, renewed: ClockSample) {
         self.expiry.send_replace(Some((until, renewed)));
     }
 
-    pub(crate) fn revoke(&self) {
+    pub fn revoke(&self) {
         self.expiry.send_replace(None);
     }
 
-    pub(crate) fn is_valid(&self, sample: ClockSample) -> bool {
+    pub fn is_valid(&self, sample: ClockSample) -> bool {
         self.expiry.borrow().is_some_and(|(until, renewed)| {
             sample.now < until && !sample.jumped_ahead(renewed, self.max_drift)
         })
@@ -161,7 +161,7 @@ impl SharedDeadline {
 
 /// Why [`parse_duration`] has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum InvalidDuration {
+pub enum InvalidDuration {
     Malformed,
     /// It has the unit `M`, which people type for both minutes and months.
     Ambiguous,
@@ -169,7 +169,7 @@ pub(crate) enum InvalidDuration {
 
 impl InvalidDuration {
     /// Returns what follows "expected" in an error, which is `usual` for a malformed duration.
-    pub(crate) fn expected(self, usual: &str) -> &str {
+    pub fn expected(self, usual: &str) -> &str {
         match self {
             Self::Malformed => usual,
             Self::Ambiguous => "`min` or `months` instead of `M`, which is ambiguous",
@@ -178,7 +178,7 @@ impl InvalidDuration {
 }
 
 /// Parses a duration such as `1h 30m`, in any case.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
+pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
     let duration = humantime::parse_duration(&text.to_lowercase());
     let duration = duration.map_err(|_| InvalidDuration::Malformed)?;
 
@@ -190,7 +190,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
 }
 
 /// Formats a duration exactly, such as `7 days` or `1h 30m`. The result is valid as a setting.
-pub(crate) fn format_duration(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     let days = duration.as_secs() / DAY_SECS;
     let rest = duration - Duration::from_secs(days * DAY_SECS);
     let time = humantime::format_duration(rest);
@@ -205,7 +205,7 @@ pub(crate) fn format_duration(duration: Duration) -> String {
 }
 
 /// Formats a measured duration, rounded down to two units and to whole seconds, such as `2h 1m`.
-pub(crate) fn format_millis(millis: i64) -> String {
+pub fn format_millis(millis: i64) -> String {
     let seconds = u64::try_from(millis / 1000).unwrap_or(0);
     let precision = match seconds {
         0..HOUR_SECS => 1,
@@ -215,7 +215,7 @@ pub(crate) fn format_millis(millis: i64) -> String {
     format_duration(Duration::from_secs(seconds - seconds % precision))
 }
 
-pub(crate) fn format_secs(seconds: impl TryInto<i64>) -> String {
+pub fn format_secs(seconds: impl TryInto<i64>) -> String {
     let seconds = seconds.try_into().unwrap_or(i64::MAX);
     format_millis(seconds.saturating_mul(1000))
 }

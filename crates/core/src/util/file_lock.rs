@@ -6,11 +6,11 @@ use std::{
 };
 
 /// Holds the lock until it is dropped or the process exits.
-pub(crate) struct FileLock(File);
+pub struct FileLock(File);
 
 impl FileLock {
     /// Locks `path` without waiting, creating the file if necessary.
-    pub(crate) fn try_acquire(path: &Path) -> Result<Self, TryLockError> {
+    pub fn try_acquire(path: &Path) -> Result<Self, TryLockError> {
         let file = OpenOptions::new()
             .create(true)
             .append(true)

@@ -8,7 +8,7 @@ use std::{
 use hashbrown::DefaultHashBuilder;
 
 /// Hashes `value` the same way for as long as the process runs.
-pub(crate) fn hash_of(value: impl Hash) -> u64 {
+pub fn hash_of(value: impl Hash) -> u64 {
     static HASHER: LazyLock<DefaultHashBuilder> = LazyLock::new(DefaultHashBuilder::default);
     HASHER.hash_one(value)
 }

@@ -5,6 +5,6 @@ use tokio::task::JoinHandle;
 
 /// Like [`tokio::spawn`], which compiles its task machinery again for each type of future. Boxed
 /// futures share one copy.
-pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(task.boxed())
 }

@@ -4,7 +4,7 @@ use std::{borrow::Cow, fmt::Display};
 
 /// Returns `text`, or its first `max_chars` characters and an ellipsis. Keeps text that comes from
 /// a row from flooding a log or an error.
-pub(crate) fn abbreviate(text: &str, max_chars: usize) -> Cow<'_, str> {
+pub fn abbreviate(text: &str, max_chars: usize) -> Cow<'_, str> {
     match text.char_indices().nth(max_chars) {
         Some((end, _)) => format!("{}…", &text[..end]).into(),
         None => text.into(),
@@ -12,11 +12,11 @@ pub(crate) fn abbreviate(text: &str, max_chars: usize) -> Cow<'_, str> {
 }
 
 /// The length of an escape such as `\u0416`.
-pub(crate) const ESCAPE_LEN: usize = 6;
+pub const ESCAPE_LEN: usize = 6;
 
 /// Returns `false` for whitespace, and for what could disguise text: terminal escapes,
 /// bidirectional controls and hidden characters. Joiners are part of many scripts.
-pub(crate) fn is_visible(c: char) -> bool {
+pub fn is_visible(c: char) -> bool {
     let is_hidden = matches!(c,
         '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}'
             | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{ffff}' | '\u{e0000}'..);
@@ -24,7 +24,7 @@ pub(crate) fn is_visible(c: char) -> bool {
 }
 
 /// Returns the UTF-16 code unit of the JSON escape that `text` starts with.
-pub(crate) fn escaped_unit(text: &str) -> Option<u16> {
+pub fn escaped_unit(text: &str) -> Option<u16> {
     let digits = text.get(..ESCAPE_LEN)?.strip_prefix("\\u")?;
     let mut bytes = [0; 2];
     hex::decode_to_slice(digits, &mut bytes).ok()?;
@@ -33,7 +33,7 @@ pub(crate) fn escaped_unit(text: &str) -> Option<u16> {
 
 /// Decodes the `\u` escapes of [visible](is_visible) characters, which many JSON encoders write for
 /// everything but ASCII. The text may be truncated. JSON stays valid.
-pub(crate) fn unescape(text: &str) -> String {
+pub fn unescape(text: &str) -> String {
     let mut decoded = String::new();
     let mut rest = text;
     while let Some(start) = rest.find('\\') {
@@ -61,7 +61,7 @@ pub(crate) fn unescape(text: &str) -> String {
 }
 
 /// Returns `count` and a regular `noun` that agrees with it: `1 row`, `2 deliveries`.
-pub(crate) fn plural(count: impl Display, noun: &str) -> String {
+pub fn plural(count: impl Display, noun: &str) -> String {
     let many = if let Some(stem) = noun.strip_suffix('y')
         && !stem.ends_with(['a', 'e', 'o', 'u'])
     {
@@ -75,13 +75,13 @@ pub(crate) fn plural(count: impl Display, noun: &str) -> String {
 }
 
 /// Returns `count` and the phrase that agrees with it: `1 row is`, `2 rows are`.
-pub(crate) fn counted(count: impl Display, one: &str, many: &str) -> String {
+pub fn counted(count: impl Display, one: &str, many: &str) -> String {
     let count = count.to_string();
     format!("{count} {}", if count == "1" { one } else { many })
 }
 
 /// Formats a count that may have been capped: `3`, or `10000 or more`.
-pub(crate) fn at_least(count: impl Display, is_capped: bool) -> String {
+pub fn at_least(count: impl Display, is_capped: bool) -> String {
     format!("{count}{}", if is_capped { " or more" } else { "" })
 }
 

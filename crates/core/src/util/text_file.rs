@@ -10,7 +10,7 @@ fn decode(bytes: &[u8]) -> (String, bool) {
 }
 
 /// Returns the text of a file. Blocks.
-pub(crate) fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
+pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     let (text, is_malformed) = decode(&fs::read(path)?);
     if is_malformed {
         return Err(io::ErrorKind::InvalidData.into());
@@ -19,7 +19,7 @@ pub(crate) fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
 }
 
 /// Returns the cause and the remedy of an error of [`read_text`].
-pub(crate) fn describe_read_error(error: &io::Error) -> String {
+pub fn describe_read_error(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::InvalidData {
         "the file is not UTF-8 text; save it as UTF-8".into()
     } else {
@@ -28,14 +28,13 @@ pub(crate) fn describe_read_error(error: &io::Error) -> String {
 }
 
 /// Returns the text of a PEM file, whose comments may be in any encoding. Blocks.
-pub(crate) fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
+pub fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
     Ok(decode_pem(&fs::read(path)?))
 }
 
 /// Returns the text of a PEM file that a database driver would misread from its path. Returns
 /// `None` for any other, and leaves it to the driver to report one that is unreadable.
-#[cfg(any(feature = "mongodb", feature = "postgres", feature = "mysql"))]
-pub(crate) fn reencoded_pem(path: impl AsRef<Path>) -> Option<String> {
+pub fn reencoded_pem(path: impl AsRef<Path>) -> Option<String> {
     // A pipe can be read only once.
     let path = Some(path.as_ref()).filter(|path| path.is_file())?;
     let bytes = fs::read(path).ok()?;

@@ -8,17 +8,17 @@ use mongodb::{
     options::{DatabaseOptions, ReadConcern, WriteConcern},
     results::CreateIndexResult,
 };
+use toa_outbox_core::{error::Result, store::documents::REGISTRY_COLLECTION, util::lock::lock};
 use tokio::sync::OnceCell;
 
 use super::{
     request::{majority_collection, primary},
     server::Hello,
 };
-use crate::{error::Result, store::documents::REGISTRY_COLLECTION, util::lock::lock};
 
 /// Cheap to clone. Keep this rather than a [`Database`] in anything that outlives a request.
 #[derive(Clone)]
-pub(crate) struct MongoDatabase {
+pub struct MongoDatabase {
     name: Arc<str>,
     clients: Arc<Mutex<Clients>>,
     /// Whether the client, and so its connection pool, belongs to the application.
@@ -36,7 +36,7 @@ struct Clients {
 
 impl MongoDatabase {
     /// Uses the application's client.
-    pub(crate) fn new(database: &Database) -> Self {
+    pub fn new(database: &Database) -> Self {
         Self {
             is_borrowed: true,
             ..Self::with_streams(database, database)
@@ -70,7 +70,7 @@ impl MongoDatabase {
     }
 
     /// Returns the server's topology, which is read once.
-    pub(crate) async fn topology(&self) -> Result<&Hello> {
+    pub async fn topology(&self) -> Result<&Hello> {
         let database = self.database();
         self.topology
             .get_or_try_init(|| Hello::fetch(&database))

@@ -1,5 +1,6 @@
 //! Connects to MongoDB, and explains connection errors.
 
+use crate::error::{MongoErrorExt, store_error};
 use std::{path::PathBuf, time::Duration};
 
 use mongodb::{
@@ -7,22 +8,22 @@ use mongodb::{
     error::ErrorKind,
     options::{ClientOptions, Tls},
 };
-
-use super::{clients::MongoDatabase, tls, url};
-use crate::{
-    error::{Error, Result, old_certificate_remedy, topology},
+use toa_outbox_core::{
+    error::{Error, Result, mongo::topology, old_certificate_remedy},
     store::{ConnectError, ConnectOptions, database::Purpose},
 };
+
+use super::{clients::MongoDatabase, tls, url};
 
 /// Server selection timeout for the first request to MongoDB.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
+pub fn validate_url(url: &str) -> Result<(), ConnectError> {
     url::parse(url).map(drop).map_err(ConnectError::InvalidUrl)
 }
 
 /// Returns the CA file and the client certificate of `url`, if it has them.
-pub(crate) fn tls_files(url: &str) -> Vec<PathBuf> {
+pub fn tls_files(url: &str) -> Vec<PathBuf> {
     let Ok(Some(Tls::Enabled(tls))) = url::parse(url).map(|parsed| parsed.tls) else {
         return Vec::new();
     };
@@ -32,13 +33,10 @@ pub(crate) fn tls_files(url: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-pub(crate) async fn connect(
-    url: &str,
-    options: &ConnectOptions,
-) -> Result<MongoDatabase, ConnectError> {
+pub async fn connect(url: &str, options: &ConnectOptions) -> Result<MongoDatabase, ConnectError> {
     let url = url::parse(url).map_err(ConnectError::InvalidUrl)?;
     let mut client_options = ClientOptions::parse(url).await.map_err(to_connect_error)?;
-    #[cfg(feature = "mongodb-cloud-auth")]
+    #[cfg(feature = "cloud-auth")]
     if let Some(credential) = &mut client_options.credential {
         super::metadata::provide_tokens(credential);
     }
@@ -50,7 +48,11 @@ pub(crate) async fn connect(
 
     let _files = match &mut client_options.tls {
         Some(Tls::Enabled(options)) => tls::substitute_files(options).map_err(|error| {
-            ConnectError::Failed(Error::store("loading certificates", "MongoDB", error))
+            ConnectError::Failed(Error::store(
+                "loading certificates",
+                "MongoDB",
+                error.to_string(),
+            ))
         })?,
         _ => Vec::new(),
     };
@@ -83,12 +85,12 @@ fn to_connect_error(error: mongodb::error::Error) -> ConnectError {
         ErrorKind::InvalidArgument { message, .. } => {
             ConnectError::InvalidUrl(format!("correct the connection string: {message}"))
         }
-        _ => ConnectError::Failed(Error::store("opening connections", "MongoDB", error)),
+        _ => ConnectError::Failed(store_error("opening connections", "MongoDB", error)),
     }
 }
 
 /// Returns `None` unless `error` comes from the MongoDB driver.
-pub(crate) fn describe_error(error: &Error) -> Option<String> {
+pub fn describe_error(error: &Error) -> Option<String> {
     let source = error.mongo_source()?;
     if let (ErrorKind::InvalidTlsConfig { .. }, Some(remedy)) =
         (&*source.kind, old_certificate_remedy(source))

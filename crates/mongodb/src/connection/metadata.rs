@@ -17,8 +17,7 @@ use mongodb::{
 use reqwest::{Client, Url};
 use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
 use serde::Deserialize;
-
-use crate::error::BoxError;
+use toa_outbox_core::error::BoxError;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

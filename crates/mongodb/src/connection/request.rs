@@ -1,5 +1,6 @@
 //! Sends requests with our timeouts, read preference and write concern.
 
+use crate::error::{MongoErrorExt, store_error};
 use std::time::Duration;
 
 use bson::{Document, doc};
@@ -13,9 +14,14 @@ use mongodb::{
     },
 };
 use serde::{Deserialize, de::DeserializeOwned};
-
-use crate::{
-    error::{BAD_HINT, Error, NO_QUERY_EXECUTION_PLANS, Result, code},
+use toa_outbox_core::{
+    error::{
+        Result,
+        mongo::{
+            code,
+            codes::{BAD_HINT, NO_QUERY_EXECUTION_PLANS},
+        },
+    },
     util::clock::{format_duration, millis},
 };
 
@@ -33,7 +39,7 @@ pub(crate) fn server_now() -> Document {
     doc! { "$toLong": "$$NOW" }
 }
 
-pub(crate) fn primary() -> SelectionCriteria {
+pub fn primary() -> SelectionCriteria {
     SelectionCriteria::ReadPreference(ReadPreference::Primary)
 }
 
@@ -167,5 +173,5 @@ pub(crate) async fn timed_with<T>(
     tokio::time::timeout(timeout, request)
         .await
         .unwrap_or_else(|_| Err(timeout_error()))
-        .map_err(|error| Error::store(operation, collection.namespace().to_string(), error))
+        .map_err(|error| store_error(operation, collection.namespace().to_string(), error))
 }

@@ -1,22 +1,21 @@
 //! The server's topology and clock.
 
+use crate::error::store_error;
 use std::time::Duration;
 
 use bson::{Bson, Document, Timestamp, doc};
 use mongodb::{Database, error::Error as DriverError};
-
-use crate::error::{Error, Result};
+use toa_outbox_core::error::Result;
 
 /// The wire version of MongoDB 6.0.
 const MIN_WIRE_VERSION: i32 = 17;
 
 #[derive(Debug)]
-pub(crate) struct Hello(pub(crate) Document);
+pub struct Hello(pub(crate) Document);
 
 impl Hello {
-    pub(crate) async fn fetch(database: &Database) -> Result<Self> {
-        let to_error =
-            |error| Error::store("detecting the server topology", database.name(), error);
+    pub async fn fetch(database: &Database) -> Result<Self> {
+        let to_error = |error| store_error("detecting the server topology", database.name(), error);
         let hello = database
             .run_command(doc! { "hello": 1 })
             .await
@@ -31,7 +30,7 @@ impl Hello {
     }
 
     /// Returns `true` for a replica set or sharded cluster. Both also support change streams.
-    pub(crate) fn supports_transactions(&self) -> bool {
+    pub fn supports_transactions(&self) -> bool {
         self.is_mongos() || self.0.contains_key("setName")
     }
 

@@ -9,8 +9,7 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use mongodb::options::TlsOptions;
-
-use crate::util::text_file::reencoded_pem;
+use toa_outbox_core::util::text_file::reencoded_pem;
 
 /// Points `options` at temporary files where needed. Keep the result until the clients exist.
 pub(super) fn substitute_files(options: &mut TlsOptions) -> io::Result<Vec<PrivateFile>> {

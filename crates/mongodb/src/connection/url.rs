@@ -3,8 +3,7 @@
 //! See <https://github.com/mongodb/specifications/blob/master/source/uri-options/uri-options.md>.
 
 use mongodb::options::ConnectionString;
-
-use crate::{
+use toa_outbox_core::{
     error::DECRYPT_KEY,
     settings::query::{
         BOOLEAN, Query,
@@ -97,7 +96,7 @@ pub(super) fn parse(url: &str) -> Result<ConnectionString, String> {
     // Errors about the part before the options may quote the password.
     let (base, _) = url.split_once('?').unwrap_or((url, ""));
     match parsed {
-        Ok(parsed) if !cfg!(feature = "mongodb-cloud-auth") && needs_metadata(&parsed) => {
+        Ok(parsed) if !cfg!(feature = "cloud-auth") && needs_metadata(&parsed) => {
             Err(NO_CLOUD_AUTH.into())
         }
         Ok(parsed) => Ok(parsed),

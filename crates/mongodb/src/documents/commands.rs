@@ -12,9 +12,8 @@
 use std::time::Duration;
 
 use bson::{Bson, Document, doc};
-
-use crate::{
-    error::DUPLICATE_KEY,
+use toa_outbox_core::{
+    error::mongo::codes::DUPLICATE_KEY,
     lease::{
         group::codec::{
             RequestError, decode, decode_error, encode_epoch, encode_routes, parse_read, to_i64,
@@ -235,7 +234,7 @@ fn parse_find_and_modify(reply: &Document) -> Result<Response, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lease::protocol::UniqueId;
+    use toa_outbox_core::lease::protocol::UniqueId;
 
     const SECOND: Duration = Duration::from_secs(1);
 

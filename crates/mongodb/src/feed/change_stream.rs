@@ -9,10 +9,8 @@ use mongodb::{
     Database, action::Watch, change_stream::event::ResumeToken, error::Error as DriverError,
     options::ReadConcern,
 };
-
-use super::pacing::Pacer;
-use crate::{
-    error::{Error, Result, is_unauthorized},
+use toa_outbox_core::{
+    error::{Error, Result, mongo::is_unauthorized},
     store::{
         Fetched, Store, StoreOptions,
         feed::{
@@ -20,17 +18,20 @@ use crate::{
             change_stream::{ChangeSource, ChangeStream, InsertEvent},
             ordered::token_position,
         },
-        mongo::{
-            codec,
-            collection::MongoStore,
-            connection::{clients::MongoDatabase, request::primary, server::Hello},
-            expr::has_type,
-            inspect::summary::{event_key_expr, summarize},
-            rows::toa,
-            schema::catalog::OUTBOX_PATTERN,
-        },
     },
     util::clock::format_duration,
+};
+
+use super::pacing::Pacer;
+use crate::{
+    codec,
+    collection::MongoStore,
+    connection::{clients::MongoDatabase, request::primary, server::Hello},
+    error::store_error,
+    expr::has_type,
+    inspect::summary::{event_key_expr, summarize},
+    rows::toa,
+    schema::catalog::OUTBOX_PATTERN,
 };
 
 /// How long the server holds an idle `getMore`, and so how soon an empty result arrives.
@@ -139,7 +140,7 @@ impl InsertStream {
             } else {
                 "opening the change stream"
             };
-            Error::store(operation, db.name(), error)
+            store_error(operation, db.name(), error)
         })?;
 
         Ok(Self {
@@ -180,7 +181,7 @@ impl InsertStream {
     }
 
     fn error(&self, error: DriverError) -> Error {
-        Error::store(READ_OPERATION, &self.database, error)
+        store_error(READ_OPERATION, &self.database, error)
     }
 }
 
@@ -295,7 +296,7 @@ pub(crate) async fn fence(store: &MongoStore) -> Result<Timestamp> {
 }
 
 async fn read_clock(database: &Database) -> Result<(Timestamp, Hello)> {
-    let to_error = |error| Error::store("reading the cluster time", database.name(), error);
+    let to_error = |error| store_error("reading the cluster time", database.name(), error);
     let request = async { Ok(Hello::fetch(database).await) };
     let hello = with_timeout(request).await.map_err(to_error)??;
 
@@ -310,7 +311,7 @@ async fn read_clock(database: &Database) -> Result<(Timestamp, Hello)> {
 pub(super) fn stalled_error(store: &MongoStore, duration: Duration) -> Error {
     let duration = format_duration(Duration::from_secs(duration.as_secs()));
     let message = format!("it has not advanced for {duration}; check that every shard is up");
-    Error::store(
+    store_error(
         READ_OPERATION,
         store.db.name(),
         DriverError::custom(message),

@@ -3,24 +3,24 @@
 use async_trait::async_trait;
 use bson::{Bson, Document, doc};
 use mongodb::options::{ReadConcern, ReturnDocument};
-
-use super::sink_rows::{SinkRows, retry_transient};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{route::RouteId, row::RowId},
     store::{
         Store,
         feed::ordered::{CommitLog, OrderedRows, Phase, SAVE_OPERATION, Unsent},
-        mongo::{
-            codec,
-            collection::MongoStore,
-            connection::{
-                clients::MongoDatabase,
-                request::{WRITE_TIMEOUT, fetch_all, start_transaction, timed, upsert},
-            },
-            schema::catalog,
-        },
     },
+};
+
+use super::sink_rows::{SinkRows, retry_transient};
+use crate::{
+    codec,
+    collection::MongoStore,
+    connection::{
+        clients::MongoDatabase,
+        request::{WRITE_TIMEOUT, fetch_all, start_transaction, timed, upsert},
+    },
+    schema::catalog,
 };
 
 /// How many of the highest ids may be unusable, because they are not UTF-8.

@@ -15,15 +15,7 @@ use async_trait::async_trait;
 use bson::{RawDocument, RawDocumentBuf, Timestamp, doc};
 use futures::{stream, stream::BoxStream};
 use mongodb::{Cursor as Rows, options::ReadConcern};
-use tokio::time::Instant;
-
-use super::{
-    change_stream,
-    change_stream::ChangeEvent,
-    pointers::{Pointer, PointerStream},
-    sink_rows::{IdScan, READ_OPERATION, SinkRows},
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{route::RouteId, row::RowRef, transition::Transition},
     store::{
@@ -36,14 +28,21 @@ use crate::{
             },
         },
         id::stored_refs,
-        mongo::{
-            codec,
-            codec::ref_projection,
-            connection::request::{fetch_all, start_transaction, timed},
-            rows::update::{RowUpdate, is_one_of},
-        },
         state,
     },
+};
+use tokio::time::Instant;
+
+use super::{
+    change_stream,
+    change_stream::ChangeEvent,
+    pointers::{Pointer, PointerStream},
+    sink_rows::{IdScan, READ_OPERATION, SinkRows},
+};
+use crate::{
+    codec::{self, ref_projection},
+    connection::request::{fetch_all, start_transaction, timed},
+    rows::update::{RowUpdate, is_one_of},
 };
 
 /// Clock skew between writers and MongoDB beyond which a backlog row may be delivered twice.
@@ -397,7 +396,7 @@ mod tests {
 
     #[test]
     fn dedup_skips_rows_while_order_matches() {
-        let [a, b, c, d] = [0; 4].map(|_| RowRef::any(crate::RowId::new()));
+        let [a, b, c, d] = [0; 4].map(|_| RowRef::any(toa_outbox_core::model::row::RowId::new()));
         let new_dedup = || {
             let mut dedup = BacklogDedup::default();
             [&a, &b, &c].into_iter().for_each(|row| dedup.add(row));

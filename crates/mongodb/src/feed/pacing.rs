@@ -6,9 +6,8 @@
 
 use std::{sync::Mutex, time::Duration};
 
+use toa_outbox_core::util::lock::lock;
 use tokio::time::{Instant, sleep, sleep_until};
-
-use crate::util::lock::lock;
 
 /// The time between the polls of all idle streams, which limits a process to 100 per second.
 const SPACING: Duration = Duration::from_millis(10);

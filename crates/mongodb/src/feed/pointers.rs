@@ -7,10 +7,7 @@ use std::collections::{HashMap, VecDeque};
 
 use bson::{Bson, RawDocumentBuf, Timestamp, doc};
 use mongodb::options::ReadConcern;
-use tokio::{sync::mpsc, task::JoinSet, time::Instant};
-
-use super::change_stream::{ChangeEvent, InsertStream};
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::row::{RowId, RowRef, now_millis},
     store::{
@@ -19,9 +16,12 @@ use crate::{
             ordered::{FeedError, FeedStart},
         },
         id,
-        mongo::{codec, collection::MongoStore, connection::request::fetch_all},
     },
 };
+use tokio::{sync::mpsc, task::JoinSet, time::Instant};
+
+use super::change_stream::{ChangeEvent, InsertStream};
+use crate::{codec, collection::MongoStore, connection::request::fetch_all, error::MongoErrorExt};
 
 /// The limits of one lookup. Its last row may exceed the size.
 const MAX_ROWS: usize = 500;

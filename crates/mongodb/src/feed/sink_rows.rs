@@ -10,20 +10,19 @@ use mongodb::{
     Collection, Cursor as Rows,
     options::{Hint, ReadConcern},
 };
+use toa_outbox_core::{
+    error::Result,
+    model::route::RouteId,
+    store::feed::ordered::{FeedStart, Retained},
+    util::backoff::retry_delays,
+};
 
 use crate::{
-    error::{Error, Result},
-    model::route::RouteId,
-    store::{
-        feed::ordered::{FeedStart, Retained},
-        mongo::{
-            codec::ref_projection,
-            collection::MongoStore,
-            connection::request::{timed, timed_with},
-            rows::{toa, update::has_entry},
-        },
-    },
-    util::backoff::retry_delays,
+    codec::ref_projection,
+    collection::MongoStore,
+    connection::request::{timed, timed_with},
+    error::is_transient,
+    rows::{toa, update::has_entry},
 };
 
 /// Rows per snapshot transaction. Kept small because the transaction blocks their completion.
@@ -38,10 +37,7 @@ pub(super) const READ_OPERATION: &str = "scanning rows for an ordered sink";
 pub(super) async fn retry_transient<T, F: Future<Output = Result<T>>>(
     transaction: impl FnMut() -> F,
 ) -> Result<T> {
-    transaction
-        .retry(retry_delays())
-        .when(Error::is_transient)
-        .await
+    transaction.retry(retry_delays()).when(is_transient).await
 }
 
 /// The rows of one outbox for one ordered sink.

@@ -1,22 +1,22 @@
 //! Groups failed deliveries by sink and cause.
 
 use bson::{Document, RawDocument, doc};
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{route::RouteId, row::Date, transition::PARKED},
     store::{
         backlog::RowFilter,
         inspect::{FailureStats, MAX_LABELS, cause, group_by_cause},
-        mongo::{
-            codec,
-            collection::MongoStore,
-            connection::request::timed,
-            expr::{array_or_empty, filter_array},
-            rows::{backlog::limit_stage, update::distinct_deliveries},
-        },
         state::parse_error,
     },
+};
+
+use crate::{
+    codec,
+    collection::MongoStore,
+    connection::request::timed,
+    expr::{array_or_empty, filter_array},
+    rows::{backlog::limit_stage, update::distinct_deliveries},
 };
 
 impl MongoStore {
@@ -39,11 +39,7 @@ impl MongoStore {
                 let stages = pipeline(field, max_rows);
                 let groups = self.run_pipeline(kind, &stages, None).await?;
                 let is_dead = field == "dead";
-                failures.extend(
-                    groups
-                        .iter()
-                        .filter_map(|group| FailureStats::from_raw(group, is_dead)),
-                );
+                failures.extend(groups.iter().filter_map(|group| read_group(group, is_dead)));
             }
             Ok(group_by_cause(failures))
         };
@@ -78,40 +74,38 @@ fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
     ]
 }
 
-impl FailureStats {
-    /// Parses one result of the [`pipeline`]: the dead letters, if `is_dead`, or else the
-    /// outstanding deliveries that share a sink and an error. Returns `None` if either is not text.
-    fn from_raw(group: &RawDocument, is_dead: bool) -> Option<Self> {
-        let key = group.get_document("_id").ok()?;
-        let sink = key.get_str("sink").ok()?;
-        let error = parse_error(key)?;
+/// Parses one result of the [`pipeline`]: the dead letters, if `is_dead`, or else the
+/// outstanding deliveries that share a sink and an error. Returns `None` if either is not text.
+fn read_group(group: &RawDocument, is_dead: bool) -> Option<FailureStats> {
+    let key = group.get_document("_id").ok()?;
+    let sink = key.get_str("sink").ok()?;
+    let error = parse_error(key)?;
 
-        let entries = group.get_array("labels").ok()?;
-        let labels = entries.into_iter().filter_map(|entry| {
-            let entry = entry.ok()?.as_document()?;
-            let route = RouteId::new(sink, entry.get_str("label").ok()?);
-            let name = entry.get_str("name").ok();
-            // For a named event, show its name instead of the pattern that selected it.
-            Some(route.for_event(name).label.to_string())
-        });
-        // `PARKED` is no real time. It marks a delivery that waits for an earlier row of its key.
-        let next_attempt = codec::get_i64(group, "next").filter(|&at| at != PARKED);
-        let get_date = |field| group.get_datetime(field).ok().map(Date::from);
+    let entries = group.get_array("labels").ok()?;
+    let labels = entries.into_iter().filter_map(|entry| {
+        let entry = entry.ok()?.as_document()?;
+        let route = RouteId::new(sink, entry.get_str("label").ok()?);
+        let name = entry.get_str("name").ok();
+        // For a named event, show its name instead of the pattern that selected it.
+        Some(route.for_event(name).label.to_string())
+    });
+    // `PARKED` is no real time. It marks a delivery that waits for an earlier row of its key.
+    let next_attempt = codec::get_i64(group, "next").filter(|&at| at != PARKED);
+    let get_date = |field| group.get_datetime(field).ok().map(Date::from);
 
-        Some(Self {
-            sink: sink.to_owned(),
-            error: error.to_string(),
-            cause: cause::of(&error),
-            fault: error.fault,
-            is_dead,
-            deliveries: codec::get_i64(group, "deliveries")?.unsigned_abs(),
-            was_attempted: codec::get_i64(group, "attempts").is_some_and(|attempts| attempts > 0),
-            labels: labels.collect(),
-            has_more_labels: group.get_bool("hasMoreLabels").ok()?,
-            since: get_date("first"),
-            last: get_date("last"),
-            next_attempt: next_attempt.map(Date),
-            row: codec::display_field(group, "row"),
-        })
-    }
+    Some(FailureStats {
+        sink: sink.to_owned(),
+        error: error.to_string(),
+        cause: cause::of(&error),
+        fault: error.fault,
+        is_dead,
+        deliveries: codec::get_i64(group, "deliveries")?.unsigned_abs(),
+        was_attempted: codec::get_i64(group, "attempts").is_some_and(|attempts| attempts > 0),
+        labels: labels.collect(),
+        has_more_labels: group.get_bool("hasMoreLabels").ok()?,
+        since: get_date("first"),
+        last: get_date("last"),
+        next_attempt: next_attempt.map(Date),
+        row: codec::display_field(group, "row"),
+    })
 }

@@ -2,19 +2,16 @@
 
 use bson::{Document, doc};
 use mongodb::options::Hint;
+use toa_outbox_core::{
+    error::Result,
+    store::{id::value_candidates, inspect::SCAN_WINDOW},
+};
 
 use super::slice::is_unusable_hint;
 use crate::{
-    error::Result,
-    store::{
-        id::value_candidates,
-        inspect::SCAN_WINDOW,
-        mongo::{
-            collection::MongoStore,
-            connection::request::timed,
-            schema::ddl::{EVENT_KEY_PATHS, HISTORY_INDEX},
-        },
-    },
+    collection::MongoStore,
+    connection::request::timed,
+    schema::ddl::{EVENT_KEY_PATHS, HISTORY_INDEX},
 };
 
 /// Matches the rows with this ordering key, event key or entity id.

@@ -4,9 +4,7 @@ use std::time::Instant;
 
 use bson::{Document, RawDocument, doc};
 use mongodb::action::{Action, Find};
-
-use super::summary::display_id;
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::row::RowId,
     store::{
@@ -17,14 +15,21 @@ use crate::{
             Diagnosis, MAX_UNREADABLE, SAMPLE_ROWS, SCAN_TIMEOUT, ScanDepth, UnreadableReport,
             state_problem,
         },
-        mongo::{
-            codec,
-            collection::MongoStore,
-            connection::request::{timed, with_hint},
-            rows::update::MAX_ROW_BYTES,
-            schema::ddl,
-        },
     },
+    util::variant::unknown_variant,
+};
+
+use super::summary::display_id;
+use crate::{
+    codec,
+    collection::MongoStore,
+    connection::request::{timed, with_hint},
+    error::MongoErrorExt,
+    rows::{
+        backlog::{class_filter, class_index},
+        update::MAX_ROW_BYTES,
+    },
+    schema::ddl,
 };
 
 /// Selects the rows whose `_id` is not UTF-8, which no client can spell. The server matches no
@@ -33,10 +38,12 @@ const INVALID_ID_FILTER: &str = r#"{"_id": {"$type": "string", "$not": {"$regex"
 
 /// Formats an id as an expression for mongosh.
 fn shell_id(id: &RowId) -> String {
+    #[deny(clippy::wildcard_enum_match_arm)]
     match id {
         RowId::Uuid(id) => format!("UUID(\"{id}\")"),
         RowId::ObjectId(id) => format!("ObjectId(\"{id}\")"),
         RowId::Text(text) => serde_json::Value::from(text.as_str()).to_string(),
+        _ => unknown_variant(),
     }
 }
 
@@ -54,7 +61,7 @@ fn hiding_problem(raw: &RawDocument) -> Option<&'static str> {
 /// Selects all unpublished rows. Only the client can verify a digest, or tell whether text is
 /// UTF-8.
 fn unpublished_filters() -> [(Document, Option<&'static str>); 2] {
-    [RowFilter::New, RowFilter::Partial].map(|kind| (kind.filter(), Some(kind.index())))
+    [RowFilter::New, RowFilter::Partial].map(|kind| (class_filter(kind), Some(class_index(kind))))
 }
 
 impl MongoStore {

@@ -3,13 +3,10 @@
 //! [`RowQuery::select`] decides. The conditions here choose the indexes, and keep the server from
 //! sending the rows that plainly do not match.
 
-use bson::{DateTime, Document, doc};
+use std::ops::Deref;
 
-use super::{
-    history::has_key,
-    scan::{Scan, SortField},
-};
-use crate::{
+use bson::{DateTime, Document, doc};
+use toa_outbox_core::{
     model::{
         event::EventKind,
         route::{NAMED_PREFIX, RouteId},
@@ -20,11 +17,28 @@ use crate::{
     store::{
         backlog::RowFilter,
         inspect::{KnownRoute, RowQuery, StateFilter, cause},
-        mongo::rows::{toa, update::has_entry},
     },
+    util::variant::unknown_variant,
 };
 
-impl RowQuery {
+use super::{
+    history::has_key,
+    scan::{Scan, SortField},
+};
+use crate::rows::{toa, update::has_entry};
+
+/// A query, with the methods that translate it.
+pub(super) struct Conditions<'a>(pub(super) &'a RowQuery);
+
+impl Deref for Conditions<'_> {
+    type Target = RowQuery;
+
+    fn deref(&self) -> &RowQuery {
+        self.0
+    }
+}
+
+impl Conditions<'_> {
     /// Returns the condition that `field` is between `since` and `until`.
     pub(super) fn time_range(&self, field: &str) -> Document {
         let mut bounds = Document::new();
@@ -257,6 +271,7 @@ impl RowQuery {
     /// Returns the scans that cover the selected state and time range, in the order in which a row
     /// passes through them.
     pub(super) fn scans(&self, routes: &[KnownRoute]) -> Vec<Scan> {
+        #[deny(clippy::wildcard_enum_match_arm)]
         let mut scans = match self.state() {
             StateFilter::Backlog | StateFilter::Pending => self
                 .scan_new(routes)
@@ -270,6 +285,7 @@ impl RowQuery {
             StateFilter::Skipped => self.skipped_scans(routes),
             StateFilter::All => self.all_scans(routes),
             StateFilter::Unreadable => Scan::suspects(),
+            _ => unknown_variant(),
         };
 
         for scan in &mut scans {

@@ -1,20 +1,24 @@
 //! The index ranges that a query reads.
 
 use bson::{Bson, DateTime, Document, doc};
-
-use crate::{
+use toa_outbox_core::{
     model::lane::LANES,
     store::{
         backlog::RowFilter,
         evidence::FINISHED_ELSEWHERE_AT,
         inspect::{Place, RowQuery},
-        mongo::{
-            collection::MongoStore,
-            rows::scan::list_lanes,
-            schema::ddl::{DUE_INDEX, ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
-        },
         state::NEVER,
     },
+};
+
+use super::query::Conditions;
+use crate::{
+    collection::MongoStore,
+    rows::{
+        backlog::{class_filter, class_index},
+        scan::list_lanes,
+    },
+    schema::ddl::{DUE_INDEX, ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
 };
 
 /// What orders the rows of a scan, before their `_id`.
@@ -84,7 +88,7 @@ impl Scan {
     }
 
     pub(super) fn of(class: RowFilter<'_>, residual: Document) -> Self {
-        Self::new(class.filter(), class.index(), residual)
+        Self::new(class_filter(class), class_index(class), residual)
     }
 
     pub(super) fn sorted_by(self, field: SortField) -> Self {
@@ -181,7 +185,7 @@ impl Scan {
     /// Returns the condition for the index range, within the time range of `filter` if possible.
     pub(super) fn index_range(&self, filter: &RowQuery) -> Document {
         if self.is_sorted && matches!(self.field, SortField::Pending | SortField::PublishedAt) {
-            doc! { "$and": [&self.base, filter.time_range(self.field.name())] }
+            doc! { "$and": [&self.base, Conditions(filter).time_range(self.field.name())] }
         } else {
             self.base.clone()
         }

@@ -4,13 +4,7 @@ use async_trait::async_trait;
 use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
 use futures::TryStreamExt;
 use mongodb::{Cursor, options::AggregateOptions};
-
-use super::{
-    scan::{Scan, SortField},
-    slice::{Slicer, bound_after},
-    summary::{event_key_expr, primary_key, summarize, summary_projection},
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{event::EventKind, row::RowRef},
     store::{
@@ -20,15 +14,22 @@ use crate::{
             DeliveryState, KnownRoute, ListOrder, MAX_ROUND, Place, PrimaryKey, RowMatch, RowQuery,
             Search, Slice, SliceRequest, StateFilter, cause,
         },
-        mongo::{
-            codec,
-            collection::MongoStore,
-            connection::request::timed,
-            expr::has_type,
-            schema::ddl::{DELIVERIES_INDEX, HISTORY_INDEX, ID_INDEX, TTL_INDEX},
-        },
         state,
     },
+};
+
+use super::{
+    query::Conditions,
+    scan::{Scan, SortField},
+    slice::{Slicer, bound_after},
+    summary::{event_key_expr, primary_key, summarize, summary_projection},
+};
+use crate::{
+    codec,
+    collection::MongoStore,
+    connection::request::timed,
+    expr::has_type,
+    schema::ddl::{DELIVERIES_INDEX, HISTORY_INDEX, ID_INDEX, TTL_INDEX},
 };
 
 /// Documents per cursor batch. The server also limits a batch to 16 MiB.
@@ -51,13 +52,13 @@ impl<'a> MongoSearch<'a> {
         filter: &RowQuery,
         routes: &[KnownRoute],
     ) -> Result<Self> {
-        let scans = filter.scans(routes);
+        let scans = Conditions(filter).scans(routes);
         let mut search = Self {
             store,
             component: component.to_owned(),
             filter: filter.clone(),
             routes: routes.to_vec(),
-            selection: filter.selection(&scans, routes),
+            selection: Conditions(filter).selection(&scans, routes),
             scans,
         };
         if !search.scans.is_empty() {
@@ -160,7 +161,7 @@ impl<'a> MongoSearch<'a> {
             stages.push(doc! { "$limit": i64::MAX });
         }
         stages.push(doc! { "$match": &scan.residual });
-        stages.extend(filter.common_stages());
+        stages.extend(Conditions(filter).common_stages());
 
         let direction = if filter.newest { -1 } else { 1 };
         let limit = doc! { "$limit": request.places as i64 };
@@ -201,7 +202,7 @@ impl<'a> MongoSearch<'a> {
         let matched = self
             .store
             .to_match(&self.component, raw, filter.needs_validation());
-        if filter.reads_broken_list(raw) {
+        if Conditions(filter).reads_broken_list(raw) {
             return Some(matched.with_routes(&self.routes, filter));
         }
         filter.select(matched, &self.routes)
@@ -261,7 +262,7 @@ impl Search for MongoSearch<'_> {
             doc! { "$match": has_primary_key(keys) },
             doc! { "$match": &self.selection },
         ];
-        stages.extend(self.filter.common_stages());
+        stages.extend(Conditions(&self.filter).common_stages());
 
         // Unless the client must validate the row, send a summary instead of the payload. What the
         // summary needs from the payload is computed first.
@@ -303,7 +304,7 @@ fn follows(place: &Place, is_descending: bool) -> Document {
     doc! { "$expr": { operator: [["$time", "$_id"], { "$literal": bound }] } }
 }
 
-impl RowQuery {
+impl Conditions<'_> {
     /// Returns `true` if the selected state depends on a list of the row that is empty or cannot be
     /// parsed. [`RowQuery::select`] would miss such a row although `status` counts it, so the
     /// server's match stands. That does not hold for a cause, which the server cannot match.

@@ -7,20 +7,23 @@ use std::ops::RangeInclusive;
 
 use bson::{Bson, DateTime, Document, RawDocumentBuf, doc};
 use mongodb::{action::Action, options::Hint};
+use toa_outbox_core::{
+    error::{
+        Error, Result,
+        mongo::codes::{BAD_HINT, INDEX_NOT_FOUND, NO_QUERY_EXECUTION_PLANS},
+    },
+    model::row::now_millis,
+    store::{
+        inspect::{Place, PrimaryKey, RowQuery, SliceRequest},
+        state,
+    },
+};
 
 use super::{
     scan::{Scan, SortField, has_dead_letter},
     summary::primary_key,
 };
-use crate::{
-    error::{BAD_HINT, Error, INDEX_NOT_FOUND, NO_QUERY_EXECUTION_PLANS, Result},
-    model::row::now_millis,
-    store::{
-        inspect::{Place, PrimaryKey, RowQuery, SliceRequest},
-        mongo::{codec, collection::MongoStore, connection::request::fetch_all},
-        state,
-    },
-};
+use crate::{codec, collection::MongoStore, connection::request::fetch_all, error::MongoErrorExt};
 
 /// Returns `true` if a hint matches no index, several, or one that cannot answer the query.
 pub(super) fn is_unusable_hint(error: &Error) -> bool {

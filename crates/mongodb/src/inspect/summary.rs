@@ -1,16 +1,16 @@
 //! Reads what operators see of a row, which may be malformed.
 
 use bson::{Bson, Document, RawBsonRef, RawDocument, doc};
-
-use crate::{
+use toa_outbox_core::{
     model::row::Date,
     store::{
         RemainingRoutes, StoredId,
         inspect::{PrimaryKey, RowSummary},
-        mongo::{codec, schema::ddl::EVENT_KEY_PATHS},
         state,
     },
 };
+
+use crate::{codec, schema::ddl::EVENT_KEY_PATHS};
 
 /// Returns an aggregation expression for the key of the event at the field path `event`.
 pub(crate) fn event_key_expr(event: &str) -> Bson {

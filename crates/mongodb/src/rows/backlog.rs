@@ -13,14 +13,14 @@ use mongodb::{
     error::Error as DriverError,
     options::{AggregateOptions, Hint},
 };
-
-use super::{
-    scan::list_lanes,
-    toa,
-    update::{distinct_deliveries, waiting::is_indexed},
-};
-use crate::{
-    error::{BAD_HINT, MAX_TIME_EXPIRED, Result, code},
+use toa_outbox_core::{
+    error::{
+        Result,
+        mongo::{
+            code,
+            codes::{BAD_HINT, MAX_TIME_EXPIRED},
+        },
+    },
     model::{
         backlog_limit::BacklogLimit,
         lane::LANES,
@@ -32,19 +32,25 @@ use crate::{
             ranges_between,
         },
         evidence::{FINISHED_ELSEWHERE_AT, UnconfirmedRow},
-        mongo::{
-            codec,
-            collection::MongoStore,
-            connection::{
-                request::{fetch_all, server_now, timed},
-                server::Hello,
-            },
-            expr::{filter_array, has_type, long_or_null, map_array, matches_sink},
-            schema::ddl,
-        },
         state::{self, LISTS, parse_error},
     },
-    util::clock::millis,
+    util::{clock::millis, variant::unknown_variant},
+};
+
+use super::{
+    scan::list_lanes,
+    toa,
+    update::{distinct_deliveries, waiting::is_indexed},
+};
+use crate::{
+    codec,
+    collection::MongoStore,
+    connection::{
+        request::{fetch_all, server_now, timed},
+        server::Hello,
+    },
+    expr::{filter_array, has_type, long_or_null, map_array, matches_sink},
+    schema::ddl,
 };
 
 /// The server-side time limit for counts that a write is waiting for.
@@ -56,46 +62,42 @@ const OLDEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 const SAMPLE_SIZE: u64 = 1000;
 
-impl RowFilter<'_> {
-    /// Ignores the schedule, so it does not tell `New` from `Scheduled`.
-    pub(crate) fn filter(self) -> Document {
-        // Matches every lane. Without it, the server derives no bounds for `pending`, and cannot
-        // fall back on Toa's index.
-        let lane = doc! { "$gte": Bson::MinKey };
-        match self {
-            Self::New | Self::Scheduled => {
-                doc! { "published": false, "deliveries": null, "lane": lane }
-            }
-            Self::Partial => {
-                doc! { "published": false, "deliveries": { "$exists": true }, "lane": lane }
-            }
-            Self::OutstandingFor(sink) => {
-                doc! { "published": false, "deliveries": { "$elemMatch": { "sink": sink } } }
-            }
-            Self::Dead => doc! { "published": true, "dead": { "$exists": true } },
-            Self::DeadFor(sink) => doc! { "dead": { "$elemMatch": { "sink": sink } } },
-            Self::AnyDead => doc! { "dead": { "$exists": true } },
+/// Ignores the schedule, so it does not tell `New` from `Scheduled`.
+pub(crate) fn class_filter(class: RowFilter<'_>) -> Document {
+    // Matches every lane. Without it, the server derives no bounds for `pending`, and cannot
+    // fall back on Toa's index.
+    let lane = doc! { "$gte": Bson::MinKey };
+    match class {
+        RowFilter::New | RowFilter::Scheduled => {
+            doc! { "published": false, "deliveries": null, "lane": lane }
         }
-    }
-
-    pub(crate) fn index(self) -> &'static str {
-        match self {
-            Self::New | Self::Scheduled => ddl::DUE_INDEX,
-            Self::Partial | Self::OutstandingFor(_) => ddl::DELIVERIES_INDEX,
-            Self::Dead | Self::DeadFor(_) | Self::AnyDead => ddl::DEAD_INDEX,
+        RowFilter::Partial => {
+            doc! { "published": false, "deliveries": { "$exists": true }, "lane": lane }
         }
+        RowFilter::OutstandingFor(sink) => {
+            doc! { "published": false, "deliveries": { "$elemMatch": { "sink": sink } } }
+        }
+        RowFilter::Dead => doc! { "published": true, "dead": { "$exists": true } },
+        RowFilter::DeadFor(sink) => doc! { "dead": { "$elemMatch": { "sink": sink } } },
+        RowFilter::AnyDead => doc! { "dead": { "$exists": true } },
     }
 }
 
-impl OldestRow {
-    fn from_row(row: &RawDocument, id_field: &str, now: i64) -> Option<Self> {
-        let since = codec::get_i64(row, "pending").filter(|&since| since < NEVER)?;
-        Some(Self {
-            row: codec::display_field(row, id_field)?,
-            since: Date(since),
-            age: now - since,
-        })
+pub(crate) fn class_index(class: RowFilter<'_>) -> &'static str {
+    match class {
+        RowFilter::New | RowFilter::Scheduled => ddl::DUE_INDEX,
+        RowFilter::Partial | RowFilter::OutstandingFor(_) => ddl::DELIVERIES_INDEX,
+        RowFilter::Dead | RowFilter::DeadFor(_) | RowFilter::AnyDead => ddl::DEAD_INDEX,
     }
+}
+
+fn read_oldest(row: &RawDocument, id_field: &str, now: i64) -> Option<OldestRow> {
+    let since = codec::get_i64(row, "pending").filter(|&since| since < NEVER)?;
+    Some(OldestRow {
+        row: codec::display_field(row, id_field)?,
+        since: Date(since),
+        age: now - since,
+    })
 }
 
 /// Stands in for an invalid `pending`, so that the row sorts last.
@@ -293,9 +295,11 @@ impl Backlog for MongoStore {
                     break;
                 }
 
+                #[deny(clippy::wildcard_enum_match_arm)]
                 let size = match limit {
                     BacklogLimit::Rows(_) => self.count(kind, max).await?,
                     BacklogLimit::Bytes(_) => self.estimate_bytes(kind, max).await?,
+                    _ => unknown_variant(),
                 };
                 total = total.saturating_add(size);
             }
@@ -367,7 +371,7 @@ impl MongoStore {
         for kind in [RowFilter::New, RowFilter::Partial] {
             let before = backlog.unpublished;
             for lane in self.run_pipeline(kind, &stages, None).await? {
-                backlog.add(&lane);
+                add_lane(&mut backlog, &lane);
                 server_time = get_i64(&lane, "now");
             }
             if max.is_some_and(|max| backlog.unpublished - before >= max) {
@@ -379,7 +383,7 @@ impl MongoStore {
 
     /// Returns the filter of `kind`, restricted by the schedule at the server's current time.
     async fn current_filter(&self, kind: RowFilter<'_>) -> Result<Document, DriverError> {
-        let mut filter = kind.filter();
+        let mut filter = class_filter(kind);
         if !matches!(kind, RowFilter::New | RowFilter::Scheduled) {
             return Ok(filter);
         }
@@ -404,19 +408,19 @@ impl MongoStore {
     /// Callers then use the oldest row they counted, a fair estimate because lanes are random.
     async fn find_oldest(&self, now: i64) -> Result<Option<OldestRow>, DriverError> {
         let collection = &self.rows();
-        let mut filter = RowFilter::New.filter();
+        let mut filter = class_filter(RowFilter::New);
         filter.extend(
             doc! { "lane": list_lanes(0..LANES), "pending": { "$gte": f64::NEG_INFINITY } },
         );
 
         let query = collection
             .find_one(filter)
-            .hint(Hint::Name(RowFilter::New.index().into()))
+            .hint(Hint::Name(class_index(RowFilter::New).into()))
             .sort(doc! { "pending": 1 })
             .projection(doc! { "pending": 1 })
             .max_time(OLDEST_TIMEOUT);
         match query.await {
-            Ok(row) => Ok(row.and_then(|row| OldestRow::from_row(&row, "_id", now))),
+            Ok(row) => Ok(row.and_then(|row| read_oldest(&row, "_id", now))),
             Err(error) if matches!(code(&error), Some(MAX_TIME_EXPIRED | BAD_HINT)) => Ok(None),
             Err(error) => Err(error),
         }
@@ -479,24 +483,22 @@ impl MongoStore {
         let filter = self.current_filter(kind).await?;
         let stages = [&[doc! { "$match": filter }], stages].concat();
         let options = AggregateOptions::builder().max_time(timeout).build();
-        let cursor = self.aggregate(&stages, kind.index(), options).await?;
+        let cursor = self.aggregate(&stages, class_index(kind), options).await?;
         cursor.try_collect().await
     }
 }
 
-impl LaneBacklog {
-    fn add(&mut self, lane: &RawDocument) {
-        let rows = get_u64(lane, "rows");
-        self.unpublished += rows;
-        self.due += get_u64(lane, "due");
+fn add_lane(backlog: &mut LaneBacklog, lane: &RawDocument) {
+    let rows = get_u64(lane, "rows");
+    backlog.unpublished += rows;
+    backlog.due += get_u64(lane, "due");
 
-        let oldest = codec::get_i64(lane, "pending").filter(|&oldest| oldest < NEVER);
-        let age = oldest.map(|oldest| get_i64(lane, "now") - oldest);
-        self.oldest = self.oldest.max(age);
+    let oldest = codec::get_i64(lane, "pending").filter(|&oldest| oldest < NEVER);
+    let age = oldest.map(|oldest| get_i64(lane, "now") - oldest);
+    backlog.oldest = backlog.oldest.max(age);
 
-        if let Some(Ok(index)) = codec::get_i64(lane, "_id").map(u8::try_from) {
-            *self.by_lane.entry(index).or_default() += rows;
-        }
+    if let Some(Ok(index)) = codec::get_i64(lane, "_id").map(u8::try_from) {
+        *backlog.by_lane.entry(index).or_default() += rows;
     }
 }
 
@@ -513,7 +515,7 @@ fn read_stats(totals: &RawDocument, max: u64) -> BacklogStats {
         failed,
         failed_truncated: failed > 0 && rows >= max,
         error: totals.get_document("failure").ok().and_then(parse_error),
-        oldest: first.and_then(|first| OldestRow::from_row(first, "id", now)),
+        oldest: first.and_then(|first| read_oldest(first, "id", now)),
     }
 }
 

@@ -6,18 +6,18 @@ use async_trait::async_trait;
 use bson::{Bson, RawBsonRef, RawDocument, RawDocumentBuf, doc};
 use futures::TryStreamExt;
 use mongodb::{Cursor, options::Hint};
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
     store::{
         BATCH_SIZE, StoredId,
         inherited::{CopyTime, InheritedRows},
-        mongo::{
-            codec,
-            collection::MongoStore,
-            connection::request::{majority_collection, timed},
-        },
     },
+};
+
+use crate::{
+    codec,
+    collection::MongoStore,
+    connection::request::{majority_collection, timed},
 };
 
 const READ_OPERATION: &str = "looking for inherited rows";
@@ -147,9 +147,9 @@ impl InheritedRows for MongoStore {
 #[cfg(test)]
 mod tests {
     use bson::{DateTime, Document, oid::ObjectId};
+    use toa_outbox_core::model::row::Date;
 
     use super::*;
-    use crate::model::row::Date;
 
     const COPIED_AT: u32 = 1_700_000_000;
 

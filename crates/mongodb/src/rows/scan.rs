@@ -10,20 +10,18 @@ use mongodb::{
     options::{FindOptions, Hint, ReadConcern},
     raw_batch_cursor::{RawBatch, RawBatchCursor},
 };
+use toa_outbox_core::{
+    error::Result,
+    model::lane::LANES,
+    store::{BATCH_SIZE, Fetched, RowBatch, RowClass, RowCursor},
+    util::lock::lock,
+};
 
 use super::update;
 use crate::{
-    error::Result,
-    model::lane::LANES,
-    store::{
-        BATCH_SIZE, Fetched, RowBatch, RowClass, RowCursor,
-        mongo::{
-            collection::MongoStore,
-            connection::request::{timed, with_hint},
-            schema::{ddl::DUE_INDEX, drift},
-        },
-    },
-    util::lock::lock,
+    collection::MongoStore,
+    connection::request::{timed, with_hint},
+    schema::{ddl::DUE_INDEX, drift},
 };
 
 pub(crate) const MORE_OPERATION: &str = "fetching more due rows";

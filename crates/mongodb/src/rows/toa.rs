@@ -4,24 +4,19 @@
 //! `published` once that is empty. Finishing such a row would take it from those destinations, so
 //! we never modify it. Only ordered sinks deliver it, and only their cursors record that.
 //!
-//! In an outbox that was [taken over](crate::store::StoreOptions::takes_over), a row that waits for
+//! In an outbox that was [taken over](toa_outbox_core::store::StoreOptions::takes_over), a row that waits for
 //! nothing but Toa's events is ours, and our first update removes its array.
 
 use bson::{Bson, Document, RawDocument, doc};
 use mongodb::{IndexModel, options::UpdateModifications};
+use toa_outbox_core::{error::Result, store::backlog::ToaOutbox};
 
 use super::update::RowUpdate;
 use crate::{
-    error::Result,
-    store::{
-        backlog::ToaOutbox,
-        mongo::{
-            codec::{self, EVENTS, OUTSTANDING},
-            collection::MongoStore,
-            connection::request::timed,
-            schema::{ddl, drift},
-        },
-    },
+    codec::{self, EVENTS, OUTSTANDING},
+    collection::MongoStore,
+    connection::request::timed,
+    schema::{ddl, drift},
 };
 
 /// Matches the rows that Toa wrote, unless we have updated them.

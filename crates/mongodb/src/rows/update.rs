@@ -19,32 +19,31 @@ use std::{collections::BTreeMap, iter::once, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
 use mongodb::options::UpdateModifications;
-
-use crate::{
+use toa_outbox_core::{
     model::{
         event::EventKind,
         failure::{ABANDONED, Fault, Reason},
         route::RouteId,
         row::{Date, RowRef, Stamp},
         transition::{
-            Attempt, DeliveryUpdate, PARKED, REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes,
-            SkipCause, Transition, UpdateGroup, Waiting, history::TimelineKind,
+            Attempt, DeliveryUpdate, PARKED, RegisteredRoute, RegisteredRoutes, SkipCause,
+            Transition, UpdateGroup, Waiting, history::TimelineKind,
         },
     },
     store::{
         StoredId,
         evidence::FINISHED_ELSEWHERE_AT,
         id::{self, stored_refs},
-        mongo::{
-            connection::request::server_now,
-            expr::{
-                array_or_empty, filter_array, has_type, long_or, long_or_null, map_array,
-                matches_sink,
-            },
-        },
         state::{FIRST_PUBLISHED_AT, LISTS, NEVER},
     },
     util::clock::millis,
+};
+
+use crate::{
+    connection::request::server_now,
+    expr::{
+        array_or_empty, filter_array, has_type, long_or, long_or_null, map_array, matches_sink,
+    },
 };
 use history::{NOTES_FIELD, add_notes, note, note_skipped};
 
@@ -59,9 +58,9 @@ const GROUP_FIELD: &str = "_toaOutboxGroup";
 
 /// A [`Transition`] of some rows, as a MongoDB filter and update.
 #[derive(Clone)]
-pub(crate) struct RowUpdate {
-    pub(crate) filter: Document,
-    pub(crate) update: UpdateModifications,
+pub struct RowUpdate {
+    pub filter: Document,
+    pub update: UpdateModifications,
 }
 
 impl RowUpdate {
@@ -260,13 +259,13 @@ fn to_filter(transition: &Transition<'_>) -> Document {
         Transition::Schedule(route) => is_outstanding(route, doc! { "nextAttemptAt": null }),
 
         // Backfills a new ordered sink, so published rows match too.
-        Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.read_at) },
+        Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.expires_at) },
         // Moves an outstanding delivery to other patterns of its sink, after those have changed.
         Transition::Reassign { from, .. } => doc! { "deliveries": has_entry(from) },
         // Skips the delivery of a removed route. If the registry was read too long ago, at
-        // `read_at`, the route may have been registered again.
-        Transition::Cancel { route, read_at } => {
-            doc! { "deliveries": has_entry(route), "$expr": is_fresh(read_at) }
+        // `expires_at`, the route may have been registered again.
+        Transition::Cancel { route, expires_at } => {
+            doc! { "deliveries": has_entry(route), "$expr": is_fresh(expires_at) }
         }
         // Removes the sink's dead letters that are older than `before`.
         Transition::PruneDead { sink, before, .. } => {
@@ -289,7 +288,7 @@ fn to_filter(transition: &Transition<'_>) -> Document {
         } => doc! {
             "published": false,
             "$or": [{ "deliveries": null }, { "deliveries": has_entry(route) }],
-            "$expr": is_fresh(registry.read_at),
+            "$expr": is_fresh(registry.expires_at),
         },
         // An operator acknowledges a dropped delivery: one that was skipped automatically, because
         // no queue received it or no instance ran its handler.
@@ -331,7 +330,7 @@ fn may_publish(registry: &RegisteredRoutes) -> Document {
         "deliveries": null,
         "dead": null,
         "skipped": null,
-        "$expr": is_fresh(registry.read_at),
+        "$expr": is_fresh(registry.expires_at),
     }
 }
 
@@ -345,7 +344,7 @@ fn may_complete(registry: &RegisteredRoutes) -> Document {
             { "dead": { "$type": "array" } },
             { "skipped": { "$type": "array" } },
         ],
-        "$expr": is_fresh(registry.read_at),
+        "$expr": is_fresh(registry.expires_at),
     }
 }
 
@@ -933,9 +932,8 @@ fn has_entry_with(route: &RouteId, conditions: Document) -> Document {
     doc! { "$elemMatch": entry }
 }
 
-fn is_fresh(read_at: i64) -> Document {
-    let until = DateTime::from_millis(read_at.saturating_add(millis(REGISTRY_MAX_AGE)));
-    doc! { "$lt": ["$$NOW", until] }
+fn is_fresh(expires_at: i64) -> Document {
+    doc! { "$lt": ["$$NOW", DateTime::from_millis(expires_at)] }
 }
 
 /// Returns an expression that is true for a named event. Must agree with [`codec::decode`].

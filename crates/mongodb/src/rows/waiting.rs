@@ -2,17 +2,14 @@
 
 use bson::{RawDocumentBuf, doc};
 use mongodb::options::{AggregateOptions, Collation};
-
-use super::update::waiting::is_indexed;
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::row::Date,
-    store::{
-        backlog::WaitingPartition,
-        mongo::{codec, collection::MongoStore, connection::request::fetch_all, schema::ddl},
-        state::parse_skipped,
-    },
+    store::{backlog::WaitingPartition, state::parse_skipped},
 };
+
+use super::update::waiting::is_indexed;
+use crate::{codec, collection::MongoStore, connection::request::fetch_all, schema::ddl};
 
 impl MongoStore {
     pub(super) async fn list_waiting(

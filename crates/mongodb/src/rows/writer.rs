@@ -7,23 +7,24 @@ use mongodb::{
     ClientSession,
     options::{Hint, ReadConcern, ReturnDocument},
 };
-
-use super::update;
-use crate::{
-    error::{Error, Result},
+use toa_outbox_core::{
+    error::Result,
     model::row::{RowId, RowRef, Sequence, random_lane},
     store::{
         Fetched,
         backlog::RowFilter,
-        id,
-        id::stored_refs,
-        mongo::{
-            codec,
-            collection::MongoStore,
-            connection::request::{primary, timed},
-        },
+        id::{self, stored_refs},
     },
     util::clock::millis,
+};
+
+use super::update;
+use crate::{
+    codec,
+    collection::MongoStore,
+    connection::request::{primary, timed},
+    error::store_error,
+    rows::backlog::class_filter,
 };
 
 /// The milliseconds before each read of a row that may not have reached a majority yet.
@@ -41,7 +42,7 @@ impl MongoStore {
     ///
     /// The counter keeps the lane that it was created with, so that all rows of a key share a lane
     /// and one instance sends them in order.
-    pub(crate) async fn next_sequence(
+    pub async fn next_sequence(
         &self,
         session: &mut ClientSession,
         key: Arc<str>,
@@ -59,7 +60,7 @@ impl MongoStore {
             .await
             .map_err(|error| {
                 let collection = counters.namespace().to_string();
-                Error::store("incrementing a key counter", collection, error)
+                store_error("incrementing a key counter", collection, error)
             })?;
 
         let fields = counter.and_then(|counter| {
@@ -76,11 +77,7 @@ impl MongoStore {
         Ok((Sequence { key, number }, lane))
     }
 
-    pub(crate) async fn insert(
-        &self,
-        session: &mut ClientSession,
-        row: &RawDocumentBuf,
-    ) -> Result<()> {
+    pub async fn insert(&self, session: &mut ClientSession, row: &RawDocumentBuf) -> Result<()> {
         self.rows()
             .insert_one(row)
             .session(session)
@@ -89,7 +86,7 @@ impl MongoStore {
             .map_err(|error| self.error("inserting a row", error))
     }
 
-    pub(crate) async fn find_by_id(
+    pub async fn find_by_id(
         &self,
         session: &mut ClientSession,
         id: &RowId,
@@ -105,10 +102,10 @@ impl MongoStore {
 
     /// Waits briefly for a new row to be majority-committed. Returns `false` if it is not, or if it
     /// has been routed already.
-    pub(crate) async fn wait_durable(&self, row: &RowRef) -> Result<bool> {
+    pub async fn wait_durable(&self, row: &RowRef) -> Result<bool> {
         let collection = &self.rows();
         let mut filter = update::is_one_of(&stored_refs(std::slice::from_ref(row)));
-        filter.extend(RowFilter::New.filter());
+        filter.extend(class_filter(RowFilter::New));
 
         for delay in REPLICATION_DELAYS {
             if delay > 0 {
@@ -128,7 +125,7 @@ impl MongoStore {
 
     /// Returns how long a transaction can stay open before the server aborts it. Assumes the
     /// default limit if the server does not reveal its own.
-    pub(crate) async fn max_transaction_duration(&self) -> Result<Duration> {
+    pub async fn max_transaction_duration(&self) -> Result<Duration> {
         let admin = self.database().client().database("admin");
         let command = admin
             .run_command(doc! { "getParameter": 1, LIFETIME_PARAMETER: 1 })
@@ -149,7 +146,7 @@ impl MongoStore {
 
     /// Deletes the row `id` if it is scheduled for more than `margin` after the server's current
     /// time. Returns `true` if it did.
-    pub(crate) async fn delete_scheduled(
+    pub async fn delete_scheduled(
         &self,
         session: &mut ClientSession,
         id: &RowId,

@@ -5,8 +5,9 @@
 
 use bson::{Document, doc};
 use mongodb::Database;
+use toa_outbox_core::error::Result;
 
-use crate::{error::Result, store::mongo::connection::request::timed};
+use crate::connection::request::timed;
 
 #[derive(Clone, Copy)]
 pub(crate) enum WriteKind {

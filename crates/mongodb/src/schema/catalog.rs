@@ -5,18 +5,17 @@ use std::time::Duration;
 use bson::{Bson, Document, doc};
 use futures::{StreamExt, TryStreamExt, future::ready, stream};
 use mongodb::{Database, error::Error as DriverError};
+use toa_outbox_core::{
+    error::Result,
+    store::{SampledContents, database::NameFilter},
+};
 use tokio::time::sleep;
 
 use super::ddl;
 use crate::{
-    error::{Error, Result},
-    store::{
-        NameFilter, SampledContents,
-        mongo::{
-            codec::REQUIRED_FIELDS,
-            connection::request::{fetch_all, majority_collection, primary},
-        },
-    },
+    codec::REQUIRED_FIELDS,
+    connection::request::{fetch_all, majority_collection, primary},
+    error::store_error,
 };
 
 pub(crate) const OUTBOX_PATTERN: &str = "._outbox$";
@@ -114,7 +113,7 @@ async fn list_names(database: &Database, filter: Document) -> Result<Vec<String>
     };
     let entries: Vec<Document> = request
         .await
-        .map_err(|error: DriverError| Error::store(LIST_OPERATION, database.name(), error))?;
+        .map_err(|error: DriverError| store_error(LIST_OPERATION, database.name(), error))?;
 
     Ok(entries
         .iter()
@@ -229,7 +228,7 @@ pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Opt
 }
 
 async fn list_collections(database: &Database, filter: Document) -> Result<Vec<CollectionInfo>> {
-    let to_error = |error| Error::store(LIST_OPERATION, database.name(), error);
+    let to_error = |error| store_error(LIST_OPERATION, database.name(), error);
     CollectionInfo::list(database, filter)
         .await
         .map_err(to_error)

@@ -17,23 +17,22 @@ use mongodb::{
     action::{Action, FindOne},
     options::WriteConcern,
 };
-
-use super::ddl::KEYS_INDEX;
-use crate::{
-    error::{NAMESPACE_EXISTS, Result},
+use toa_outbox_core::{
+    error::{Result, mongo::codes::NAMESPACE_EXISTS},
     model::raw_event::fields::Fields,
     store::{
         BATCH_SIZE,
         check::{Drift, DriftKind},
         inspect::SCAN_TIMEOUT,
-        mongo::{
-            codec,
-            collection::MongoStore,
-            connection::request::{
-                fetch_all, majority_collection, primary, timed, upsert, with_hint,
-            },
-        },
     },
+};
+
+use super::ddl::KEYS_INDEX;
+use crate::{
+    codec,
+    collection::MongoStore,
+    connection::request::{fetch_all, majority_collection, primary, timed, upsert, with_hint},
+    error::MongoErrorExt,
 };
 
 const OPERATION: &str = "comparing the key counters with the rows";

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use bson::{Document, doc};
 use mongodb::{IndexModel, options::IndexOptions};
-
-use crate::{
+use toa_outbox_core::{
     model::{
         event::{MAX_NAME_LEN, NOT_IN_NAME},
         lane::LANES,
@@ -15,10 +14,11 @@ use crate::{
     },
     store::{
         evidence::FINISHED_ELSEWHERE_AT,
-        mongo::{codec::REQUIRED_FIELDS, expr::has_type},
         state::{FIRST_PUBLISHED_AT, LISTS},
     },
 };
+
+use crate::{codec::REQUIRED_FIELDS, expr::has_type};
 
 // Queries hint indexes by name: a hint by keys fails if another index, such as Toa's, has the same
 // keys. The name also tells our TTL index from one that we must not modify.

@@ -1,22 +1,23 @@
-//! Compares an outbox collection with what [`init`](crate::store::Schema::init) creates.
+//! Compares an outbox collection with what [`init`](toa_outbox_core::store::Schema::init) creates.
 
 use std::time::Duration;
 
 use bson::Bson;
 use futures::TryStreamExt;
 use mongodb::{IndexModel, error::Error as DriverError};
-
-use super::{catalog::CollectionInfo, ddl};
-use crate::{
-    error::{NAMESPACE_NOT_FOUND, Result, code, is_refused},
-    model::retention::Retention,
-    store::{
-        check::{Drift, DriftKind},
-        mongo::collection::MongoStore,
+use toa_outbox_core::{
+    error::{
+        Result,
+        mongo::{code, codes::NAMESPACE_NOT_FOUND, is_refused},
     },
+    model::retention::Retention,
+    store::check::{Drift, DriftKind},
     telemetry::command::CliCommand,
     util::clock::format_duration,
 };
+
+use super::{catalog::CollectionInfo, ddl};
+use crate::collection::MongoStore;
 
 /// A difference between an outbox and its expected schema.
 #[derive(Debug, PartialEq, thiserror::Error)]

@@ -2,16 +2,11 @@
 
 use bson::{Document, doc};
 use mongodb::IndexModel;
-
-use crate::{
-    error::Result,
-    store::{
-        Hazard,
-        mongo::{collection::MongoStore, connection::request::timed},
-    },
-    telemetry::command::CliCommand,
-    util::clock::format_duration,
+use toa_outbox_core::{
+    error::Result, store::Hazard, telemetry::command::CliCommand, util::clock::format_duration,
 };
+
+use crate::{collection::MongoStore, connection::request::timed};
 
 impl MongoStore {
     pub(super) async fn find_hazards(&self) -> Result<Vec<Hazard>> {

@@ -5,17 +5,14 @@ use mongodb::{
     error::Error as DriverError,
     options::{CommitQuorum, CreateIndexOptions},
 };
+use toa_outbox_core::{error::Result, telemetry::command::CliCommand};
 
 use super::{catalog, drift, drift::SchemaDrift};
-use crate::{
-    error::Result,
-    store::mongo::{collection::MongoStore, connection::server::Hello},
-    telemetry::command::CliCommand,
-};
+use crate::{collection::MongoStore, connection::server::Hello};
 
 impl MongoStore {
     /// Creates the collection with its validator and all indexes but the TTL index.
-    pub(crate) async fn create(&self) -> Result<()> {
+    pub async fn create(&self) -> Result<()> {
         let collection = &*self.collection;
         if let Some(reason) = catalog::check_foreign(&self.database(), collection).await? {
             let problem = format!("{collection} cannot become an outbox: {reason}");
@@ -37,7 +34,7 @@ impl MongoStore {
             .map_err(|error| self.error("initializing the outbox collection", error))
     }
 
-    pub(crate) async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
+    pub async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
         if !may_migrate {
             return self.check_index_conflicts().await;
         }

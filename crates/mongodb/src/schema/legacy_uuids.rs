@@ -2,14 +2,12 @@
 //! they cannot be delivered as strings.
 
 use bson::{RawBsonRef, doc, spec::BinarySubtype};
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
-    store::{
-        check::{Drift, DriftKind},
-        mongo::{codec, collection::MongoStore, connection::request::timed},
-    },
+    store::check::{Drift, DriftKind},
 };
+
+use crate::{codec, collection::MongoStore, connection::request::timed};
 
 const SAMPLE_SIZE: i64 = 40;
 

@@ -2,8 +2,7 @@
 
 use bson::{Bson, Document, doc};
 use mongodb::Collection;
-
-use crate::error::{code, is_unauthorized};
+use toa_outbox_core::error::mongo::{code, is_unauthorized};
 
 /// Returns the names of the operators that the server refuses. Changes nothing in `collection`,
 /// which need not exist. Returns none if it cannot be queried at all.

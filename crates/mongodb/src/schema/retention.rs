@@ -7,20 +7,25 @@ use mongodb::{
     action::{Action, FindOne},
     error::Error as DriverError,
 };
+use toa_outbox_core::{
+    error::{
+        Result,
+        mongo::{
+            code,
+            codes::{INDEX_NOT_FOUND, INDEX_OPTIONS_CONFLICT},
+            is_refused,
+        },
+    },
+    model::retention::Retention,
+    store::FinishedRows,
+};
 
 use super::{
     ddl::{TTL_INDEX, ttl_index},
     drift,
     drift::SchemaDrift,
 };
-use crate::{
-    error::{INDEX_NOT_FOUND, INDEX_OPTIONS_CONFLICT, Result, code, is_refused},
-    model::retention::Retention,
-    store::{
-        FinishedRows,
-        mongo::{collection::MongoStore, connection::request::with_hint},
-    },
-};
+use crate::{collection::MongoStore, connection::request::with_hint, error::MongoErrorExt};
 
 /// Limits the search for a finished row, which no index supports.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,12 +93,12 @@ impl MongoStore {
             let SchemaDrift::Retention { actual, expected } = drift else {
                 continue;
             };
-            match (actual, expected) {
-                (_, Retention::Forever) => self.drop_ttl_index().await?,
-                (Retention::Forever, Retention::For(expiry)) => {
+            match (actual.period(), expected.period()) {
+                (_, None) => self.drop_ttl_index().await?,
+                (None, Some(expiry)) => {
                     self.create_indexes(vec![ttl_index(expiry)]).await?;
                 }
-                (Retention::For(_), Retention::For(expiry)) => self.change_expiry(expiry).await?,
+                (Some(_), Some(expiry)) => self.change_expiry(expiry).await?,
             }
         }
         Ok(())

@@ -7,15 +7,13 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bson::{Document, doc};
 use mongodb::Database;
+use toa_outbox_core::error::{Error, Result};
 
 use crate::{
-    error::{Error, Result},
-    store::mongo::{
-        collection::MongoStore,
-        connection::{
-            request::{majority_collection, timed},
-            server::Hello,
-        },
+    collection::MongoStore,
+    connection::{
+        request::{majority_collection, timed},
+        server::Hello,
     },
 };
 

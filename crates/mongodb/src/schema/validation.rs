@@ -5,17 +5,17 @@
 use bson::{DateTime, Document, doc, oid::ObjectId};
 use futures::TryStreamExt;
 use mongodb::{error::Error as DriverError, options::ValidationLevel};
+use toa_outbox_core::{
+    error::{
+        Result,
+        mongo::{code, codes::NAMESPACE_EXISTS},
+    },
+    model::{row::now_millis, transition::SkipCause},
+    store::{evidence::FINISHED_ELSEWHERE_AT, state::FIRST_PUBLISHED_AT},
+};
 
 use super::{catalog::CollectionInfo, ddl, drift::SchemaDrift};
-use crate::{
-    error::{NAMESPACE_EXISTS, Result, code},
-    model::{row::now_millis, transition::SkipCause},
-    store::{
-        evidence::FINISHED_ELSEWHERE_AT,
-        mongo::{collection::MongoStore, connection::request::timed},
-        state::FIRST_PUBLISHED_AT,
-    },
-};
+use crate::{collection::MongoStore, connection::request::timed};
 
 /// How many of the newest rows are searched for one that the validator accepts.
 const SAMPLE_SIZE: i32 = 20;

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::route::RouteId,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     ActionLimits, Admin, Filter, Summary,
     replay::{Plan, RowAction, SkipReason},
-};
-use crate::{
-    error::{Error, Result},
-    model::route::RouteId,
 };
 
 /// Bounds the warnings about unchanged deliveries, since each unreadable row can have its own.

@@ -5,16 +5,16 @@
 use std::{sync::Arc, time::Duration};
 
 use bson::DateTime;
+use toa_outbox_core::{
+    error::Result,
+    store::DatabaseRef,
+    util::{task::spawn, text::abbreviate},
+};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
 use super::audit_log::{ActionStatus, AuditEntry, AuditLog, AuditProgress, AuditResult};
-use crate::{
-    error::Result,
-    store::DatabaseRef,
-    util::{task::spawn, text::abbreviate},
-};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -25,14 +25,14 @@ const MAX_ID_CHARS: usize = 256;
 
 /// Who performs an action.
 #[derive(Clone)]
-pub(crate) struct Actor {
-    pub(crate) name: Arc<str>,
+pub struct Actor {
+    pub name: Arc<str>,
     /// Tells them that the action was not recorded.
-    pub(crate) warn: fn(&str),
+    pub warn: fn(&str),
 }
 
 /// What an action is about to do.
-pub(crate) struct Intent {
+pub struct Intent {
     action: &'static str,
     subject: String,
     rows: Vec<String>,
@@ -42,7 +42,7 @@ pub(crate) struct Intent {
 
 impl Intent {
     /// `action` is a verb such as `pause`, and `subject` its object.
-    pub(crate) fn new(action: &'static str, subject: impl AsRef<str>) -> Self {
+    pub fn new(action: &'static str, subject: impl AsRef<str>) -> Self {
         Self {
             action,
             subject: abbreviate(subject.as_ref(), MAX_SUBJECT_CHARS).into_owned(),
@@ -59,13 +59,13 @@ impl Intent {
         self
     }
 
-    pub(crate) fn approval(mut self, approval: Option<&str>) -> Self {
+    pub fn approval(mut self, approval: Option<&str>) -> Self {
         self.approval = approval.map(str::to_owned);
         self
     }
 
     /// Lets other operators cancel `stop`. If it is cancelled, the action ends as stopped.
-    pub(crate) fn stoppable(mut self, stop: &CancellationToken) -> Self {
+    pub fn stoppable(mut self, stop: &CancellationToken) -> Self {
         self.stop = Some(stop.clone());
         self
     }
@@ -75,7 +75,7 @@ impl Intent {
 /// interrupted.
 ///
 /// Without an actor, nothing is written. That is for a caller that keeps its own record.
-pub(crate) struct Audit(Option<(Record, DropGuard)>);
+pub struct Audit(Option<(Record, DropGuard)>);
 
 #[derive(Clone)]
 struct Record {
@@ -87,7 +87,7 @@ struct Record {
 
 impl Audit {
     /// Records the start of an action that must not run without a record, as it may drop events.
-    pub(crate) async fn require(
+    pub async fn require(
         database: &DatabaseRef,
         actor: Option<&Actor>,
         intent: Intent,
@@ -140,18 +140,18 @@ impl Audit {
     }
 
     /// Returns the id of the entry, if one was written.
-    pub(crate) fn id(&self) -> Option<&str> {
+    pub fn id(&self) -> Option<&str> {
         self.0.as_ref().map(|(record, _)| record.id.as_str())
     }
 
-    pub(crate) async fn progress(&self, progress: AuditProgress) {
+    pub async fn progress(&self, progress: AuditProgress) {
         if let Some((record, _)) = &self.0 {
             record.renew(Some(progress)).await;
         }
     }
 
     /// Records `outcome`, or else the error in `result`.
-    pub(crate) async fn end<T>(self, affected: u64, outcome: &str, result: &Result<T>) {
+    pub async fn end<T>(self, affected: u64, outcome: &str, result: &Result<T>) {
         let result = match result {
             Ok(_) => AuditResult::new(affected, outcome),
             Err(error) => AuditResult::failed(error),
@@ -160,7 +160,7 @@ impl Audit {
     }
 
     /// Records `result`. The action has taken effect, so a failure to record it is only a warning.
-    pub(crate) async fn finish(self, mut result: AuditResult) {
+    pub async fn finish(self, mut result: AuditResult) {
         let Some((record, _heartbeat)) = self.0 else {
             return;
         };

@@ -5,9 +5,7 @@ use std::{fmt::Display, time::Duration};
 
 use bson::{DateTime, Document};
 use serde::{Deserialize, Serialize};
-
-use super::invalid_arg;
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     store::{
         DatabaseRef,
@@ -16,6 +14,8 @@ use crate::{
     util::clock::millis,
 };
 
+use super::invalid_arg;
+
 const PAGE_SIZE: usize = 100;
 
 /// An action without a heartbeat for this long counts as interrupted.
@@ -23,33 +23,33 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct AuditEntry {
+pub struct AuditEntry {
     /// A UUIDv7, so that ids sort by the start of their actions.
     #[serde(rename = "_id")]
-    pub(crate) id: String,
-    pub(crate) actor: String,
+    pub id: String,
+    pub actor: String,
     /// The kind of action, such as `replay`.
-    pub(crate) action: String,
-    pub(crate) subject: String,
+    pub action: String,
+    pub subject: String,
     /// The ids of the rows that were named.
     #[serde(default)]
-    pub(crate) rows: Vec<String>,
-    pub(crate) approval: Option<String>,
-    pub(crate) at: DateTime,
+    pub rows: Vec<String>,
+    pub approval: Option<String>,
+    pub at: DateTime,
     /// The last heartbeat, by the server's clock.
     pub(crate) seen_at: Option<DateTime>,
-    pub(crate) progress: Option<AuditProgress>,
+    pub progress: Option<AuditProgress>,
     #[serde(default)]
-    pub(crate) is_stoppable: bool,
+    pub is_stoppable: bool,
     /// Who has asked the action to stop. It may have finished all the same.
-    pub(crate) stopped_by: Option<String>,
+    pub stopped_by: Option<String>,
     /// `None` while the action runs. Reading an entry supplies that of an interrupted one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) result: Option<AuditResult>,
+    pub result: Option<AuditResult>,
 }
 
 impl AuditEntry {
-    pub(crate) fn status(&self) -> ActionStatus {
+    pub fn status(&self) -> ActionStatus {
         self.result
             .as_ref()
             .map_or(ActionStatus::Running, AuditResult::status)
@@ -76,14 +76,14 @@ impl AuditEntry {
 
 /// How many of its deliveries a replay or discard has changed. It lags by at most one batch.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(crate) struct AuditProgress {
-    pub(crate) changed: u64,
-    pub(crate) selected: u64,
+pub struct AuditProgress {
+    pub changed: u64,
+    pub selected: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum ActionStatus {
+pub enum ActionStatus {
     Running,
     Completed,
     /// Some of the replayed deliveries failed again.
@@ -96,19 +96,19 @@ pub(crate) enum ActionStatus {
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct AuditResult {
-    pub(crate) at: DateTime,
+pub struct AuditResult {
+    pub at: DateTime,
     /// The number of deliveries or sinks that the action changed.
-    pub(crate) affected: u64,
-    pub(crate) outcome: String,
+    pub affected: u64,
+    pub outcome: String,
     #[serde(rename = "failed")]
-    pub(crate) has_failed: bool,
+    pub has_failed: bool,
     /// Stored entries may have only `failed`.
     status: Option<ActionStatus>,
 }
 
 impl AuditResult {
-    pub(crate) fn new(affected: u64, outcome: impl Into<String>) -> Self {
+    pub fn new(affected: u64, outcome: impl Into<String>) -> Self {
         Self {
             at: DateTime::now(),
             affected,
@@ -118,11 +118,11 @@ impl AuditResult {
         }
     }
 
-    pub(crate) fn failed(error: impl Display) -> Self {
+    pub fn failed(error: impl Display) -> Self {
         Self::new(0, error.to_string()).with_status(ActionStatus::Failed)
     }
 
-    pub(crate) fn with_status(self, status: ActionStatus) -> Self {
+    pub fn with_status(self, status: ActionStatus) -> Self {
         use ActionStatus::{Failed, Interrupted, PartlyFailed};
         Self {
             has_failed: matches!(status, PartlyFailed | Failed | Interrupted),
@@ -132,7 +132,7 @@ impl AuditResult {
     }
 
     /// Adds the error of `result`, if any, to what the action had done by then.
-    pub(crate) fn unless_failed(mut self, result: &Result<()>) -> Self {
+    pub fn unless_failed(mut self, result: &Result<()>) -> Self {
         let Err(error) = result else {
             return self;
         };
@@ -150,16 +150,16 @@ impl AuditResult {
 }
 
 /// Entries of the audit log, newest first.
-pub(crate) struct AuditPage {
-    pub(crate) entries: Vec<AuditEntry>,
-    pub(crate) has_more: bool,
+pub struct AuditPage {
+    pub entries: Vec<AuditEntry>,
+    pub has_more: bool,
 }
 
 #[derive(Clone)]
-pub(crate) struct AuditLog(DatabaseRef);
+pub struct AuditLog(DatabaseRef);
 
 impl AuditLog {
-    pub(crate) fn new(database: &DatabaseRef) -> Self {
+    pub fn new(database: &DatabaseRef) -> Self {
         Self(database.clone())
     }
 
@@ -211,7 +211,7 @@ impl AuditLog {
     }
 
     /// Asks a running action to stop, in whichever process it runs.
-    pub(crate) async fn request_stop(&self, id: &str, actor: &str) -> Result<()> {
+    pub async fn request_stop(&self, id: &str, actor: &str) -> Result<()> {
         let Some(entry) = self.get(id).await? else {
             return Err(invalid_arg("stop", id, "expected the id of an action"));
         };
@@ -226,7 +226,7 @@ impl AuditLog {
         self.update(id, stop).await.map(drop)
     }
 
-    pub(crate) async fn get(&self, id: &str) -> Result<Option<AuditEntry>> {
+    pub async fn get(&self, id: &str) -> Result<Option<AuditEntry>> {
         let read = self.0.get_document("reading the audit log", Key::Audit(id));
         let (document, now) = read.await?;
 
@@ -238,7 +238,7 @@ impl AuditLog {
     }
 
     /// Returns the latest entries, or those that precede the entry with the id `before`.
-    pub(crate) async fn page(&self, before: Option<&str>) -> Result<AuditPage> {
+    pub async fn page(&self, before: Option<&str>) -> Result<AuditPage> {
         let operation = "reading the audit log";
         let limit = PAGE_SIZE as i64 + 1;
         let query = Query::Audit { before, limit };

@@ -8,13 +8,7 @@
 use std::cmp::Reverse;
 
 use serde::Serialize;
-
-use super::failures::{FailureSummary, LikelyCause};
-use crate::{
-    health::{
-        Report,
-        sink::{fix, with_approval},
-    },
+use toa_outbox_core::{
     model::{
         failure::Fault,
         issue::{Issue, IssueKind, Severity, SinkState},
@@ -25,35 +19,41 @@ use crate::{
     util::text::{at_least, counted},
 };
 
+use super::failures::{FailureSummary, LikelyCause};
+use crate::health::{
+    Report,
+    sink::{fix, with_approval},
+};
+
 /// How many groups of failed deliveries a [`Shortlist`] has.
 const MAX_LISTED_FAILURES: usize = 20;
 
-pub(crate) struct Cause<'a> {
-    pub(crate) health: &'a Report,
-    pub(crate) failure: Option<&'a FailureSummary>,
+pub struct Cause<'a> {
+    pub health: &'a Report,
+    pub failure: Option<&'a FailureSummary>,
     /// Without a `failure`, there is at least one, and the first is the cause itself.
-    pub(crate) issues: Vec<&'a Issue>,
+    pub issues: Vec<&'a Issue>,
 }
 
 /// A [`Cause`] in words, as the CLI and the console's API report it.
 #[derive(Serialize)]
-pub(crate) struct Summary<'a> {
+pub struct Summary<'a> {
     #[serde(flatten)]
-    pub(crate) headline: Issue,
-    pub(crate) details: Vec<&'a Issue>,
+    pub headline: Issue,
+    pub details: Vec<&'a Issue>,
 }
 
 /// The causes that fit in a report.
-pub(crate) struct Shortlist<'c, 'a> {
-    pub(crate) causes: Vec<&'c Cause<'a>>,
+pub struct Shortlist<'c, 'a> {
+    pub causes: Vec<&'c Cause<'a>>,
     /// The number of the others, which are all groups of failed deliveries.
-    pub(crate) omitted: usize,
+    pub omitted: usize,
 }
 
 impl<'c, 'a> Shortlist<'c, 'a> {
     /// Keeps the first groups of failed deliveries among `all`, every sink that is blocked, and
     /// every other issue.
-    pub(crate) fn new(all: &'c [Cause<'a>]) -> Self {
+    pub fn new(all: &'c [Cause<'a>]) -> Self {
         let mut causes = Vec::new();
         let mut failures = 0;
         for cause in all {
@@ -69,7 +69,7 @@ impl<'c, 'a> Shortlist<'c, 'a> {
     }
 
     /// Returns a sentence that counts the omitted causes, if there are any.
-    pub(crate) fn omission(&self) -> Option<String> {
+    pub fn omission(&self) -> Option<String> {
         let count = counted(self.omitted, "cause of failure is", "causes of failure are");
         (self.omitted > 0).then(|| format!("Another {count} not shown."))
     }
@@ -77,10 +77,7 @@ impl<'c, 'a> Shortlist<'c, 'a> {
 
 /// Groups the delivery failures and the health issues by root cause, and returns the most urgent
 /// cause first.
-pub(crate) fn find_causes<'a>(
-    health: &'a Report,
-    failures: &'a [FailureSummary],
-) -> Vec<Cause<'a>> {
+pub fn find_causes<'a>(health: &'a Report, failures: &'a [FailureSummary]) -> Vec<Cause<'a>> {
     let mut causes: Vec<_> = failures
         .iter()
         .map(|failure| Cause {
@@ -241,20 +238,20 @@ fn is_alike(a: &Issue, b: &Issue) -> bool {
 
 impl<'a> Cause<'a> {
     /// Ranks by the worst issue. Among equals, failures stay first, and the largest of them first.
-    pub(crate) fn urgency(&self) -> (Severity, SinkState) {
+    pub fn urgency(&self) -> (Severity, SinkState) {
         let worst = self.issues.iter().map(|issue| issue.urgency()).max();
         worst.unwrap_or((Severity::Warning, SinkState::Degraded))
     }
 
     /// Returns the severity of the worst issue, so that no error hides behind a warning.
-    pub(crate) fn severity(&self) -> Severity {
+    pub fn severity(&self) -> Severity {
         let worst = self.issues.iter().map(|issue| issue.severity).max();
         worst.unwrap_or(Severity::Warning)
     }
 
     /// Returns when the cause started. A retrying delivery does not record when it first failed, so
     /// its sink's backlog stands in.
-    pub(crate) fn since(&self) -> Option<Date> {
+    pub fn since(&self) -> Option<Date> {
         let recorded = self.failure.and_then(|failure| failure.reason.since);
         let earliest = self
             .issues
@@ -281,7 +278,7 @@ impl<'a> Cause<'a> {
 
     /// Returns the cause as one issue, followed by those that add something to it. The command
     /// that replays its deliveries is limited to the outboxes in `only`, as their count was.
-    pub(crate) fn summarize(&self, only: &[String]) -> Summary<'a> {
+    pub fn summarize(&self, only: &[String]) -> Summary<'a> {
         let mut details = self.issues.clone();
         let mut headline = match self.failure {
             Some(failure) => {

@@ -6,23 +6,23 @@
 use std::time::SystemTime;
 
 use serde::Serialize;
+use toa_outbox_core::{
+    model::{
+        failure::ABANDONED,
+        route::RouteId,
+        row::Row,
+        transition::{
+            Attempt, DeadDelivery, PARKED, PendingDelivery, SkipCause, SkippedDelivery,
+            history::HistoryEntry,
+        },
+    },
+    store::inspect::{DeliveryState, RouteState, RowSummary},
+};
 
 use super::{
     Date,
     preview::Rendered,
     timeline::{self, TimelineEntry, TimelineKind},
-};
-use crate::{
-    model::{
-        failure::ABANDONED,
-        route::RouteId,
-        row::Row,
-        transition::{PARKED, SkipCause, SkippedDelivery, history::HistoryEntry},
-    },
-    store::{
-        Attempt, DeadDelivery, PendingDelivery,
-        inspect::{DeliveryState, RouteState, RowSummary},
-    },
 };
 
 /// The state of one event on one sink.
@@ -31,18 +31,22 @@ use crate::{
 pub struct Delivery {
     /// For a named event, the label is its name.
     #[serde(flatten)]
-    pub(crate) route: RouteId,
+    #[doc(hidden)]
+    pub route: RouteId,
     /// The stored label of a named event's route: `*` or `*:<pattern>`.
     #[serde(rename = "pattern", skip_serializing_if = "Option::is_none")]
     pub(super) route_label: Option<String>,
-    pub(crate) state: DeliveryState,
+    #[doc(hidden)]
+    pub state: DeliveryState,
     #[serde(flatten)]
     pub(crate) attempt: Attempt,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) next_attempt_at: Option<Date>,
+    #[doc(hidden)]
+    pub next_attempt_at: Option<Date>,
     /// Whether the delivery waits for an earlier row of its key, and so has no next attempt.
     #[serde(skip)]
-    pub(crate) is_parked: bool,
+    #[doc(hidden)]
+    pub is_parked: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_at: Option<Date>,
     /// When it was delivered, at the latest.
@@ -50,30 +54,35 @@ pub struct Delivery {
     pub(crate) finished_at: Option<Date>,
     /// A [`SkipCause`], or `filtered` if the route does not apply to the row.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) skip_reason: Option<&'static str>,
+    #[doc(hidden)]
+    pub skip_reason: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     skipped_at: Option<Date>,
     /// The last error, or the reason why the delivery was skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) error: Option<String>,
+    #[doc(hidden)]
+    pub error: Option<String>,
     /// Whether it is outstanding, and no instance serves its route.
     #[serde(rename = "orphaned", skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_orphaned: bool,
+    #[doc(hidden)]
+    pub is_orphaned: bool,
     /// A health issue of the partition or, while the delivery is outstanding, of the sink.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) issue: Option<String>,
+    #[doc(hidden)]
+    pub issue: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) timeline: Vec<TimelineEntry>,
+    #[doc(hidden)]
+    pub timeline: Vec<TimelineEntry>,
 }
 
 pub(super) const CONDITION_UNMET: &str = "the label's condition does not match";
 pub(super) const FILTER_UNMET: &str = "the sink's filter does not match";
 
 /// Describes a row that is skipped without listing a delivery.
-pub(crate) const NO_SINK: &str = "no sink selected this event";
+pub const NO_SINK: &str = "no sink selected this event";
 
 /// Describes a parked delivery.
-pub(crate) const WAITING_FOR_KEY: &str = "waiting for an earlier row of its key";
+pub const WAITING_FOR_KEY: &str = "waiting for an earlier row of its key";
 
 impl Delivery {
     /// Returns the name of the sink or handler.
@@ -239,7 +248,8 @@ impl Delivery {
     }
 
     /// Returns `true` if the event does not meet the label's condition, so there is no message.
-    pub(crate) fn is_unmatched(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_unmatched(&self) -> bool {
         self.state == DeliveryState::Skipped && self.skipped_at.is_none()
     }
 }

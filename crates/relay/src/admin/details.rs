@@ -8,6 +8,20 @@ use std::{cmp::Reverse, collections::BTreeSet};
 
 use bson::Bson;
 use serde_json::{Value, json};
+use toa_outbox_core::{
+    error::Result,
+    lease::group::snapshot::MembershipSnapshot,
+    model::{
+        json::exact::ExactJson, raw_event::RawEvent, route::RouteId, sink::IssueScope,
+        transition::SkipCause,
+    },
+    routing::{outbox_name::OutboxName, routes::matches_name},
+    store::{
+        StoredId,
+        inspect::{RouteState, RowDescription, RowSummary},
+    },
+    util::variant::unknown_variant,
+};
 
 use super::{
     Date, DeliveryState, Operator, OutboxHandle,
@@ -17,41 +31,39 @@ use super::{
     lookup::find_row_id,
     preview::{Rendered, body_json, render, written_json},
 };
-use crate::{
-    error::Result,
-    lease::group::snapshot::MembershipSnapshot,
-    model::{
-        json::exact::ExactJson, raw_event::RawEvent, route::RouteId, sink::IssueScope,
-        transition::SkipCause,
-    },
-    registry::RegistrySnapshot,
-    routing::{outbox_name::OutboxName, routes::matches_name},
-    store::{
-        StoredId,
-        inspect::{RouteState, RowDescription, RowSummary},
-    },
-};
+use crate::registry::RegistrySnapshot;
 
 /// A row with its payload and all of its deliveries.
 #[derive(Debug)]
 pub struct RowDetails {
-    pub(crate) id: String,
-    pub(crate) outbox: OutboxName,
+    #[doc(hidden)]
+    pub id: String,
+    #[doc(hidden)]
+    pub outbox: OutboxName,
     /// The timestamp embedded in the row id.
-    pub(crate) written_at: Option<Date>,
-    pub(crate) not_before: Option<Date>,
-    pub(crate) finished_at: Option<Date>,
+    #[doc(hidden)]
+    pub written_at: Option<Date>,
+    #[doc(hidden)]
+    pub not_before: Option<Date>,
+    #[doc(hidden)]
+    pub finished_at: Option<Date>,
     /// `None` for an entity change.
-    pub(crate) name: Option<String>,
+    #[doc(hidden)]
+    pub name: Option<String>,
     /// Whether the row is numbered, or is a named event with a key.
-    pub(crate) is_keyed: bool,
+    #[doc(hidden)]
+    pub is_keyed: bool,
     /// The stored document, as relaxed Extended JSON.
-    pub(crate) fields: Value,
+    #[doc(hidden)]
+    pub fields: Value,
     /// The same for display, with its numbers as they were written.
-    pub(crate) row: ExactJson,
+    #[doc(hidden)]
+    pub row: ExactJson,
     /// Why the row is unreadable, if it is.
-    pub(crate) problem: Option<String>,
-    pub(crate) routes: Vec<(Delivery, Rendered)>,
+    #[doc(hidden)]
+    pub problem: Option<String>,
+    #[doc(hidden)]
+    pub routes: Vec<(Delivery, Rendered)>,
 }
 
 impl RowDetails {
@@ -59,7 +71,7 @@ impl RowDetails {
     /// MongoDB row, with the event under `event`.
     ///
     /// That is `{ name, key, payload }` for a named event, and `{ origin, state, trailers, input }`
-    /// for a change. Fields were [redacted](crate::Redact) before they were stored. A [`Value`]
+    /// for a change. Fields were [redacted](toa_outbox_core::routing::redact::Redact) before they were stored. A [`Value`]
     /// rounds the numbers of a SQL payload to 64 bits.
     pub fn fields(&self) -> &Value {
         &self.fields
@@ -79,7 +91,8 @@ impl RowDetails {
     }
 
     /// Returns the changed fields, or `None` if the event is not an entity change.
-    pub(crate) fn changes(&self) -> Option<Vec<FieldChange>> {
+    #[doc(hidden)]
+    pub fn changes(&self) -> Option<Vec<FieldChange>> {
         let event = self.fields.get("event")?;
         let before = event.get("origin").unwrap_or(&Value::Null);
         let after = event.get("state").filter(|state| state.is_object())?;
@@ -87,12 +100,14 @@ impl RowDetails {
     }
 
     /// Returns the trace id from the W3C `traceparent` header.
-    pub(crate) fn trace_id(&self) -> Option<&str> {
+    #[doc(hidden)]
+    pub fn trace_id(&self) -> Option<&str> {
         let parent = self.fields.get("headers")?.get("traceparent")?.as_str()?;
         parent.split('-').nth(1)
     }
 
-    pub(crate) fn to_json(&self) -> ExactJson {
+    #[doc(hidden)]
+    pub fn to_json(&self) -> ExactJson {
         let mut json = ExactJson::from(json!({
             "component": self.outbox.name,
             "outbox": self.outbox.table,
@@ -134,7 +149,7 @@ fn message_json((delivery, rendered): &(Delivery, Rendered)) -> ExactJson {
 
 /// Loads every row whose id prints as `id`, or else that `id` is a message id of. There can be
 /// several, across outboxes and id types.
-pub(crate) async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<RowDetails>> {
+pub async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<RowDetails>> {
     let Some(id) = find_row_id(operator.outboxes, id).await? else {
         return Ok(Vec::new());
     };
@@ -275,12 +290,14 @@ fn confirm_sole_delivery(deliveries: &mut [(Delivery, Rendered)]) {
 fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rendered)) {
     // The lowest rank wins.
     let rank = |(delivery, rendered): &(Delivery, Rendered)| {
+        #[deny(clippy::wildcard_enum_match_arm)]
         let state = match delivery.state {
             DeliveryState::Scheduled | DeliveryState::Pending | DeliveryState::Retrying => 0,
             DeliveryState::Dead | DeliveryState::Unreadable => 1,
             _ if delivery.skip_reason == Some(SkipCause::BeforeStart.as_str()) => 4,
             DeliveryState::Skipped => 2,
             DeliveryState::Delivered => 3,
+            _ => unknown_variant(),
         };
         let is_unknown = matches!(rendered, Rendered::Unknown);
         (

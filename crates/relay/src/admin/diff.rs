@@ -6,13 +6,13 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 #[derive(Debug, PartialEq, Serialize)]
-pub(crate) struct FieldChange {
+pub struct FieldChange {
     /// The dot-separated path.
-    pub(crate) field: String,
+    pub field: String,
     /// `None` if the field was added.
-    pub(crate) before: Option<Value>,
+    pub before: Option<Value>,
     /// `None` if the field was removed.
-    pub(crate) after: Option<Value>,
+    pub after: Option<Value>,
 }
 
 /// Returns the changed fields, sorted by name. Arrays are compared as single values.

@@ -1,25 +1,27 @@
 //! Groups failed deliveries by sink and cause, to distinguish poison messages from outages.
 
-pub(crate) mod page;
+pub mod page;
 
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-
-use super::OutboxHandle;
-use crate::{
+use toa_outbox_core::{
     error::Result,
-    health::{
-        Observations,
-        sink::{MAX_COUNT, SinkStatus, is_truncated},
-    },
     model::{
         failure::{Fault, Streak},
         sink::IssueScope,
     },
-    registry::ReportedIssue,
     store::inspect::{FailureStats, StateFilter, cause, merge_by_cause},
     util::text::plural,
+};
+
+use super::OutboxHandle;
+use crate::{
+    health::{
+        Observations,
+        sink::{MAX_COUNT, SinkStatus, is_truncated},
+    },
+    registry::ReportedIssue,
 };
 
 /// These statuses find fault with a message, so their responses differ by cause even in an outage.
@@ -29,26 +31,26 @@ const MESSAGE_STATUSES: [&str; 3] = ["400", "409", "422"];
 /// failed rows are counted per outbox.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct FailureSummary {
+pub struct FailureSummary {
     #[serde(flatten)]
-    pub(crate) reason: FailureStats,
+    pub reason: FailureStats,
     /// What selects the deliveries. A blocked sink holds up its whole backlog.
-    pub(crate) state: StateFilter,
+    pub state: StateFilter,
     /// Whether counting stopped at the limit.
-    pub(crate) truncated: bool,
-    pub(crate) components: BTreeSet<String>,
-    pub(crate) likely_cause: LikelyCause,
+    pub truncated: bool,
+    pub components: BTreeSet<String>,
+    pub likely_cause: LikelyCause,
     /// Whether the whole sink is paused or unavailable, which few rows record.
     #[serde(skip)]
-    pub(crate) is_blocked: bool,
+    pub is_blocked: bool,
     /// Whether the sink is registered for none of the outboxes, so that nothing can be sent to it.
     #[serde(skip)]
-    pub(crate) is_unregistered: bool,
+    pub is_unregistered: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum LikelyCause {
+pub enum LikelyCause {
     /// The sink is paused, by an operator or at the destination's request.
     Paused,
     /// The relay cannot read the rows or record their results.
@@ -71,7 +73,7 @@ pub(crate) enum LikelyCause {
 ///
 /// Leaves out the outboxes that were `observed` to be unreadable. If the errors in `observed` are
 /// masked, `mask` must be the function that did it.
-pub(crate) async fn failure_groups(
+pub async fn failure_groups(
     outboxes: &[OutboxHandle],
     observed: &Observations,
     mask: Option<fn(&str) -> String>,
@@ -97,7 +99,7 @@ pub(crate) async fn failure_groups(
 }
 
 /// Returns a warning if counting stopped before the last failed row, so that causes may be missing.
-pub(crate) fn uncounted_note(failures: &[FailureSummary]) -> Option<String> {
+pub fn uncounted_note(failures: &[FailureSummary]) -> Option<String> {
     let is_cut = |group: &FailureSummary| group.truncated && !group.is_blocked;
     failures.iter().any(is_cut).then(|| {
         format!(
@@ -288,7 +290,7 @@ impl From<Fault> for LikelyCause {
 
 impl FailureSummary {
     /// Returns `6 dead`, `3 retrying` or `9 in the backlog`, for the formatted `count`.
-    pub(crate) fn describe_count(&self, count: &str) -> String {
+    pub fn describe_count(&self, count: &str) -> String {
         match self.state {
             StateFilter::Backlog => format!("{count} in the backlog"),
             state => format!("{count} {}", state.as_str()),
@@ -296,7 +298,7 @@ impl FailureSummary {
     }
 
     /// Returns the name of the outbox, or the number of outboxes if there are several.
-    pub(crate) fn source(&self) -> String {
+    pub fn source(&self) -> String {
         match self.components.first() {
             Some(name) if self.components.len() == 1 => name.clone(),
             _ => plural(self.components.len(), "outbox"),
@@ -321,7 +323,7 @@ fn merge_groups(mut groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{failure::Reason, row::Date};
+    use toa_outbox_core::model::{failure::Reason, row::Date};
 
     fn reason(deliveries: u64, at: Option<(i64, i64)>) -> FailureStats {
         FailureStats {

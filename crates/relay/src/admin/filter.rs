@@ -2,8 +2,9 @@
 
 use std::time::SystemTime;
 
+use toa_outbox_core::{error::Result, store::inspect};
+
 use super::{StateFilter, invalid_arg};
-use crate::{error::Result, store::inspect};
 
 /// Selects rows, and deliveries within them. All conditions must hold.
 ///
@@ -23,7 +24,7 @@ impl Filter {
         Self::default()
     }
 
-    /// Selects the row with this id, as text or as a [`RowId`](crate::RowId). Can be repeated.
+    /// Selects the row with this id, as text or as a [`RowId`](toa_outbox_core::model::row::RowId). Can be repeated.
     pub fn id(mut self, id: impl ToString) -> Self {
         self.query.ids.push(id.to_string());
         self
@@ -71,7 +72,7 @@ impl Filter {
 
     /// Selects the rows with this ordering key, event key or entity id, in sequence order.
     ///
-    /// Pass it as [listed](super::ListedRow::key). If it is [redacted](crate::Redact), that is its
+    /// Pass it as [listed](super::ListedRow::key). If it is [redacted](toa_outbox_core::routing::redact::Redact), that is its
     /// hash.
     pub fn key(mut self, key: impl Into<String>) -> Self {
         self.query.key = Some(key.into());

@@ -2,6 +2,11 @@
 
 use std::{fmt, slice, sync::Arc};
 
+use toa_outbox_core::{
+    error::{Error, Result},
+    routing::{component::Component, message::Message, routes::Routes},
+    store::{DatabaseRef, open_store},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -16,11 +21,8 @@ use super::{
     status::load_status,
 };
 use crate::{
-    error::{Error, Result},
     health::{assess, sink::MAX_COUNT},
-    relay::pipeline::worker::Worker,
-    routing::{component::Component, message::Message, routes::Routes},
-    store::{DatabaseRef, open_store},
+    pipeline::worker::Worker,
 };
 
 const TERMS: Terms = Terms {
@@ -54,7 +56,8 @@ pub struct Admin {
 
 impl Admin {
     /// `workers` are those of this process. Sends no request.
-    pub(crate) fn new(
+    #[doc(hidden)]
+    pub fn new(
         database: &DatabaseRef,
         component: &Component,
         routes: Arc<Routes>,

@@ -2,31 +2,37 @@
 
 use std::time::Duration;
 
-use super::invalid_arg;
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::retry::APPROVAL_THRESHOLD,
     util::text::at_least,
 };
 
-pub(crate) const MAX_APPROVAL_CHARS: usize = 128;
+use super::invalid_arg;
+
+pub const MAX_APPROVAL_CHARS: usize = 128;
 
 /// Applies unless `max_time` is set.
 const CANARY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a command polls the database while it waits for deliveries.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Safeguards for a [replay](super::Action::limits) or a [resume](super::Admin::resume). None is
 /// set by default.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct ActionLimits {
-    pub(crate) max_rows: Option<u64>,
-    pub(crate) max_bytes: Option<u64>,
-    pub(crate) max_time: Option<Duration>,
-    pub(crate) canary: bool,
-    pub(crate) approval: Option<String>,
+    #[doc(hidden)]
+    pub max_rows: Option<u64>,
+    #[doc(hidden)]
+    pub max_bytes: Option<u64>,
+    #[doc(hidden)]
+    pub max_time: Option<Duration>,
+    #[doc(hidden)]
+    pub canary: bool,
+    #[doc(hidden)]
+    pub approval: Option<String>,
 }
 
 impl ActionLimits {
@@ -76,7 +82,8 @@ impl ActionLimits {
     }
 
     /// Returns `true` if sending this many `rows` takes an approval.
-    pub(crate) fn needs_approval(rows: u64) -> bool {
+    #[doc(hidden)]
+    pub fn needs_approval(rows: u64) -> bool {
         rows > APPROVAL_THRESHOLD
     }
 
@@ -106,7 +113,7 @@ impl ActionLimits {
     }
 }
 
-pub(crate) fn parse_approval(text: &str) -> Result<String, String> {
+pub fn parse_approval(text: &str) -> Result<String, String> {
     let text = text.trim();
     if (1..=MAX_APPROVAL_CHARS).contains(&text.chars().count()) && !text.contains(char::is_control)
     {

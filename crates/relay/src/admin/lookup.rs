@@ -6,9 +6,9 @@
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
+use toa_outbox_core::{error::Result, routing::cloud_event::row_id_of, store::StoredId};
 
 use super::OutboxHandle;
-use crate::{error::Result, routing::cloud_event::row_id_of, store::StoredId};
 
 /// One way to read a text as a reference to a row.
 #[derive(Debug, Default, PartialEq)]
@@ -36,7 +36,7 @@ impl Reading<'_> {
 }
 
 /// Returns the row id in the first of the [`readings`] of `text` that matches a row.
-pub(crate) async fn find_row_id(outboxes: &[OutboxHandle], text: &str) -> Result<Option<String>> {
+pub async fn find_row_id(outboxes: &[OutboxHandle], text: &str) -> Result<Option<String>> {
     for reading in readings(text) {
         for outbox in outboxes {
             if reading.matches_in(outbox).await? {

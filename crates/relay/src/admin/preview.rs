@@ -7,9 +7,7 @@ use std::sync::Arc;
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use serde_json::Value;
-
-use super::OutboxHandle;
-use crate::{
+use toa_outbox_core::{
     model::{
         json::exact::ExactJson, payload::Payload, raw_event::RawEvent, route::RouteId, row::Row,
     },
@@ -20,18 +18,20 @@ use crate::{
     },
 };
 
+use super::OutboxHandle;
+
 /// Shows the messages of a sink without starting it.
-pub(crate) struct Preview {
-    pub(crate) renderer: Renderer,
+pub struct Preview {
+    pub renderer: Renderer,
     /// The sink's word for its destinations, if it is a broker.
-    pub(crate) destination_kind: Option<&'static str>,
+    pub destination_kind: Option<&'static str>,
     /// Returns what is sent with the body of a message.
-    pub(crate) properties: Box<dyn Fn(&Message) -> Value + Send + Sync>,
+    pub properties: Box<dyn Fn(&Message) -> Value + Send + Sync>,
 }
 
 /// The result of rendering a row for one label.
 #[derive(Debug)]
-pub(crate) enum Rendered {
+pub enum Rendered {
     Message(Box<RenderedMessage>),
     /// The label's condition is false.
     Unmatched,
@@ -52,17 +52,17 @@ impl Rendered {
 }
 
 #[derive(Debug)]
-pub(crate) struct RenderedMessage {
-    pub(crate) message: Message,
+pub struct RenderedMessage {
+    pub message: Message,
     /// The sink's word for its destinations, if it is a broker.
     destination_kind: Option<&'static str>,
     /// What is sent with the body, under the names of the sink's protocol.
-    pub(crate) properties: Value,
+    pub properties: Value,
 }
 
 impl RenderedMessage {
     /// Returns a phrase such as `exchange shop.orders.placed`, if the sink is a broker.
-    pub(crate) fn destination(&self) -> Option<String> {
+    pub fn destination(&self) -> Option<String> {
         let kind = self.destination_kind?;
         Some(format!("{kind} {}", self.message.destination()))
     }
@@ -108,7 +108,7 @@ pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Ren
 }
 
 /// Returns the body as JSON, or as a base64 string if it is binary or not valid JSON.
-pub(crate) fn body_json(message: &Message) -> ExactJson {
+pub fn body_json(message: &Message) -> ExactJson {
     if !message.is_binary()
         && let Some(json) = ExactJson::parse(&message.body)
     {
@@ -118,7 +118,7 @@ pub(crate) fn body_json(message: &Message) -> ExactJson {
 }
 
 /// Returns the payload of `event`, if that is stored as JSON text.
-pub(crate) fn written_json(event: &RawEvent) -> Option<ExactJson> {
+pub fn written_json(event: &RawEvent) -> Option<ExactJson> {
     match event.payload() {
         Payload::Json(text) => ExactJson::parse(text),
         Payload::Bson(_) | Payload::Binary { .. } => None,

@@ -8,35 +8,36 @@
 mod apply;
 mod hold;
 mod item;
-pub(crate) mod outcomes;
+pub mod outcomes;
 mod overtaken;
 mod select;
 mod spool;
 mod steps;
-pub(crate) mod subject;
+pub mod subject;
 mod write;
 
 use std::collections::{BTreeSet, HashMap};
 
 use serde::Serialize;
-
-use self::{item::PlanItem, select::Selection, spool::Spool};
-use super::{ActionLimits, Operator, Terms, invalid_arg, load_registry, sinks::require_sink};
-use crate::{
+use toa_outbox_core::{
     error::Result,
-    registry::RegistrySnapshot,
+    model::transition::DeadDelivery,
     settings::mask_uris,
     store::{
-        DeadDelivery, StoredId,
+        StoredId,
         inspect::{RowQuery, StateFilter},
     },
     util::text::plural,
 };
 
-pub(crate) use self::steps::SkipReason;
+use self::{item::PlanItem, select::Selection, spool::Spool};
+use super::{ActionLimits, Operator, Terms, invalid_arg, load_registry, sinks::require_sink};
+use crate::registry::RegistrySnapshot;
+
+pub use self::steps::SkipReason;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RowAction {
+pub enum RowAction {
     Replay,
     Discard,
 }
@@ -51,7 +52,7 @@ impl RowAction {
 
     /// Refuses a filter that would select deliveries by default alone, and the discarding of
     /// delivered ones.
-    pub(crate) fn check(self, filter: &RowQuery, terms: &Terms) -> Result<()> {
+    pub fn check(self, filter: &RowQuery, terms: &Terms) -> Result<()> {
         if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
             let Terms {
                 sink,
@@ -79,11 +80,11 @@ impl RowAction {
 
 /// A dead letter that a [`Plan`] selects, with its route as displayed.
 #[derive(Serialize)]
-pub(crate) struct SelectedDeadLetter {
-    pub(crate) id: String,
-    pub(crate) name: Option<String>,
-    pub(crate) key: Option<String>,
-    pub(crate) dead: DeadDelivery,
+pub struct SelectedDeadLetter {
+    pub id: String,
+    pub name: Option<String>,
+    pub key: Option<String>,
+    pub dead: DeadDelivery,
 }
 
 /// What a replay or a discard has changed or, in a dry run, would change.
@@ -115,7 +116,7 @@ pub struct Summary {
 ///
 /// All rows are selected before any is changed. The approval therefore covers exactly these rows,
 /// and a replayed row cannot match the query a second time.
-pub(crate) struct Plan<'a> {
+pub struct Plan<'a> {
     operation: RowAction,
     operator: Operator<'a>,
     /// The filter as it was given.
@@ -137,25 +138,25 @@ pub(crate) struct Plan<'a> {
     /// Whether the plan discards an outstanding delivery.
     drops_events: bool,
     /// Whether the plan discards an outstanding delivery to a key-ordered sink.
-    pub(crate) unblocks_key: bool,
+    pub unblocks_key: bool,
     /// The number of selected deliveries.
-    pub(crate) selected: u64,
+    pub selected: u64,
     /// The first selected dead letters.
-    pub(crate) examples: Vec<SelectedDeadLetter>,
+    pub examples: Vec<SelectedDeadLetter>,
     /// The sinks whose own backoff a replay ends, such as the delay of a `Retry-After`.
-    pub(crate) retried_sinks: BTreeSet<String>,
+    pub retried_sinks: BTreeSet<String>,
     /// One for each selected sink that is paused or has no running relay, or that may be sending
     /// what is discarded.
-    pub(crate) warnings: BTreeSet<String>,
+    pub warnings: BTreeSet<String>,
     /// Set if replayed events arrive after later events of their keys.
-    pub(crate) order_warning: Option<String>,
-    pub(crate) summary: Summary,
+    pub order_warning: Option<String>,
+    pub summary: Summary,
 }
 
 impl<'a> Plan<'a> {
     /// Selects deliveries without changing anything. Without ids or a state, it selects dead
     /// letters. Fails if the filter does not pass [`RowAction::check`].
-    pub(crate) async fn new(
+    pub async fn new(
         operator: Operator<'a>,
         operation: RowAction,
         requested: RowQuery,
@@ -223,7 +224,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns the [`summary`](Self::summary) as a sentence.
-    pub(crate) fn describe(&self, dry_run: bool) -> String {
+    pub fn describe(&self, dry_run: bool) -> String {
         let summary = &self.summary;
         format!(
             "{} {} ({}, {}); {}",
@@ -251,7 +252,7 @@ impl<'a> Plan<'a> {
     /// Returns an error message for each id in the filter whose row was not changed.
     ///
     /// Call it after `run`, which records the changes.
-    pub(crate) fn unchanged(&self) -> Vec<String> {
+    pub fn unchanged(&self) -> Vec<String> {
         // `Terms` has the names of options and commands, which differ between the CLI and the
         // library.
         let Terms {

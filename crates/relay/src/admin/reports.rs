@@ -2,12 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
+use toa_outbox_core::{model::issue::Issue, store::inspect::RowMatch};
+
 use super::{Cursor, Delivery, DeliveryState, Pause, SinkState, status::OutboxBacklog};
-use crate::{
-    health::{Report, SinkHealth},
-    model::issue::Issue,
-    store::inspect::RowMatch,
-};
+use crate::health::{Report, SinkHealth};
 
 /// The result of [`Admin::list`](super::Admin::list).
 #[derive(Clone, Debug)]
@@ -23,7 +21,7 @@ pub struct RowList {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ListedRow {
-    /// The row id, as in [`Message::row_id`](crate::Message::row_id).
+    /// The row id, as in [`Message::row_id`](toa_outbox_core::routing::message::Message::row_id).
     pub id: String,
     /// The state of its least advanced delivery. A sink whose filter excludes the event does not
     /// count, as long as another has received it.
@@ -79,7 +77,7 @@ impl ListedRow {
 pub struct OutboxStatus {
     /// The rows with a pending or retrying delivery.
     pub backlog: u64,
-    /// The rows that are [scheduled](crate::Event::not_before) for later.
+    /// The rows that are scheduled for later.
     pub scheduled: u64,
     /// How long the oldest row of the backlog has been due, in whole seconds. `None` if none is due.
     pub lag: Option<Duration>,

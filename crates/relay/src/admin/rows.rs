@@ -7,12 +7,9 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, future::ready, stream::BoxStream};
 use serde::{Serialize, Serializer};
-
-use super::{Date, Operator, OutboxHandle, load_registry, sinks::require_sink};
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::route::RouteId,
-    registry::RegistrySnapshot,
     store::{
         DatabaseRef,
         inspect::{
@@ -22,8 +19,11 @@ use crate::{
     },
 };
 
+use super::{Date, Operator, OutboxHandle, load_registry, sinks::require_sink};
+use crate::registry::RegistrySnapshot;
+
 /// Explains a search of all states that finds nothing.
-pub(crate) const NO_MATCH_HINT: &str = "ids and keys must be whole, a field path looks like \
+pub const NO_MATCH_HINT: &str = "ids and keys must be whole, a field path looks like \
     payload.orderId, and delivered rows are deleted after the retention period";
 
 /// The number of rows on a page whose filter has no limit.
@@ -33,20 +33,20 @@ const PAGE_SIZE: u32 = 100;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The rows that match a filter, in the order of [`search`].
-pub(crate) struct Listing<'a> {
+pub struct Listing<'a> {
     rows: MergedStream<'a, (&'a OutboxHandle, RowMatch)>,
     unknown_sink: Option<Error>,
 }
 
 impl<'a> Listing<'a> {
-    pub(crate) async fn open(operator: Operator<'a>, filter: &'a RowQuery) -> Result<Self> {
+    pub async fn open(operator: Operator<'a>, filter: &'a RowQuery) -> Result<Self> {
         let registry = load_registry(operator.database, operator.outboxes).await?;
         let unknown_sink = check_sink(filter, &registry, operator.database).err();
         let rows = search(operator.outboxes, &registry, filter).await?;
         Ok(Self { rows, unknown_sink })
     }
 
-    pub(crate) async fn next(&mut self) -> Result<Option<RowMatch>> {
+    pub async fn next(&mut self) -> Result<Option<RowMatch>> {
         match (self.rows.next().await?, self.unknown_sink.take()) {
             (None, Some(error)) => Err(error),
             (row, _) => Ok(row.map(|(_, row)| row)),
@@ -194,13 +194,13 @@ fn known_routes(
     routes
 }
 
-pub(crate) struct Page {
-    pub(crate) rows: Vec<RowMatch>,
+pub struct Page {
+    pub rows: Vec<RowMatch>,
     /// Where the list continues, unless it is complete.
-    pub(crate) next: Option<Cursor>,
+    pub next: Option<Cursor>,
     /// Whether the search stopped at [`SCAN_WINDOW`], so that the page may be short, or lack rows
     /// that would sort before those on it. They are on the next pages.
-    pub(crate) scan_limited: bool,
+    pub scan_limited: bool,
 }
 
 impl Serialize for Page {
@@ -217,7 +217,7 @@ impl Serialize for Page {
 
 /// How much a page examines to find its rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Effort {
+pub enum Effort {
     /// At most [`SCAN_WINDOW`] entries of each index.
     Bounded,
     Unbounded,
@@ -225,7 +225,7 @@ pub(crate) enum Effort {
 
 /// Returns the rows that match `filter` and follow the cursor `after`, up to its limit or else
 /// [`PAGE_SIZE`]. A filter with ids has a single page.
-pub(crate) async fn load_page(
+pub async fn load_page(
     operator: Operator<'_>,
     registry: &RegistrySnapshot,
     filter: &RowQuery,

@@ -9,22 +9,25 @@ mod resume;
 
 use std::collections::BTreeSet;
 
-use super::{
-    audit::{Actor, Audit, Intent},
-    invalid_arg,
-};
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
-    health::sink::MAX_COUNT,
     model::{pause::Pause, sink::is_part_of},
-    registry::{Registry, RegistrySnapshot, SinkRecord},
     store::{
         DatabaseRef, StoreOptions, StoreRef,
         backlog::{BacklogStats, RowFilter},
     },
 };
 
-pub(crate) use resume::resume;
+use super::{
+    audit::{Actor, Audit, Intent},
+    invalid_arg,
+};
+use crate::{
+    health::sink::MAX_COUNT,
+    registry::{Registry, RegistrySnapshot, SinkRecord},
+};
+
+pub use resume::resume;
 
 /// The maximum length of a pause reason, in characters.
 const MAX_REASON_LEN: usize = 256;
@@ -33,7 +36,7 @@ const MAX_REASON_LEN: usize = 256;
 const MAX_LISTED: usize = 20;
 
 /// Counts the rows outstanding for `sink`, including new rows unless the sink was removed.
-pub(crate) async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStats> {
+pub async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStats> {
     let mut outstanding = store
         .stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT)
         .await?;
@@ -44,11 +47,7 @@ pub(crate) async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<
 }
 
 /// Fails, listing the registered sinks, unless `name` is one of them.
-pub(crate) fn require_sink(
-    name: &str,
-    snapshot: &RegistrySnapshot,
-    database: &DatabaseRef,
-) -> Result<()> {
+pub fn require_sink(name: &str, snapshot: &RegistrySnapshot, database: &DatabaseRef) -> Result<()> {
     let names: Vec<_> = snapshot.sink_names().into_iter().collect();
     if names.contains(&name) {
         return Ok(());
@@ -64,7 +63,7 @@ pub(crate) fn require_sink(
 
 /// Pauses a sink on all instances. Returns the pause in effect and whether this call created it;
 /// an existing pause is left unchanged. The sink must be registered, unless it `may_be_new`.
-pub(crate) async fn pause(
+pub async fn pause(
     database: &DatabaseRef,
     name: &str,
     reason: &str,
@@ -106,7 +105,7 @@ async fn store_pause(registry: &Registry, name: &str, requested: &Pause) -> Resu
 
 /// Declares some of a sink's partitions unwanted. An exchange stands for the partitions of all its
 /// routing keys.
-pub(crate) async fn forget(
+pub async fn forget(
     database: &DatabaseRef,
     name: &str,
     targets: &[String],
@@ -166,7 +165,7 @@ async fn waiting_partitions(
 
 /// Returns the outbox of `sink`, unless it has no rows. A registration outlives a table that is
 /// renamed or dropped, and other queries fail there.
-pub(crate) async fn store_with_rows(
+pub async fn store_with_rows(
     database: &DatabaseRef,
     sink: &SinkRecord,
 ) -> Result<Option<StoreRef>> {

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-
-use super::Date;
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         row::now_millis,
@@ -14,33 +12,35 @@ use crate::{
     store::{DatabaseRef, documents::Query},
 };
 
+use super::Date;
+
 #[derive(Debug, Serialize)]
-pub(crate) struct LastHour {
+pub struct LastHour {
     /// The start of the first minute.
     pub(crate) since: Date,
     /// How much of the current minute has passed, in milliseconds.
     #[serde(skip)]
     elapsed: i64,
     /// By name. Omits sinks that were idle throughout.
-    pub(crate) sinks: BTreeMap<String, SinkStats>,
+    pub sinks: BTreeMap<String, SinkStats>,
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct SinkStats {
-    pub(crate) total: Counts,
+pub struct SinkStats {
+    pub total: Counts,
     /// One entry per minute, oldest first. The last minute is still in progress.
-    pub(crate) minutes: Vec<Counts>,
+    pub minutes: Vec<Counts>,
 }
 
 impl LastHour {
-    pub(crate) async fn load(database: &DatabaseRef) -> Result<Self> {
+    pub async fn load(database: &DatabaseRef) -> Result<Self> {
         let now = now_millis();
         let stored = read_minutes(database, window_start(now)).await?;
         Ok(Self::new(now, stored))
     }
 
     /// Returns the deliveries of `sink` per minute, averaged over this minute and the previous one.
-    pub(crate) fn rate(&self, sink: &str) -> u64 {
+    pub fn rate(&self, sink: &str) -> u64 {
         let minutes = self.sinks.get(sink).map_or(&[][..], |stats| &stats.minutes);
         let delivered: i64 = minutes
             .iter()
@@ -53,7 +53,7 @@ impl LastHour {
     }
 
     /// Returns the number of minutes from the first one with any data up to the current one.
-    pub(crate) fn active_minutes(&self) -> usize {
+    pub fn active_minutes(&self) -> usize {
         let is_idle = |minute: &&Counts| **minute == Counts::default();
         self.sinks
             .values()
@@ -85,7 +85,7 @@ impl LastHour {
 }
 
 /// Returns at least the minutes that start at `since` or later.
-pub(crate) async fn read_minutes(database: &DatabaseRef, since: i64) -> Result<Vec<SinkMinute>> {
+pub async fn read_minutes(database: &DatabaseRef, since: i64) -> Result<Vec<SinkMinute>> {
     let (documents, _) = database
         .list_documents("reading delivery statistics", Query::Stats(since))
         .await?;

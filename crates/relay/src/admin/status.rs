@@ -10,20 +10,8 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt, stream};
 use serde::Serialize;
-
-use super::{
-    Operator, OutboxHandle,
-    failures::{FailureSummary, failure_groups},
-    format_secs, load_registry, outbox_names,
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
-    health::{
-        Observations, Report, SinkHealth, assess,
-        outbox::{Observation, OutboxObserver},
-        probe::{Probe, UnreadableProbe},
-        sink::{MAX_COUNT, OutboxCounts},
-    },
     lease::group::{
         Owners,
         snapshot::{Group, MembershipSnapshot},
@@ -33,7 +21,6 @@ use crate::{
         lane::LANES,
         route::{NAMED_PREFIX, RouteId, retain_used},
     },
-    registry::RegistrySnapshot,
     routing::{label::Label, outbox_name::OutboxName},
     store::{
         DatabaseRef, RowClass,
@@ -42,21 +29,36 @@ use crate::{
     },
 };
 
+use super::{
+    Operator, OutboxHandle,
+    failures::{FailureSummary, failure_groups},
+    format_secs, load_registry, outbox_names,
+};
+use crate::{
+    health::{
+        Observations, Report, SinkHealth, assess,
+        outbox::{Observation, OutboxObserver},
+        probe::{Probe, UnreadableProbe},
+        sink::{MAX_COUNT, OutboxCounts},
+    },
+    registry::RegistrySnapshot,
+};
+
 /// The number of outboxes queried concurrently.
 const CONCURRENCY: usize = 8;
 
-/// The backlogs of the outboxes that are [idle](crate::store::backlog::Backlog::idle_backlog), by
+/// The backlogs of the outboxes that are [idle](toa_outbox_core::store::backlog::Backlog::idle_backlog), by
 /// table.
-pub(crate) type IdleOutboxes<'a> = BTreeMap<&'a str, LaneBacklog>;
+pub type IdleOutboxes<'a> = BTreeMap<&'a str, LaneBacklog>;
 
-pub(crate) struct Status {
+pub struct Status {
     /// Omits the outboxes that cannot be read, which `health` reports.
-    pub(crate) outboxes: Vec<OutboxBacklog>,
-    pub(crate) health: Report,
+    pub outboxes: Vec<OutboxBacklog>,
+    pub health: Report,
     /// Omits the same outboxes.
-    pub(crate) failures: Vec<FailureSummary>,
+    pub failures: Vec<FailureSummary>,
     /// The number of dead letters for each outbox and unregistered sink. `health` has the others.
-    pub(crate) unregistered_dead: Vec<u64>,
+    pub unregistered_dead: Vec<u64>,
 }
 
 impl Status {
@@ -64,7 +66,7 @@ impl Status {
     /// failures of each readable outbox.
     ///
     /// `mask` is the function that has redacted the errors in `observed`, if any.
-    pub(crate) async fn new(
+    pub async fn new(
         handles: &[OutboxHandle],
         outboxes: Vec<OutboxBacklog>,
         observed: Observations,
@@ -109,41 +111,41 @@ impl Status {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct OutboxBacklog {
+pub struct OutboxBacklog {
     pub(crate) component: String,
     #[serde(rename = "outbox")]
-    pub(crate) name: String,
+    pub name: String,
     /// How text refers to the outbox.
     #[serde(skip)]
-    pub(crate) title: OutboxName,
+    pub title: OutboxName,
     /// Whether the service that writes the outbox relays it, which excludes it from discovery.
-    pub(crate) embedded: bool,
+    pub embedded: bool,
     /// Does not include `scheduled`.
-    pub(crate) backlog: u64,
+    pub backlog: u64,
     /// Whether counting stopped at the limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) backlog_more: bool,
+    pub backlog_more: bool,
     pub(crate) due: u64,
     /// Rows that are scheduled for later.
-    pub(crate) scheduled: u64,
+    pub scheduled: u64,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) scheduled_more: bool,
+    pub scheduled_more: bool,
     /// How long the oldest row has been due. Negative if it is not due yet.
-    pub(crate) oldest_seconds: Option<i64>,
+    pub oldest_seconds: Option<i64>,
     /// Rows with a dead letter for any sink.
-    pub(crate) dead: u64,
+    pub dead: u64,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) dead_more: bool,
+    pub dead_more: bool,
     /// Retained rows that every sink has received or skipped, which includes discarded ones. An
     /// estimate, or `None` if a count was truncated.
     #[serde(rename = "deliveredOrSkipped")]
-    pub(crate) finished: Option<u64>,
+    pub finished: Option<u64>,
     /// The instances that serve the outbox, for any sink.
-    pub(crate) instances: usize,
-    pub(crate) alive: usize,
+    pub instances: usize,
+    pub alive: usize,
     /// Whether no instance is listed and a group has a format that this version cannot parse.
     #[serde(skip)]
-    pub(crate) is_incompatible: bool,
+    pub is_incompatible: bool,
     /// Sorted by sink and instance, unowned lanes last. Instances with different labels can share
     /// lanes.
     owners: Vec<LaneOwner>,
@@ -165,7 +167,7 @@ pub(crate) struct LaneOwner {
 /// # Errors
 ///
 /// Fails if the registry or the groups cannot be read. An unreadable outbox is an observation.
-pub(crate) async fn load_status(
+pub async fn load_status(
     operator: Operator<'_>,
     max_count: Option<u64>,
 ) -> Result<(Vec<OutboxBacklog>, Observations, RegistrySnapshot)> {
@@ -243,7 +245,7 @@ async fn load_backlog(
     Ok((backlog, unreadable))
 }
 
-pub(crate) fn unreadable_probe(
+pub fn unreadable_probe(
     database: &DatabaseRef,
     name: OutboxName,
     report: UnreadableReport,
@@ -256,7 +258,7 @@ pub(crate) fn unreadable_probe(
 }
 
 /// Counts the rows of each outbox and sink, except in the outboxes that are known to be `idle`.
-pub(crate) async fn observe(
+pub async fn observe(
     database: &DatabaseRef,
     outboxes: &[OutboxHandle],
     membership: MembershipSnapshot,
@@ -425,7 +427,7 @@ async fn without_orphans(
 }
 
 impl OutboxBacklog {
-    pub(crate) fn format_oldest(&self) -> Option<String> {
+    pub fn format_oldest(&self) -> Option<String> {
         self.oldest_seconds.map(|age| match age {
             0.. => format_secs(age),
             _ => format!("due in {}", format_secs(-age)),
@@ -481,17 +483,17 @@ impl OutboxBacklog {
 }
 
 /// A [`LaneOwner`] summed over all outboxes.
-pub(crate) struct InstanceStatus {
-    pub(crate) sink: String,
-    pub(crate) name: Option<String>,
-    pub(crate) alive: bool,
+pub struct InstanceStatus {
+    pub sink: String,
+    pub name: Option<String>,
+    pub alive: bool,
     /// The minimum and maximum lanes per outbox, which differ if their configurations do.
     lanes: (usize, usize),
-    pub(crate) backlog: u64,
+    pub backlog: u64,
 }
 
 impl InstanceStatus {
-    pub(crate) fn format_lanes(&self) -> String {
+    pub fn format_lanes(&self) -> String {
         match self.lanes {
             (min, max) if min == max => max.to_string(),
             (min, max) => format!("{min} to {max}"),
@@ -500,7 +502,7 @@ impl InstanceStatus {
 }
 
 /// Returns the lane owners sorted by sink and name, with each sink's unowned lanes last.
-pub(crate) fn instance_statuses(outboxes: &[OutboxBacklog]) -> Vec<InstanceStatus> {
+pub fn instance_statuses(outboxes: &[OutboxBacklog]) -> Vec<InstanceStatus> {
     let mut instances = BTreeMap::new();
     for outbox in outboxes {
         for owner in &outbox.owners {

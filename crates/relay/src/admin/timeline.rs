@@ -3,23 +3,29 @@
 use std::time::SystemTime;
 
 use serde::Serialize;
+use toa_outbox_core::model::{row::Row, transition::history::HistoryEntry};
 
 use super::Date;
-use crate::model::{row::Row, transition::history::HistoryEntry};
 
-pub use crate::model::transition::history::TimelineKind;
+pub use toa_outbox_core::model::transition::history::TimelineKind;
 
 /// One step of a [`Delivery`](super::Delivery), or several repeats of it.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TimelineEntry {
-    pub(crate) kind: TimelineKind,
-    pub(crate) at: Option<Date>,
-    pub(crate) last_at: Option<Date>,
-    pub(crate) count: u32,
-    pub(crate) error: Option<String>,
+    #[doc(hidden)]
+    pub kind: TimelineKind,
+    #[doc(hidden)]
+    pub at: Option<Date>,
+    #[doc(hidden)]
+    pub last_at: Option<Date>,
+    #[doc(hidden)]
+    pub count: u32,
+    #[doc(hidden)]
+    pub error: Option<String>,
     #[serde(rename = "approximate")]
-    pub(crate) is_approximate: bool,
+    #[doc(hidden)]
+    pub is_approximate: bool,
 }
 
 impl TimelineEntry {

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use super::{DELIVERY_GOES_ON, RESUMES, Report, error, sink::reported, warning};
-use crate::{
+use toa_outbox_core::{
     model::{
         failure::Reason,
         issue::{Issue, IssueKind, Severity},
@@ -13,41 +12,43 @@ use crate::{
     util::clock::format_secs,
 };
 
+use super::{DELIVERY_GOES_ON, RESUMES, Report, error, sink::reported, warning};
+
 const WAIT: &str = "wait; if it lasts, read the log";
 
 #[derive(Clone, Default)]
-pub(crate) struct Instance {
+pub struct Instance {
     /// The product's name, such as `mongodb`.
-    pub(crate) database: &'static str,
+    pub database: &'static str,
     /// For how long pings have failed, and the latest cause.
-    pub(crate) outage: Option<(Duration, String)>,
-    pub(crate) sinks: Vec<LocalSink>,
+    pub outage: Option<(Duration, String)>,
+    pub sinks: Vec<LocalSink>,
     /// Whether it was opened to relay an outbox, but has no sink configured.
-    pub(crate) lacks_sink: bool,
+    pub lacks_sink: bool,
     /// Whether every instance keeps rows for the sinks.
-    pub(crate) is_active: bool,
+    pub is_active: bool,
     /// Whether it has held all of its leases at some point. A later loss is in `failures`.
-    pub(crate) has_leased: bool,
+    pub has_leased: bool,
     /// The most lanes that it owns in any outbox, or `None` if it has attached none.
-    pub(crate) lanes: Option<usize>,
-    pub(crate) attached: usize,
-    pub(crate) attach_errors: Vec<String>,
+    pub lanes: Option<usize>,
+    pub attached: usize,
+    pub attach_errors: Vec<String>,
     /// Why each operation that is failing or stalled does not succeed.
-    pub(crate) failures: Vec<String>,
+    pub failures: Vec<String>,
     /// The same for the operations that delivery does not depend on.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// The issues that only the rows show, as of the last time that it counted them.
-    pub(crate) row_issues: Vec<Issue>,
-    pub(crate) is_draining: bool,
+    pub row_issues: Vec<Issue>,
+    pub is_draining: bool,
     /// Whether one of its own tasks has died.
-    pub(crate) has_crashed: bool,
+    pub has_crashed: bool,
 }
 
 #[derive(Clone)]
-pub(crate) struct LocalSink {
+pub struct LocalSink {
     pub(crate) name: String,
-    pub(crate) is_connected: bool,
-    pub(crate) problems: Vec<(IssueScope, Reason)>,
+    pub is_connected: bool,
+    pub problems: Vec<(IssueScope, Reason)>,
 }
 
 impl Instance {
@@ -131,7 +132,7 @@ impl Instance {
 
 /// Creates the issue of a service that has no sink. It is an error, so that a deploy that has lost
 /// its broker's URL does not replace the instances that deliver.
-pub(crate) fn missing_sink() -> Issue {
+pub fn missing_sink() -> Issue {
     error(
         IssueKind::NoSink,
         "relay",

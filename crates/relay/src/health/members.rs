@@ -6,13 +6,14 @@
 
 use std::time::Duration;
 
-use super::{Observations, Report, error, outbox::ObservedOutbox, warning};
-use crate::{
+use toa_outbox_core::{
     lease::group::snapshot::Group,
     model::issue::{Issue, IssueKind, Severity},
     store::check::CommitStall,
     util::text::plural,
 };
+
+use super::{Observations, Report, error, outbox::ObservedOutbox, warning};
 
 /// How much longer than one lease a start or a rebalance may take. Covers the drain of sends.
 const REBALANCE_GRACE: Duration = Duration::from_secs(20);

@@ -7,26 +7,27 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    Observations, Report, START_RELAY, error,
-    sink::{LAG_AGE, unregistered_dead_letters},
-    warning,
-};
-use crate::{
+use toa_outbox_core::{
     model::{
         issue::{Issue, IssueKind, Severity},
         route::RouteId,
     },
-    registry::moved::Move,
     routing::outbox_name::OutboxName,
     store::Hazard,
     telemetry::command::CliCommand,
     util::clock::format_secs,
 };
+
+use super::{
+    Observations, Report, START_RELAY, error,
+    sink::{LAG_AGE, unregistered_dead_letters},
+    warning,
+};
+use crate::registry::moved::Move;
 pub(crate) use observer::{Observation, OutboxObserver};
 
 #[derive(Default)]
-pub(crate) struct ObservedOutbox {
+pub struct ObservedOutbox {
     pub(crate) name: OutboxName,
     /// Whether the service that writes it also relays it.
     pub(crate) is_embedded: bool,
@@ -34,7 +35,7 @@ pub(crate) struct ObservedOutbox {
     pub(crate) newer_format: Option<String>,
     /// Set if it waits to be accepted as a restore or a copy.
     pub(crate) moved: Option<Move>,
-    /// Whether it is known to be [idle](crate::store::backlog::Backlog::idle_backlog).
+    /// Whether it is known to be [idle](toa_outbox_core::store::backlog::Backlog::idle_backlog).
     pub(crate) is_idle: bool,
     pub(crate) unpublished: u64,
     /// How long the oldest of them has been due.
@@ -42,18 +43,18 @@ pub(crate) struct ObservedOutbox {
     /// Whether any row may be scheduled for later. Relays do not look for them.
     pub(crate) has_scheduled: bool,
     /// Why the rows could not be counted. The counts of the outbox and its sinks are then zero.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
     /// The routes in the local configuration that are neither registered nor served.
     pub(crate) unregistered_routes: Vec<RouteId>,
     /// The routes of default entity labels, if there are rows and the sampled ones are all named.
-    pub(crate) unused_labels: Vec<RouteId>,
+    pub unused_labels: Vec<RouteId>,
     /// See [`OutboxCounts::unregistered_dead`](super::sink::OutboxCounts::unregistered_dead).
     pub(crate) unregistered_dead: BTreeMap<String, u64>,
     /// Whether it had finished rows before it had a manifest, and no retention was chosen since.
     pub(crate) is_unadopted: bool,
     /// The tables that have lost the trigger that copies their inserts to it.
     pub(crate) detached_sources: Vec<String>,
-    pub(crate) hazards: Vec<Hazard>,
+    pub hazards: Vec<Hazard>,
 }
 
 /// Adds to `report` the issues that concern an outbox as a whole, rather than one of its sinks.

@@ -2,14 +2,12 @@
 //!
 //! A *probe* is the result of one such check, such as connecting to a broker.
 
-use super::{Report, error, sink::toa_conflict, warning};
-use crate::{
+use toa_outbox_core::{
     error::Error,
     model::{
         issue::{Issue, IssueKind, Severity},
         route::RouteId,
     },
-    registry::discovery::Exclusion,
     routing::outbox_name::OutboxName,
     settings::keys::BACKLOG_LIMIT_HINT,
     sink::findings::{Finding, NodeState, NodeStatus},
@@ -24,9 +22,12 @@ use crate::{
     },
 };
 
+use super::{Report, error, sink::toa_conflict, warning};
+use crate::registry::discovery::Exclusion;
+
 const WAITING: &str = "until then, its rows are not delivered from here";
 
-pub(crate) enum Probe {
+pub enum Probe {
     /// `kind` is the product's name.
     Server {
         kind: &'static str,
@@ -73,38 +74,38 @@ pub(crate) enum Probe {
 }
 
 /// A step of the relay's startup that fails.
-pub(crate) struct StartupFailure {
-    pub(crate) kind: IssueKind,
-    pub(crate) outbox: Option<String>,
-    pub(crate) cause: String,
+pub struct StartupFailure {
+    pub kind: IssueKind,
+    pub outbox: Option<String>,
+    pub cause: String,
 }
 
 /// The schema and the rows of one outbox.
-pub(crate) struct OutboxProbe {
-    pub(crate) name: OutboxName,
-    pub(crate) wording: Wording,
+pub struct OutboxProbe {
+    pub name: OutboxName,
+    pub wording: Wording,
     /// A sink with commit or audit order, if the database is a sharded cluster.
-    pub(crate) ordered_across_shards: Option<String>,
+    pub ordered_across_shards: Option<String>,
     /// The configured sinks that have no cursor, or `None` unless Toa manages the outbox.
-    pub(crate) toa_conflicts: Option<Vec<String>>,
-    pub(crate) drift: Vec<Drift>,
+    pub toa_conflicts: Option<Vec<String>>,
+    pub drift: Vec<Drift>,
     /// Whether the outbox has a hazard, which its own rules report.
-    pub(crate) is_at_risk: bool,
-    pub(crate) writers: Option<Writers>,
+    pub is_at_risk: bool,
+    pub writers: Option<Writers>,
     /// The id of a row that is due later, although it is not scheduled.
-    pub(crate) postdated: Option<String>,
-    pub(crate) unreadable: Option<UnreadableProbe>,
+    pub postdated: Option<String>,
+    pub unreadable: Option<UnreadableProbe>,
     /// The routes that rows list but nothing knows, each with its number of rows.
-    pub(crate) unknown_routes: Vec<(RouteId, u64)>,
+    pub unknown_routes: Vec<(RouteId, u64)>,
     /// Why the inspection ended early.
-    pub(crate) error: Option<Error>,
+    pub error: Option<Error>,
 }
 
 /// The undeliverable rows that a scan of one outbox has found.
-pub(crate) struct UnreadableProbe {
+pub struct UnreadableProbe {
     pub(crate) name: OutboxName,
     pub(crate) wording: Wording,
-    pub(crate) report: UnreadableReport,
+    pub report: UnreadableReport,
 }
 
 impl Probe {

@@ -7,8 +7,7 @@ mod waiting;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{DELIVERY_GOES_ON, Observations, RESUMES, Report, START_RELAY, warning};
-use crate::{
+use toa_outbox_core::{
     model::{
         failure::Fault,
         issue::{Issue, IssueKind, Severity, SinkState},
@@ -18,7 +17,6 @@ use crate::{
         sink::IssueScope,
         transition::SkipCause,
     },
-    registry::ReportedIssue,
     routing::outbox_name::OutboxName,
     settings::keys::labels_var,
     sink::DEFAULT_SINK,
@@ -29,12 +27,16 @@ use crate::{
         text::{at_least, counted, plural},
     },
 };
+
+use super::{DELIVERY_GOES_ON, Observations, RESUMES, Report, START_RELAY, warning};
+use crate::registry::ReportedIssue;
 pub(crate) use selection::Unselected;
-pub(crate) use status::{MAX_COUNT, OutboxCounts, SinkStatus, ToaRows, is_truncated};
+pub use status::{MAX_COUNT, SinkStatus, is_truncated};
+pub(crate) use status::{OutboxCounts, ToaRows};
 
 /// A sink lags once its oldest row has been due for longer. Well above the default gap, for which
 /// a row may wait in normal operation.
-pub(crate) const LAG_AGE: Duration = Duration::from_secs(60);
+pub const LAG_AGE: Duration = Duration::from_secs(60);
 
 /// Rows that no instance serves are an error once the oldest has been due for this long.
 const ORPHAN_ERROR_AGE: Duration = Duration::from_hours(24);
@@ -450,19 +452,19 @@ fn list_events(labels: &[&String]) -> String {
 }
 
 /// A sink that the local configuration or the registry knows.
-pub(crate) struct ConfiguredSink {
-    pub(crate) name: String,
-    pub(crate) is_registered: bool,
-    pub(crate) paused: Option<Pause>,
-    pub(crate) patterns: Vec<Pattern>,
+pub struct ConfiguredSink {
+    pub name: String,
+    pub is_registered: bool,
+    pub paused: Option<Pause>,
+    pub patterns: Vec<Pattern>,
 }
 
 /// One of a sink's `events`, compared with all outboxes.
-pub(crate) struct Pattern {
-    pub(crate) text: String,
-    pub(crate) has_match: bool,
+pub struct Pattern {
+    pub text: String,
+    pub has_match: bool,
     /// What the pattern may be a misspelling of.
-    pub(crate) suggestion: Option<String>,
+    pub suggestion: Option<String>,
 }
 
 impl ConfiguredSink {

@@ -2,14 +2,14 @@ use super::{
     sink::{Pattern, status::Scope},
     *,
 };
-use crate::{
+use crate::registry::ReportedIssue;
+use toa_outbox_core::{
     model::{
         issue::SinkState::*,
         pause::Pause,
         row::Date,
         sink::{IssueScope, Order},
     },
-    registry::ReportedIssue,
     routing::outbox_name::OutboxNames,
     store::backlog::OldestRow,
 };

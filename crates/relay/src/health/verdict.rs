@@ -2,21 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use super::Report;
-use crate::{
+use toa_outbox_core::{
     model::issue::{IssueKind, Severity, SinkState},
     util::text::counted,
 };
 
+use super::Report;
+
 /// Whether events are being delivered and, if not, what is worst.
-pub(crate) struct Verdict {
+pub struct Verdict {
     /// `None` if nothing needs attention. An error if a sink is down, too.
-    pub(crate) severity: Option<Severity>,
-    pub(crate) text: String,
+    pub severity: Option<Severity>,
+    pub text: String,
 }
 
 impl Report {
-    pub(crate) fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> Verdict {
         let worst = self.issues.iter().map(|issue| issue.urgency().0).max();
         let severity = worst.filter(|&severity| severity > Severity::Note);
 
@@ -36,7 +37,7 @@ impl Report {
     }
 
     /// Returns the state of each sink in the outbox where it is worst.
-    pub(crate) fn sink_states(&self) -> BTreeMap<&str, SinkState> {
+    pub fn sink_states(&self) -> BTreeMap<&str, SinkState> {
         let mut states: BTreeMap<_, _> = self
             .unbound
             .iter()

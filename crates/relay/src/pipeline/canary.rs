@@ -5,8 +5,7 @@
 //! It sends the message, records the outcome in the row like any other, and then reports it. The
 //! sink stays paused throughout, until the command has seen a delivery.
 
-use super::{dispatcher::Dispatcher, driver::Driver};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         pause::{CanaryId, CanaryMessage},
@@ -16,6 +15,8 @@ use crate::{
     store::sanitize_error,
     telemetry::log::Escaped,
 };
+
+use super::{dispatcher::Dispatcher, driver::Driver};
 
 /// The right to [send](Driver::acquire_canary) one message to a paused sink.
 pub(crate) struct Canary<'a> {

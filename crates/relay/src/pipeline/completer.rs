@@ -22,12 +22,27 @@
 //! - A *chain* is the rows that a key or an ordered sink has in flight. Their completions have equal
 //!   `ack`s, and none is written before an earlier one.
 
+#![expect(clippy::disallowed_types, reason = "this module records outcomes")]
+
 mod rejected;
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use hashbrown::HashMap;
+use toa_outbox_core::{
+    error::Result,
+    model::{
+        event::EventKind,
+        route::RouteId,
+        row::RowRef,
+        transition::{DeliveryUpdate, RegisteredRoutes, Transition, UpdateGroup},
+    },
+    operations::Operation,
+    routing::routes::{RouteSet, Routes, matches_name},
+    store::StoreRef,
+    util::{backoff::retry_delays, clock::sleep_until_opt},
+};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -40,20 +55,7 @@ use super::{
     pump_timer::PumpTimer,
     worker::SinkHandle,
 };
-use crate::{
-    error::Result,
-    model::{
-        event::EventKind,
-        route::RouteId,
-        row::RowRef,
-        transition::{Transition, UpdateGroup},
-    },
-    operations::Operation,
-    registry::cache::RegistryCache,
-    routing::routes::{RouteSet, Routes, matches_name},
-    store::{DeliveryUpdate, RegisteredRoutes, StoreRef},
-    util::{backoff::retry_delays, clock::sleep_until_opt},
-};
+use crate::registry::cache::RegistryCache;
 use rejected::{Rejected, RejectedQueue};
 
 pub(crate) use rejected::Rejections;
@@ -684,7 +686,7 @@ pub(crate) async fn route_rows(
 
 #[cfg(test)]
 mod batch_tests;
-#[cfg(all(test, feature = "mongodb"))]
+#[cfg(test)]
 mod property_tests;
-#[cfg(all(test, feature = "mongodb"))]
+#[cfg(test)]
 mod tests;

@@ -6,15 +6,14 @@ use std::{
     time::Duration,
 };
 
+use toa_outbox_core::{
+    model::{raw_event::RawEvent, row::RowRef, transition::DeliveryUpdate},
+    routing::routes::RouteSet,
+    util::lock::lock,
+};
 use tokio::sync::oneshot;
 
 use super::in_flight::Attempts;
-use crate::{
-    model::{raw_event::RawEvent, row::RowRef},
-    routing::routes::RouteSet,
-    store::DeliveryUpdate,
-    util::lock::lock,
-};
 
 /// The part of an event that determines which routes match it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -334,7 +333,7 @@ impl RowOutcome {
 #[cfg(test)]
 pub(super) mod tests {
     use super::{DeliveryUpdate::Delivered, *};
-    use crate::{RowId, store::Attempt};
+    use toa_outbox_core::model::{row::RowId, transition::Attempt};
 
     /// Returns a completion of the row `id`, with the outcome of each route.
     pub(crate) fn completion(id: &str, updates: &[(usize, DeliveryUpdate)]) -> Completion {

@@ -22,6 +22,23 @@ use std::{
 };
 
 use futures::{FutureExt, future::select_all};
+use toa_outbox_core::{
+    error::Result,
+    lease::{Lease, Ownership, leased_routes},
+    model::{
+        raw_event::RawEvent,
+        row::{Row, RowRef, now_millis},
+        sink::{IssueScope, Order},
+    },
+    operations::{Operation, Operations},
+    routing::routes::{RouteSet, Routes},
+    store::{Fetched, Malformed, RemainingRoutes, StoreRef},
+    telemetry::{command::CliCommand, log::LogThrottle},
+    util::{
+        clock::{BootInstant, LeaseDeadline},
+        lock::lock,
+    },
+};
 
 use super::{
     completer::route_rows,
@@ -35,26 +52,9 @@ use super::{
     stream_progress::StreamProgress,
     worker::{JobBuilder, SinkHandle, Worker},
 };
-use crate::{
-    error::Result,
-    lease::{Lease, Ownership, leased_routes},
-    model::{
-        raw_event::RawEvent,
-        row::{Row, RowRef, now_millis},
-        sink::{IssueScope, Order},
-    },
-    operations::{Operation, Operations},
-    registry::{
-        RegistrySnapshot,
-        cache::{RegistryCache, omit_window},
-    },
-    routing::routes::{RouteSet, Routes},
-    store::{Fetched, Malformed, RemainingRoutes, StoreRef},
-    telemetry::{command::CliCommand, log::LogThrottle},
-    util::{
-        clock::{BootInstant, LeaseDeadline},
-        lock::lock,
-    },
+use crate::registry::{
+    RegistrySnapshot,
+    cache::{RegistryCache, omit_window},
 };
 
 pub(crate) use set::Dispatchers;
@@ -62,16 +62,16 @@ pub(crate) use set::Dispatchers;
 /// How often to recheck which sinks are available while waiting for capacity.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) struct Dispatcher {
-    pub(crate) store: StoreRef,
-    pub(crate) routes: Arc<Routes>,
-    pub(crate) lanes: Ownership,
+pub struct Dispatcher {
+    pub store: StoreRef,
+    pub routes: Arc<Routes>,
+    pub lanes: Ownership,
     pub(crate) registry: Arc<RegistryCache>,
-    pub(crate) in_flight: Arc<InFlight>,
+    pub in_flight: Arc<InFlight>,
     /// Either all sinks without a cursor, or all sinks with one (for their retries). Never a mix.
     pub(crate) sinks: Vec<Arc<SinkHandle>>,
     pub(crate) interval: Duration,
-    pub(crate) timer: Arc<PumpTimer>,
+    pub timer: Arc<PumpTimer>,
     pub(crate) progress: Arc<StreamProgress>,
     pub(crate) log_throttle: std::sync::Mutex<LogThrottle>,
 }
@@ -182,7 +182,7 @@ impl Dispatcher {
     /// Starts delivering a row that this process has just committed, without waiting.
     ///
     /// If a sink cannot accept the row now, the pump picks it up at its `pending` time.
-    pub(crate) fn publish(&self, row: &Arc<Row>) {
+    pub fn publish(&self, row: &Arc<Row>) {
         let leases = self.leases(row);
         if !leases.is_empty() && self.in_flight.has_capacity() {
             let candidate = self.candidate(row.clone(), RemainingRoutes::All, leases);
@@ -601,7 +601,7 @@ impl Dispatcher {
     /// Returns `true` if a sink of this process can accept `event` right after its commit.
     ///
     /// Otherwise the row should be due immediately, so that the pump does not wait for the gap.
-    pub(crate) fn can_deliver(&self, event: &RawEvent) -> bool {
+    pub fn can_deliver(&self, event: &RawEvent) -> bool {
         let routes = self
             .routes
             .candidates(event)
@@ -611,7 +611,7 @@ impl Dispatcher {
 
     /// Returns `false` if this outbox is known to have no sink, not even an abandoned one, so that
     /// a new row would stay unpublished forever.
-    pub(crate) fn has_consumers(&self) -> bool {
+    pub fn has_consumers(&self) -> bool {
         if !self.routes.list.is_empty() {
             return true;
         }

@@ -3,7 +3,7 @@
 //! A caller offers the messages it wants to send next and gets a [`BatchSlot`] for a prefix of them,
 //! once the pause state, circuit breaker, concurrency limit and rate limit allow it. The
 //! [worker](super::worker) does so for unordered rows, and each
-//! [ordered stream](crate::relay::source::commit_order) for its own.
+//! [ordered stream](crate::source::commit_order) for its own.
 //!
 //! The driver holds no messages. It bisects a failed batch by lowering the partition's batch size
 //! and telling the caller to offer the messages again.
@@ -28,8 +28,8 @@ mod partition;
 mod partitions;
 mod pausing;
 mod send;
-#[cfg(all(feature = "cli", feature = "opentelemetry"))]
-mod spans;
+#[cfg(feature = "opentelemetry")]
+pub mod spans;
 mod suspects;
 mod unroutable;
 
@@ -38,13 +38,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    sync::{Notify, watch},
-    time::Instant,
-};
-
-use super::{limit::max_rows, stats::StatsCollector};
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     model::{
         failure::{Reason, Streak},
@@ -67,6 +61,12 @@ use crate::{
         lock::lock,
     },
 };
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
+
+use super::{limit::max_rows, stats::StatsCollector};
 use acquire::Calls;
 use consumers::Consumers;
 use outage::LastOutage;
@@ -93,10 +93,10 @@ const PAUSED_AFTER_OUTAGE: &str = "the backlog needs operator approval after an 
 const PAUSED_AFTER_CANARY: &str =
     "canary delivered after an outage; the remaining backlog needs operator approval";
 
-pub(crate) struct Driver {
+pub struct Driver {
     name: Arc<str>,
     sink: Arc<dyn DynSink>,
-    pub(crate) limits: Limits,
+    pub limits: Limits,
     timeout: Duration,
     /// The most that is in flight to a named partition, which leaves permits for the others. The
     /// last run may exceed it, and so may the only message.
@@ -147,14 +147,11 @@ impl Driver {
         settings: &Settings,
         stats: StatsCollector,
     ) -> Self {
-        let limits = sink.limits();
+        let mut limits = sink.limits();
         let max_bytes = options.rate_limit.map(|limit| limit.max_bytes());
-        let limits = Limits {
-            batch_size: limits.batch_size.max(1),
-            batch_bytes: limits.batch_bytes.min(max_bytes.unwrap_or(usize::MAX)),
-            concurrency: limits.concurrency.max(1),
-            ..limits
-        };
+        limits.batch_size = limits.batch_size.max(1);
+        limits.batch_bytes = limits.batch_bytes.min(max_bytes.unwrap_or(usize::MAX));
+        limits.concurrency = limits.concurrency.max(1);
         let timeout = limits.timeout.unwrap_or(settings.sink_timeout);
 
         let state = State {
@@ -475,7 +472,7 @@ impl Driver {
     }
 
     /// Makes the sink read its credential files again.
-    pub(crate) fn reload(&self) {
+    pub fn reload(&self) {
         if let Err(error) = self.sink.reload() {
             tracing::error!(sink = self.name(), %error, "reloading credential files failed");
         }

@@ -20,17 +20,15 @@ use std::{
 };
 
 use hashbrown::HashMap;
-use tokio::{sync::Notify, time::Instant};
-
-use crate::{
+use toa_outbox_core::{
     model::{
         row::{Row, RowRef},
-        transition::PendingDelivery,
+        transition::{Attempt, PendingDelivery},
     },
     routing::routes::RouteSet,
-    store::Attempt,
     util::lock::lock,
 };
+use tokio::{sync::Notify, time::Instant};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Attempts {
@@ -100,7 +98,7 @@ impl Attempts {
     }
 }
 
-pub(crate) struct InFlight {
+pub struct InFlight {
     state: Mutex<State>,
     capacity: usize,
     changed: Notify,
@@ -198,7 +196,7 @@ impl InFlight {
 
     /// Blocks claims on a row while its transaction is open. Returns `None` if the row is already
     /// tracked.
-    pub(crate) fn hold(self: &Arc<Self>, row: &Row) -> Option<HoldGuard> {
+    pub fn hold(self: &Arc<Self>, row: &Row) -> Option<HoldGuard> {
         let id = row.to_ref();
         let mut state = lock(&self.state);
         if state.rows.contains_key(&id) {
@@ -576,7 +574,7 @@ impl State {
     }
 }
 
-pub(crate) struct HoldGuard {
+pub struct HoldGuard {
     in_flight: Arc<InFlight>,
     id: RowRef,
 }

@@ -9,12 +9,11 @@ use std::{
     time::Duration,
 };
 
+use toa_outbox_core::{settings::Settings, sink::Limits, util::lock::lock};
 use tokio::{
     sync::{Mutex as AsyncMutex, MutexGuard as AsyncMutexGuard, Notify},
     time::Instant,
 };
-
-use crate::{settings::Settings, sink::Limits, util::lock::lock};
 
 /// The range of the default row limit.
 const DEFAULT_ROWS: RangeInclusive<usize> = 1000..=4000;
@@ -272,11 +271,9 @@ mod tests {
     use super::*;
 
     fn limit(max_in_flight: u32, max_in_flight_bytes: u64) -> InFlightLimit {
-        let settings = Settings {
-            max_in_flight: Some(max_in_flight),
-            max_in_flight_bytes,
-            ..Settings::default()
-        };
+        let mut settings = Settings::default();
+        settings.max_in_flight = Some(max_in_flight);
+        settings.max_in_flight_bytes = max_in_flight_bytes;
         InFlightLimit::new(&settings, &Limits::default())
     }
 

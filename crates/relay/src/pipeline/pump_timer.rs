@@ -15,14 +15,14 @@ const MIN_DELAY_PER_OUTBOX: Duration = Duration::from_millis(10);
 
 /// Wakes an outbox's pumps before their next interval.
 #[derive(Default)]
-pub(crate) struct PumpTimer {
+pub struct PumpTimer {
     pub(crate) wakeups: watch::Sender<()>,
     /// The earliest scheduled wakeup.
     pub(crate) scheduled: watch::Sender<Option<Instant>>,
     /// Enables the fast polls of the pump for new rows.
     pub(crate) polling: watch::Sender<Option<PollRange>>,
     /// Brings the next fast poll forward, if they are enabled.
-    pub(crate) new_rows: Notify,
+    pub new_rows: Notify,
     pub(crate) activity: watch::Sender<Activity>,
     /// The lanes whose inserts into this outbox the latest change stream reports.
     pub(crate) streamed_lanes: Mutex<Vec<u8>>,
@@ -47,7 +47,7 @@ impl Activity {
 
 impl PumpTimer {
     /// Wakes every pump now. Calls coalesce.
-    pub(crate) fn wake(&self) {
+    pub fn wake(&self) {
         self.wakeups.send_replace(());
         self.end_rest();
     }

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use toa_outbox_core::{lease::Lease, model::row::Row};
+
 use super::{
     completion::{Ack, Completion, EventKey},
     in_flight::Attempts,
 };
-use crate::{lease::Lease, model::row::Row};
 
 pub(crate) struct Sendable {
     pub(crate) row: Arc<Row>,

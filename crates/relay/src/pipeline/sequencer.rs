@@ -12,10 +12,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::Notify, time::Instant};
-
-use super::{in_flight::Attempts, sendable::Sendable};
-use crate::{
+use toa_outbox_core::{
     lease::Lease,
     model::{
         entity_fields::EntityFields,
@@ -27,6 +24,9 @@ use crate::{
     store::RemainingRoutes,
     util::{clock::sleep_until_opt, lock::lock},
 };
+use tokio::{sync::Notify, time::Instant};
+
+use super::{in_flight::Attempts, sendable::Sendable};
 use keys::{Keys, Loaded};
 
 /// The size of the queued rows at which lookups stop. A sink's outboxes split it evenly, but each

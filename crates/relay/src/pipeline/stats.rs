@@ -14,10 +14,7 @@ use futures::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         row::now_millis,
@@ -30,6 +27,8 @@ use crate::{
     store::DatabaseRef,
     util::{clock::millis, lock::lock, task::spawn},
 };
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -47,7 +46,7 @@ struct Bucket {
 
 /// The counters of one instance, limited to the minutes that the console shows. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct StatsCollector(Arc<Mutex<BTreeMap<Key, Bucket>>>);
+pub struct StatsCollector(Arc<Mutex<BTreeMap<Key, Bucket>>>);
 
 impl StatsCollector {
     /// Counts a batch that was sent. `outcomes` is empty if the batch failed as a whole.
@@ -113,7 +112,7 @@ fn lag_millis(message: &Message, now: i64) -> i64 {
 }
 
 /// Writes the counters of a [`StatsCollector`] to the database.
-pub(crate) struct StatsWriter {
+pub struct StatsWriter {
     collector: StatsCollector,
     database: DatabaseRef,
     /// Distinguishes the documents of this writer, so that it is the only one to update them.
@@ -122,11 +121,7 @@ pub(crate) struct StatsWriter {
 }
 
 impl StatsWriter {
-    pub(crate) fn new(
-        database: &DatabaseRef,
-        collector: StatsCollector,
-        operations: &Operations,
-    ) -> Self {
+    pub fn new(database: &DatabaseRef, collector: StatsCollector, operations: &Operations) -> Self {
         Self {
             collector,
             database: database.clone(),
@@ -149,7 +144,7 @@ impl StatsWriter {
     }
 
     /// Runs the writer without a supervisor.
-    pub(crate) fn detach(self) -> DetachedStatsWriter {
+    pub fn detach(self) -> DetachedStatsWriter {
         let stop = CancellationToken::new();
         let task = spawn(self.run(stop.clone()));
         DetachedStatsWriter {
@@ -184,14 +179,14 @@ impl StatsWriter {
 }
 
 /// Handle to a writer's task. Dropping it starts the final write in the background.
-pub(crate) struct DetachedStatsWriter {
+pub struct DetachedStatsWriter {
     stop: CancellationToken,
     finished: Shared<BoxFuture<'static, ()>>,
 }
 
 impl DetachedStatsWriter {
     /// Stops the writer and waits for its final write. Idempotent and cancel safe.
-    pub(crate) async fn shutdown(&self) {
+    pub async fn shutdown(&self) {
         self.stop.cancel();
         self.finished.clone().await;
     }

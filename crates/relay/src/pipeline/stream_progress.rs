@@ -3,9 +3,8 @@
 use std::{sync::Mutex, time::Duration};
 
 use bson::Timestamp;
+use toa_outbox_core::{model::row::Date, util::lock::lock};
 use tokio::time::Instant;
-
-use crate::{model::row::Date, util::lock::lock};
 
 /// The listener counts as caught up while its lag is below this.
 pub(crate) const LAG_THRESHOLD: Duration = Duration::from_secs(1);

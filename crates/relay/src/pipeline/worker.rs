@@ -20,16 +20,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use tokio::{
-    sync::mpsc,
-    task::{JoinSet, yield_now},
-    time::Instant,
-};
-use tokio_util::sync::{CancellationToken, DropGuard};
-
-use super::{driver::Driver, limit::InFlightLimit, sequencer::Sequencer, stats::StatsCollector};
-use crate::{
-    health::instance::LocalSink,
+use toa_outbox_core::{
     model::{
         failure::Reason,
         sink::{IssueScope, Order},
@@ -41,6 +32,15 @@ use crate::{
     telemetry::log::LogThrottle,
     util::{clock::sleep_until_opt, lock::lock},
 };
+use tokio::{
+    sync::mpsc,
+    task::{JoinSet, yield_now},
+    time::Instant,
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{driver::Driver, limit::InFlightLimit, sequencer::Sequencer, stats::StatsCollector};
+use crate::health::instance::LocalSink;
 use job::Job;
 use queues::Queues;
 
@@ -53,11 +53,11 @@ const RENDER_ROWS: usize = 500;
 /// How long a task renders rows before it lets others run. User code and expressions can be slow.
 pub(crate) const RENDER_SLICE: Duration = Duration::from_millis(50);
 
-pub(crate) struct Worker {
-    pub(crate) name: Arc<str>,
-    pub(crate) options: SinkOptions,
+pub struct Worker {
+    pub name: Arc<str>,
+    pub options: SinkOptions,
     pub(crate) renderer: Renderer,
-    pub(crate) driver: Driver,
+    pub driver: Driver,
     pub(crate) limit: InFlightLimit,
     jobs: mpsc::UnboundedSender<Job>,
     /// One per outbox if the sink has key order. They report its blocked keys.
@@ -68,16 +68,16 @@ pub(crate) struct Worker {
 }
 
 #[derive(Default)]
-pub(crate) struct Workers {
-    pub(crate) workers: Vec<Arc<Worker>>,
+pub struct Workers {
+    pub workers: Vec<Arc<Worker>>,
     pub(crate) tasks: JoinSet<()>,
     pub(crate) stop: CancellationToken,
-    pub(crate) stats: StatsCollector,
+    pub stats: StatsCollector,
 }
 
 impl Workers {
     /// Creates the worker of `sink`, and spawns its task.
-    pub(crate) fn add(
+    pub fn add(
         &mut self,
         name: &str,
         sink: Arc<dyn DynSink>,
@@ -113,7 +113,7 @@ impl Workers {
     }
 
     /// Runs the workers without a supervisor, until the returned guard is dropped.
-    pub(crate) fn detach(mut self) -> (Vec<Arc<Worker>>, DropGuard) {
+    pub fn detach(mut self) -> (Vec<Arc<Worker>>, DropGuard) {
         self.tasks.detach_all();
         (self.workers, self.stop.drop_guard())
     }
@@ -182,7 +182,7 @@ impl Worker {
     }
 
     /// Returns `true` if the worker's task accepts no more jobs.
-    pub(crate) fn has_stopped(&self) -> bool {
+    pub fn has_stopped(&self) -> bool {
         self.jobs.is_closed()
     }
 

@@ -5,13 +5,13 @@ pub(super) mod canary;
 use std::{collections::BTreeSet, time::Duration};
 
 use bson::doc;
+use toa_outbox_core::{error::Result, routing::routes::matches_name};
 
 use super::{RegistrationId, Registry, RegistrySnapshot, RouteId, get_datetime, pause_id};
-use crate::{error::Result, routing::routes::matches_name};
 
 impl RegistrySnapshot {
     /// Returns the names of the registered sinks, including those that match no outbox yet.
-    pub(crate) fn sink_names(&self) -> BTreeSet<&str> {
+    pub fn sink_names(&self) -> BTreeSet<&str> {
         let discovering = self.stored_in(None).filter(|sink| !sink.routes.is_empty());
         let in_effect = self.sinks().filter(|sink| !sink.is_removed());
         let names = discovering.map(|sink| sink.id.sink.as_str());
@@ -19,7 +19,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns the selectors that discovering instances have registered for `sink`.
-    pub(crate) fn selectors(&self, sink: &str) -> Vec<RouteId> {
+    pub fn selectors(&self, sink: &str) -> Vec<RouteId> {
         self.stored_sink(None, sink)
             .into_iter()
             .flat_map(|sink| &sink.routes)
@@ -42,7 +42,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns a copy of the snapshot as it would be if `id` did not store `routes`.
-    pub(crate) fn without(&self, id: &RegistrationId, routes: &[RouteId]) -> Self {
+    pub fn without(&self, id: &RegistrationId, routes: &[RouteId]) -> Self {
         let mut snapshot = self.clone();
         if let Some(sink) = snapshot.stored.get_mut(id) {
             sink.routes.retain(|entry| !routes.contains(&entry.route));

@@ -10,13 +10,12 @@
 //! - **Completions** that were prepared before the sink was registered. They would finish a new row
 //!   without the sink, so new rows are routed too, unless there is no other sink.
 
+#![expect(clippy::disallowed_types, reason = "a new sink is added to existing rows")]
+
 use bson::{Bson, doc};
 use futures::TryStreamExt;
-use tokio::time::sleep;
-
-use super::{Registry, cursors::SinkCursor};
-use crate::{
-    error::Result,
+use toa_outbox_core::{
+    error::{Result, StoreErrorKind},
     model::{row::RowRef, transition::Transition},
     routing::routes::Routes,
     store::{
@@ -26,13 +25,16 @@ use crate::{
     },
     util::backoff::retry_delays,
 };
+use tokio::time::sleep;
+
+use super::{Registry, cursors::SinkCursor};
 
 impl SinkCursor {
     /// Makes every existing row outstanding for the sink, so that retention cannot delete it, and
     /// ends the `snapshot` phase. Does nothing in other phases. Rows that are scheduled for later
     /// stay unrouted, and so do all new rows if it is the
     /// [only sink](super::RegistrySnapshot::is_only_sink).
-    pub(crate) async fn snapshot(&self, routes: &Routes) -> Result<()> {
+    pub async fn snapshot(&self, routes: &Routes) -> Result<()> {
         let registry = &self.registry;
         let outbox = self.store.outbox();
         if !registry.is_in_snapshot(outbox, &self.sink).await? {
@@ -83,7 +85,7 @@ impl SinkCursor {
             match self.rows.apply_in_snapshot(rows, &transition).await {
                 // Retry with a new registry snapshot. After a failover, the server's clock may find
                 // this one stale before we do, and the batch would pass for done.
-                Err(error) if error.is_transient() => {
+                Err(error) if error.store_kind() == Some(StoreErrorKind::TransactionAborted) => {
                     sleep(delays.next().unwrap_or_default()).await
                 }
                 Ok(Some(0)) if !snapshot.is_fresh() => {}
@@ -93,7 +95,7 @@ impl SinkCursor {
     }
 
     /// Ends the `snapshot` phase, if any. The backlog is then whatever is outstanding.
-    pub(crate) async fn end_snapshot(&self) -> Result<()> {
+    pub async fn end_snapshot(&self) -> Result<()> {
         let max_id = match self.log() {
             Some(log) => log.max_id(self.store.outbox()).await?,
             None => None,
@@ -152,21 +154,21 @@ impl Registry {
     }
 }
 
-#[cfg(all(test, feature = "mongodb"))]
+#[cfg(test)]
 mod tests {
     use bson::Document;
-
-    use super::*;
-    use crate::{
-        model::transition::REGISTRY_MAX_AGE,
-        registry::cursors::Start,
+    use toa_outbox_core::{
         routing::{
             component::Component,
             label::Label,
             selector::{Selector, build_routes},
         },
-        store::{StoreOptions, mongo::MongoDatabase},
+        store::StoreOptions,
     };
+    use toa_outbox_mongodb::MongoDatabase;
+
+    use super::*;
+    use crate::registry::{cursors::Start, snapshot::REGISTRY_MAX_AGE};
     use test_support::{shared_mongo, unique};
 
     const OUTBOX: &str = "pots_outbox";

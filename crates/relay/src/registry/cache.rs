@@ -2,12 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
+use toa_outbox_core::error::Result;
 use tokio::sync::{Mutex, watch};
 
-use crate::{
-    error::Result,
-    registry::{Registry, RegistrySnapshot},
-};
+use crate::registry::{Registry, RegistrySnapshot};
 
 /// Must stay well below the age at which a snapshot becomes stale.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(4);
@@ -18,8 +16,8 @@ const OMIT_MARGIN: Duration = Duration::from_secs(2);
 /// How long it takes until every instance has seen a change, whatever its interval.
 pub(crate) const MAX_NOTICE: Duration = MAX_REFRESH_INTERVAL.saturating_add(OMIT_MARGIN);
 
-pub(crate) struct RegistryCache {
-    pub(crate) registry: Registry,
+pub struct RegistryCache {
+    pub registry: Registry,
     snapshot: watch::Sender<Arc<RegistrySnapshot>>,
     load_lock: Mutex<()>,
     /// Returned once by `fresh_snapshot`, to simulate a process that froze after a registry read.
@@ -39,7 +37,7 @@ impl RegistryCache {
         }))
     }
 
-    pub(crate) fn snapshot(&self) -> Arc<RegistrySnapshot> {
+    pub fn snapshot(&self) -> Arc<RegistrySnapshot> {
         self.snapshot.borrow().clone()
     }
 
@@ -84,7 +82,7 @@ impl RegistryCache {
     }
 
     /// Reloads the snapshot. The result includes everything registered before this call.
-    pub(crate) async fn refresh(&self) -> Result<Arc<RegistrySnapshot>> {
+    pub async fn refresh(&self) -> Result<Arc<RegistrySnapshot>> {
         // Serialize loads, so that an older snapshot never replaces a newer one.
         let _guard = self.load_lock.lock().await;
         self.load().await

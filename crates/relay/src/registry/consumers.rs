@@ -15,12 +15,12 @@ use std::collections::BTreeSet;
 
 use bson::{Document, doc};
 use serde::Deserialize;
+use toa_outbox_core::error::Result;
 
 use super::{
     Registry,
     edit::{EditResult, set_optional},
 };
-use crate::error::Result;
 use overflow::Overflow;
 
 /// The most names in `consumed` and in `events`. Further ones go to `overflow`.
@@ -34,9 +34,9 @@ const EVENT: &str = "event";
 /// size limit.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub(crate) struct ConsumerHistory {
+pub struct ConsumerHistory {
     /// The partitions that have delivered a message.
-    pub(crate) consumed: BTreeSet<String>,
+    pub consumed: BTreeSet<String>,
     /// The full names of the events that a named partition has delivered.
     pub(crate) events: BTreeSet<String>,
     overflow: Overflow,

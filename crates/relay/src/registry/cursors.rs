@@ -32,11 +32,7 @@ mod watermarks;
 use std::{sync::Arc, time::Duration};
 
 use bson::{Bson, Document, Timestamp, doc};
-
-use super::{
-    Registry, RegistrySnapshot, ReportedIssue, edit::set_optional, encode_pause, get_date, pause_id,
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         failure::{Fault, Reason},
@@ -57,6 +53,10 @@ use crate::{
     util::text::counted,
 };
 
+use super::{
+    Registry, RegistrySnapshot, ReportedIssue, edit::set_optional, encode_pause, get_date, pause_id,
+};
+
 use order_loss::OrderLoss;
 pub(crate) use watermarks::Watermarks;
 
@@ -68,17 +68,17 @@ const PAUSE_REASON: &str = "commit order was lost with the change stream history
 
 /// The cursor of one sink in one outbox, and the rows that it has to deliver.
 #[derive(Clone)]
-pub(crate) struct SinkCursor {
+pub struct SinkCursor {
     pub(super) registry: Registry,
     pub(super) store: StoreRef,
     pub(super) sink: String,
     pub(super) id: Document,
-    pub(crate) rows: Arc<dyn OrderedRows>,
+    pub rows: Arc<dyn OrderedRows>,
 }
 
 impl Registry {
     /// Returns the cursor of a sink with commit or audit order. Sends no request.
-    pub(crate) fn cursor(&self, store: &StoreRef, sink: &str) -> SinkCursor {
+    pub fn cursor(&self, store: &StoreRef, sink: &str) -> SinkCursor {
         SinkCursor {
             registry: self.clone(),
             store: store.clone(),
@@ -99,7 +99,7 @@ impl SinkCursor {
     ///
     /// Call this before registering the sink, so that each of its rows is either already in the
     /// outbox or committed after the cursor's start.
-    pub(crate) async fn create(&self, start: Start) -> Result<()> {
+    pub async fn create(&self, start: Start) -> Result<()> {
         // Only a sink that wants the existing rows needs a snapshot. `Now` skips them, and `Since`
         // is like `Now` as of an earlier time. `At` is a time before the first row, so the stream
         // returns them all.
@@ -148,7 +148,7 @@ impl SinkCursor {
     }
 
     /// Increments the epoch, which fences earlier owners. Returns `None` if the cursor is missing.
-    pub(crate) async fn acquire(&self) -> Result<Option<Cursor>> {
+    pub async fn acquire(&self) -> Result<Option<Cursor>> {
         let operation = "acquiring the cursor of an ordered sink";
         if let Some(log) = self.log() {
             // Every batch of a running snapshot changes the cursor, which would starve a swap.
@@ -165,7 +165,7 @@ impl SinkCursor {
     }
 
     /// Returns the rows after `cursor`, which is past the `snapshot` phase, in delivery order.
-    pub(crate) fn feed<'a>(
+    pub fn feed<'a>(
         &'a self,
         cursor: Cursor,
         options: FeedOptions<'a>,
@@ -182,7 +182,7 @@ impl SinkCursor {
 
     /// Advances the cursor to `row` and `token`. Returns `false` if ownership was lost. Safe to
     /// retry until the next save.
-    pub(crate) async fn save(
+    pub async fn save(
         &self,
         cursor: &mut Cursor,
         row: Option<&RowRef>,
@@ -201,7 +201,7 @@ impl SinkCursor {
     /// Records why `row` blocks the sink, and its `count` of failed attempts, for `status` and
     /// later owners. Returns `false` if another instance has taken over the cursor. An unchanged
     /// failure is not written again, and returns `true`.
-    pub(crate) async fn record_failure(
+    pub async fn record_failure(
         &self,
         cursor: &mut Cursor,
         row: &RowRef,
@@ -237,7 +237,7 @@ impl SinkCursor {
 
     /// Stores the next version of `cursor`, provided that the stored cursor has the same epoch and
     /// a lower version. Returns `false` otherwise.
-    pub(crate) async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
+    pub async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
         cursor.next_version();
 
         // The stored cursor is nearly always the one that its owner last saw, which saves a read.
@@ -411,7 +411,7 @@ impl SinkCursor {
 
 /// Where a new cursor begins.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Start {
+pub enum Start {
     /// With the existing rows, in the `snapshot` phase.
     Existing,
     /// With future commits, in the `stream` phase.
@@ -433,10 +433,10 @@ pub(crate) enum Recovery {
 
 /// The owner's copy of a cursor. Saving it fails once another instance has acquired the cursor.
 #[derive(Clone, Debug)]
-pub(crate) struct Cursor {
-    pub(crate) epoch: i64,
+pub struct Cursor {
+    pub epoch: i64,
     version: i64,
-    pub(crate) phase: Phase,
+    pub phase: Phase,
     start: Timestamp,
     max_id: Option<Bson>,
     row: Option<Bson>,
@@ -496,7 +496,7 @@ impl Cursor {
     }
 
     /// Returns `true` if no owner has ever saved the cursor.
-    pub(crate) fn is_unused(&self) -> bool {
+    pub fn is_unused(&self) -> bool {
         self.version == 0
     }
 
@@ -518,7 +518,7 @@ impl Cursor {
     }
 
     /// Returns how often `row` has failed when sent on its own, including under earlier owners.
-    pub(crate) fn failures(&self, row: &RowRef) -> u32 {
+    pub fn failures(&self, row: &RowRef) -> u32 {
         self.failure
             .as_ref()
             .filter(|failure| is_failure_of(failure, row))

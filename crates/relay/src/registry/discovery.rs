@@ -2,29 +2,29 @@
 //! called `mail_outbox`, and must never be indexed or modified.
 
 use futures::{StreamExt, stream};
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
-    registry::{Registry, RegistrySnapshot, renamed::RenamedOutbox},
     routing::component::Component,
     store::{DatabaseRef, FinishedRows, SampledContents, StoreOptions},
     telemetry::command::CliCommand,
 };
 
+use crate::registry::{Registry, RegistrySnapshot, renamed::RenamedOutbox};
+
 const CONCURRENCY: usize = 16;
 
 /// A collection that is named like an outbox.
-pub(crate) struct Candidate {
-    pub(crate) component: Component,
+pub struct Candidate {
+    pub component: Component,
     /// Set if the collection is not known to be an outbox.
-    pub(crate) skip_reason: Option<Exclusion>,
+    pub skip_reason: Option<Exclusion>,
     /// Set if discovery must skip the collection. That includes embedded outboxes. A service flags
     /// its outbox before it writes, so the flag is reliable once there is a row.
-    pub(crate) sidecar_skip_reason: Option<Exclusion>,
+    pub sidecar_skip_reason: Option<Exclusion>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Exclusion {
+pub enum Exclusion {
     #[error("it is empty, and will be discovered when it has a row")]
     Empty,
     #[error("{}", SampledContents::describe_foreign(.missing))]
@@ -105,7 +105,7 @@ impl Exclusion {
     }
 
     /// Returns `true` if the collection may have rows that wait for an operator.
-    pub(crate) fn needs_action(&self) -> bool {
+    pub fn needs_action(&self) -> bool {
         !matches!(
             self,
             Self::Empty | Self::Foreign { .. } | Self::Embedded { .. } | Self::Archived { .. }
@@ -113,7 +113,7 @@ impl Exclusion {
     }
 
     /// Returns `true` if the collection is an outbox whose rows cannot be delivered.
-    pub(crate) fn is_error(&self) -> bool {
+    pub fn is_error(&self) -> bool {
         match self {
             Self::Incomplete { has_manifest, .. } => *has_manifest,
             reason => matches!(
@@ -227,9 +227,9 @@ impl Candidate {
 ///
 /// # Errors
 ///
-/// [`Error::Store`](crate::Error::Store) if the collections cannot be listed, if none of them can
+/// [`Error::Store`](toa_outbox_core::error::Error::Store) if the collections cannot be listed, if none of them can
 /// be read, or if the registry cannot be.
-pub(crate) async fn discover(
+pub async fn discover(
     database: &DatabaseRef,
     is_known: impl Fn(&str) -> bool + Sync,
 ) -> Result<Vec<Candidate>> {
@@ -301,7 +301,7 @@ pub(crate) async fn discover(
 }
 
 /// Returns the names of the outboxes that discovery would relay but that are not `declared`.
-pub(crate) async fn undeclared_outboxes(
+pub async fn undeclared_outboxes(
     database: &DatabaseRef,
     declared: &[Component],
 ) -> Result<Vec<String>> {

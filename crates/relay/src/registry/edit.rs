@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use bson::{Bson, DateTime, Document, doc};
+use toa_outbox_core::{error::Result, model::route::RouteId, store::documents::Key};
 
 use super::{Registry, millis};
-use crate::{error::Result, model::route::RouteId, store::documents::Key};
 
 /// With the backoff, this allows for about half a minute of contention.
 const MAX_RETRIES: usize = 80;
@@ -189,7 +189,7 @@ pub(super) fn is_listed(entry: &Document, routes: &[RouteId]) -> bool {
 }
 
 /// Accepts doubles and both integer types, in case the document was edited by hand.
-pub(crate) fn get_number(document: &Document, field: &str) -> Option<i64> {
+pub fn get_number(document: &Document, field: &str) -> Option<i64> {
     match *document.get(field)? {
         Bson::Int32(number) => Some(number.into()),
         Bson::Int64(number) => Some(number),

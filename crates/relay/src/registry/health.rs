@@ -5,11 +5,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
-
-use super::{
-    Registry, RegistrySnapshot, ReportedIssue, edit::set_optional, get_date, get_datetime,
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::{
@@ -18,6 +14,10 @@ use crate::{
         sink::IssueScope,
     },
     store::documents::Query,
+};
+
+use super::{
+    Registry, RegistrySnapshot, ReportedIssue, edit::set_optional, get_date, get_datetime,
 };
 
 /// How long a health report stays valid, since the reporting instance may have crashed.
@@ -69,13 +69,13 @@ impl RegistrySnapshot {
     }
 
     /// Returns `true` if `instance` has reported on `sink` within [`ISSUE_TTL`].
-    pub(crate) fn has_report(&self, sink: &str, instance: &str) -> bool {
+    pub fn has_report(&self, sink: &str, instance: &str) -> bool {
         self.reports.contains_key(&(sink.into(), instance.into()))
     }
 
     /// Returns the instances that report on `sink` with a selector for `outbox`. One that serves no
     /// route is in no group, so this is the only sign of it.
-    pub(crate) fn discoverers(&self, sink: &str, outbox: &str) -> impl Iterator<Item = &str> {
+    pub fn discoverers(&self, sink: &str, outbox: &str) -> impl Iterator<Item = &str> {
         self.reports
             .iter()
             .filter(move |((name, _), selector)| {
@@ -88,7 +88,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns the distinct selectors with which live instances discover outboxes for `sink`.
-    pub(crate) fn live_selectors(
+    pub fn live_selectors(
         &self,
         sink: &str,
         membership: &MembershipSnapshot,

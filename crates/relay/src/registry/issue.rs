@@ -1,15 +1,15 @@
 //! The problems of a sink, as health reports and cursors record them.
 
-use crate::model::{failure::Fault, row::Date, sink::IssueScope};
+use toa_outbox_core::model::{failure::Fault, row::Date, sink::IssueScope};
 
 /// A problem, other than a pause, that keeps a sink from delivering.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ReportedIssue {
+pub struct ReportedIssue {
     pub(crate) sink: String,
     /// The affected outbox, or `None` for all.
     pub(crate) outbox: Option<String>,
     pub(crate) scope: IssueScope,
-    pub(crate) reason: String,
+    pub reason: String,
     pub(crate) fault: Option<Fault>,
     pub(crate) since: Option<Date>,
     /// The instances that report it. Empty if a cursor records it.

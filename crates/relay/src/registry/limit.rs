@@ -4,8 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{RegistrationRequest, RegistrySnapshot, SinkRecord};
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::route::RouteId,
     routing::{
@@ -14,6 +13,8 @@ use crate::{
         selector::{Selector, possible_components},
     },
 };
+
+use super::{RegistrationRequest, RegistrySnapshot, SinkRecord};
 
 /// The selector of a sink that is registered for all discovered outboxes.
 struct SinkSelector<'a> {
@@ -155,7 +156,7 @@ fn check_sum(
          narrow`",
         RouteSet::CAPACITY
     );
-    Err(Error::Component { component, problem })
+    Err(Error::component(component, problem))
 }
 
 #[cfg(test)]
@@ -163,14 +164,12 @@ mod tests {
     use std::ops::Range;
 
     use bson::{Document, doc};
+    use toa_outbox_core::model::sink::Order;
 
     use super::*;
-    use crate::{
-        model::sink::Order,
-        registry::{
-            RegistrationId,
-            snapshot::tests::{at, snapshot},
-        },
+    use crate::registry::{
+        RegistrationId,
+        snapshot::tests::{at, snapshot},
     };
 
     const POTS: &str = "tea_pots_outbox";

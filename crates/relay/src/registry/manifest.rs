@@ -18,15 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bson::Document;
-
-use super::{
-    Registry, RegistrySnapshot,
-    edit::{get_number, set_default, set_optional},
-    outbox_id,
-    outboxes::add_names,
-    records::{Manifest, OutboxRecord},
-};
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::retention::Retention,
     routing::{
@@ -45,9 +37,17 @@ use crate::{
     telemetry::command::CliCommand,
 };
 
+use super::{
+    Registry, RegistrySnapshot,
+    edit::{get_number, set_default, set_optional},
+    outbox_id,
+    outboxes::add_names,
+    records::{Manifest, OutboxRecord},
+};
+
 /// Who writes a manifest.
 #[derive(Clone, Copy)]
-pub(crate) enum Author<'a> {
+pub enum Author<'a> {
     /// A relay that discovered the outbox.
     Discovery,
     /// A relay or a writer that declares the outbox as this component.
@@ -140,7 +140,7 @@ impl Update<'_> {
 }
 
 impl RegistrySnapshot {
-    pub(crate) fn manifest(&self, outbox: &str) -> Option<&Manifest> {
+    pub fn manifest(&self, outbox: &str) -> Option<&Manifest> {
         let manifest = &self.outbox(outbox)?.manifest;
         (manifest.version != 0).then_some(manifest)
     }
@@ -177,13 +177,13 @@ impl RegistrySnapshot {
         self.namings().next()?.derive(outbox)
     }
 
-    pub(crate) fn stored_name(&self, outbox: &str) -> Option<&String> {
+    pub fn stored_name(&self, outbox: &str) -> Option<&String> {
         self.manifest(outbox)?.name.as_ref()
     }
 
     /// Returns the names of the recorded outboxes, and of those that are `known` here as a table
     /// and a name. The latter take precedence.
-    pub(crate) fn names(&self, known: impl IntoIterator<Item = (String, String)>) -> OutboxNames {
+    pub fn names(&self, known: impl IntoIterator<Item = (String, String)>) -> OutboxNames {
         let mut names = OutboxNames::default();
         for (table, record) in &self.outboxes {
             let name = record
@@ -206,20 +206,20 @@ impl RegistrySnapshot {
     }
 
     /// Fails if `outbox` has another name than the `declared` one.
-    pub(crate) fn check_name(&self, outbox: &str, declared: &str) -> Result<()> {
+    pub fn check_name(&self, outbox: &str, declared: &str) -> Result<()> {
         let Some(name) = self.stored_name(outbox).filter(|name| *name != declared) else {
             return Ok(());
         };
         // A copy still has the names of its original.
         self.check_unmoved(outbox)?;
-        Err(Error::Component {
-            component: declared.to_owned(),
-            problem: format!(
+        Err(Error::component(
+            declared.to_owned(),
+            format!(
                 "the outbox in {outbox:?} is named {name}; declare it under that name, or rename it \
                  with `{}`",
                 CliCommand::init(outbox).option("--name", declared)
             ),
-        })
+        ))
     }
 
     /// Fails if renaming `outbox` to `name` would drop a route of a discovering sink, because its
@@ -256,7 +256,7 @@ impl RegistrySnapshot {
                     former.id()
                 );
                 let component = name.to_owned();
-                return Err(Error::Component { component, problem });
+                return Err(Error::component(component, problem));
             }
         }
         Ok(())
@@ -264,7 +264,7 @@ impl RegistrySnapshot {
 
     /// Returns the component that discovery sees in `outbox`, under its stored name if it has
     /// one. Returns `None` if it is not named like an outbox.
-    pub(crate) fn component(&self, outbox: &str) -> Option<Component> {
+    pub fn component(&self, outbox: &str) -> Option<Component> {
         let derived = self.derived_name(outbox)?;
         Component::discovered(self.stored_name(outbox).unwrap_or(&derived), outbox)
     }
@@ -277,7 +277,7 @@ impl RegistrySnapshot {
 
     /// Returns the names that only outboxes have that are missing from `listed`. An outbox without
     /// a manifest may be one of those, renamed.
-    pub(crate) fn vacant_names(&self, listed: &[String]) -> Vec<String> {
+    pub fn vacant_names(&self, listed: &[String]) -> Vec<String> {
         let mut vacant = Vec::new();
         let mut taken = Vec::new();
         for (outbox, record) in &self.outboxes {
@@ -292,7 +292,7 @@ impl RegistrySnapshot {
     }
 
     /// Explains why only a newer release can use `outbox`, if that is so.
-    pub(crate) fn newer_format(&self, outbox: &str) -> Option<String> {
+    pub fn newer_format(&self, outbox: &str) -> Option<String> {
         if let Some(manifest) = self
             .manifest(outbox)
             .filter(|manifest| manifest.is_too_new())
@@ -310,7 +310,7 @@ impl RegistrySnapshot {
     }
 
     /// Fails if only a newer release can use `outbox`. Call this before changing anything.
-    pub(crate) fn check_format(&self, outbox: &str) -> Result<()> {
+    pub fn check_format(&self, outbox: &str) -> Result<()> {
         self.newer_format(outbox).map_or(Ok(()), |cause| {
             let problem = format!("cannot use {outbox}: {cause}; upgrade toa-outbox");
             Err(Error::unsupported(&self.database, problem))
@@ -321,7 +321,7 @@ impl RegistrySnapshot {
 impl Registry {
     /// Reads the registry. One that does not exist yet, or that the user may not read, counts as
     /// empty. Relays must use [`load`](Self::load).
-    pub(crate) async fn load_optional(&self) -> Result<RegistrySnapshot> {
+    pub async fn load_optional(&self) -> Result<RegistrySnapshot> {
         match self.load().await {
             Err(error) if error.is_unauthorized() || error.is_missing_table() => {
                 self.empty_snapshot().await
@@ -332,7 +332,7 @@ impl Registry {
 
     /// Like [`RegistrySnapshot::component`], but also knows the name that Toa has for an outbox of
     /// its own. Use this where the name may be stored.
-    pub(crate) async fn component(
+    pub async fn component(
         &self,
         outbox: &str,
         snapshot: &RegistrySnapshot,
@@ -355,7 +355,7 @@ impl Registry {
     /// # Errors
     ///
     /// [`Error::Component`] if several outboxes have the name, or one had it until it was renamed.
-    pub(crate) async fn locate(
+    pub async fn locate(
         &self,
         component: Component,
         snapshot: &RegistrySnapshot,
@@ -375,12 +375,7 @@ impl Registry {
             Err(error) => return Err(error),
         }
 
-        let refuse = |problem| {
-            Err(Error::Component {
-                component: id.clone(),
-                problem,
-            })
-        };
+        let refuse = |problem| Err(Error::component(id.clone(), problem));
 
         // Prefer the outbox whose manifest has the name.
         let found: Vec<&str> = present
@@ -491,7 +486,7 @@ impl Registry {
     ///
     /// [`Error::Component`] if the author declares another name than the outbox has, or if a sink
     /// would no longer select its events under a new name.
-    pub(crate) async fn write_manifest(
+    pub async fn write_manifest(
         &self,
         store: &dyn Store,
         snapshot: &RegistrySnapshot,
@@ -575,10 +570,9 @@ mod tests {
     use std::time::Duration;
 
     use bson::doc;
+    use toa_outbox_core::store::{DEFAULT_RETENTION, migration::FUTURE_MIGRATION};
 
     use super::*;
-    use crate::store::DEFAULT_RETENTION;
-    use crate::store::migration::FUTURE_MIGRATION;
 
     const HOUR: Retention = Retention::For(Duration::from_secs(3600));
     const INIT: Author<'_> = Author::Init {

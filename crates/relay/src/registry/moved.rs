@@ -9,32 +9,33 @@
 
 use std::collections::BTreeSet;
 
+use toa_outbox_core::{
+    error::{Error, Result},
+    store::{SampledContents, StoreOptions, StoreRef, StoredId, inherited::CopyTime},
+};
+
 use super::{
     Registry, RegistrySnapshot,
     cursors::Start,
     edit::{get_number, set_default},
     outbox_id,
 };
-use crate::{
-    error::{Error, Result},
-    store::{SampledContents, StoreOptions, StoreRef, StoredId, inherited::CopyTime},
-};
 
 const OPERATION: &str = "recording the database of an outbox";
 
 /// An outbox that was written in the database `from`, and is now in `to`.
 #[derive(Clone)]
-pub(crate) struct Move {
+pub struct Move {
     from: String,
     to: String,
 }
 
 impl Move {
-    pub(crate) const REMEDY: &str = "if this database replaces that one, run `toa-outbox init \
+    pub const REMEDY: &str = "if this database replaces that one, run `toa-outbox init \
         --restored`; if it is a copy, run `toa-outbox init --copied-at TIME`, which deletes the \
         rows from before the copy and gives the outboxes new names";
 
-    pub(crate) fn cause(&self) -> String {
+    pub fn cause(&self) -> String {
         let Self { from, to } = self;
         format!("its rows wait, because it belongs to the database {from} but is in {to}")
     }
@@ -73,7 +74,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns how `outbox` has moved, if it has.
-    pub(crate) fn moved(&self, outbox: &str) -> Option<Move> {
+    pub fn moved(&self, outbox: &str) -> Option<Move> {
         let home = self.home(outbox);
         (!self.is_here(home)).then(|| Move {
             from: home.to_owned(),
@@ -128,16 +129,16 @@ impl RegistrySnapshot {
 }
 
 /// An outbox that has moved. Its table may be gone or, without a record, only be named like one.
-pub(crate) struct MovedOutbox {
-    pub(crate) store: StoreRef,
+pub struct MovedOutbox {
+    pub store: StoreRef,
     moved: Move,
 }
 
 /// What [`Registry::accept_copy`] has done.
-pub(crate) struct AcceptedCopy {
-    pub(crate) deleted: u64,
+pub struct AcceptedCopy {
+    pub deleted: u64,
     /// `None` if the outbox has no name yet.
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
 }
 
 impl Registry {
@@ -163,7 +164,7 @@ impl Registry {
     /// without a recorded database come first, because they stop waiting with the last other one.
     ///
     /// Fails if one of them has the format of a newer release.
-    pub(crate) async fn find_moved(&self, snapshot: &RegistrySnapshot) -> Result<Vec<MovedOutbox>> {
+    pub async fn find_moved(&self, snapshot: &RegistrySnapshot) -> Result<Vec<MovedOutbox>> {
         let mut tables: BTreeSet<_> = snapshot.outboxes.keys().cloned().collect();
         tables.extend(self.database.outbox_names().await?);
 
@@ -183,7 +184,7 @@ impl Registry {
     }
 
     /// Records that `outbox` belongs to this database, so that all of its rows are delivered.
-    pub(crate) async fn accept(&self, outbox: &MovedOutbox) -> Result<()> {
+    pub async fn accept(&self, outbox: &MovedOutbox) -> Result<()> {
         self.update(OPERATION, &outbox_id(outbox.store.outbox()), |record, _| {
             record.insert("database", &outbox.moved.to);
             Ok(())
@@ -192,7 +193,7 @@ impl Registry {
     }
 
     /// Returns rows of `outbox` that a copy may or may not have inherited.
-    pub(crate) async fn find_undated(
+    pub async fn find_undated(
         &self,
         outbox: &MovedOutbox,
         copied: CopyTime,
@@ -216,7 +217,7 @@ impl Registry {
     /// [accepts](Self::accept) it. If this fails, the rows go on waiting, and it can be repeated.
     ///
     /// Returns `None` if it has neither a record nor inherited rows.
-    pub(crate) async fn accept_copy(
+    pub async fn accept_copy(
         &self,
         outbox: &MovedOutbox,
         snapshot: &RegistrySnapshot,

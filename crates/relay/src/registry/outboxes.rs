@@ -4,20 +4,20 @@
 use std::time::Duration;
 
 use bson::{Bson, Document};
+use toa_outbox_core::{
+    error::{Error, Result},
+    store::{Store, StoreRef},
+};
 
 use super::{
     Registry, RegistrySnapshot,
     edit::{EditResult, array, get_number},
     millis, outbox_id,
 };
-use crate::{
-    error::{Error, Result},
-    store::{Store, StoreRef},
-};
 
 impl Registry {
     /// Fails if the database can delete unfinished rows of an outbox that is about to be recorded.
-    pub(crate) async fn refuse_hazards(&self, store: &dyn Store) -> Result<()> {
+    pub async fn refuse_hazards(&self, store: &dyn Store) -> Result<()> {
         let hazards = store.hazards().await?;
         if hazards.is_empty() {
             return Ok(());
@@ -79,7 +79,7 @@ impl Registry {
     }
 
     /// Records the ids of the outboxes that were recreated since their manifests were written.
-    pub(crate) async fn record_ids(&self, snapshot: &RegistrySnapshot) -> Result<()> {
+    pub async fn record_ids(&self, snapshot: &RegistrySnapshot) -> Result<()> {
         let names: Vec<_> = snapshot
             .outboxes
             .keys()
@@ -107,7 +107,7 @@ impl Registry {
     }
 
     /// Returns an embedded outbox to discovery. Returns `false` if it was not embedded.
-    pub(crate) async fn clear_embedded(&self, name: &str) -> Result<bool> {
+    pub async fn clear_embedded(&self, name: &str) -> Result<bool> {
         let id = outbox_id(name);
         self.update("clearing the embedded flag", &id, |outbox, _| {
             Ok(outbox.get_bool_mut("embedded").is_ok_and(std::mem::take))

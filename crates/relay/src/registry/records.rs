@@ -14,7 +14,7 @@
 //!
 //! For discovered outboxes, the label of each `route` is a [`Selector`] instead.
 //!
-//! [`Selector`]: crate::routing::selector::Selector
+//! [`Selector`]: toa_outbox_core::routing::selector::Selector
 
 use std::time::Duration;
 
@@ -23,16 +23,16 @@ use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{DeserializeOwned, Error},
 };
-
-use super::edit::{get_number, set_default};
-use crate::{
+use toa_outbox_core::{
     model::{retention::Retention, route::RouteId, sink::Order},
     store::{DEFAULT_RETENTION, migration::LATEST},
 };
 
+use super::edit::{get_number, set_default};
+
 /// Identifies a registration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-pub(crate) struct RegistrationId {
+pub struct RegistrationId {
     /// The declared outbox, or `None` for all discovered outboxes, present and future.
     #[serde(rename = "collection")]
     pub(crate) outbox: Option<String>,
@@ -40,7 +40,7 @@ pub(crate) struct RegistrationId {
 }
 
 impl RegistrationId {
-    pub(crate) fn new(outbox: Option<&str>, sink: &str) -> Self {
+    pub fn new(outbox: Option<&str>, sink: &str) -> Self {
         Self {
             outbox: outbox.map(str::to_owned),
             sink: sink.to_owned(),
@@ -144,9 +144,9 @@ fn format_route<S: Serializer>(route: &RouteId, output: S) -> Result<S::Ok, S::E
 /// The component name, retention and format version of an outbox. See [`super::manifest`].
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct Manifest {
+pub struct Manifest {
     /// The component name. Printed DDL leaves it to the first relay, unless one was chosen.
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
     /// Counts the changes of `name`, which tells a new name from one that replaces a lost manifest.
     pub(super) renames: i64,
     /// The name before the last change. It serves only to refuse a declaration that is out of date.
@@ -154,7 +154,7 @@ pub(crate) struct Manifest {
     /// The namespace that the discovery rule used when the manifest was written. It outlives a
     /// change of the database's name.
     pub(super) namespace: Option<String>,
-    /// The [identity](crate::store::Database::identity) of the database that the rows belong to.
+    /// The [identity](toa_outbox_core::store::Database::identity) of the database that the rows belong to.
     pub(super) database: Option<String>,
     /// The name that it had in the database that this one is a copy of.
     pub(super) original_name: Option<String>,
@@ -165,7 +165,7 @@ pub(crate) struct Manifest {
     #[serde(deserialize_with = "parse_retention")]
     pub(super) retention: Option<Retention>,
     /// The last migration that was applied, or 0 if there is no manifest.
-    pub(crate) version: i64,
+    pub version: i64,
     /// A release whose latest format is older must leave the outbox alone.
     pub(super) min_version: i64,
 }
@@ -173,7 +173,7 @@ pub(crate) struct Manifest {
 impl Manifest {
     /// Returns `None` if no row may be deleted. An outbox that is not adopted has a retention only
     /// if the server was applying one already.
-    pub(crate) fn retention(&self) -> Option<Retention> {
+    pub fn retention(&self) -> Option<Retention> {
         let default = (self.adopted == Some(true)).then_some(DEFAULT_RETENTION);
         self.retention.or(default)
     }
@@ -250,15 +250,15 @@ fn parse_retention<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Retenti
 /// The manifest and discovery state of an outbox.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct OutboxRecord {
+pub struct OutboxRecord {
     #[serde(skip)]
     pub(super) manifest: Manifest,
-    /// The [ids](crate::store::Database::outbox_uuids) of the collections that have had its name.
+    /// The [ids](toa_outbox_core::store::Database::outbox_uuids) of the collections that have had its name.
     pub(super) ids: Vec<String>,
     /// Whether a relay or a writer has declared it.
     pub(super) declared: bool,
     /// Whether a service relays it itself, which excludes it from discovery.
-    pub(crate) embedded: bool,
+    pub embedded: bool,
     /// The discovering sinks that were active on it while it was not embedded. They keep it.
     pub(crate) discovered_by: Vec<String>,
     /// Set by a writer without sinks: for how many milliseconds after reading the registry it may

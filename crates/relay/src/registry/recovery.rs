@@ -4,6 +4,8 @@
 //!
 //! Removal always leaves a tombstone, so a route that disappears without one was lost.
 
+use toa_outbox_core::error::Result;
+
 use super::{
     Registry, RegistrySnapshot,
     edit::{array, entries_for, remove_entries, set_default},
@@ -11,7 +13,6 @@ use super::{
     outboxes::{add_names, widen_omit_window},
     records::{OutboxRecord, StoredRoute, StoredSink},
 };
-use crate::error::Result;
 
 impl RegistrySnapshot {
     /// Returns the sinks of `previous` that have lost routes, each with only those routes.

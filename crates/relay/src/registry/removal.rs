@@ -1,20 +1,20 @@
 //! Removal of routes by an operator. It leaves tombstones, so that it differs from a loss.
 
 use bson::{Bson, Document, doc};
+use toa_outbox_core::{error::Result, model::route::RouteId, store::feed::ordered::cursor_id};
 
 use super::{
     RegistrationId, Registry, RemovedRegistration, SinkRecord, consumers,
     edit::{array, entries_for, is_listed, remove_entries},
     get_date, get_datetime, pause_id,
 };
-use crate::{error::Result, model::route::RouteId, store::feed::ordered::cursor_id};
 
 const OPERATION: &str = "removing events from a sink";
 
 impl Registry {
     /// Removes `routes` from one outbox. A relay cancels their remaining deliveries about a minute
     /// later.
-    pub(crate) async fn remove(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
+    pub async fn remove(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
         let id = RegistrationId::new(Some(&sink.outbox), &sink.sink);
         let Some(selectors) = &sink.selectors else {
             return self.replace_with_tombstones(&id, routes).await;
@@ -32,7 +32,7 @@ impl Registry {
         .await
     }
 
-    pub(crate) async fn remove_selectors(&self, sink: &str, selectors: &[RouteId]) -> Result<()> {
+    pub async fn remove_selectors(&self, sink: &str, selectors: &[RouteId]) -> Result<()> {
         let id = RegistrationId::new(None, sink);
         self.replace_with_tombstones(&id, selectors).await
     }
@@ -83,7 +83,7 @@ impl Registry {
 
     /// Deletes the cursors of a sink that an operator removed, so that it starts over if registered
     /// again. Also deletes its pause and consumer history once it is registered nowhere.
-    pub(crate) async fn reset_sink(&self, sink: &str) -> Result<()> {
+    pub async fn reset_sink(&self, sink: &str) -> Result<()> {
         let snapshot = self.load().await?;
         for record in snapshot
             .sinks_named(sink)

@@ -5,25 +5,26 @@
 
 use std::fmt;
 
-use crate::{
+use toa_outbox_core::{
     error::Result,
-    registry::RegistrySnapshot,
     store::{DatabaseRef, StoreOptions, backlog::RowFilter},
     telemetry::command::CliCommand,
 };
 
+use crate::registry::RegistrySnapshot;
+
 /// An outbox that had another name, and has no component name of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RenamedOutbox {
-    pub(crate) outbox: String,
-    pub(crate) former: String,
+pub struct RenamedOutbox {
+    pub outbox: String,
+    pub former: String,
     /// The former component name, unless some sinks would still not get the rows under that name.
     name: Option<String>,
 }
 
 impl RenamedOutbox {
     /// Includes those that are no longer named like an outbox.
-    pub(crate) async fn find_all(
+    pub async fn find_all(
         database: &DatabaseRef,
         registry: &RegistrySnapshot,
     ) -> Result<Vec<Self>> {
@@ -51,7 +52,7 @@ impl RenamedOutbox {
     }
 
     /// Returns `false` if the outbox is known to have only finished rows.
-    pub(crate) async fn has_unfinished_rows(&self, database: &DatabaseRef) -> bool {
+    pub async fn has_unfinished_rows(&self, database: &DatabaseRef) -> bool {
         use RowFilter::{Dead, New, Partial, Scheduled};
         if database.check_name(&self.outbox).is_err() {
             return true;

@@ -17,14 +17,7 @@ use std::{
 };
 
 use bson::{Bson, Document};
-
-use super::{
-    ConsumerHistory, RegistrationRequest, ReportedIssue,
-    consumers::EMPTY_HISTORY,
-    millis,
-    records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
-};
-use crate::{
+use toa_outbox_core::{
     model::{
         event::EventKind,
         failure::Streak,
@@ -32,7 +25,7 @@ use crate::{
         route::RouteId,
         row::Date,
         sink::Order,
-        transition::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
+        transition::{RegisteredRoute, RegisteredRoutes},
     },
     routing::{
         naming::Naming,
@@ -40,6 +33,21 @@ use crate::{
         selector::Selector,
     },
     util::clock::BootInstant,
+};
+
+use super::{
+    ConsumerHistory, RegistrationRequest, ReportedIssue,
+    consumers::EMPTY_HISTORY,
+    millis,
+    records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
+};
+
+/// How long a registry snapshot may be used to complete rows, by the server's clock.
+pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
+    // Shortened so that tests can outwait it.
+    Duration::from_millis(400)
+} else {
+    Duration::from_secs(10)
 };
 
 /// The tolerated clock skew between replica set members. Beyond it, an instance may mistake an
@@ -50,13 +58,13 @@ const SKEW_MARGIN: Duration = REGISTRY_MAX_AGE
 
 /// The routes in effect from one outbox to one sink.
 #[derive(Clone, Debug)]
-pub(crate) struct SinkRecord {
-    pub(crate) outbox: String,
-    pub(crate) sink: String,
+pub struct SinkRecord {
+    pub outbox: String,
+    pub sink: String,
     pub(crate) kind: String,
     pub(crate) order: Order,
     pub(crate) mandatory: Option<bool>,
-    pub(crate) routes: Vec<Registration>,
+    pub routes: Vec<Registration>,
     /// Removed routes that rows may still list in `deliveries`.
     pub(crate) removed: Vec<RemovedRegistration>,
     /// The patterns that were removed. Rows may record that they were delivered through those.
@@ -80,34 +88,34 @@ impl SinkRecord {
     }
 
     /// Returns the routes in effect, and the removed ones that rows may still list.
-    pub(crate) fn all_routes(&self) -> impl Iterator<Item = &RouteId> {
+    pub fn all_routes(&self) -> impl Iterator<Item = &RouteId> {
         let removed = self.removed.iter().map(|entry| &entry.route);
         self.route_ids().chain(removed)
     }
 
     /// Returns `true` if all routes were removed. The record remains until no row lists them.
-    pub(crate) fn is_removed(&self) -> bool {
+    pub fn is_removed(&self) -> bool {
         self.routes.is_empty()
     }
 
-    pub(crate) fn is_declared(&self) -> bool {
+    pub fn is_declared(&self) -> bool {
         self.selectors.is_none() && !self.is_removed()
     }
 
     /// Returns the registration that the routes come from.
-    pub(crate) fn source(&self) -> RegistrationId {
+    pub fn source(&self) -> RegistrationId {
         let outbox = self.selectors.is_none().then_some(&*self.outbox);
         RegistrationId::new(outbox, &self.sink)
     }
 
-    pub(crate) fn has_cursor(&self) -> bool {
+    pub fn has_cursor(&self) -> bool {
         self.order.has_cursor()
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Registration {
-    pub(crate) route: RouteId,
+pub struct Registration {
+    pub route: RouteId,
     pub(crate) since: Date,
 }
 
@@ -129,14 +137,14 @@ pub(crate) struct RemovedRegistration {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RegistrySnapshot {
+pub struct RegistrySnapshot {
     pub(super) database: String,
-    /// The [identity](crate::store::Database::identity) of the database.
+    /// The [identity](toa_outbox_core::store::Database::identity) of the database.
     pub(super) identity: String,
     /// The discovery rule according to the connection alone.
     pub(super) naming: Naming,
-    /// From the [capabilities](crate::store::Database::capabilities) of the database.
-    pub(crate) has_entities: bool,
+    /// From the [capabilities](toa_outbox_core::store::Database::capabilities) of the database.
+    pub has_entities: bool,
     pub(super) stored: BTreeMap<RegistrationId, StoredSink>,
     /// The registrations with a setting from a newer release, each with its description.
     pub(super) unknown: BTreeMap<RegistrationId, String>,
@@ -144,7 +152,7 @@ pub(crate) struct RegistrySnapshot {
     /// The result of [`resolve`](Self::resolve) for each [included](Self::include) outbox.
     pub(super) resolved: BTreeMap<String, Vec<SinkRecord>>,
     pub(super) consumers: BTreeMap<String, ConsumerHistory>,
-    pub(crate) paused: BTreeMap<String, Pause>,
+    pub paused: BTreeMap<String, Pause>,
     /// The paused sinks that an operator has asked for a canary, until a relay claims it.
     pub(crate) canary_requests: BTreeMap<String, CanaryId>,
     /// The sinks that must not send while an operator discards their deliveries.
@@ -165,18 +173,23 @@ pub(crate) struct RegistrySnapshot {
 }
 
 impl RegistrySnapshot {
-    pub(crate) fn consumers(&self, sink: &str) -> &ConsumerHistory {
+    pub fn consumers(&self, sink: &str) -> &ConsumerHistory {
         self.consumers.get(sink).unwrap_or(&EMPTY_HISTORY)
     }
 
     /// Estimates the server's time in Unix milliseconds. May be ahead by the read's latency.
-    pub(crate) fn now(&self) -> i64 {
+    pub fn now(&self) -> i64 {
         self.read_at.saturating_add(millis(self.age()))
     }
 
     /// Returns the time since the read began.
     pub(crate) fn age(&self) -> Duration {
         BootInstant::now().duration_since(self.requested_at)
+    }
+
+    /// Returns the server time from which the server refuses updates based on this snapshot.
+    pub(crate) fn expires_at(&self) -> i64 {
+        self.read_at.saturating_add(millis(REGISTRY_MAX_AGE))
     }
 
     /// Returns `true` if the server still accepts updates based on this snapshot.
@@ -203,11 +216,11 @@ impl RegistrySnapshot {
         self.resolved.values().flatten()
     }
 
-    pub(crate) fn sinks_named(&self, name: &str) -> impl Iterator<Item = &SinkRecord> {
+    pub fn sinks_named(&self, name: &str) -> impl Iterator<Item = &SinkRecord> {
         self.sinks().filter(move |sink| sink.sink == name)
     }
 
-    pub(crate) fn sinks_for(&self, outbox: &str) -> impl Iterator<Item = &SinkRecord> {
+    pub fn sinks_for(&self, outbox: &str) -> impl Iterator<Item = &SinkRecord> {
         self.resolved.get(outbox).into_iter().flatten()
     }
 
@@ -217,7 +230,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns the sinks of any outbox, whether or not it is included.
-    pub(crate) fn records(&self, outbox: &str) -> Cow<'_, [SinkRecord]> {
+    pub fn records(&self, outbox: &str) -> Cow<'_, [SinkRecord]> {
         match self.resolved.get(outbox) {
             Some(records) => records.into(),
             None => self.resolve(outbox).into(),
@@ -225,7 +238,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns the registered routes from `outbox` to `sink`.
-    pub(crate) fn routes_to(&self, outbox: &str, sink: &str) -> Vec<RouteId> {
+    pub fn routes_to(&self, outbox: &str, sink: &str) -> Vec<RouteId> {
         self.records(outbox)
             .iter()
             .filter(|record| record.sink == sink)
@@ -240,7 +253,7 @@ impl RegistrySnapshot {
             .find(|entry| entry.route == *route)
     }
 
-    pub(crate) fn outbox(&self, outbox: &str) -> Option<&OutboxRecord> {
+    pub fn outbox(&self, outbox: &str) -> Option<&OutboxRecord> {
         self.outboxes.get(outbox)
     }
 
@@ -251,7 +264,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns the selector that each discovering sink has registered last.
-    pub(crate) fn latest_selectors(&self) -> impl Iterator<Item = &RouteId> {
+    pub fn latest_selectors(&self) -> impl Iterator<Item = &RouteId> {
         self.stored_in(None)
             .filter_map(|sink| sink.routes.iter().max_by_key(|entry| entry.at))
             .map(|entry| &entry.route)
@@ -263,7 +276,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns `false` only if `outbox` never had a sink, or an operator removed them all.
-    pub(crate) fn needs_rows(&self, outbox: &str) -> bool {
+    pub fn needs_rows(&self, outbox: &str) -> bool {
         self.records(outbox).iter().any(|sink| !sink.is_removed())
     }
 
@@ -320,7 +333,7 @@ impl RegistrySnapshot {
         RegisteredRoutes {
             routes,
             removed: removed.map(|entry| entry.route.clone()).collect(),
-            read_at: self.read_at,
+            expires_at: self.expires_at(),
         }
     }
 

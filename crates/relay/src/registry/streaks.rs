@@ -1,9 +1,9 @@
 //! The [`Streak`] of each sink. All instances share it, and it outlives them.
 
 use bson::{Document, doc};
+use toa_outbox_core::{error::Result, model::failure::Streak};
 
 use super::{Registry, RegistrySnapshot, get_date};
-use crate::{error::Result, model::failure::Streak};
 
 impl RegistrySnapshot {
     pub(crate) fn streak(&self, sink: &str) -> Streak {

@@ -3,9 +3,9 @@ use std::sync::OnceLock;
 use futures::future::try_join_all;
 use mongodb::Collection;
 use test_support::{shared_mongo, unique};
+use toa_outbox_mongodb::MongoDatabase;
 
 use super::{edit::MAX_EDIT_AGE, *};
-use crate::store::mongo::MongoDatabase;
 
 pub(super) async fn open() -> (Registry, Collection<Document>) {
     let client = shared_mongo().await.client().await;

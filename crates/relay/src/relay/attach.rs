@@ -13,24 +13,27 @@
 //! outbox. The others are sidecars, which are `Declaring` their outboxes in the configuration or
 //! `Discovering` them.
 
-pub(crate) mod check;
-pub(crate) mod discovery;
-pub(crate) mod registration;
+pub mod check;
+pub mod discovery;
+pub mod registration;
 
 use std::sync::{Arc, Mutex};
 
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
+    routing::{component::Component, routes::Routes},
+    settings::Settings,
+    store::{DatabaseRef, RelayGuard, RelayRole, StoreRef, open_store},
+    util::lock::lock,
+};
+
+use crate::{
+    pipeline::worker::{Worker, Workers},
     registry::{
         Author, RegistrationRequest, Registry, RegistrySnapshot,
         cache::{RegistryCache, omit_window},
         cursors::{Start, Watermarks},
     },
-    relay::pipeline::worker::{Worker, Workers},
-    routing::{component::Component, routes::Routes},
-    settings::Settings,
-    store::{DatabaseRef, RelayGuard, RelayRole, StoreRef, open_store},
-    util::lock::lock,
 };
 use registration::{Activation, starting_now};
 
@@ -38,7 +41,7 @@ use registration::{Activation, starting_now};
 ///
 /// If the database supports only one relay, the guard excludes the others. It is taken first,
 /// because the previous relay may change the registry until it has finished.
-pub(crate) async fn claim(
+pub async fn claim(
     database: &DatabaseRef,
     settings: &Settings,
     role: RelayRole,
@@ -49,23 +52,23 @@ pub(crate) async fn claim(
 }
 
 /// An outbox whose routes have passed their checks.
-pub(crate) struct PlannedOutbox {
+pub struct PlannedOutbox {
     pub(crate) component: Component,
-    pub(crate) store: StoreRef,
-    pub(crate) routes: Arc<Routes>,
+    pub store: StoreRef,
+    pub routes: Arc<Routes>,
 }
 
 /// The result of [`Attacher::prepare_declared`].
-pub(crate) struct PreparedOutboxes {
+pub struct PreparedOutboxes {
     /// Ready to be attached.
-    pub(crate) outboxes: Vec<PlannedOutbox>,
+    pub outboxes: Vec<PlannedOutbox>,
     /// The components whose outbox is unavailable, or needs a privilege that the user lacks.
-    pub(crate) deferred: Vec<(Component, Error)>,
-    pub(crate) activation: Activation,
+    pub deferred: Vec<(Component, Error)>,
+    pub activation: Activation,
 }
 
 /// Prepares outboxes for one relay and registers its sinks, before it starts or while it runs.
-pub(crate) struct Attacher {
+pub struct Attacher {
     pub(super) settings: Settings,
     pub(super) role: RelayRole,
     pub(super) cache: Arc<RegistryCache>,
@@ -78,7 +81,7 @@ pub(crate) struct Attacher {
 
 impl Attacher {
     /// `cache` comes from [`claim`].
-    pub(crate) fn new(
+    pub fn new(
         settings: &Settings,
         role: RelayRole,
         cache: Arc<RegistryCache>,
@@ -99,7 +102,7 @@ impl Attacher {
     }
 
     /// Checks the routes of an outbox, and gives them the settings of their sinks.
-    pub(crate) fn plan(
+    pub fn plan(
         &self,
         component: &Component,
         store: StoreRef,
@@ -124,7 +127,7 @@ impl Attacher {
 
     /// Like [`plan`](Self::plan), for a relay that does not write the outbox. Returns `None`, with
     /// a warning, if no sink matches the component.
-    pub(crate) fn plan_if_routed(
+    pub fn plan_if_routed(
         &self,
         component: &Component,
         routes: Routes,
@@ -148,10 +151,7 @@ impl Attacher {
     /// # Errors
     ///
     /// Fails if an outbox is misconfigured, or if all of them would have to be deferred.
-    pub(crate) async fn prepare_declared(
-        &self,
-        planned: Vec<PlannedOutbox>,
-    ) -> Result<PreparedOutboxes> {
+    pub async fn prepare_declared(&self, planned: Vec<PlannedOutbox>) -> Result<PreparedOutboxes> {
         let snapshot = self.cache.snapshot();
         let mut requests = self.requests_for(&planned);
         check::orders(&requests, &snapshot)?;

@@ -7,15 +7,15 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use tokio::sync::Mutex;
-use tokio_util::sync::CancellationToken;
-
-use super::{source::pump::Pump, upkeep::waiting::Prober};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::lane::LANES,
     store::{ReadLimit, StoreRef, backlog::RowFilter},
 };
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::{source::pump::Pump, upkeep::waiting::Prober};
 
 /// The pumps and probers of an outbox, which also run in the background.
 #[derive(Clone)]

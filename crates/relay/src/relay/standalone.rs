@@ -8,21 +8,20 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
+use toa_outbox_core::{
+    lease::Lease,
+    model::{pause::Pause, row::Row, transition::DeliveryUpdate},
+    routing::routes::Routes,
+    util::clock::LeaseDeadline,
+};
 use tokio::{sync::mpsc, time::Instant};
 
-use super::pipeline::{
+use crate::pipeline::{
     completion::Completion,
     driver::Driver,
     in_flight::Attempts,
     sendable::Sendable,
     worker::{JobBuilder, SinkHandle, Worker},
-};
-use crate::{
-    lease::Lease,
-    model::{pause::Pause, row::Row},
-    routing::routes::Routes,
-    store::DeliveryUpdate,
-    util::clock::LeaseDeadline,
 };
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -32,7 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// # Errors
 ///
 /// Returns a sink's last error if it fails permanently, requests a pause, or misses `deadline`.
-pub(crate) async fn deliver(
+pub async fn deliver(
     workers: &[Arc<Worker>],
     routes: &Arc<Routes>,
     row: &Arc<Row>,

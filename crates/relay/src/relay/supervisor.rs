@@ -3,6 +3,7 @@
 use std::{fmt::Display, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
+use toa_outbox_core::{store::RelayGuard, util::clock::sleep_until_opt};
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -10,8 +11,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::pipeline::dispatcher::Dispatchers;
-use crate::{store::RelayGuard, util::clock::sleep_until_opt};
+use crate::pipeline::dispatcher::Dispatchers;
 
 /// Time allowed for leaving the group, even if the shutdown timeout has already elapsed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);

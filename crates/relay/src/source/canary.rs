@@ -1,4 +1,4 @@
-//! Finds and sends the [canary](crate::relay::pipeline::canary) of a paused sink, among the rows
+//! Finds and sends the [canary](crate::pipeline::canary) of a paused sink, among the rows
 //! that its pumps and its sequencer would send. An ordered stream offers its own head instead.
 //!
 //! The task does nothing until a canary is requested.
@@ -7,24 +7,24 @@ mod search;
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{pause::CanaryId, row::Row, sink::IssueScope},
     operations::{Operation, Operations},
-    relay::pipeline::{
-        canary::Canary,
-        completion::Completion,
-        dispatcher::Dispatcher,
-        driver::{BatchResult, LEASE_EXPIRED},
-        sendable::Sendable,
-        worker::{RenderedRow, SinkHandle},
-    },
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
     util::lock::lock,
+};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::pipeline::{
+    canary::Canary,
+    completion::Completion,
+    dispatcher::Dispatcher,
+    driver::{BatchResult, LEASE_EXPIRED},
+    sendable::Sendable,
+    worker::{RenderedRow, SinkHandle},
 };
 use search::Search;
 

@@ -14,7 +14,7 @@
 //!   owner routes it, unless another sink has done so. The pump then delivers it.
 //! - **Rows that Toa manages** cannot record a result, so only the cursor tracks them. They are
 //!   delivered even if Toa has published them, and are never dead-lettered or left to a pump.
-//! - **One owner.** The cursor is [leased](crate::lease) to one instance. Leases do not
+//! - **One owner.** The cursor is [leased](toa_outbox_core::lease) to one instance. Leases do not
 //!   overlap, and a rebalance waits until what was sent is recorded. If there are two owners
 //!   anyway, the cursor's epoch lets only the newer one save.
 //! - **Outcomes are written before the cursor advances.** A crash in between repeats the rows of
@@ -32,20 +32,22 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::{retry::RetryPolicy, route::RouteId, row::Date, sink::IssueScope},
     operations::{Operation, Operations},
-    registry::cursors::{Cursor, SinkCursor, Start},
-    relay::pipeline::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
     routing::routes::Routes,
     sink::options::OrderOptions,
     store::feed::ordered::{FeedError, Phase},
     telemetry::{log::LogThrottle, metrics},
     util::clock::{LEASE_CHECK_INTERVAL, LeaseDeadline},
+};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    pipeline::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
+    registry::cursors::{Cursor, SinkCursor, Start},
 };
 use delivery::DeliveryLoop;
 use item::Item;

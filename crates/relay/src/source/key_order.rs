@@ -23,26 +23,25 @@ use futures::{
     future::{BoxFuture, Fuse, FusedFuture},
     stream::FuturesUnordered,
 };
+use toa_outbox_core::{
+    error::Result,
+    lease::{Lanes, Lease, Ownership},
+    model::{failure::Reason, row::RowRef, transition::DeliveryUpdate},
+    operations::{Operation, Operations},
+    util::{clock::LEASE_CHECK_INTERVAL, lock::lock},
+};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    error::Result,
-    lease::{Lanes, Lease, Ownership},
-    model::{failure::Reason, row::RowRef},
-    operations::{Operation, Operations},
-    relay::pipeline::{
-        completion::{Ack, Chain, Completion, Written},
-        dispatcher::Dispatcher,
-        sendable::Sendable,
-        sequencer::{
-            Sequencer,
-            keys::{Keys, Loaded, SHARE_ROWS, Setback},
-        },
-        worker::{JobBuilder, SinkHandle},
+use crate::pipeline::{
+    completion::{Ack, Chain, Completion, Written},
+    dispatcher::Dispatcher,
+    sendable::Sendable,
+    sequencer::{
+        Sequencer,
+        keys::{Keys, Loaded, SHARE_ROWS, Setback},
     },
-    store::DeliveryUpdate,
-    util::{clock::LEASE_CHECK_INTERVAL, lock::lock},
+    worker::{JobBuilder, SinkHandle},
 };
 use lookup::Lookup;
 

@@ -16,28 +16,28 @@ use std::{
 };
 
 use bson::Timestamp;
+use toa_outbox_core::{
+    error::{Error, Result},
+    lease::{Lanes, leased_routes},
+    model::row::Date,
+    operations::Operation,
+    store::feed::{
+        OutboxSet,
+        change_stream::{ChangeSource, InsertEvent, POLL_INTERVAL, has_passed},
+    },
+    telemetry::metrics::{self, Counter},
+    util::lock::lock,
+};
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
 };
 
-use crate::{
-    error::{Error, Result},
-    lease::{Lanes, leased_routes},
-    model::row::Date,
-    operations::Operation,
-    relay::pipeline::{
-        dispatcher::{Dispatcher, Dispatchers},
-        in_flight::Source,
-        pump_timer::PollRange,
-        stream_progress::LAG_THRESHOLD,
-    },
-    store::feed::{
-        OutboxSet,
-        change_stream::{ChangeSource, InsertEvent, POLL_INTERVAL, has_passed},
-    },
-    telemetry::{metrics, metrics::Counter},
-    util::lock::lock,
+use crate::pipeline::{
+    dispatcher::{Dispatcher, Dispatchers},
+    in_flight::Source,
+    pump_timer::PollRange,
+    stream_progress::LAG_THRESHOLD,
 };
 
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
@@ -352,10 +352,10 @@ mod tests {
         assert_eq!(fences.active, None);
     }
 
-    #[cfg(feature = "mongodb")]
     #[tokio::test(start_paused = true)]
     async fn listener_without_lanes_rechecks_periodically() {
-        use crate::store::{NewRows, mongo::MongoDatabase};
+        use toa_outbox_core::store::NewRows;
+        use toa_outbox_mongodb::MongoDatabase;
 
         // No server is needed, because the listener sends no request.
         let client = mongodb::Client::with_uri_str("mongodb://localhost").await;

@@ -5,7 +5,7 @@
 //!
 //! Without a change stream, the pump for new rows also runs *fast polls*, which need only find the
 //! rows inserted since the previous one. All other polls are *full*. While the outbox
-//! [rests](crate::relay::upkeep::rest), a pump polls only on demand.
+//! [rests](crate::upkeep::rest), a pump polls only on demand.
 //!
 //! A row that waits for a failing partition or event stays due, because updating it again would
 //! cost more than reading it. A sink's pump pauses in proportion to the time that such reads take.
@@ -23,6 +23,15 @@ use std::{
 };
 
 use futures::{FutureExt, future::select_all};
+use toa_outbox_core::{
+    error::Result,
+    lease::{Lanes, Ownership},
+    model::{row::RowRef, sink::IssueScope},
+    operations::{Operation, Operations},
+    settings::Settings,
+    store::{Fetched, ReadLimit, RemainingRoutes, RowBatch, RowCursor},
+    util::clock::{next_tick, sleep_until_opt, ticker},
+};
 use tokio::{
     sync::{Mutex, MutexGuard, watch},
     task::{JoinError, JoinSet},
@@ -30,20 +39,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    error::Result,
-    lease::{Lanes, Ownership},
-    model::{row::RowRef, sink::IssueScope},
-    operations::{Operation, Operations},
-    relay::pipeline::{
-        dispatcher::{Candidate, Dispatcher, routes_to},
-        in_flight::{ReadGuard, Source},
-        pump_timer::{Activity, PollRange},
-        worker::{SinkHandle, names_of},
-    },
-    settings::Settings,
-    store::{Fetched, ReadLimit, RemainingRoutes, RowBatch, RowCursor},
-    util::clock::{next_tick, sleep_until_opt, ticker},
+use crate::pipeline::{
+    dispatcher::{Candidate, Dispatcher, routes_to},
+    in_flight::{ReadGuard, Source},
+    pump_timer::{Activity, PollRange},
+    worker::{SinkHandle, names_of},
 };
 
 /// How long a poll waits for scheduled rows to be routed.

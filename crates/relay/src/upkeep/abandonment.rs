@@ -7,20 +7,20 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-use tokio::time::{Instant, sleep};
-
-use super::cleanup::abandon_route;
-use crate::{
+use toa_outbox_core::{
     error::Result,
     lease::group::snapshot::MembershipSnapshot,
     model::row::Date,
     operations::Operation,
-    registry::{
-        SinkRecord,
-        cache::{RegistryCache, refresh_interval},
-    },
     routing::routes::Routes,
     store::{RowClass, StoreRef},
+};
+use tokio::time::{Instant, sleep};
+
+use super::cleanup::abandon_route;
+use crate::registry::{
+    SinkRecord,
+    cache::{RegistryCache, refresh_interval},
 };
 
 /// When this instance first found that no instance runs a handler, by name and last registration.

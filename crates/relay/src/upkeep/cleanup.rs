@@ -5,27 +5,27 @@
 //! of sinks. A *handler* is a sink that runs a function of the service. It is *abandoned* once no
 //! instance has run it for its grace period.
 
+#![expect(clippy::disallowed_types, reason = "the deliveries of changed routes must follow")]
+
 use std::collections::{BTreeSet, HashMap};
 
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         event::EventKind,
         route::RouteId,
         row::{Date, RowRef},
-        transition::{SkipCause, Transition},
+        transition::{DeliveryUpdate, SkipCause, Transition},
     },
-    registry::{Registry, RegistrySnapshot, SinkRecord},
     routing::routes::{Routes, carries, matches_name},
-    store::{
-        BATCH_SIZE, DeliveryUpdate, RowClass, StoreRef, any_rows, backlog::WaitingPartition,
-        fetched_ref,
-    },
+    store::{BATCH_SIZE, RowClass, StoreRef, any_rows, backlog::WaitingPartition, fetched_ref},
 };
+
+use crate::registry::{Registry, RegistrySnapshot, SinkRecord};
 
 /// Routes the unrouted rows, so that they list the routes that are registered now. Stops if another
 /// instance registers one of the `starting` sinks, which are not to get them.
-pub(crate) async fn route_backlog(
+pub async fn route_backlog(
     store: &StoreRef,
     starting: &[String],
     registry: &Registry,
@@ -182,11 +182,7 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
 ///
 /// Returns `true` if it has handled a batch and should be called again, and `false` if no rows
 /// remain or the route was registered again.
-pub(crate) async fn release_route(
-    store: &StoreRef,
-    route: &RouteId,
-    registry: &Registry,
-) -> Result<bool> {
+pub async fn release_route(store: &StoreRef, route: &RouteId, registry: &Registry) -> Result<bool> {
     let ids = store.first_ids(RowClass::OutstandingOn(route)).await?;
     let mut waiting = Vec::new();
     if ids.is_empty() {
@@ -234,8 +230,8 @@ pub(crate) async fn release_route(
         let transition = if to.is_empty() {
             // The update does not apply if the registry was read too long ago, because the route
             // may have been registered again since.
-            let read_at = snapshot.read_at;
-            Transition::Cancel { route, read_at }
+            let expires_at = snapshot.expires_at();
+            Transition::Cancel { route, expires_at }
         } else {
             Transition::Reassign { from: route, to }
         };
@@ -263,7 +259,7 @@ async fn resume_route(
 }
 
 /// Marks the sink's dead letters that are older than `cutoff` as skipped.
-pub(crate) async fn prune_dead(
+pub async fn prune_dead(
     store: &StoreRef,
     sink: &str,
     cutoff: Date,

@@ -17,31 +17,14 @@ use std::{
 };
 
 use futures::{StreamExt, future::join_all, stream};
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until, timeout, timeout_at},
-};
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
-    health::{
-        Observations, Report, assess,
-        outbox::{Observation, OutboxObserver},
-        probe::{Probe, UnreadableProbe},
-        sink::{ConfiguredSink, LAG_AGE, OutboxCounts},
-    },
     lease::group::snapshot::MembershipSnapshot,
     model::{
         issue::{Issue, IssueKind, Severity, SinkState},
         sink::IssueScope,
     },
     operations::{Operation, Operations},
-    registry::{RegistrySnapshot, cache::RegistryCache},
-    relay::pipeline::{
-        dispatcher::{Dispatcher, Dispatchers},
-        pump_timer::Activity,
-        stats::StatsCollector,
-    },
     routing::outbox_name::OutboxNames,
     store::{
         StoreRef,
@@ -53,6 +36,25 @@ use crate::{
         metrics::{self, BacklogMetrics, SinkBacklogMetrics},
     },
     util::lock::lock,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until, timeout, timeout_at},
+};
+
+use crate::{
+    health::{
+        Observations, Report, assess,
+        outbox::{Observation, OutboxObserver},
+        probe::{Probe, UnreadableProbe},
+        sink::{ConfiguredSink, LAG_AGE, OutboxCounts},
+    },
+    pipeline::{
+        dispatcher::{Dispatcher, Dispatchers},
+        pump_timer::Activity,
+        stats::StatsCollector,
+    },
+    registry::{RegistrySnapshot, cache::RegistryCache},
 };
 
 /// Counting stops at this limit per outbox.

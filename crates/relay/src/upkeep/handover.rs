@@ -10,21 +10,23 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tokio::{sync::oneshot, time::sleep};
-
-use super::cleanup::reassign_route;
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         event::EventKind,
         route::{RouteId, events_of},
         row::Date,
-        transition::REGISTRY_MAX_AGE,
     },
     operations::{Operation, Operations},
-    relay::pipeline::{dispatcher::Dispatcher, worker::SinkHandle},
     routing::routes::covers,
     store::StoreRef,
+};
+use tokio::{sync::oneshot, time::sleep};
+
+use super::cleanup::reassign_route;
+use crate::{
+    pipeline::{dispatcher::Dispatcher, worker::SinkHandle},
+    registry::snapshot::REGISTRY_MAX_AGE,
 };
 
 /// The task for one sink and outbox.

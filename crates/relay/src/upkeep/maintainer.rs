@@ -13,27 +13,29 @@ use std::{
 };
 
 use futures::future::select_all;
-use tokio::time::{Instant, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
-
-use super::cleanup::{prune_dead, release_route};
-use crate::{
+use toa_outbox_core::{
     error::Result,
-    model::{pause::Pause, row::Date, sink::IssueScope, transition::SkipCause},
+    model::{row::Date, sink::IssueScope, transition::SkipCause},
     operations::{Operation, Operations},
-    registry::{
-        ConsumerHistory, PROPAGATION_DELAY, RegistrationRequest, RegistrySnapshot, SinkRecord,
-        cache::{RegistryCache, refresh_interval},
-    },
-    relay::pipeline::{
-        dispatcher::{Dispatcher, Dispatchers},
-        worker::Worker,
-    },
     settings::Settings,
     util::{
         backoff::retry_delays,
         clock::{millis, ticker},
         lock::lock,
+    },
+};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::cleanup::{prune_dead, release_route};
+use crate::{
+    pipeline::{
+        dispatcher::{Dispatcher, Dispatchers},
+        worker::Worker,
+    },
+    registry::{
+        ConsumerHistory, PROPAGATION_DELAY, RegistrationRequest, RegistrySnapshot, SinkRecord,
+        cache::{RegistryCache, refresh_interval},
     },
 };
 
@@ -289,10 +291,8 @@ impl RegistryMaintainer {
         for worker in self.dispatchers.workers.iter() {
             if let Some(request) = worker.driver.requested_pause() {
                 // Start the pause now, so that it postdates the failures that caused it.
-                let pause = Pause {
-                    since: Date::now(),
-                    ..request
-                };
+                let mut pause = request;
+                pause.since = Date::now();
                 self.cache.registry.pause(&worker.name, &pause).await?;
                 worker.driver.set_paused(true);
             }

@@ -13,14 +13,16 @@ use std::{
 };
 
 use futures::{StreamExt, stream::FuturesUnordered};
+use toa_outbox_core::{
+    lease::{Revocation, Revocations},
+    util::lock::lock,
+};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    lease::{Revocation, Revocations},
+    pipeline::{dispatcher::Dispatchers, in_flight::RouteCounts},
     registry::cache::RegistryCache,
-    relay::pipeline::{dispatcher::Dispatchers, in_flight::RouteCounts},
-    util::lock::lock,
 };
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

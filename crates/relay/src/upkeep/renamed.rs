@@ -4,13 +4,15 @@
 
 use std::{sync::Arc, time::Duration};
 
+use toa_outbox_core::{
+    error::{Error, Result},
+    operations::Operation,
+};
 use tokio::time::sleep;
 
 use crate::{
-    error::{Error, Result},
-    operations::Operation,
+    pipeline::dispatcher::Dispatchers,
     registry::{cache::RegistryCache, renamed::RenamedOutbox},
-    relay::pipeline::dispatcher::Dispatchers,
 };
 
 /// The time between checks that find nothing.

@@ -3,12 +3,10 @@
 
 use std::{sync::Arc, time::Duration};
 
+use toa_outbox_core::{operations::Operation, store::StoreRef, util::clock::next_tick};
 use tokio::time::{Instant, sleep_until};
 
-use crate::{
-    operations::Operation, registry::cache::RegistryCache, relay::pipeline::pump_timer::PumpTimer,
-    store::StoreRef, util::clock::next_tick,
-};
+use crate::{pipeline::pump_timer::PumpTimer, registry::cache::RegistryCache};
 
 /// The time between pages of rows that need no repair.
 const PAUSE: Duration = Duration::from_secs(5);

@@ -5,16 +5,18 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::{join, join_all};
+use toa_outbox_core::{
+    model::{failure::Streak, route::RouteId, sink::IssueScope},
+    operations::Operations,
+    store::sanitize_reason,
+    util::clock::ticker,
+};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    model::{failure::Streak, route::RouteId, sink::IssueScope},
-    operations::Operations,
+    pipeline::worker::Worker,
     registry::{ISSUE_TTL, cache::RegistryCache},
-    relay::pipeline::worker::Worker,
-    store::sanitize_reason,
-    util::clock::ticker,
 };
 
 /// How often to check for new issues. Short, so that operators see failures promptly.

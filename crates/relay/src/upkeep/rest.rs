@@ -12,17 +12,15 @@
 
 use std::sync::Arc;
 
+use toa_outbox_core::util::{
+    clock::{millis, next_tick},
+    lock::lock,
+};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::{
-    relay::pipeline::{
-        dispatcher::{Dispatcher, Dispatchers},
-        stream_progress::LAG_THRESHOLD,
-    },
-    util::{
-        clock::{millis, next_tick},
-        lock::lock,
-    },
+use crate::pipeline::{
+    dispatcher::{Dispatcher, Dispatchers},
+    stream_progress::LAG_THRESHOLD,
 };
 
 /// Fewer outboxes cost too little to put off their upkeep.

@@ -3,17 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::FutureExt;
+use toa_outbox_core::{
+    error::Result, model::retention::Retention, operations::Operation, store::StoreRef,
+    telemetry::command::CliCommand, util::clock::next_tick,
+};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
-    error::Result,
-    model::retention::Retention,
-    operations::Operation,
+    pipeline::pump_timer::PumpTimer,
     registry::{RegistrySnapshot, cache::RegistryCache},
-    relay::pipeline::pump_timer::PumpTimer,
-    store::StoreRef,
-    telemetry::command::CliCommand,
-    util::clock::next_tick,
 };
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,14 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{
-    error::Error,
-    model::sink::IssueScope,
-    operations::Operations,
-    relay::pipeline::worker::{SinkHandle, names_of},
-    store::StoreRef,
+use toa_outbox_core::{
+    error::Error, model::sink::IssueScope, operations::Operations, store::StoreRef,
     util::clock::ticker,
 };
+
+use crate::pipeline::worker::{SinkHandle, names_of};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 

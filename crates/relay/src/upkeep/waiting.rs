@@ -4,6 +4,8 @@
 //! every partition as a *probe*, which changes no row unless it arrives. If it does, the others
 //! return to the backlog. The instance that owns the lane of that row sends the probe.
 
+#![expect(clippy::disallowed_types, reason = "this module ends the wait of a delivery")]
+
 use std::{
     collections::BTreeSet,
     sync::{
@@ -13,13 +15,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    sync::Mutex,
-    time::{Instant, sleep_until, timeout},
-};
-
-use super::handover::reassign_backlog;
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         route::RouteId,
@@ -28,17 +24,25 @@ use crate::{
         transition::{Attempt, DeliveryUpdate, SkippedDelivery, Transition, Waiting},
     },
     operations::Operation,
-    registry::cache::refresh_interval,
-    relay::pipeline::{
+    routing::{message::Message, routes::carries},
+    sink::Outcome,
+    store::{BATCH_SIZE, RowClass, any_rows, backlog::WaitingPartition, sanitize_error},
+    util::clock::next_tick,
+};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep_until, timeout},
+};
+
+use super::handover::reassign_backlog;
+use crate::{
+    pipeline::{
         dispatcher::Dispatcher,
         driver::{BatchResult, Unrouted},
         in_flight::Attempts,
         worker::SinkHandle,
     },
-    routing::{message::Message, routes::carries},
-    sink::Outcome,
-    store::{BATCH_SIZE, RowClass, any_rows, backlog::WaitingPartition, sanitize_error},
-    util::clock::next_tick,
+    registry::cache::refresh_interval,
 };
 
 /// The least time per partition between rounds, which bounds the rate of probes.

@@ -2,13 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use toa_outbox_core::{lease::UnhealthySinks, operations::Operations, settings::Settings};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    lease::UnhealthySinks, operations::Operations, relay::pipeline::dispatcher::Dispatchers,
-    settings::Settings,
-};
+use crate::pipeline::dispatcher::Dispatchers;
 
 /// Minimum time that writes must stall before lanes are given up. Longer than a MongoDB election.
 const MIN_WRITE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,8 +7,7 @@ use std::{
 
 use bson::{Bson, Document};
 use serde::{Deserialize, Serialize};
-
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     routing::{
         cloud_event::binary_headers,
@@ -18,8 +17,9 @@ use crate::{
         message::Message,
         template::Template,
     },
-    sink::common::metadata::{KEY_HEADER, SEQUENCE_HEADER},
 };
+
+use crate::common::metadata::{KEY_HEADER, SEQUENCE_HEADER};
 
 /// <https://github.com/knative-extensions/eventing-rabbitmq/blob/main/cloudevents-protocol-spec/spec.md>
 const CLOUD_EVENTS_PREFIX: &str = "ce-";
@@ -248,12 +248,12 @@ mod tests {
     use std::sync::Arc;
 
     use bson::doc;
-
-    use super::*;
-    use crate::{
+    use toa_outbox_core::{
         model::event::Change,
         sink::fixtures::{keyed_message, message},
     };
+
+    use super::*;
 
     fn headers(mut message: Message, cloud_events: bool, event_headers: Document) -> Document {
         let mut change = Change::created(doc! { "_id": 7 });

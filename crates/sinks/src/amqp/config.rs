@@ -6,15 +6,7 @@ use async_trait::async_trait;
 use bson::Bson;
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-use super::{
-    Amqp, ExchangeType,
-    addressing::{Addressing, NO_QUEUE_NAME, to_integer},
-    connection::Node,
-    probe,
-    properties::PERSISTENT,
-};
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::{extended_json, issue::IssueKind},
     routing::{
@@ -27,16 +19,26 @@ use crate::{
     settings::{Settings, de, keys::key_for_var, layer::read_secret, mask_uris, section::Section},
     sink::{
         DEFAULT_SINK, DynSink, MANDATORY_REQUIRED,
-        common::{content::Headers, limits::Batching, tls::Tls},
-        config::{Check, Context, Table, Target, template},
         findings::{Finding, NodeStatus},
     },
     util::clock::{format_duration, parse_duration},
 };
 
+use super::{
+    Amqp, ExchangeType,
+    addressing::{Addressing, NO_QUEUE_NAME, to_integer},
+    connection::Node,
+    probe,
+    properties::PERSISTENT,
+};
+use crate::{
+    common::{content::Headers, limits::Batching, tls::Tls},
+    config::{Check, Context, Table, Target, template},
+};
+
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(in crate::sink) struct AmqpTable {
+pub(crate) struct AmqpTable {
     #[serde(deserialize_with = "de::words")]
     url: Vec<String>,
     url_file: Option<PathBuf>,

@@ -15,11 +15,7 @@ use lapin::{
 };
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::ClientConfig;
-use tokio::net::{TcpSocket, lookup_host};
-use tracing::Dispatch;
-
-use super::tls::{self, AmqpTls};
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     settings::{
         Settings, URI_SEPARATORS,
@@ -30,9 +26,13 @@ use crate::{
         },
         quotes::require_unquoted,
     },
-    sink::common::connect::{ConnectFailure, connect_any},
     util::{clock::format_duration, lock::lock},
 };
+use tokio::net::{TcpSocket, lookup_host};
+use tracing::Dispatch;
+
+use super::tls::{self, AmqpTls};
+use crate::common::connect::{ConnectFailure, connect_any};
 
 /// Covers DNS, TCP, TLS and the AMQP handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -406,10 +406,8 @@ mod tests {
     #[test]
     fn invalid_uri_error_omits_credentials() {
         let assert_invalid = |uris: &[&str]| {
-            let settings = Settings {
-                amqp: uris.iter().map(|&uri| uri.into()).collect(),
-                ..Settings::default()
-            };
+            let mut settings = Settings::default();
+            settings.amqp = uris.iter().map(|&uri| uri.into()).collect();
             let error = Node::from_settings(&settings).err().unwrap().to_string();
             assert!(
                 error.to_lowercase().contains("amqp` (") && !error.contains("secret"),

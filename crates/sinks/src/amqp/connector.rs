@@ -9,13 +9,13 @@ use std::{fs, path::Path, pin::pin, sync::Arc, time::Duration};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use futures::StreamExt;
 use lapin::Event;
+use toa_outbox_core::{
+    error::Result, settings::Settings, telemetry::log::LogThrottle, util::text_file::read_text,
+};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{Shared, connection::Node, session::Session};
-use crate::{
-    error::Result, settings::Settings, telemetry::log::LogThrottle, util::text_file::read_text,
-};
 
 /// Minimum time between connections, to avoid a tight reconnect loop.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);

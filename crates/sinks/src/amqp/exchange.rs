@@ -5,9 +5,9 @@ use lapin::{
     options::ExchangeDeclareOptions,
     types::{FieldTable, ShortString},
 };
+use toa_outbox_core::telemetry::command::CliCommand;
 
 use super::{ExchangeType, addressing::Addressing};
-use crate::telemetry::command::CliCommand;
 
 /// What the last lookup of an exchange found. This only saves lookups.
 #[derive(Clone, Copy, PartialEq)]

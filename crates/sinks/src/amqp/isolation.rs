@@ -11,11 +11,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use toa_outbox_core::util::{lock::lock, task::spawn};
+
 use super::{connection::Node, session::Session};
-use crate::{
-    sink::common::connect::ConnectFailure,
-    util::{lock::lock, task::spawn},
-};
+use crate::common::connect::ConnectFailure;
 
 /// How long an exchange stays isolated after an error, and an unused connection stays open.
 /// Outlasts the driver's longest deferral, so an exchange that keeps failing stays isolated.

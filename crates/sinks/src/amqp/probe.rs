@@ -12,6 +12,16 @@ use lapin::{
     },
     types::{FieldTable, ShortString},
 };
+use toa_outbox_core::{
+    error::Result,
+    model::{
+        issue::{Issue, IssueKind, Severity},
+        sink::is_part_of,
+    },
+    settings::Settings,
+    sink::findings::{Finding, NodeState, NodeStatus},
+    util::{clock::format_duration, text::counted},
+};
 
 use super::{
     addressing::{Addressing, QUEUE_PREFIX},
@@ -19,20 +29,7 @@ use super::{
     exchange::{creation_type, find, restoration_hint},
     session::Session,
 };
-use crate::{
-    error::Result,
-    model::{
-        issue::{Issue, IssueKind, Severity},
-        sink::is_part_of,
-    },
-    settings::Settings,
-    sink::{
-        common::connect::ConnectFailure,
-        config::Check,
-        findings::{Finding, NodeState, NodeStatus},
-    },
-    util::{clock::format_duration, text::counted},
-};
+use crate::{common::connect::ConnectFailure, config::Check};
 
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -5,13 +5,13 @@ use lapin::{
     BasicProperties,
     types::{AMQPValue, FieldTable, ShortString},
 };
-
-use super::addressing::Addressing;
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     routing::{encoding::to_text, message::Message},
     sink::Outcome,
 };
+
+use super::addressing::Addressing;
 
 /// What is published with the body of a message.
 pub(super) struct PublishArgs {

@@ -29,6 +29,11 @@ use lapin::{
     },
     types::ShortString,
 };
+use toa_outbox_core::{
+    routing::message::Message,
+    sink::{BatchError, Outcome},
+    util::lock::lock,
+};
 use tokio::time::timeout;
 
 use super::{
@@ -39,11 +44,6 @@ use super::{
     },
     properties::PublishArgs,
     session::Session,
-};
-use crate::{
-    routing::message::Message,
-    sink::{BatchError, Outcome},
-    util::lock::lock,
 };
 
 const CONFIRM_TIMED_OUT: &str = "publisher confirm timed out";

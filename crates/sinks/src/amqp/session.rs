@@ -8,11 +8,12 @@ use std::{
 use lapin::{
     Channel, Connection, options::ConfirmSelectOptions, protocol::constants::REPLY_SUCCESS,
 };
+use toa_outbox_core::util::lock::lock;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 
 use super::connection::{Node, Socket};
-use crate::{sink::common::connect::ConnectFailure, util::lock::lock};
+use crate::common::connect::ConnectFailure;
 
 /// How long a graceful close waits for the batches in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);

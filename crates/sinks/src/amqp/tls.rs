@@ -6,12 +6,12 @@
 use std::{io, sync::Arc};
 
 use rustls::{AlertDescription as Alert, CertificateError, ClientConfig};
-
-use crate::{
+use toa_outbox_core::{
     error::{Result, old_certificate_remedy},
     settings::Settings,
-    sink::common::{connect::ConnectFailure, tls::Tls},
 };
+
+use crate::common::{connect::ConnectFailure, tls::Tls};
 
 /// The origin and the prefix of the settings in errors.
 const ORIGIN: &str = "settings";
@@ -145,12 +145,10 @@ mod tests {
             format!("-----BEGIN EC PRIVATE KEY-----\n{sec1}\n-----END EC PRIVATE KEY-----\n");
 
         for key in [key.serialize_pem(), sec1] {
-            let settings = Settings {
-                amqp_ca: dir.file("ca", &cert),
-                amqp_cert: dir.file("cert", &cert),
-                amqp_key: dir.file("key", key),
-                ..Settings::default()
-            };
+            let mut settings = Settings::default();
+            settings.amqp_ca = dir.file("ca", &cert);
+            settings.amqp_cert = dir.file("cert", &cert);
+            settings.amqp_key = dir.file("key", key);
 
             let config = AmqpTls::new(&settings, true).unwrap().load().unwrap();
             assert!(config.client_auth_cert_resolver.has_certs());
@@ -168,14 +166,16 @@ mod tests {
         let truncated = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n";
         let secret = "-----BEGIN PRIVATE KEY-----\nhunter2!\n-----END PRIVATE KEY-----\n";
 
-        let ca = |amqp_ca| Settings {
-            amqp_ca,
-            ..Settings::default()
+        let ca = |amqp_ca| {
+            let mut settings = Settings::default();
+            settings.amqp_ca = amqp_ca;
+            settings
         };
-        let client_auth = |amqp_cert, amqp_key| Settings {
-            amqp_cert,
-            amqp_key,
-            ..Settings::default()
+        let client_auth = |amqp_cert, amqp_key| {
+            let mut settings = Settings::default();
+            settings.amqp_cert = amqp_cert;
+            settings.amqp_key = amqp_key;
+            settings
         };
 
         let cases = [
@@ -226,10 +226,8 @@ mod tests {
 
     #[test]
     fn certificates_require_amqps() {
-        let settings = Settings {
-            amqp_ca: Some("ca.pem".into()),
-            ..Settings::default()
-        };
+        let mut settings = Settings::default();
+        settings.amqp_ca = Some("ca.pem".into());
         let error = AmqpTls::new(&settings, false).err().unwrap();
         assert!(error.to_string().contains("amqps://"), "{error}");
     }
@@ -238,12 +236,10 @@ mod tests {
     fn renewed_files_are_reloaded() {
         let dir = TestDir::new();
         let (cert, key) = self_signed();
-        let settings = Settings {
-            amqp_ca: dir.file("ca", &cert),
-            amqp_cert: dir.file("cert", &cert),
-            amqp_key: dir.file("key", key.serialize_pem()),
-            ..Settings::default()
-        };
+        let mut settings = Settings::default();
+        settings.amqp_ca = dir.file("ca", &cert);
+        settings.amqp_cert = dir.file("cert", &cert);
+        settings.amqp_key = dir.file("key", key.serialize_pem());
         let tls = AmqpTls::new(&settings, true).unwrap();
 
         let (_, other) = self_signed();

@@ -3,6 +3,11 @@
 use std::{fmt, time::Duration};
 
 use aws_config::SdkConfig;
+use toa_outbox_core::{
+    error::{Error, Result},
+    routing::{encoding::Encoding, format::Format, template::Template},
+    sink::{Limits, options::OrderSupport},
+};
 
 use super::{
     Aws, FIFO_SUFFIX,
@@ -10,15 +15,7 @@ use super::{
     entry::{MAX_ENTRIES, MAX_REQUEST_BYTES, is_attribute_name},
     service::Service,
 };
-use crate::{
-    error::{Error, Result},
-    routing::{encoding::Encoding, format::Format, template::Template},
-    sink::{
-        Limits,
-        common::{broker, limits::Batching},
-        options::OrderSupport,
-    },
-};
+use crate::common::{broker, limits::Batching};
 
 /// The origin of a setting in errors.
 const ORIGIN: &str = "aws sink";
@@ -66,7 +63,7 @@ impl AwsBuilder {
 
     /// Sets the message group. A value other than 1 to 128 visible ASCII characters is hashed.
     ///
-    /// In a FIFO queue or topic, it defaults to the event's [key](crate::Message::key). A standard
+    /// In a FIFO queue or topic, it defaults to the event's [key](toa_outbox_core::routing::message::Message::key). A standard
     /// one has none by default, and uses it to share the queue fairly between tenants.
     pub fn message_group(mut self, template: Template) -> Self {
         self.format.routing_key = Some(template.named("message_group"));
@@ -154,15 +151,15 @@ impl AwsBuilder {
     }
 
     pub(super) fn limits(&self) -> Limits {
-        self.batching.apply(Limits {
-            batch_size: MAX_ENTRIES,
-            batch_bytes: MAX_REQUEST_BYTES,
-            concurrency: 32,
-            // The client times each request out. No message can cause that, so it costs no attempt.
-            timeout: Some(Duration::MAX),
-            reports_unroutable: false,
-            ..Limits::default()
-        })
+        let mut defaults = Limits::default();
+        defaults.batch_size = MAX_ENTRIES;
+        defaults.batch_bytes = MAX_REQUEST_BYTES;
+        defaults.concurrency = 32;
+        // The client times each request out. No message can cause that, so it costs no attempt.
+        defaults.timeout = Some(Duration::MAX);
+        defaults.reports_unroutable = false;
+
+        self.batching.apply(defaults)
     }
 
     pub(super) fn order_support(&self) -> OrderSupport {

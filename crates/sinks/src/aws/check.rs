@@ -2,6 +2,10 @@
 
 use aws_sdk_sqs::types::QueueAttributeName;
 use futures::future::join_all;
+use toa_outbox_core::{
+    model::issue::{Issue, IssueKind, Severity},
+    sink::findings::Finding,
+};
 
 use super::{
     AwsBuilder,
@@ -9,10 +13,7 @@ use super::{
     failure::{Failure, FailureKind},
     service::Service,
 };
-use crate::{
-    model::issue::{Issue, IssueKind, Severity},
-    sink::{config::Check, findings::Finding},
-};
+use crate::config::Check;
 
 /// Checks that the sink's destinations exist, and that its topics have subscribers.
 pub(super) async fn destinations(sink: &AwsBuilder, input: &Check<'_>) -> Vec<Finding> {

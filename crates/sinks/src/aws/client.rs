@@ -11,6 +11,7 @@ use aws_config::{
 };
 use aws_sdk_sns as sns;
 use aws_sdk_sqs::{self as sqs, error::BuildError};
+use toa_outbox_core::util::{clock::format_duration, lock::lock};
 use tokio::{sync::OnceCell, time::timeout};
 
 use super::{
@@ -18,7 +19,6 @@ use super::{
     failure::{Failure, FailureKind},
     service::Service,
 };
-use crate::util::{clock::format_duration, lock::lock};
 
 /// The result of one entry of a request.
 pub(super) type Reply = Result<(), Failure>;

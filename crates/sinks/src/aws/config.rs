@@ -5,19 +5,17 @@ use std::{collections::BTreeMap, sync::Arc};
 use async_trait::async_trait;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use toa_outbox_core::{
+    error::Result,
+    routing::{format::Format, message::Message, template::Template},
+    sink::{DynSink, findings::Finding, options::OrderSupport},
+    util::clock::format_duration,
+};
 
 use super::{AwsBuilder, check, entry, service::Service};
 use crate::{
-    error::Result,
-    routing::{format::Format, message::Message, template::Template},
-    sink::{
-        DynSink,
-        common::{content::Content, limits::Batching},
-        config::{Check, Context, Table, Target, template},
-        findings::Finding,
-        options::OrderSupport,
-    },
-    util::clock::format_duration,
+    common::{content::Content, limits::Batching},
+    config::{Check, Context, Table, Target, template},
 };
 
 /// Defines the table of one service. They differ only in the key with the address.
@@ -25,7 +23,7 @@ macro_rules! table {
     ($table:ident, $service:expr, $key:ident, $noun:literal) => {
         #[derive(Default, Deserialize)]
         #[serde(default)]
-        pub(in crate::sink) struct $table {
+        pub(crate) struct $table {
             $key: String,
             message_group: Option<String>,
             #[serde(rename = "<content>")]

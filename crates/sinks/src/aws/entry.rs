@@ -10,13 +10,13 @@ use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bson::Bson;
 use serde::Serialize;
-
-use super::FIFO_SUFFIX;
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     routing::{format::Format, message::Message},
-    sink::common::broker::{self, Header},
 };
+
+use super::FIFO_SUFFIX;
+use crate::common::broker::{self, Header};
 
 pub(super) const MAX_ENTRIES: usize = 10;
 

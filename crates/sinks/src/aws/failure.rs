@@ -3,13 +3,13 @@
 use std::{error::Error, iter::successors};
 
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
-
-use super::service::Service;
-use crate::{
+use toa_outbox_core::{
     model::failure::Reason,
     sink::{BatchError, Outcome},
     util::text::abbreviate,
 };
+
+use super::service::Service;
 
 const MAX_DETAIL_CHARS: usize = 800;
 

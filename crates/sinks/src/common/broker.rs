@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 
 use bson::Bson;
-
-use super::metadata;
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     model::event::source_record::CONTENT_TYPE,
     routing::{cloud_event::binary_headers, encoding::to_text, message::Message},
 };
+
+use super::metadata;
 
 const METADATA_PREFIX: &str = "toa-";
 
@@ -89,15 +89,17 @@ pub(crate) fn deduplication_id(
 #[cfg(test)]
 mod tests {
     use bson::doc;
+    use toa_outbox_core::{model::event::Change, sink::fixtures::event_message};
 
     use super::*;
-    use crate::{model::event::Change, sink::fixtures::event_message};
 
     #[test]
     fn event_cannot_override_metadata() {
-        let message = event_message(Change {
-            headers: doc! { "n": 1, "none": null, "Toa-Row": "x", "toa-seq": 9, "Content-Type": "x" },
-            ..Change::created(doc! {})
+        let message = event_message({
+            let mut change = Change::created(doc! {});
+            change.headers =
+                doc! { "n": 1, "none": null, "Toa-Row": "x", "toa-seq": 9, "Content-Type": "x" };
+            change
         });
 
         let headers = headers(&message, None).unwrap();

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, Serializer};
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
     routing::{encoding::Encoding, format::Format, template::Template},
     settings::{de, section::Section},
@@ -30,7 +29,7 @@ impl Content {
 /// Header templates by name. Values may be credentials, so they serialize as `…`.
 #[derive(Clone, Default, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct Headers(pub(in crate::sink) BTreeMap<String, String>);
+pub(crate) struct Headers(pub(crate) BTreeMap<String, String>);
 
 impl Headers {
     pub(crate) fn compile(&self, section: &Section) -> Result<Vec<(String, Template)>> {

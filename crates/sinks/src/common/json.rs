@@ -2,8 +2,7 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Serialize;
-
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     routing::{encoding::Encoding, message::Message},
     sink::Limits,
@@ -11,12 +10,11 @@ use crate::{
 
 /// Returns the limits of a sink that writes JSON Lines. Large batches amortize each flush.
 pub(crate) fn limits() -> Limits {
-    Limits {
-        batch_size: 500,
-        keeps_order: true,
-        reports_unroutable: false,
-        ..Limits::default()
-    }
+    let mut limits = Limits::default();
+    limits.batch_size = 500;
+    limits.keeps_order = true;
+    limits.reports_unroutable = false;
+    limits
 }
 
 /// Encodes one newline-terminated JSON object per message.
@@ -108,9 +106,9 @@ impl ObjectWriter {
 #[cfg(test)]
 mod tests {
     use serde_json::Value;
+    use toa_outbox_core::sink::fixtures::keyed_message;
 
     use super::*;
-    use crate::sink::fixtures::keyed_message;
 
     #[test]
     fn line_has_key_and_sequence() {

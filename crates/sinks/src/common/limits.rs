@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     settings::de,
     sink::Limits,
@@ -25,11 +24,10 @@ pub(crate) struct Batching {
 impl Batching {
     /// Overrides the concurrency and the batch size. Most kinds enforce the timeout themselves.
     pub(crate) fn apply(self, defaults: Limits) -> Limits {
-        Limits {
-            concurrency: self.concurrency.unwrap_or(defaults.concurrency),
-            batch_size: self.batch_size.unwrap_or(defaults.batch_size),
-            ..defaults
-        }
+        let mut limits = defaults;
+        limits.concurrency = self.concurrency.unwrap_or(defaults.concurrency);
+        limits.batch_size = self.batch_size.unwrap_or(defaults.batch_size);
+        limits
     }
 
     pub(crate) fn validate(self, origin: &'static str) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::routing::{cloud_event::escape, message::Message};
+use toa_outbox_core::routing::{cloud_event::escape, message::Message};
 
 /// The headers with the key and the sequence number of a numbered row.
 pub(crate) const KEY_HEADER: &str = "toa-key";

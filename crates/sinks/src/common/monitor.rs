@@ -5,9 +5,8 @@ use std::{
     time::Duration,
 };
 
+use toa_outbox_core::{model::sink::HealthIssue, util::lock::lock};
 use tokio::{sync::watch, time::Instant};
-
-use crate::{model::sink::HealthIssue, util::lock::lock};
 
 /// How long the connection may be down before it is reported as a health issue.
 pub(crate) const CONNECT_GRACE: Duration = Duration::from_secs(2);

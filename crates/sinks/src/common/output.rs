@@ -8,14 +8,13 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, time::sleep};
-
-use crate::{
+use toa_outbox_core::{
     model::sink::HealthIssue,
     sink::BatchError,
     telemetry::log::LogThrottle,
     util::{lock::lock, task::spawn},
 };
+use tokio::{sync::watch, time::sleep};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 

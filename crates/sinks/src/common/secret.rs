@@ -4,8 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     settings::layer::{mask_path, read_secret},
 };

@@ -16,8 +16,7 @@ use rustls::{
 };
 use rustls_platform_verifier::BuilderVerifierExt;
 use serde::Deserialize;
-
-use crate::{
+use toa_outbox_core::{
     error::{DECRYPT_KEY, Error, Result, old_certificate_remedy},
     settings::layer::mask_path,
     util::text_file::read_pem,

@@ -10,26 +10,25 @@ use std::{
 use async_trait::async_trait;
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-use super::{JsonLines, directory};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::issue::IssueKind,
     routing::format::Format,
     settings::de,
-    sink::{
-        DynSink,
-        common::content::Content,
-        config::{Check, Context, Table, Target},
-        findings::Finding,
-    },
+    sink::{DynSink, findings::Finding},
+};
+
+use super::{JsonLines, directory};
+use crate::{
+    common::content::Content,
+    config::{Check, Context, Table, Target},
 };
 
 const DEFAULT_MAX_FILES: u32 = 5;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(in crate::sink) struct FileTable {
+pub(crate) struct FileTable {
     path: String,
     #[serde(rename = "<content>")]
     content: Content,

@@ -3,12 +3,12 @@ use std::{fs, time::Duration};
 use bson::doc;
 use serde_json::Value;
 use tempfile::TempDir;
-
-use super::*;
-use crate::{
+use toa_outbox_core::{
     routing::encoding::Encoding,
     sink::fixtures::{encoded_message, message},
 };
+
+use super::*;
 
 fn messages(numbers: std::ops::Range<usize>) -> Vec<Message> {
     numbers

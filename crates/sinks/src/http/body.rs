@@ -1,14 +1,15 @@
 //! Request bodies: a raw payload, a JSON batch, or CloudEvents.
 
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     routing::{
         cloud_event::{attributes, delivery_kind, message_id},
         encoding::Encoding,
         message::Message,
     },
-    sink::common::json::ObjectWriter,
 };
+
+use crate::common::json::ObjectWriter;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BodyFormat {
@@ -85,12 +86,12 @@ mod tests {
 
     use bson::Document;
     use serde_json::{Value, json};
-
-    use super::*;
-    use crate::{
+    use toa_outbox_core::{
         model::event::Change,
         sink::fixtures::{encoded_message, keyed_message, message},
     };
+
+    use super::*;
 
     /// Returns the parsed body and its content type.
     fn encode(is_batched: bool, is_cloud_events: bool, batch: &[Message]) -> (Value, String) {

@@ -4,6 +4,12 @@ use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use reqwest::{Url, header::HeaderName};
 use serde::Deserialize;
+use toa_outbox_core::{
+    error::Result,
+    routing::{encoding::Encoding, template::Template},
+    settings::de,
+    sink::Limits,
+};
 
 use super::{
     Http, ORIGIN,
@@ -13,19 +19,11 @@ use super::{
     invalid_setting,
     templates::{Templates, constant_prefix},
 };
-use crate::{
-    error::Result,
-    routing::{encoding::Encoding, template::Template},
-    settings::de,
-    sink::{
-        Limits,
-        common::{
-            content::Content,
-            limits::Batching,
-            secret::{Login, Secret},
-            tls::Tls,
-        },
-    },
+use crate::common::{
+    content::Content,
+    limits::Batching,
+    secret::{Login, Secret},
+    tls::Tls,
 };
 
 const DEFAULT_CONCURRENCY: usize = 32;
@@ -42,7 +40,7 @@ const AUTHORIZATION: &str = "authorization";
 /// lists, whose order decides which of two conflicting settings an error names.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
-pub(in crate::sink) struct HttpConfig {
+pub(crate) struct HttpConfig {
     pub(super) url: String,
     #[serde(rename = "<content>")]
     pub(super) content: Content,
@@ -83,7 +81,7 @@ impl HttpBuilder {
     }
 
     /// Sets the maximum number of concurrent requests per instance. Defaults to 32. The relay
-    /// [sends fewer](crate::Sink#concurrency) if the receiver cannot keep up.
+    /// [sends fewer](toa_outbox_core::sink::Sink#concurrency) if the receiver cannot keep up.
     pub fn concurrency(mut self, concurrency: usize) -> Self {
         self.config.batching.concurrency = Some(concurrency);
         self
@@ -218,7 +216,7 @@ impl HttpBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`](crate::Error::Setting) if a setting or file is invalid, or if a
+    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a setting or file is invalid, or if a
     /// header is set twice. The error never contains credentials or the URL.
     pub fn build(mut self) -> Result<Http> {
         let config = self.config;
@@ -227,16 +225,16 @@ impl HttpBuilder {
 
         let timeout = config.batching.timeout.unwrap_or(DEFAULT_TIMEOUT);
         // The configured batching overrides these defaults.
-        let limits = config.batching.apply(Limits {
-            batch_size: 1,
-            batch_bytes: BATCH_BYTES,
-            concurrency: DEFAULT_CONCURRENCY,
-            timeout: Some(timeout),
-            keeps_order: true,
-            // HTTP has no response that means "accepted, but there is no recipient".
-            reports_unroutable: false,
-            ..Limits::default()
-        });
+        let mut defaults = Limits::default();
+        defaults.batch_size = 1;
+        defaults.batch_bytes = BATCH_BYTES;
+        defaults.concurrency = DEFAULT_CONCURRENCY;
+        defaults.timeout = Some(timeout);
+        defaults.keeps_order = true;
+        // HTTP has no response that means "accepted, but there is no recipient".
+        defaults.reports_unroutable = false;
+
+        let limits = config.batching.apply(defaults);
 
         let is_batched = limits.batch_size > 1;
         let templates = Templates::new(&config.url, &self.header_templates, is_batched)?;

@@ -4,21 +4,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use serde_json::{Value, json};
+use toa_outbox_core::{
+    error::Result, routing::format::Format, sink::DynSink, util::clock::format_duration,
+};
 
 use super::{
     HttpBuilder,
     builder::{HttpConfig, parse_url},
     headers::{is_allowed_for_events, normalize},
 };
-use crate::{
-    error::Result,
-    routing::format::Format,
-    sink::{
-        DynSink,
-        config::{Context, Table, Target, check_pairs},
-    },
-    util::clock::format_duration,
-};
+use crate::config::{Context, Table, Target, check_pairs};
 
 impl Table for HttpConfig {
     const KIND: &'static str = "http";

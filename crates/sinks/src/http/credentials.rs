@@ -16,15 +16,12 @@ use reqwest::{
     redirect, retry,
 };
 use rustls::{ClientConfig, RootCertStore};
+use toa_outbox_core::{error::Result, util::lock::lock};
 
 use super::{ORIGIN, headers::is_reserved, invalid_setting, signature::parse_secret};
-use crate::{
-    error::Result,
-    sink::common::{
-        secret::Secret,
-        tls::{Tls, provider_builder},
-    },
-    util::lock::lock,
+use crate::common::{
+    secret::Secret,
+    tls::{Tls, provider_builder},
 };
 
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

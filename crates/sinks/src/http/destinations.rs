@@ -11,13 +11,14 @@ use std::{
     time::Duration,
 };
 
-use super::templates::Templates;
-use crate::{
+use toa_outbox_core::{
     model::canonical::short_digest,
     routing::{message::Message, template::Template},
     sink::{BatchError, Outcome},
     util::lock::lock,
 };
+
+use super::templates::Templates;
 
 /// The destination prefix of a URL that is not isolated. Two hex digits of its digest follow, which
 /// spreads the URLs over at most 256 flows, as in stochastic fair queueing.
@@ -130,6 +131,7 @@ impl Destinations {
             | Err(BatchError::Throttled {
                 reason,
                 retry_after,
+                ..
             }) => (reason.clone(), retry_after.unwrap_or(PAUSE)),
             _ => {
                 // Any other failure. `false` records that it was not a timeout.
@@ -203,17 +205,16 @@ pub(super) fn partition(message: &Message) -> &str {
     }
 }
 
-#[cfg(feature = "cel")]
 #[cfg(test)]
 mod tests {
     use bson::doc;
     use futures::{FutureExt, future};
-
-    use super::*;
-    use crate::{
+    use toa_outbox_core::{
         model::{event::Change, failure::Reason},
         sink::fixtures::event_message,
     };
+
+    use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
 
@@ -240,12 +241,7 @@ mod tests {
                 request.now_or_never().unwrap(),
             )
         };
-        let busy = |delay| {
-            Err(BatchError::Throttled {
-                reason: "busy".into(),
-                retry_after: Some(delay),
-            })
-        };
+        let busy = |delay| Err(BatchError::throttled("busy", Some(delay)));
         let moved = (false, Ok(vec![Outcome::throttled("busy", None)]));
 
         for key in 0..MAX_IN_A_ROW {

@@ -1,16 +1,16 @@
 //! Decides which request headers the configuration and the events may set.
 
 use reqwest::header::{HeaderMap, HeaderName};
-
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     routing::{
         cloud_event::{escape, escape_controls},
         encoding::{Encoding, to_text},
         message::Message,
     },
-    sink::common::metadata,
 };
+
+use crate::common::metadata;
 
 /// The most headers that the sink generates for one request.
 const GENERATED_HEADERS: usize = 13;

@@ -14,6 +14,15 @@ use std::{
     io,
     time::{Duration, SystemTime},
 };
+use toa_outbox_core::{
+    model::{
+        failure::{EXCERPT_PREFIX, Reason},
+        pause::is_valid_circuit,
+    },
+    routing::{cloud_event::message_id, message::Message},
+    sink::{BatchError, Outcome},
+    util::text::{is_visible, unescape},
+};
 
 use encoding_rs::{Encoding, UTF_8};
 use reqwest::{
@@ -24,16 +33,9 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{causes, signature::webhook_id};
-use crate::{
-    model::{failure::Reason, pause::is_valid_circuit},
-    routing::{cloud_event::message_id, message::Message},
-    sink::{BatchError, Outcome},
-    util::text::{is_visible, unescape},
-};
 
 const MAX_BODY_BYTES: usize = 64 * 1024;
 const MAX_EXCERPT_CHARS: usize = 256;
-pub(super) const EXCERPT_PREFIX: &str = "; response:";
 
 const INVALID_DISPOSITION: &str =
     "invalid disposition in the response: check its syntax, value, ids and retry_after";
@@ -162,10 +164,8 @@ impl Response {
                 Outcome::Throttled {
                     reason,
                     retry_after: retry_after @ Some(_),
-                } => Err(BatchError::Throttled {
-                    reason,
-                    retry_after,
-                }),
+                    ..
+                } => Err(BatchError::throttled(reason, retry_after)),
                 outcome => Ok(vec![outcome; batch.len()]),
             };
         }
@@ -274,11 +274,11 @@ impl Response {
         };
 
         match status {
-            410 => Ok(Outcome::Pause {
-                reason: reason("; the endpoint is gone, check the URL and resume the sink"),
-                circuit: None,
-                retry_after: delay,
-            }),
+            410 => Ok(Outcome::pause(
+                reason("; the endpoint is gone, check the URL and resume the sink"),
+                None,
+                delay,
+            )),
             // The server has said how long to wait.
             429 | 503 if delay.is_some() => {
                 Ok(Outcome::throttled(reason(long_delay_hint(delay)), delay))
@@ -382,11 +382,11 @@ impl Disposition {
             DispositionKind::Retry => {
                 Outcome::throttled(reason("retry", long_delay_hint(delay)), delay)
             }
-            DispositionKind::Paused => Outcome::Pause {
-                reason: reason("paused", ""),
-                circuit: self.circuit.filter(|id| is_valid_circuit(id)),
-                retry_after: delay,
-            },
+            DispositionKind::Paused => Outcome::pause(
+                reason("paused", ""),
+                self.circuit.filter(|id| is_valid_circuit(id)),
+                delay,
+            ),
         }
     }
 }

@@ -4,8 +4,7 @@
 
 use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::STANDARD};
-
-use crate::{
+use toa_outbox_core::{
     model::canonical::digest,
     routing::{cloud_event::escape, message::Message},
 };
@@ -49,7 +48,7 @@ pub(super) fn batch_id(batch: &[Message]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sink::fixtures::message;
+    use toa_outbox_core::sink::fixtures::message;
 
     #[test]
     fn signature_matches_the_spec() {

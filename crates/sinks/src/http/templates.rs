@@ -6,14 +6,14 @@ use reqwest::{
     Url,
     header::{HOST, HeaderMap, HeaderName},
 };
-
-use super::{headers::is_reserved, invalid_setting};
-use crate::{
+use toa_outbox_core::{
     error::{BoxError, Result},
     routing::{
         cloud_event::escape_controls, encoding::to_text, message::Message, template::Template,
     },
 };
+
+use super::{headers::is_reserved, invalid_setting};
 
 /// Everything except the unreserved characters of RFC 3986.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -127,13 +127,12 @@ impl Templates {
     }
 }
 
-#[cfg(feature = "cel")]
 #[cfg(test)]
 mod tests {
     use bson::doc;
+    use toa_outbox_core::{model::event::Change, sink::fixtures::event_message};
 
     use super::*;
-    use crate::{model::event::Change, sink::fixtures::event_message};
 
     #[test]
     fn event_data_cannot_leave_its_part_of_the_url() {

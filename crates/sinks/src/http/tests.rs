@@ -3,13 +3,13 @@
 use std::{fs, time::Duration};
 
 use test_support::{Reply, WebhookServer};
-use tokio::net::TcpListener;
-
-use super::*;
-use crate::{
+use toa_outbox_core::{
     routing::encoding::Encoding,
     sink::fixtures::{encoded_message, keyed_message, message},
 };
+use tokio::net::TcpListener;
+
+use super::*;
 
 fn builder(server: &WebhookServer) -> HttpBuilder {
     Http::builder(server.url("/hunter2?t=1"))
@@ -94,7 +94,7 @@ async fn events_cannot_set_privileged_or_configured_headers() {
         X-Real-IP X-HTTP-Method-Override X-HTTP-Method X-Method-Override X-Original-URL X-Api-Key \
         X-Auth-Token X-Remote-User X-Partner x_partner x-a:b";
     let mut message = message("a", "{}");
-    let mut change = crate::Change::created(bson::doc! { "_id": 7 });
+    let mut change = toa_outbox_core::model::event::Change::created(bson::doc! { "_id": 7 });
     for name in allowed.split(' ').chain(denied.split(' ')) {
         change.headers.insert(name, "event\r\n");
     }

@@ -13,6 +13,11 @@ use std::{
 };
 
 use rdkafka::error::RDKafkaErrorCode as Code;
+use toa_outbox_core::{
+    routing::message::Message,
+    sink::{BatchError, Outcome},
+    util::lock::lock,
+};
 use tokio::time::timeout;
 
 use self::state::{BatchState, ProducerStatus, Round};
@@ -23,11 +28,6 @@ use super::{
     record::Record,
     report::{CREATE_TOPIC, GRANT_WRITE, is_missing_topic, is_purged},
     stalls::Placement,
-};
-use crate::{
-    routing::message::Message,
-    sink::{BatchError, Outcome},
-    util::lock::lock,
 };
 
 /// How much longer than its timeout librdkafka may take to report a message.

@@ -2,17 +2,18 @@
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
+use toa_outbox_core::{
+    error::Result,
+    routing::{encoding::Encoding, format::Format, template::Template},
+};
+
 use super::{
     Kafka, ORIGIN, invalid_setting,
     monitor::Monitor,
     producer,
     settings::{KafkaCompression, KafkaConfig, SaslMechanism},
 };
-use crate::{
-    error::Result,
-    routing::{encoding::Encoding, format::Format, template::Template},
-    sink::common::{broker::is_reserved, secret::Login},
-};
+use crate::common::{broker::is_reserved, secret::Login};
 
 pub(super) const DEFAULT_TOPIC: &str = "{namespace}.{name}";
 
@@ -47,7 +48,7 @@ impl KafkaBuilder {
     }
 
     /// Sets the record key: bytes as they are, and anything else as text. Null means no key.
-    /// Defaults to the [event's key](crate::Message::key).
+    /// Defaults to the [event's key](toa_outbox_core::routing::message::Message::key).
     pub fn message_key(mut self, template: Template) -> Self {
         self.format = self.format.routing_key(template.named("message_key"));
         self
@@ -237,7 +238,7 @@ impl KafkaBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`](crate::Error::Setting) if a setting, property or file is invalid.
+    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a setting, property or file is invalid.
     /// The error never contains a password or the value of a property.
     pub fn build(self) -> Result<Kafka> {
         self.check_settings()?;

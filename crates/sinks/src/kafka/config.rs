@@ -7,6 +7,17 @@ use config::{Map, Value as RawValue, ValueKind};
 use futures::future::join_all;
 use rdkafka::producer::{BaseProducer, DefaultProducerContext};
 use serde_json::{Value, json};
+use toa_outbox_core::{
+    error::Result,
+    routing::{format::Format, message::Message},
+    settings::{layer::join, section::Section},
+    sink::{
+        DynSink,
+        findings::{Finding, NodeStatus},
+        options::OrderSupport,
+    },
+    util::clock::format_duration,
+};
 
 use super::{
     KafkaBuilder,
@@ -18,17 +29,8 @@ use super::{
     settings::KafkaConfig,
 };
 use crate::{
-    error::Result,
-    routing::{format::Format, message::Message},
-    settings::{layer::join, section::Section},
-    sink::{
-        DynSink,
-        common::broker,
-        config::{Check, Context, Table, Target, template},
-        findings::{Finding, NodeStatus},
-        options::OrderSupport,
-    },
-    util::clock::format_duration,
+    common::broker,
+    config::{Check, Context, Table, Target, template},
 };
 
 impl Table for KafkaConfig {

@@ -10,6 +10,12 @@ use std::{
 };
 
 use rdkafka::config::RDKafkaLogLevel;
+use toa_outbox_core::{
+    error::Error,
+    model::sink::{HealthIssue, IssueScope},
+    telemetry::log::LogThrottle,
+    util::lock::lock,
+};
 use tokio::sync::watch;
 
 use super::{
@@ -17,12 +23,6 @@ use super::{
     settings::KafkaConfig,
     stalls::{Progress, Stalls},
     statistics::Statistics,
-};
-use crate::{
-    error::Error,
-    model::sink::{HealthIssue, IssueScope},
-    telemetry::log::LogThrottle,
-    util::lock::lock,
 };
 
 /// How long an outage lasts before it is reported, and before the messages in flight are given up.
@@ -154,7 +154,7 @@ impl Monitor {
         token.ok_or(error.unwrap_or_default())
     }
 
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "config")]
     pub(super) fn token_error(&self) -> Option<String> {
         lock(&self.state).token_error.clone()
     }

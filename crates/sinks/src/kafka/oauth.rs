@@ -17,13 +17,10 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Client, RequestBuilder, StatusCode, Url, header, redirect};
 use serde::Deserialize;
 use serde_json::Value;
+use toa_outbox_core::{error::Result, util::lock::lock};
 
 use super::{ORIGIN, invalid_setting};
-use crate::{
-    error::Result,
-    sink::common::{secret::Secret, tls::Tls},
-    util::lock::lock,
-};
+use crate::common::{secret::Secret, tls::Tls};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -43,7 +40,7 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
 /// The `oauth_*` keys of the sink.
 #[derive(Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub(in crate::sink) struct OAuth {
+pub(crate) struct OAuth {
     pub(super) oauth_token_file: Option<PathBuf>,
     pub(super) oauth_token_url: Option<String>,
     pub(super) oauth_client_id: Option<String>,
@@ -102,7 +99,7 @@ impl OAuth {
     }
 
     /// Describes the settings without secrets.
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "config")]
     pub(super) fn summary(&self) -> Value {
         let origin = self
             .url()

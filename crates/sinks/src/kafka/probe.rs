@@ -9,6 +9,12 @@ use rdkafka::{
     error::RDKafkaErrorCode as Code,
     producer::Producer as _,
 };
+use toa_outbox_core::{
+    error::Result,
+    model::issue::{Issue, IssueKind, Severity},
+    sink::findings::{Finding, NodeState},
+    util::clock::format_duration,
+};
 
 use super::{
     monitor::Monitor,
@@ -16,12 +22,6 @@ use super::{
     properties::create,
     report::{CREATE_TOPIC, GRANT_WRITE},
     settings::KafkaConfig,
-};
-use crate::{
-    error::Result,
-    model::issue::{Issue, IssueKind, Severity},
-    sink::findings::{Finding, NodeState},
-    util::clock::format_duration,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -31,6 +31,7 @@ use rdkafka::{
     message::DeliveryResult,
     producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext, PurgeConfig},
 };
+use toa_outbox_core::{error::Result, util::lock::lock};
 use tokio::{
     sync::{oneshot, watch},
     time::timeout_at,
@@ -46,7 +47,6 @@ use super::{
     settings::KafkaConfig,
     stalls::{Cause, Progress},
 };
-use crate::{error::Result, util::lock::lock};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

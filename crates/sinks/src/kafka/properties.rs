@@ -8,12 +8,10 @@ use rdkafka::{
     error::KafkaError,
     types::RDKafkaConfRes,
 };
+use toa_outbox_core::error::Result;
 
 use super::{ORIGIN, invalid_setting, is_plain, oauth::OAuth, settings::KafkaConfig};
-use crate::{
-    error::Result,
-    sink::common::secret::{Login, Secret},
-};
+use crate::common::secret::{Login, Secret};
 
 pub(super) type Properties = BTreeMap<String, String>;
 

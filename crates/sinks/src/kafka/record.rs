@@ -1,9 +1,10 @@
 //! A message in the form that Kafka takes.
 
 use rdkafka::message::{Header, OwnedHeaders};
+use toa_outbox_core::routing::message::Message;
 
 use super::{is_plain, settings::KafkaConfig};
-use crate::{routing::message::Message, sink::common::broker};
+use crate::common::broker;
 
 pub(super) const CLOUD_EVENTS_PREFIX: &str = "ce_";
 pub(super) const EXPECTED_TOPIC: &str = "expected 1 to 249 letters, digits or . _ -";

@@ -5,13 +5,13 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use toa_outbox_core::util::lock::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
     record::Record,
     report::{Report, is_refusal},
 };
-use crate::util::lock::lock;
 
 /// More rounds than a topic ever has at once.
 const ALL_PERMITS: u32 = 1 << 24;

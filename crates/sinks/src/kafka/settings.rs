@@ -4,30 +4,26 @@ use std::time::Duration;
 
 use config::{Map, Value as RawValue};
 use serde::{Deserialize, Serialize};
+use toa_outbox_core::{settings::de, sink::Limits};
 
 use super::oauth::OAuth;
-use crate::{
-    settings::de,
-    sink::{
-        Limits,
-        common::{content::Content, limits::Batching, secret::Login, tls::Tls},
-    },
-};
+use crate::common::{content::Content, limits::Batching, secret::Login, tls::Tls};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-const DEFAULT_LIMITS: Limits = Limits {
-    batch_size: 500,
+fn default_limits() -> Limits {
+    let mut limits = Limits::default();
+    limits.batch_size = 500;
     // Below librdkafka's `batch.size`, so a batch rarely needs two requests per Kafka partition.
-    batch_bytes: 512 * 1024,
-    concurrency: 8,
+    limits.batch_bytes = 512 * 1024;
+    limits.concurrency = 8;
     // The producer times out instead, because only it can expire single messages.
-    timeout: Some(Duration::MAX),
-    mixes_partitions: true,
-    keeps_order: true,
-    reports_unroutable: false,
-    routes_by_content: false,
-};
+    limits.timeout = Some(Duration::MAX);
+    limits.mixes_partitions = true;
+    limits.keeps_order = true;
+    limits.reports_unroutable = false;
+    limits
+}
 
 /// A compression codec for Kafka record batches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -60,8 +56,8 @@ pub enum SaslMechanism {
     /// SCRAM with SHA-512.
     #[serde(rename = "SCRAM-SHA-512", alias = "scram-sha-512")]
     ScramSha512,
-    /// An OAuth 2 access token. [`oauth_client`](crate::KafkaBuilder::oauth_client) and
-    /// [`oauth_token_file`](crate::KafkaBuilder::oauth_token_file) select it.
+    /// An OAuth 2 access token. [`oauth_client`](crate::kafka::KafkaBuilder::oauth_client) and
+    /// [`oauth_token_file`](crate::kafka::KafkaBuilder::oauth_token_file) select it.
     #[serde(rename = "OAUTHBEARER", alias = "oauthbearer")]
     OAuthBearer,
 }
@@ -71,7 +67,7 @@ pub enum SaslMechanism {
 /// Only the file sets `topic`, `message_key`, `content` and `property_table`, as text to parse.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
-pub(in crate::sink) struct KafkaConfig {
+pub(crate) struct KafkaConfig {
     #[serde(deserialize_with = "de::words")]
     pub(super) brokers: Vec<String>,
     pub(super) topic: Option<String>,
@@ -101,7 +97,7 @@ pub(in crate::sink) struct KafkaConfig {
 
 impl KafkaConfig {
     pub(super) fn limits(&self) -> Limits {
-        self.batching.apply(DEFAULT_LIMITS)
+        self.batching.apply(default_limits())
     }
 
     pub(super) fn timeout(&self) -> Duration {

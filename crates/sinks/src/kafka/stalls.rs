@@ -12,12 +12,12 @@ use std::{
 
 use crc::{CRC_32_ISO_HDLC, Crc};
 use rand::seq::IteratorRandom;
-
-use super::statistics::{Partition, Statistics};
-use crate::{
+use toa_outbox_core::{
     model::sink::{HealthIssue, IssueScope},
     routing::message::Message,
 };
+
+use super::statistics::{Partition, Statistics};
 
 /// How long records wait without an acknowledgement before their partition counts as stalled, in
 /// addition to the usual round trip. Below the time after which the relay postpones the rows that

@@ -1,9 +1,9 @@
 //! Classifies the replies to a batch. Performs no I/O.
 
 use serde::Deserialize;
+use toa_outbox_core::sink::{BatchError, Outcome};
 
 use super::{capacity::DENIED_REMEDY, connection::NoReply};
-use crate::sink::{BatchError, Outcome};
 
 /// A stream's reply to a message, `io.nats.jetstream.api.v1.pub_ack_response`.
 #[derive(Deserialize)]

@@ -3,6 +3,14 @@
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use async_nats::HeaderName;
+use toa_outbox_core::{
+    error::Result,
+    routing::{
+        encoding::Encoding,
+        format::{EVENT_NAME, Format},
+        template::Template,
+    },
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -13,15 +21,7 @@ use super::{
     invalid_setting,
     settings::NatsConfig,
 };
-use crate::{
-    error::Result,
-    routing::{
-        encoding::Encoding,
-        format::{EVENT_NAME, Format},
-        template::Template,
-    },
-    sink::common::{broker, secret::Login},
-};
+use crate::common::{broker, secret::Login};
 
 pub(super) const DEFAULT_SUBJECT: &str = EVENT_NAME;
 
@@ -158,7 +158,7 @@ impl NatsBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`](crate::Error::Setting) if a setting or file is invalid. The error
+    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a setting or file is invalid. The error
     /// never contains credentials.
     ///
     /// # Panics

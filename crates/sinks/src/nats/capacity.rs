@@ -9,16 +9,16 @@ use std::{sync::Mutex, time::Duration};
 use async_nats::HeaderMap;
 use futures::join;
 use serde_json::{Value, json};
+use toa_outbox_core::{
+    model::sink::{HealthIssue, IssueScope},
+    telemetry::log::LogThrottle,
+    util::lock::lock,
+};
 use tokio::time::Instant;
 
 use super::{
     connection::{Connection, NoReply},
     encoder::overlap,
-};
-use crate::{
-    model::sink::{HealthIssue, IssueScope},
-    telemetry::log::LogThrottle,
-    util::lock::lock,
 };
 
 /// How long limits are cached, and so how long a lowered one may go unnoticed.

@@ -4,6 +4,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::join_all;
 use serde_json::{Value, json};
+use toa_outbox_core::{
+    model::issue::{Issue, IssueKind, Severity},
+    sink::findings::{Finding, NodeState, NodeStatus},
+};
 use tokio::time::timeout;
 
 use super::{
@@ -11,14 +15,7 @@ use super::{
     encoder::{overlap, subject_error},
     servers::Server,
 };
-use crate::{
-    model::issue::{Issue, IssueKind, Severity},
-    sink::{
-        common::connect::ConnectFailure,
-        config::Check,
-        findings::{Finding, NodeState, NodeStatus},
-    },
-};
+use crate::{common::connect::ConnectFailure, config::Check};
 
 const API_TIMEOUT: Duration = Duration::from_secs(4);
 

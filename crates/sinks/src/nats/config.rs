@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use serde_json::{Value, json};
-
-use super::{
-    NatsBuilder, builder::DEFAULT_SUBJECT, check, encoder::subject_error, settings::NatsConfig,
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     routing::format::Format,
     sink::{
         DynSink,
-        config::{Check, Context, Table, Target, check_pairs, template},
         findings::{Finding, NodeStatus},
     },
     util::clock::format_duration,
 };
+
+use super::{
+    NatsBuilder, builder::DEFAULT_SUBJECT, check, encoder::subject_error, settings::NatsConfig,
+};
+use crate::config::{Check, Context, Table, Target, check_pairs, template};
 
 impl Table for NatsConfig {
     const KIND: &'static str = "nats";

@@ -22,6 +22,10 @@ use async_nats::{
 use bytes::Bytes;
 use futures::StreamExt;
 use serde_json::Value;
+use toa_outbox_core::{
+    error::old_certificate_remedy,
+    util::{lock::lock, task::spawn},
+};
 use tokio::{
     runtime,
     sync::{mpsc, oneshot},
@@ -30,11 +34,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::servers::Server;
-use crate::{
-    error::old_certificate_remedy,
-    sink::common::connect::ConnectFailure,
-    util::{lock::lock, task::spawn},
-};
+use crate::common::connect::ConnectFailure;
 
 /// Applies to each IP address of a server.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,10 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use toa_outbox_core::telemetry::log::LogThrottle;
 use tokio::{sync::Notify, task::spawn_blocking, time::sleep};
 
 use super::{connection::Connection, settings::NatsConfig};
-use crate::{sink::common::monitor::ConnectionMonitor, telemetry::log::LogThrottle};
+use crate::common::monitor::ConnectionMonitor;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
@@ -120,7 +121,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::sink::common::monitor::CONNECT_GRACE;
+    use crate::common::monitor::CONNECT_GRACE;
 
     #[tokio::test(start_paused = true)]
     async fn stopped_task_is_an_issue() {

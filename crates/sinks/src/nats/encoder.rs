@@ -2,12 +2,12 @@
 
 use async_nats::{HeaderMap, header::NATS_MESSAGE_ID};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     routing::{format::Format, message::Message},
-    sink::common::broker,
 };
+
+use crate::common::broker;
 
 /// The server closes the connection if a protocol line exceeds 4 KiB.
 const MAX_SUBJECT_BYTES: usize = 1024;
@@ -103,8 +103,9 @@ pub(super) fn overlap(a: &str, b: &str) -> bool {
 mod tests {
     use std::{collections::HashSet, sync::Arc};
 
+    use toa_outbox_core::{model::row::Stamp, sink::fixtures::message};
+
     use super::*;
-    use crate::{model::row::Stamp, sink::fixtures::message};
 
     #[test]
     fn message_id_is_shared_only_by_retries() {

@@ -2,9 +2,10 @@
 
 use async_nats::{ConnectOptions, ServerAddr};
 use percent_encoding::percent_decode_str;
+use toa_outbox_core::error::Result;
 
 use super::{ORIGIN, settings::NatsConfig};
-use crate::{error::Result, sink::common::secret::Secret};
+use crate::common::secret::Secret;
 
 const EXPECTED_URL: &str = "expected URLs such as nats://host[:port] or tls://host[:port], with \
                             any credentials percent-encoded";

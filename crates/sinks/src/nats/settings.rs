@@ -3,14 +3,9 @@
 use std::{path::PathBuf, time::Duration};
 
 use serde::Deserialize;
+use toa_outbox_core::{settings::de, sink::Limits};
 
-use crate::{
-    settings::de,
-    sink::{
-        Limits,
-        common::{content::Content, limits::Batching, secret::Login, tls::Tls},
-    },
-};
+use crate::common::{content::Content, limits::Batching, secret::Login, tls::Tls};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -20,7 +15,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// token and `credentials_file` is set.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
-pub(in crate::sink) struct NatsConfig {
+pub(crate) struct NatsConfig {
     #[serde(deserialize_with = "de::words")]
     pub(super) url: Vec<String>,
     pub(super) url_file: Option<PathBuf>,
@@ -44,14 +39,14 @@ pub(in crate::sink) struct NatsConfig {
 
 impl NatsConfig {
     pub(super) fn limits(&self) -> Limits {
-        self.batching.apply(Limits {
-            batch_size: 100,
-            concurrency: 8,
-            // The sink's own timeout applies, which excludes the wait for a busy connection.
-            timeout: Some(Duration::MAX),
-            reports_unroutable: false,
-            ..Limits::default()
-        })
+        let mut defaults = Limits::default();
+        defaults.batch_size = 100;
+        defaults.concurrency = 8;
+        // The sink's own timeout applies, which excludes the wait for a busy connection.
+        defaults.timeout = Some(Duration::MAX);
+        defaults.reports_unroutable = false;
+
+        self.batching.apply(defaults)
     }
 
     pub(super) fn timeout(&self) -> Duration {

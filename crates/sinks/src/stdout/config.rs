@@ -5,20 +5,16 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use toa_outbox_core::{error::Result, routing::format::Format, sink::DynSink};
 
 use super::Stdout;
 use crate::{
-    error::Result,
-    routing::format::Format,
-    sink::{
-        DynSink,
-        common::content::Content,
-        config::{Context, Table, Target},
-    },
+    common::content::Content,
+    config::{Context, Table, Target},
 };
 
 #[derive(Deserialize)]
-pub(in crate::sink) struct StdoutTable {
+pub(crate) struct StdoutTable {
     #[serde(rename = "<content>")]
     content: Content,
 }

@@ -10,6 +10,10 @@ use std::{
     time::Duration,
 };
 
+use toa_outbox_core::{
+    error::BoxError,
+    util::{clock::format_duration, lock::lock},
+};
 use tokio::{runtime::Handle, time::timeout};
 
 use super::{
@@ -18,11 +22,7 @@ use super::{
     record::Record,
     settings::{self, PostgresDefaults},
 };
-use crate::{
-    error::{BoxError, ConnectionError},
-    store::sql::dialect::Dialect,
-    util::{clock::format_duration, lock::lock},
-};
+use crate::{dialect::Dialect, error::ConnectionError};
 
 /// The time allowed for each host.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use futures::{FutureExt, TryStreamExt, future::BoxFuture};
 use sqlx::{AssertSqlSafe, ConnectOptions, Either, Executor, Row};
 
 use super::record::Record;
-use crate::store::sql::dialect::Dialect;
+use crate::dialect::Dialect;
 
 #[derive(Clone, Debug, PartialEq)]
 enum Param {
@@ -44,11 +44,11 @@ impl Params {
     }
 
     /// Returns a placeholder for `value`, which may be used any number of times, in any order.
-    pub(crate) fn bind(&mut self, value: impl Into<String>) -> String {
+    pub fn bind(&mut self, value: impl Into<String>) -> String {
         self.push(Param::Text(value.into()))
     }
 
-    pub(crate) fn bind_bytes(&mut self, value: Bytes) -> String {
+    pub fn bind_bytes(&mut self, value: Bytes) -> String {
         self.push(Param::Bytes(value))
     }
 
@@ -62,7 +62,7 @@ impl Params {
     }
 
     /// Returns the content of an `IN` list.
-    pub(crate) fn bind_all(&mut self, values: impl IntoIterator<Item = impl ToString>) -> String {
+    pub fn bind_all(&mut self, values: impl IntoIterator<Item = impl ToString>) -> String {
         list(values.into_iter().map(|value| self.bind(value.to_string())))
     }
 
@@ -148,7 +148,7 @@ impl Output {
 }
 
 /// Joins numbers or placeholders for an `IN` list. An empty list matches nothing.
-pub(crate) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
+pub fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     if items.is_empty() {
         "NULL".to_owned()

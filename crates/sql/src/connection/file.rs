@@ -10,7 +10,9 @@ use std::{
     },
 };
 
-use crate::error::{ConnectionError, Result};
+use toa_outbox_core::error::Result;
+
+use crate::error::ConnectionError;
 
 /// The device and inode of a file.
 type FileId = (u64, u64);

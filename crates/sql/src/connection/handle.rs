@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use toa_outbox_core::error::{Error, Result};
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{
@@ -10,12 +11,13 @@ use super::{
     renewal_log::RenewalLog,
 };
 use crate::{
-    error::{ConnectionError, Error, Result},
-    store::sql::{dialect::Dialect, names::TableName},
+    dialect::Dialect,
+    error::{ConnectionError, store_error},
+    names::TableName,
 };
 
 #[derive(Clone)]
-pub(crate) struct SqlHandle {
+pub struct SqlHandle {
     pub(crate) dialect: Dialect,
     pub(crate) name: String,
     /// `None` for the connection's default schema.
@@ -86,7 +88,7 @@ impl SqlHandle {
     /// Retires all connections, because new ones may reach the new primary.
     pub(crate) fn read_only_error(&self, operation: &'static str) -> Error {
         self.pool.retire_all();
-        Error::store(operation, &self.name, ConnectionError::ReadOnly)
+        store_error(operation, &self.name, ConnectionError::ReadOnly)
     }
 
     pub(crate) fn file(&self) -> Option<&DatabaseFile> {

@@ -5,10 +5,10 @@
 
 use std::{mem::take, time::Duration};
 
+use toa_outbox_core::util::{lock::lock, task::spawn};
 use tokio::{sync::oneshot, time::sleep};
 
 use super::{handle::SqlHandle, pool::Poll, record::Record};
-use crate::util::{lock::lock, task::spawn};
 
 /// How long a poll waits for others. Their timers are aligned, so this can be short.
 const LINGER: Duration = Duration::from_millis(1);

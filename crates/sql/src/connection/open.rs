@@ -5,6 +5,12 @@ use std::{
     sync::{self, Arc, Weak},
 };
 
+use toa_outbox_core::{
+    error::Result,
+    store::{ConnectError, ConnectOptions},
+    util::lock::lock,
+};
+
 use super::{
     connector::Connector,
     driver::{self, Options, SqlDriver},
@@ -12,14 +18,9 @@ use super::{
     pool::Pool,
     url::Target,
 };
-use crate::{
-    error::Result,
-    store::{ConnectError, ConnectOptions},
-    util::lock::lock,
-};
 
 /// Creates a connection pool. Sends no request.
-pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlHandle, ConnectError> {
+pub fn open(url: &str, options: &ConnectOptions) -> Result<SqlHandle, ConnectError> {
     let database = match Target::parse(url)? {
         #[cfg(feature = "postgres")]
         Target::Postgres { hosts, .. } => {
@@ -78,7 +79,7 @@ impl SqlHandle {
     /// own connections, so that the application cannot starve a heartbeat.
     ///
     /// All handles for one `pool` share those connections, up to the largest `max_connections`.
-    pub(crate) fn beside<DB: SqlDriver>(
+    pub fn beside<DB: SqlDriver>(
         pool: &sqlx::Pool<DB>,
         schema: Option<&str>,
         max_connections: u32,

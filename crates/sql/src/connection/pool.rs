@@ -12,6 +12,10 @@ use std::{
     time::Duration,
 };
 
+use toa_outbox_core::{
+    error::BoxError,
+    util::{lock::lock, task::spawn},
+};
 use tokio::{
     sync::{AcquireError, OwnedSemaphorePermit, Semaphore, oneshot},
     time::{Instant, sleep, timeout, timeout_at},
@@ -22,9 +26,8 @@ use super::{
     record::Record,
 };
 use crate::{
-    error::{BoxError, ConnectionError, SqlFailure},
-    store::sql::dialect::Dialect,
-    util::{lock::lock, task::spawn},
+    dialect::Dialect,
+    error::{ConnectionError, SqlFailure},
 };
 
 /// How long to wait for a busy connection before opening another.

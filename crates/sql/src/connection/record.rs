@@ -7,12 +7,9 @@
 use std::{fmt, mem, sync::Arc};
 
 use sqlx::{Column, Row, TypeInfo, ValueRef};
+use toa_outbox_core::{error::Error, model::row::RowId, store::StoredId};
 
-use crate::{
-    error::Error,
-    model::row::RowId,
-    store::{StoredId, sql::dialect::Dialect},
-};
+use crate::{dialect::Dialect, error::store_error};
 
 type Result<T> = std::result::Result<T, ColumnError>;
 
@@ -36,7 +33,7 @@ pub struct Record {
 
 /// A column is missing, or does not have the expected type. Never quotes the value.
 #[derive(Debug, thiserror::Error)]
-pub(crate) struct ColumnError {
+pub struct ColumnError {
     names: Arc<[String]>,
     column: usize,
     actual: &'static str,
@@ -55,7 +52,7 @@ impl fmt::Display for ColumnError {
 
 impl From<ColumnError> for Error {
     fn from(error: ColumnError) -> Self {
-        Self::store("decoding a result", "the SQL database", error)
+        store_error("decoding a result", "the SQL database", error)
     }
 }
 
@@ -115,11 +112,11 @@ impl Record {
     }
 
     /// Returns the record of a query that always has one. If it has none, every column is missing.
-    pub(crate) fn single(mut records: Vec<Self>) -> Self {
+    pub fn single(mut records: Vec<Self>) -> Self {
         records.pop().unwrap_or_default()
     }
 
-    pub(crate) fn int(&self, column: usize) -> Result<i64> {
+    pub fn int(&self, column: usize) -> Result<i64> {
         match self.values.get(column) {
             Some(Value::Integer(number)) => Ok(*number),
             _ => Err(self.mismatch(column, "an integer")),
@@ -139,7 +136,7 @@ impl Record {
         Ok(self.int(column)? != 0)
     }
 
-    pub(crate) fn text(&self, column: usize) -> Result<&str> {
+    pub fn text(&self, column: usize) -> Result<&str> {
         match self.values.get(column) {
             Some(Value::Text(text)) => Ok(text),
             _ => Err(self.mismatch(column, "text")),

@@ -7,13 +7,13 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep};
-
-use super::{file::DatabaseFile, handle::SqlHandle};
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     util::{clock::format_duration, file_lock::FileLock},
 };
+use tokio::time::{Instant, sleep};
+
+use super::{file::DatabaseFile, handle::SqlHandle};
 
 /// The delay between attempts to take the lock.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ impl SqlHandle {
         let path = self.lock_path(file)?;
         match OpenOptions::new().write(true).open(&path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(Error::File { path, source })
+                Err(Error::file(path, source))
             }
             _ => Ok(()),
         }
@@ -58,7 +58,7 @@ impl SqlHandle {
 
         match result {
             Ok(lock) => Ok(lock),
-            Err(TryLockError::Error(source)) => Err(Error::File { path, source }),
+            Err(TryLockError::Error(source)) => Err(Error::file(path, source)),
             Err(TryLockError::WouldBlock) => Err(self.unsupported(format!(
                 "another relay holds {}; a SQLite file has one relay, so stop the other first",
                 path.display()

@@ -17,12 +17,12 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-
-use super::file::DatabaseFile;
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     util::lock::lock,
 };
+
+use super::file::DatabaseFile;
 
 const SUFFIX: &str = "-relay.json";
 
@@ -70,7 +70,7 @@ impl RenewalLog {
             // A power failure can leave the file incomplete.
             Ok(json) => Ok(serde_json::from_slice(&json).unwrap_or_default()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Renewals::default()),
-            Err(source) => Err(Error::File { path, source }),
+            Err(source) => Err(Error::file(path, source)),
         }
     }
 
@@ -93,7 +93,7 @@ impl RenewalLog {
         let renewals = own.get_or_insert_default();
         renewals.0.insert(format!("{kind}/{name}"), renewal);
 
-        let to_error = |path: PathBuf| move |source| Error::File { path, source };
+        let to_error = |path: PathBuf| move |source| Error::file(path, source);
         let path = file.sibling(SUFFIX).map_err(to_error(file.path.clone()))?;
         replace(&path, &file.path, renewals).map_err(to_error(path))
     }

@@ -1,17 +1,17 @@
 //! Single requests, each on a session of its own, and their retries.
 
 use backon::Retryable;
+use toa_outbox_core::{
+    error::{Error, Result},
+    util::backoff::retry_delays,
+};
 
 use super::{
     driver::{NO_PARAMS, Params},
     handle::SqlHandle,
     record::Record,
 };
-use crate::{
-    error::{Error, Result, SqlFailure},
-    store::sql::{dialect::Dialect, names::META},
-    util::backoff::retry_delays,
-};
+use crate::{dialect::Dialect, error::SqlFailure, names::META};
 
 pub(crate) const MAX_RETRIES: usize = 4;
 
@@ -21,7 +21,7 @@ pub(crate) async fn retry_conflicts<T, F: Future<Output = Result<T>>>(
 ) -> Result<T> {
     request
         .retry(retry_delays().take(MAX_RETRIES))
-        .when(|error| error.is_sql(SqlFailure::Conflict))
+        .when(|error| SqlFailure::Conflict.caused(&error))
         .await
 }
 

@@ -6,6 +6,10 @@
 
 use std::{panic::resume_unwind, time::Duration};
 
+use toa_outbox_core::{
+    error::{BoxError, Result},
+    util::clock::format_duration,
+};
 use tokio::time::timeout;
 
 use super::{
@@ -17,13 +21,12 @@ use super::{
     settings::postgres_prelude,
 };
 use crate::{
-    error::{BoxError, Error, Result, SqlFailure},
-    store::sql::dialect::Dialect,
-    util::clock::format_duration,
+    dialect::Dialect,
+    error::{SqlFailure, store_error},
 };
 
 /// A connection whose requests time out. Dropping it rolls back its transaction.
-pub(crate) struct Session {
+pub struct Session {
     /// `None` during a request, and after one was cancelled.
     checkout: Option<Checkout>,
     dialect: Dialect,
@@ -41,7 +44,7 @@ impl SqlHandle {
     ///
     /// The caller must not hold another session, unless this one is
     /// [prioritized](Self::prioritized). Otherwise, callers could deadlock on a full pool.
-    pub(crate) async fn session(&self, operation: &'static str, table: &str) -> Result<Session> {
+    pub async fn session(&self, operation: &'static str, table: &str) -> Result<Session> {
         let checkout = self.pool.checkout(self.priority, self.qualify(table)).await;
         let mut checkout = checkout.map_err(|error| match self.file() {
             // Only SQLite has a file. If it never existed, the path is the likely mistake.
@@ -50,7 +53,7 @@ impl SqlHandle {
                  directory that exists",
                 file.path.display()
             )),
-            _ => Error::store("opening a connection", &self.name, error),
+            _ => store_error("opening a connection", &self.name, error),
         })?;
 
         // Handles for different schemas share the pool. PostgreSQL selects ours in the prelude, the
@@ -80,7 +83,7 @@ impl SqlHandle {
 }
 
 impl Session {
-    pub(crate) async fn query(&mut self, sql: &str, params: &Params) -> Result<Vec<Record>> {
+    pub async fn query(&mut self, sql: &str, params: &Params) -> Result<Vec<Record>> {
         Ok(self.request(sql, params).await?.records())
     }
 
@@ -90,7 +93,7 @@ impl Session {
     }
 
     /// Runs any number of statements without parameters.
-    pub(crate) async fn script(&mut self, sql: &str) -> Result<()> {
+    pub async fn script(&mut self, sql: &str) -> Result<()> {
         self.request(sql, NO_PARAMS).await.map(drop)
     }
 
@@ -128,7 +131,7 @@ impl Session {
     }
 
     /// Keeps the connection from being reused. Call this before changing a session setting.
-    pub(crate) fn mark_altered(&mut self) {
+    pub fn mark_altered(&mut self) {
         self.is_altered = true;
     }
 
@@ -146,7 +149,7 @@ impl Session {
     /// Runs in its own task, so that a cancelled request keeps its permit for as long as it keeps
     /// the server busy.
     async fn request(&mut self, sql: &str, params: &Params) -> Result<Output> {
-        let to_error = |error: BoxError| Error::store(self.operation, &self.target, error);
+        let to_error = |error: BoxError| store_error(self.operation, &self.target, error);
         let mut checkout = self
             .checkout
             .take()

@@ -7,7 +7,7 @@
 //! closing a socket does not end a waiting statement.
 
 use super::driver::{list, postgres_literal};
-use crate::store::sql::dialect::Dialect;
+use crate::dialect::Dialect;
 
 const STATEMENT_SECONDS: u32 = 25;
 

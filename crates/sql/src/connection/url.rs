@@ -12,11 +12,9 @@ mod sqlite;
 
 use std::{path::PathBuf, str::FromStr};
 
-use crate::{
-    error::Result,
-    settings::query::Query,
-    store::{ConnectError, sql::dialect::Dialect},
-};
+use toa_outbox_core::{error::Result, settings::query::Query, store::ConnectError};
+
+use crate::dialect::Dialect;
 
 const INVALID_URL: &str = "expected a URL such as postgres://user:password@host/database, \
     mysql://… or sqlite:PATH, with user and password percent-encoded";
@@ -25,7 +23,7 @@ const AMBIGUOUS_PATH: &str = "drivers disagree on what a path after `+driver://`
     sqlite:relative/path.db or sqlite:/absolute/path.db";
 
 /// A parsed URL, with the options for each of its hosts.
-pub(crate) enum Target {
+pub enum Target {
     #[cfg(feature = "postgres")]
     Postgres {
         hosts: Vec<sqlx::postgres::PgConnectOptions>,
@@ -47,7 +45,7 @@ pub(crate) enum Target {
 /// The paths of the PEM files that a URL or the environment names.
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 #[derive(Default)]
-pub(crate) struct TlsFiles {
+pub struct TlsFiles {
     ca: Option<String>,
     cert: Option<String>,
     key: Option<String>,
@@ -61,7 +59,7 @@ impl TlsFiles {
         for (path, set) in [&self.ca, &self.cert, &self.key].into_iter().zip(setters) {
             if let Some(text) = path
                 .as_ref()
-                .and_then(crate::util::text_file::reencoded_pem)
+                .and_then(toa_outbox_core::util::text_file::reencoded_pem)
             {
                 options = set(options, text.into_bytes());
             }
@@ -75,7 +73,7 @@ impl TlsFiles {
     }
 }
 
-pub(crate) fn dialect(url: &str) -> Option<Dialect> {
+pub fn dialect(url: &str) -> Option<Dialect> {
     Some(split_scheme(url)?.0)
 }
 
@@ -119,7 +117,7 @@ fn split_hosts(scheme: &str, rest: &str) -> Result<Vec<String>, &'static str> {
 }
 
 impl Target {
-    pub(crate) fn parse(url: &str) -> Result<Self, ConnectError> {
+    pub fn parse(url: &str) -> Result<Self, ConnectError> {
         Self::try_parse(url).map_err(ConnectError::InvalidUrl)
     }
 
@@ -171,7 +169,7 @@ impl Target {
     }
 
     /// Returns the paths of the CA file, and of the client's certificate and key, if it has them.
-    pub(crate) fn tls_files(self) -> Vec<PathBuf> {
+    pub fn tls_files(self) -> Vec<PathBuf> {
         match self {
             #[cfg(feature = "postgres")]
             Self::Postgres { files, .. } => files.into_paths(),
@@ -183,7 +181,7 @@ impl Target {
     }
 
     /// Returns the schema that the URL names.
-    pub(crate) fn schema(&self) -> Option<&str> {
+    pub fn schema(&self) -> Option<&str> {
         #[cfg(feature = "postgres")]
         if let Self::Postgres {
             schema: Some(schema),

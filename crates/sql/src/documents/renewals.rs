@@ -1,14 +1,12 @@
-//! Decides which changes go to the [renewal log](crate::store::sql::connection::renewal_log)
+//! Decides which changes go to the [renewal log](crate::connection::renewal_log)
 //! of a SQLite relay.
 
 use bson::Bson;
+use toa_outbox_core::error::Result;
 
 use crate::{
-    error::Result,
-    store::sql::{
-        connection::{driver::Params, file::DatabaseFile, handle::SqlHandle, renewal_log::Renewal},
-        names::{MEMBERS, META},
-    },
+    connection::{driver::Params, file::DatabaseFile, handle::SqlHandle, renewal_log::Renewal},
+    names::{MEMBERS, META},
 };
 
 /// The fields of members, registrations and health reports that a renewal changes.

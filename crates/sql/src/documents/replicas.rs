@@ -6,13 +6,12 @@
 //! commit of an unrelated row, has been replicated. The log is replicated in order, so that covers
 //! whatever the request wrote or read.
 
+use toa_outbox_core::error::{Error, Result};
+
 use crate::{
-    error::{Error, Result},
-    store::sql::{
-        connection::{driver::NO_PARAMS, handle::SqlHandle},
-        dialect::Dialect,
-        names::META,
-    },
+    connection::{driver::NO_PARAMS, handle::SqlHandle},
+    dialect::Dialect,
+    names::META,
 };
 
 const OPERATION: &str = "waiting for the synchronous standbys";

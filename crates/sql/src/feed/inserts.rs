@@ -3,23 +3,21 @@
 use std::collections::VecDeque;
 
 use async_trait::async_trait;
+use toa_outbox_core::{
+    error::Result,
+    store::feed::{Insert, InsertFeed, Position},
+};
 use tokio::time::sleep;
 
 use super::MAX_POLL_DELAY;
 use crate::{
-    error::Result,
-    store::{
-        feed::{Insert, InsertFeed, Position},
-        sql::{
-            connection::{driver::NO_PARAMS, record::Record},
-            inspect::summary::summarize,
-            rows::{
-                codec::{Projection, column},
-                scan::{Entry, Rows},
-                table::Table,
-                tail::{MAX_GAPS, Tail},
-            },
-        },
+    connection::{driver::NO_PARAMS, record::Record},
+    inspect::summary::summarize,
+    rows::{
+        codec::{Projection, column},
+        scan::{Entry, Rows},
+        table::Table,
+        tail::{MAX_GAPS, Tail},
     },
 };
 

@@ -24,10 +24,7 @@ use std::{
 
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream};
-use tokio::time::{Instant, sleep_until};
-
-use super::{MAX_POLL_DELAY, MIN_POLL_DELAY, inserts};
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::{
         event::EventKind,
@@ -42,27 +39,30 @@ use crate::{
             Retained, SNAPSHOT_OPERATION, StoredRow, Unsent, cursor_id,
         },
         id::stored_refs,
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, Params},
-                record::Record,
-            },
-            names::{META, REGISTRY, record_name},
-            rows::{
-                codec::{self, Projection, STAMP, column},
-                scan::{Entry, Rows},
-                table::Table,
-                tail::Tail,
-            },
-            schema::columns::{
-                State::{self, New},
-                UNSCHEDULED,
-            },
-            text::parse_document,
-        },
         state,
     },
     util::clock::next_tick,
+};
+use tokio::time::{Instant, sleep_until};
+
+use super::{MAX_POLL_DELAY, MIN_POLL_DELAY, inserts};
+use crate::{
+    connection::{
+        driver::{NO_PARAMS, Params},
+        record::Record,
+    },
+    names::{META, REGISTRY, record_name},
+    rows::{
+        codec::{self, Projection, STAMP, column},
+        scan::{Entry, Rows},
+        table::Table,
+        tail::Tail,
+    },
+    schema::columns::{
+        State::{self, New},
+        UNSCHEDULED,
+    },
+    text::parse_document,
 };
 
 const BATCHES_PER_POLL: usize = 8;

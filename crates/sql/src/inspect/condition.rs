@@ -1,17 +1,16 @@
-//! Evaluates [`RowQuery::condition`](crate::store::inspect::RowQuery::condition) on a row's fields.
+//! Evaluates [`RowQuery::condition`](toa_outbox_core::store::inspect::RowQuery::condition) on a row's fields.
 //!
 //! The server cannot do that, because a payload may be text that it does not accept as JSON.
 
 use bson::{Bson, Document};
 use serde_json::Value;
-
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::extended_json,
 };
 
 /// Dotted paths, each with the values that it may have.
-pub(super) struct Condition(Vec<(String, Vec<Value>)>);
+pub(crate) struct Condition(Vec<(String, Vec<Value>)>);
 
 impl Condition {
     /// Fails if the MongoDB `filter` has another operator than `$in`.

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         route::NAMED_PREFIX,
@@ -19,16 +19,18 @@ use crate::{
         inspect::{
             ListOrder, MAX_ROUND, Place, PrimaryKey, RowQuery, Slice, SliceRequest, StateFilter,
         },
-        sql::{
-            connection::{driver::list, record::Record},
-            rows::{
-                scan::{Place as Entry, Scan, entry},
-                table::Table,
-            },
-            schema::columns::State::{self, Dead, Finished, New, Partial},
-        },
         state::NEVER,
     },
+    util::variant::unknown_variant,
+};
+
+use crate::{
+    connection::{driver::list, record::Record},
+    rows::{
+        scan::{Place as Entry, Scan, entry},
+        table::Table,
+    },
+    schema::columns::State::{self, Dead, Finished, New, Partial},
 };
 
 /// The rows of a query that one index covers.
@@ -55,18 +57,20 @@ enum Access {
 
 /// Returns the states of the rows that may match, in the order in which a row passes through them.
 fn states(filter: &RowQuery) -> &'static [State] {
-    match (filter.state(), &filter.sink) {
-        (StateFilter::Backlog | StateFilter::Pending, _) => &[New, Partial],
+    #[deny(clippy::wildcard_enum_match_arm)]
+    match filter.state() {
+        StateFilter::Backlog | StateFilter::Pending => &[New, Partial],
         // Malformed rows are also looked for among those with only dead letters.
-        (StateFilter::Unreadable, _) => &[New, Partial, Dead],
-        (StateFilter::Scheduled, _) => &[New],
-        (StateFilter::Retrying, _) => &[Partial],
+        StateFilter::Unreadable => &[New, Partial, Dead],
+        StateFilter::Scheduled => &[New],
+        StateFilter::Retrying => &[Partial],
         // Dead letters are found through their own index.
-        (StateFilter::Dead, _) => &[],
-        (StateFilter::Delivered, None) => &[Finished],
+        StateFilter::Dead => &[],
+        StateFilter::Delivered if filter.sink.is_none() => &[Finished],
         // One sink may have delivered or skipped a row that is unfinished for another.
-        (StateFilter::Delivered | StateFilter::Skipped, _) => &[Partial, Dead, Finished],
-        (StateFilter::All, _) => &[New, Partial, Dead, Finished],
+        StateFilter::Delivered | StateFilter::Skipped => &[Partial, Dead, Finished],
+        StateFilter::All => &[New, Partial, Dead, Finished],
+        _ => unknown_variant(),
     }
 }
 
@@ -196,7 +200,7 @@ pub(super) async fn any_exceeds(ranges: &[Range<'_>], entries: usize) -> Result<
 }
 
 impl Range<'_> {
-    /// See [`Search::list`](crate::store::inspect::Search::list).
+    /// See [`Search::list`](toa_outbox_core::store::inspect::Search::list).
     pub(super) async fn list(&self, filter: &RowQuery, request: SliceRequest<'_>) -> Result<Slice> {
         let after = request.after.map(to_entry);
         if let Access::Sorting(time) = self.access {

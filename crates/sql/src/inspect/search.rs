@@ -3,27 +3,27 @@
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
+use toa_outbox_core::{
+    error::Result,
+    store::{
+        StoredId,
+        inspect::{KnownRoute, Place, PrimaryKey, RowMatch, RowQuery, Search, Slice, SliceRequest},
+    },
+};
 
 use super::{
     condition::Condition,
     range::{Range, any_exceeds, key_spellings, serial},
 };
 use crate::{
-    error::Result,
-    store::{
-        StoredId,
-        inspect::{KnownRoute, Place, PrimaryKey, RowMatch, RowQuery, Search, Slice, SliceRequest},
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, list},
-                record::Record,
-            },
-            rows::{
-                codec::{Projection, column},
-                scan::Entry,
-                table::Table,
-            },
-        },
+    connection::{
+        driver::{NO_PARAMS, list},
+        record::Record,
+    },
+    rows::{
+        codec::{Projection, column},
+        scan::Entry,
+        table::Table,
     },
 };
 

@@ -2,21 +2,21 @@
 
 use bson::{Bson, Document, doc, spec::BinarySubtype};
 use serde_json::Value;
-
-use crate::{
+use toa_outbox_core::{
     model::{event::EventKind, extended_json, row::Date},
     store::{
         Fetched,
         inspect::{DeliveryState, Diagnosis, RowDescription, RowMatch, RowSummary, state_problem},
-        sql::{
-            connection::record::Record,
-            rows::{
-                codec::{self, column},
-                table::Table,
-            },
-            schema::columns::MAYBE_JSON,
-        },
     },
+};
+
+use crate::{
+    connection::record::Record,
+    rows::{
+        codec::{self, column},
+        table::Table,
+    },
+    schema::columns::MAYBE_JSON,
 };
 
 pub(crate) fn summarize(record: &Record) -> RowSummary {

@@ -8,13 +8,7 @@
 use std::collections::HashSet;
 
 use async_trait::async_trait;
-
-use super::{
-    codec::{self, Projection, column},
-    scan::{Place, Scan, entry},
-    table::Table,
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         backlog_limit::BacklogLimit,
@@ -27,17 +21,24 @@ use crate::{
             ranges_between,
         },
         evidence::UnconfirmedRow,
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, Params},
-                record::Record,
-            },
-            dialect::Dialect,
-            schema::columns::State::{Dead, Finished, New, Partial},
-            text,
-        },
         state::NEVER,
     },
+    util::variant::unknown_variant,
+};
+
+use super::{
+    codec::{self, Projection, column},
+    scan::{Place, Scan, entry},
+    table::Table,
+};
+use crate::{
+    connection::{
+        driver::{NO_PARAMS, Params},
+        record::Record,
+    },
+    dialect::Dialect,
+    schema::columns::State::{Dead, Finished, New, Partial},
+    text,
 };
 
 const OPERATION: &str = "reading backlog statistics";
@@ -470,9 +471,11 @@ impl Backlog for Table {
         ];
 
         let (rows, bytes) = self.measure(&scans, limit.value()).await?;
-        Ok(match limit {
-            BacklogLimit::Rows(_) => rows,
-            BacklogLimit::Bytes(_) => bytes,
-        })
+        #[deny(clippy::wildcard_enum_match_arm)]
+        match limit {
+            BacklogLimit::Rows(_) => Ok(rows),
+            BacklogLimit::Bytes(_) => Ok(bytes),
+            _ => unknown_variant(),
+        }
     }
 }

@@ -12,9 +12,7 @@
 use std::sync::Arc;
 
 use bson::{Bson, Document, RawDocumentBuf, doc};
-
-use super::copied;
-use crate::{
+use toa_outbox_core::{
     model::{
         canonical,
         event::EventKind,
@@ -30,23 +28,25 @@ use crate::{
         Defect, Fetched, Malformed, RemainingRoutes, StoredId,
         evidence::{Evidence, FINISHED_ELSEWHERE_AT},
         fetched::{DIGEST_MISMATCH, DIGEST_MISSING, NOT_UTF8},
-        sql::{
-            connection::record::Record,
-            dialect::Dialect,
-            schema::columns::{
-                MAYBE_JSON,
-                State::{self, Dead, Finished, New, Partial},
-            },
-            text::{self, parse_document},
-        },
         state::{self, FIRST_PUBLISHED_AT, LISTS},
     },
+};
+
+use super::copied;
+use crate::{
+    connection::record::Record,
+    dialect::Dialect,
+    schema::columns::{
+        MAYBE_JSON,
+        State::{self, Dead, Finished, New, Partial},
+    },
+    text::{self, parse_document},
 };
 
 /// The size limit of a payload with its headers. A larger row is malformed, and is never read.
 pub(super) const MAX_BYTES: usize = 16 << 20;
 
-/// An expression for a row's [`Stamp`](crate::model::row::Stamp): 20 bits of `id` and 42 of
+/// An expression for a row's [`Stamp`](toa_outbox_core::model::row::Stamp): 20 bits of `id` and 42 of
 /// `created_at`. The time tells a row from a former one, and the id from one of the same statement.
 pub(crate) const STAMP: &str = "(id % 1048576 * 4398046511104 + created_at % 4398046511104)";
 
@@ -569,7 +569,7 @@ fn encode_delivery(row: &RowState) -> Document {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::sql::connection::record::Value::{self, Integer, Null, Text};
+    use crate::connection::record::Value::{self, Integer, Null, Text};
 
     /// Returns the record of a valid new row, except that the column `name` has `value`.
     fn record_with(name: &str, value: Value) -> Record {

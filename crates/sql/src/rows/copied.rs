@@ -5,15 +5,13 @@
 //! one header on the column type of each text, and everything that needs parsing happens here.
 
 use bson::{Bson, Document, RawBson, RawDocument};
-
-use crate::{
-    model::{
-        event::source_record::{CONTENT_TYPE, SourceRecord, UNMAPPED_HEADERS, is_reserved},
-        json,
-        payload::{Payload, to_shared},
-    },
-    store::sql::{column_type::ColumnType, dialect::Dialect, schema::columns::COPY_NOTES},
+use toa_outbox_core::model::{
+    event::source_record::{CONTENT_TYPE, SourceRecord, UNMAPPED_HEADERS, is_reserved},
+    json,
+    payload::{Payload, to_shared},
 };
+
+use crate::{column_type::ColumnType, dialect::Dialect, schema::columns::COPY_NOTES};
 
 /// Removes the trigger's [notes](COPY_NOTES) from `headers`, and uses the column types that they
 /// list to format the headers, the key and the payload as Debezium would.

@@ -17,12 +17,7 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    codec::{self, Projection, column},
-    scan::{Rows, has_entries},
-    table::Table,
-};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         failure::Reason,
@@ -30,22 +25,26 @@ use crate::{
         row::RowRef,
         transition::{Attempt, apply::RowState},
     },
-    store::{
-        id::stored_refs,
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, Params, list, or_null},
-                record::{Record, integers},
-                session::Session,
-            },
-            schema::columns::{
-                DELIVERY_COLUMNS,
-                State::{Dead, Finished, Partial},
-                UNSCHEDULED,
-            },
-            text,
-        },
+    store::id::stored_refs,
+};
+
+use super::{
+    codec::{self, Projection, column},
+    scan::{Rows, has_entries},
+    table::Table,
+};
+use crate::{
+    connection::{
+        driver::{NO_PARAMS, Params, list, or_null},
+        record::{Record, integers},
+        session::Session,
     },
+    schema::columns::{
+        DELIVERY_COLUMNS,
+        State::{Dead, Finished, Partial},
+        UNSCHEDULED,
+    },
+    text,
 };
 
 pub(crate) const OPERATION: &str = "comparing the deliveries with the rows";

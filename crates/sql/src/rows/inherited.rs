@@ -1,18 +1,18 @@
 //! Deletes the rows that a copy has inherited. `created_at` dates every row.
 
 use async_trait::async_trait;
-
-use super::table::Table;
-use crate::{
+use toa_outbox_core::{
     error::Result,
     store::{
         BATCH_SIZE,
         inherited::{CopyTime, InheritedRows},
-        sql::connection::{
-            driver::{NO_PARAMS, list},
-            record::integers,
-        },
     },
+};
+
+use super::table::Table;
+use crate::connection::{
+    driver::{NO_PARAMS, list},
+    record::integers,
 };
 
 const OPERATION: &str = "deleting inherited rows";

@@ -14,7 +14,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::store::sql::connection::driver::list;
+use crate::connection::driver::list;
 
 /// The latest mark of each index range, by the SQL that selects the range.
 pub(super) type Marks = Mutex<HashMap<String, Arc<tokio::sync::Mutex<Option<Mark>>>>>;

@@ -13,23 +13,25 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{deliveries::OPERATION, table::Table};
-use crate::{
-    error::{Result, SqlFailure},
+use toa_outbox_core::{
+    error::Result,
     store::{
         BATCH_SIZE,
         check::{Drift, DriftKind},
         inspect::SCAN_TIMEOUT,
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, list},
-                request::retry_conflicts,
-            },
-            dialect::Dialect,
-            schema::{columns::State::Finished, section::Section},
-        },
     },
     util::text::{at_least, counted, plural},
+};
+
+use super::{deliveries::OPERATION, table::Table};
+use crate::{
+    connection::{
+        driver::{NO_PARAMS, list},
+        request::retry_conflicts,
+    },
+    dialect::Dialect,
+    error::SqlFailure,
+    schema::{columns::State::Finished, section::Section},
 };
 
 impl Table {
@@ -230,7 +232,7 @@ impl Table {
 /// Passes if the outbox has no counters, or this user may not use them, as only triggers need to.
 fn if_counters<T: Default>(result: Result<T>) -> Result<T> {
     match result {
-        Err(error) if error.is_unauthorized() || error.is_sql(SqlFailure::MissingTable) => {
+        Err(error) if error.is_unauthorized() || SqlFailure::MissingTable.caused(&error) => {
             Ok(T::default())
         }
         result => result,

@@ -13,6 +13,10 @@ use futures::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
+use toa_outbox_core::{
+    error::Result,
+    store::{BATCH_SIZE, Fetched, ReadLimit, RowBatch, RowClass, RowCursor},
+};
 
 use super::{
     codec::{self, Projection, column},
@@ -20,22 +24,16 @@ use super::{
     table::Table,
 };
 use crate::{
-    error::Result,
-    store::{
-        BATCH_SIZE, Fetched, ReadLimit, RowBatch, RowClass, RowCursor,
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, Params, list},
-                record::Record,
-            },
-            dialect::Dialect,
-            schema::columns::{
-                State::{self, Finished, New, Partial},
-                unconfirmed_condition,
-            },
-            text,
-        },
+    connection::{
+        driver::{NO_PARAMS, Params, list},
+        record::Record,
     },
+    dialect::Dialect,
+    schema::columns::{
+        State::{self, Finished, New, Partial},
+        unconfirmed_condition,
+    },
+    text,
 };
 
 /// Returns the condition that a row has entries. A finished one does only if a message was dropped.

@@ -10,23 +10,17 @@
 
 use std::time::Duration;
 
+use toa_outbox_core::{error::Result, store::BATCH_SIZE, util::lock::lock};
 use tokio::time::Instant;
 
 use super::{mark::Mark, scan::Scan, table::Table};
 use crate::{
-    error::Result,
-    store::{
-        BATCH_SIZE,
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, list},
-                record::integers,
-            },
-            dialect::Dialect,
-            schema::columns::State::{self, Dead, Finished, New, Partial},
-        },
+    connection::{
+        driver::{NO_PARAMS, list},
+        record::integers,
     },
-    util::lock::lock,
+    dialect::Dialect,
+    schema::columns::State::{self, Dead, Finished, New, Partial},
 };
 
 const OPERATION: &str = "finding the oldest rows";

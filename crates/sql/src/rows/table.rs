@@ -6,6 +6,12 @@ use std::{
     time::Duration,
 };
 
+use toa_outbox_core::{
+    error::Result,
+    model::row::{RowId, RowRef},
+    store::{BATCH_SIZE, Fetched, StoreOptions, StoredId},
+    util::lock::lock,
+};
 use tokio::time::Instant;
 
 use super::{
@@ -14,21 +20,13 @@ use super::{
     tail::Tail,
 };
 use crate::{
-    error::Result,
-    model::row::{RowId, RowRef},
-    store::{
-        BATCH_SIZE, Fetched, StoreOptions, StoredId,
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, Params, list},
-                handle::SqlHandle,
-                record::Record,
-            },
-            dialect::Dialect,
-            schema::indexes::Hints,
-        },
+    connection::{
+        driver::{NO_PARAMS, Params, list},
+        handle::SqlHandle,
+        record::Record,
     },
-    util::lock::lock,
+    dialect::Dialect,
+    schema::indexes::Hints,
 };
 
 /// An outbox is quiet once it has had no new row for this long.

@@ -5,14 +5,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use toa_outbox_core::error::Result;
 use tokio::time::Instant;
 
-use crate::{
-    error::Result,
-    store::sql::connection::{
-        driver::list,
-        record::{Record, integers},
-    },
+use crate::connection::{
+    driver::list,
+    record::{Record, integers},
 };
 
 // The columns of every record here.

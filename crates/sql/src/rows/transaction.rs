@@ -2,19 +2,13 @@
 
 use std::time::Duration;
 
+use toa_outbox_core::{error::Result, model::row::RowRef, store::StoredId};
 use tokio::time::{Instant, sleep_until};
 
 use super::{codec::Projection, table::Table};
 use crate::{
-    error::Result,
-    model::row::RowRef,
-    store::{
-        StoredId,
-        sql::{
-            connection::{record::Record, request::retry_conflicts, session::Session},
-            dialect::Dialect,
-        },
-    },
+    connection::{record::Record, request::retry_conflicts, session::Session},
+    dialect::Dialect,
 };
 
 pub(super) const OPERATION: &str = "updating delivery state";

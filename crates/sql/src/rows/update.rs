@@ -5,31 +5,29 @@
 
 use std::collections::HashMap;
 
+use toa_outbox_core::{
+    error::Result,
+    model::{
+        row::{Date, RowRef},
+        transition::{RegisteredRoutes, Transition, UpdateGroup},
+    },
+    store::{Store, StoredId, id::stored_refs},
+};
+
 use super::{
     codec::{self, STAMP, column},
     table::{Table, is_one_of},
     transaction::OPERATION,
 };
 use crate::{
-    error::{Error, IgnoredUpdate, Result},
-    model::{
-        row::{Date, RowRef},
-        transition::{REGISTRY_MAX_AGE, RegisteredRoutes, Transition, UpdateGroup},
+    connection::{
+        driver::{NO_PARAMS, Params, list, or_null},
+        record::Record,
+        session::Session,
     },
-    store::{
-        Store, StoredId,
-        id::stored_refs,
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, Params, list, or_null},
-                record::Record,
-                session::Session,
-            },
-            dialect::Dialect,
-            schema::columns::State::{self, Finished, New},
-        },
-    },
-    util::clock::millis,
+    dialect::Dialect,
+    error::{IgnoredUpdate, store_error},
+    schema::columns::State::{self, Finished, New},
 };
 
 /// The most delivery state in one `UPDATE`, in bytes. MySQL limits the size of a statement.
@@ -154,7 +152,7 @@ impl Table {
             self.dialect().indexed(&self.name, "by_event"),
             params.bind(serde_json::json!({ "routed": registry.fingerprints() }).to_string()),
             is_one_of(rows, self.dialect(), &mut params),
-            registry.read_at.saturating_add(millis(REGISTRY_MAX_AGE)),
+            registry.expires_at,
         );
 
         let sql = self.resolve_hints(&sql).await?;
@@ -255,7 +253,7 @@ impl Table {
 
         // The rows are locked, so only a trigger or a rule can have left one out.
         if session.update(&sql, &params).await? < rows.len() as u64 {
-            return Err(Error::store(OPERATION, self.name(), IgnoredUpdate));
+            return Err(store_error(OPERATION, self.name(), IgnoredUpdate));
         }
         Ok(())
     }

@@ -1,19 +1,16 @@
 //! Lists the partitions in which messages wait for a consumer, with one index lookup for each.
 
+use toa_outbox_core::{
+    error::Result, model::transition::SkippedDelivery, store::backlog::WaitingPartition,
+};
+
 use super::{
     codec::{self, Projection, column},
     table::Table,
 };
 use crate::{
-    error::Result,
-    model::transition::SkippedDelivery,
-    store::{
-        backlog::WaitingPartition,
-        sql::{
-            connection::{driver::Params, record::Record},
-            text,
-        },
-    },
+    connection::{driver::Params, record::Record},
+    text,
 };
 
 impl Table {

@@ -6,18 +6,19 @@ use std::time::Duration;
 
 use bson::Bson;
 use bytes::Bytes;
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::{canonical, json},
+    util::clock::millis,
+};
 
 use super::codec;
 use crate::{
-    error::{Error, Result, SqlFailure},
-    model::{canonical, json},
-    store::sql::{
-        connection::driver::{Connection, NO_PARAMS, Params, list, or_null},
-        dialect::Dialect,
-        names::TableName,
-        schema::columns::State::New,
-    },
-    util::clock::millis,
+    connection::driver::{Connection, NO_PARAMS, Params, list, or_null},
+    dialect::Dialect,
+    error::{SqlFailure, store_error},
+    names::TableName,
+    schema::columns::State::New,
 };
 
 /// The SQLSTATE of `ER_SP_DOES_NOT_EXIST`.
@@ -31,28 +32,28 @@ fn has_code(error: &sqlx::Error, code: &str) -> bool {
     actual.is_some_and(|actual| actual == code)
 }
 
-pub(crate) enum NewPayload {
+pub enum NewPayload {
     Json(String),
     Binary { content_type: String, data: Bytes },
 }
 
 /// The columns that a writer sets. `headers` is JSON.
-pub(crate) struct NewRow {
-    pub(crate) id: String,
+pub struct NewRow {
+    pub id: String,
     /// Whether the caller chose the id, so that it may be stored already.
-    pub(crate) has_own_id: bool,
-    pub(crate) name: String,
-    pub(crate) key: Option<String>,
-    pub(crate) payload: NewPayload,
-    pub(crate) headers: Option<String>,
-    pub(crate) not_before: Option<i64>,
-    pub(crate) has_digest: bool,
+    pub has_own_id: bool,
+    pub name: String,
+    pub key: Option<String>,
+    pub payload: NewPayload,
+    pub headers: Option<String>,
+    pub not_before: Option<i64>,
+    pub has_digest: bool,
 }
 
 impl NewRow {
-    pub(crate) const MAX_BYTES: usize = codec::MAX_BYTES;
+    pub const MAX_BYTES: usize = codec::MAX_BYTES;
 
-    pub(crate) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         let payload = match &self.payload {
             NewPayload::Json(json) => json.len(),
             NewPayload::Binary { data, .. } => data.len(),
@@ -61,7 +62,7 @@ impl NewRow {
     }
 
     /// Fails if a database would reject the row, or the relay could not read it.
-    pub(crate) fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         let key = self.key.as_deref().unwrap_or_default();
         if [&self.id, &self.name, key]
             .iter()
@@ -80,7 +81,7 @@ impl NewRow {
 }
 
 #[derive(PartialEq, Eq)]
-pub(crate) enum Inserted {
+pub enum Inserted {
     New,
     /// A row with this id exists. The transaction can continue.
     Duplicate,
@@ -88,18 +89,18 @@ pub(crate) enum Inserted {
 
 /// Writes to an outbox or an inbox.
 #[derive(Clone, Debug)]
-pub(crate) struct Writer {
+pub struct Writer {
     dialect: Dialect,
     /// Quoted, and qualified if the caller's name was.
     table: String,
     /// The default name of the index on `event_id`, quoted.
     event_index: String,
     /// For errors.
-    pub(crate) name: String,
+    pub name: String,
 }
 
 impl Writer {
-    pub(crate) fn new(dialect: Dialect, name: &TableName) -> Self {
+    pub fn new(dialect: Dialect, name: &TableName) -> Self {
         Self {
             dialect,
             table: dialect.qualify(name.schema.as_deref(), &name.table),
@@ -122,7 +123,7 @@ impl Writer {
     /// sqlx does not notice when MySQL rolls back after a deadlock, or SQLite after an error such
     /// as a full disk. PostgreSQL refuses further statements by itself.
     async fn require_transaction(&self, connection: &mut dyn Connection) -> Result<()> {
-        let to_error = |error| Error::store("checking the transaction", &self.name, error);
+        let to_error = |error| store_error("checking the transaction", &self.name, error);
         let is_open = match self.dialect {
             Dialect::Postgres => true,
             // Outside a transaction, the savepoint is gone before it can be released.
@@ -152,11 +153,7 @@ impl Writer {
     ///
     /// Under `SERIALIZABLE`, looking for a missing id would lock a range of the index, and abort or
     /// block other writers. So a row is read only once it is known to exist.
-    pub(crate) async fn write_row(
-        &self,
-        connection: &mut dyn Connection,
-        row: &NewRow,
-    ) -> Result<bool> {
+    pub async fn write_row(&self, connection: &mut dyn Connection, row: &NewRow) -> Result<bool> {
         // On MySQL, an insert that fails on a duplicate blocks other inserts until the commit.
         if self.dialect == Dialect::MySql
             && row.has_own_id
@@ -214,7 +211,7 @@ impl Writer {
             Ok(output) => Ok(output.results.iter().any(|rows| !rows.is_empty())),
             // A deadlock has rolled the transaction back, so the caller must not continue.
             Err(error) if SqlFailure::of(&error) == SqlFailure::Conflict => {
-                Err(Error::store("reading a row", &self.name, error))
+                Err(store_error("reading a row", &self.name, error))
             }
             // `HANDLER` fails for a view or a renamed index, so the row may still exist.
             Err(_) => Ok(true),
@@ -283,11 +280,7 @@ impl Writer {
     }
 
     /// Records a handled message in an inbox.
-    pub(crate) async fn insert_key(
-        &self,
-        connection: &mut dyn Connection,
-        key: &str,
-    ) -> Result<Inserted> {
+    pub async fn insert_key(&self, connection: &mut dyn Connection, key: &str) -> Result<Inserted> {
         let mut params = Params::binary();
         params.is_cached = self.may_cache(connection);
         let source = format!("VALUES ({})", self.dialect.decode(&params.bind(key)));
@@ -295,7 +288,7 @@ impl Writer {
             .await
     }
 
-    pub(crate) async fn has_key(&self, connection: &mut dyn Connection, key: &str) -> Result<bool> {
+    pub async fn has_key(&self, connection: &mut dyn Connection, key: &str) -> Result<bool> {
         let mut params = Params::binary();
         let sql = format!(
             "SELECT 1 FROM {} WHERE {}",
@@ -306,7 +299,7 @@ impl Writer {
         let records = connection
             .query(&sql, &params)
             .await
-            .map_err(|error| Error::store("reading a record", &self.name, error))?;
+            .map_err(|error| store_error("reading a record", &self.name, error))?;
         Ok(!records.is_empty())
     }
 
@@ -340,16 +333,14 @@ impl Writer {
             // On PostgreSQL, a duplicate error has aborted the transaction, so it is a failure.
             SqlFailure::Duplicate if self.dialect != Dialect::Postgres => Ok(Inserted::Duplicate),
             // SQLite's insert trigger enforces the outbox's size limit.
-            SqlFailure::Full => Err(Error::BacklogFull {
-                limit: "the SQLite file".into(),
-            }),
-            _ => Err(Error::store("inserting a row", &self.name, error)),
+            SqlFailure::Full => Err(Error::backlog_full("the SQLite file".into())),
+            _ => Err(store_error("inserting a row", &self.name, error)),
         }
     }
 
     /// Returns whether the stored row with the id of `row` has the same name, key and payload, or
     /// `None` if there is none. Pass `is_duplicate` once an insert has shown that there is.
-    pub(crate) async fn compare(
+    pub async fn compare(
         &self,
         connection: &mut dyn Connection,
         row: &NewRow,
@@ -360,11 +351,11 @@ impl Writer {
             // caller may insert next. So take the lock first, with a write that changes nothing.
             let sql = format!("DELETE FROM {} WHERE false", self.table);
             let locked = connection.update(&sql, NO_PARAMS).await;
-            locked.map_err(|error| Error::store("taking the write lock", &self.name, error))?;
+            locked.map_err(|error| store_error("taking the write lock", &self.name, error))?;
         }
 
         let mut params = Params::binary();
-        let to_error = |error| Error::store("reading a row", &self.name, error);
+        let to_error = |error| store_error("reading a row", &self.name, error);
         // Bytes are compared by the server, which returns the content type only if they are equal.
         let content = match &row.payload {
             NewPayload::Json(_) => self.dialect.encode("payload"),
@@ -410,14 +401,14 @@ impl Writer {
 
     /// Cancels the event `id` by deleting its row, if that is still new and scheduled for a future
     /// time. Returns `true` if it did.
-    pub(crate) async fn delete_scheduled(
+    pub async fn delete_scheduled(
         &self,
         connection: &mut dyn Connection,
         id: &str,
     ) -> Result<bool> {
         self.require_transaction(connection).await?;
 
-        let to_error = |error| Error::store("cancelling a scheduled row", &self.name, error);
+        let to_error = |error| store_error("cancelling a scheduled row", &self.name, error);
         let table = &self.table;
         let now = self.dialect.now();
         let mut params = Params::binary();
@@ -446,11 +437,7 @@ impl Writer {
     }
 
     /// Deletes the inbox records that are older than `age`, and returns their number.
-    pub(crate) async fn prune(
-        &self,
-        connection: &mut dyn Connection,
-        age: Duration,
-    ) -> Result<u64> {
+    pub async fn prune(&self, connection: &mut dyn Connection, age: Duration) -> Result<u64> {
         let sql = format!(
             "DELETE FROM {} WHERE handled_at < {} - {}",
             self.table,
@@ -458,7 +445,7 @@ impl Writer {
             millis(age)
         );
         let deleted = connection.update(&sql, NO_PARAMS).await;
-        deleted.map_err(|error| Error::store("pruning the inbox", &self.name, error))
+        deleted.map_err(|error| store_error("pruning the inbox", &self.name, error))
     }
 }
 

@@ -1,15 +1,15 @@
 //! Finds out whether this user can write, and who else could read, forge or suppress events.
 
+use toa_outbox_core::{
+    error::Result,
+    store::check::{Exposure, Writers},
+};
+
 use crate::{
-    error::{Result, SqlFailure},
-    store::{
-        check::{Exposure, Writers},
-        sql::{
-            connection::{driver::NO_PARAMS, handle::SqlHandle, record::Record},
-            dialect::Dialect,
-            names::META,
-        },
-    },
+    connection::{driver::NO_PARAMS, handle::SqlHandle, record::Record},
+    dialect::Dialect,
+    error::SqlFailure,
+    names::META,
 };
 
 const MYSQL_WRITES: &str = "'INSERT', 'UPDATE', 'DELETE'";
@@ -128,7 +128,7 @@ impl SqlHandle {
         // This takes the write lock, but commits nothing.
         let sql = format!("UPDATE {META} SET body = body WHERE 1 = 0");
         match self.update(operation, META, &sql, NO_PARAMS).await {
-            Err(error) if !error.is_missing_table() && !error.is_sql(SqlFailure::Conflict) => {
+            Err(error) if !error.is_missing_table() && !SqlFailure::Conflict.caused(&error) => {
                 Err(error)
             }
             _ => Ok(()),

@@ -2,18 +2,17 @@
 
 use std::collections::HashMap;
 
+use toa_outbox_core::{error::Result, telemetry::command::cli_option};
+
 use super::section::Section;
 use crate::{
-    error::{Result, SqlFailure},
-    store::sql::{
-        connection::{
-            driver::{NO_PARAMS, Params, list},
-            handle::SqlHandle,
-        },
-        dialect::Dialect,
-        names::META,
+    connection::{
+        driver::{NO_PARAMS, Params, list},
+        handle::SqlHandle,
     },
-    telemetry::command::cli_option,
+    dialect::Dialect,
+    error::SqlFailure,
+    names::META,
 };
 
 impl SqlHandle {
@@ -121,7 +120,7 @@ impl SqlHandle {
                 .query("checking the columns", table, &sql, NO_PARAMS)
                 .await;
             return match result {
-                Err(error) if !error.is_sql(SqlFailure::MissingTable) => Err(error),
+                Err(error) if !SqlFailure::MissingTable.caused(&error) => Err(error),
                 _ => Ok(None),
             };
         };

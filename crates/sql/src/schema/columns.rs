@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::store::sql::dialect::Dialect;
+use crate::dialect::Dialect;
 
 /// The columns by which an outbox is recognized.
 pub(crate) const OUTBOX_COLUMNS: &str = "id, event_id, name, payload, content_type, \

@@ -1,4 +1,4 @@
-//! Installs, removes and verifies the [triggers](crate::store::copy_trigger) of `init --from`.
+//! Installs, removes and verifies the [triggers](toa_outbox_core::store::copy_trigger) of `init --from`.
 //!
 //! Such a trigger copies each insert into an application's own outbox table, the *source*, to ours.
 //! `--unsent` is an SQL condition for the existing rows that are copied once, at installation.
@@ -10,28 +10,27 @@ mod values;
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
+use toa_outbox_core::{
+    error::{Error, Result},
+    store::copy_trigger::{CopyTrigger, CopyTriggers, Identifier, Installed, SourceTable},
+};
 
 use crate::{
-    error::{Error, Result, SqlFailure},
-    store::{
-        copy_trigger::{CopyTrigger, CopyTriggers, Identifier, Installed, SourceTable},
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, Params, list},
-                handle::SqlHandle,
-                record::Record,
-                request::retry_conflicts,
-            },
-            dialect::Dialect,
-            names::META,
-        },
+    connection::{
+        driver::{NO_PARAMS, Params, list},
+        handle::SqlHandle,
+        record::Record,
+        request::retry_conflicts,
     },
+    dialect::Dialect,
+    error::SqlFailure,
+    names::META,
 };
 use script::SOURCE;
 use types::POSTGRES_TYPE;
 use values::literal;
 
-pub(crate) use self::script::Script;
+pub use self::script::Script;
 
 #[async_trait]
 impl CopyTriggers for SqlHandle {
@@ -96,7 +95,7 @@ impl CopyTriggers for SqlHandle {
         };
         let result = self.query(operation, source.table.as_str(), &sql, NO_PARAMS);
         match result.await {
-            Err(error) if error.is_sql(SqlFailure::MissingColumn) => Err(self.unsupported(format!(
+            Err(error) if SqlFailure::MissingColumn.caused(&error) => Err(self.unsupported(format!(
                 "the condition of --unsent names a column that table {source} lacks; it has {names}"
             ))),
             result => result.map(drop),
@@ -311,7 +310,7 @@ impl SqlHandle {
             Ok(_) => Ok(false),
             Err(error) if error.is_unauthorized() => Ok(true),
             Err(error) if error.is_missing_table() => Ok(false),
-            Err(error) if error.is_sql(SqlFailure::MissingDatabase) => Ok(false),
+            Err(error) if SqlFailure::MissingDatabase.caused(&error) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -344,10 +343,10 @@ impl SqlHandle {
         };
 
         let remedy = match retry_conflicts(attempt).await {
-            Err(error) if error.is_sql(SqlFailure::Conflict) => {
+            Err(error) if SqlFailure::Conflict.caused(&error) => {
                 "an open transaction holds a lock on it; try again when that has ended"
             }
-            Err(error) if error.is_sql(SqlFailure::Timeout) => {
+            Err(error) if SqlFailure::Timeout.caused(&error) => {
                 // Copying the unsent rows is the slow part. The old relay is whatever has been
                 // publishing the source so far.
                 "it took too long; let the old relay send most of the unsent rows first"

@@ -6,17 +6,16 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
+use toa_outbox_core::error::Result;
+
 use super::columns::State::Finished;
 use crate::{
-    error::Result,
-    store::sql::{
-        connection::{
-            driver::{NO_PARAMS, Params, list},
-            handle::SqlHandle,
-            session::Session,
-        },
-        dialect::Dialect,
+    connection::{
+        driver::{NO_PARAMS, Params, list},
+        handle::SqlHandle,
+        session::Session,
     },
+    dialect::Dialect,
 };
 
 /// Also keeps an upsert within the limits on the number of parameters.

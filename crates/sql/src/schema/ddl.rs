@@ -1,28 +1,29 @@
 //! The statements that `init --print` gives to a migration tool.
 
 use serde_json::json;
-
-use super::{
-    indexes::key_index_ddl,
-    public_roles::Objects,
-    section::{Section, render},
-};
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     store::{
         DdlOptions,
         documents::outbox_id,
         migration::{MIGRATIONS, Migration},
-        sql::{
-            dialect::Dialect,
-            names::{META, TableName, record_name},
-        },
     },
+};
+
+use super::{
+    indexes::key_index_ddl,
+    migrations::Scripts,
+    public_roles::Objects,
+    section::{Section, render},
+};
+use crate::{
+    dialect::Dialect,
+    names::{META, TableName, record_name},
 };
 
 /// Returns the statements that create the outboxes `tables` in `schema`, and the inbox of
 /// `options`, if any. Each starts with its comments and ends with a semicolon.
-pub(crate) fn statements(
+pub fn statements(
     dialect: Dialect,
     schema: Option<&str>,
     tables: &[String],
@@ -55,7 +56,7 @@ pub(crate) fn statements(
         parts.extend(ddl(Section::Meta, META));
 
         for table in &tables {
-            if !creates_tables || migration.late_column.is_none() {
+            if !creates_tables || Scripts::of(migration).late_column.is_none() {
                 parts.extend(ddl(Section::Outbox, table));
             }
             if options.ordered {

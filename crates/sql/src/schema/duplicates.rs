@@ -7,17 +7,15 @@
 mod merge;
 
 use bson::Bson;
+use toa_outbox_core::error::Result;
 
 use crate::{
-    error::Result,
-    store::sql::{
-        connection::{
-            driver::{NO_PARAMS, Params},
-            session::Session,
-        },
-        names::{MEMBERS, META, REGISTRY},
-        text::parse_document,
+    connection::{
+        driver::{NO_PARAMS, Params},
+        session::Session,
     },
+    names::{MEMBERS, META, REGISTRY},
+    text::parse_document,
 };
 use merge::merge_copies;
 

@@ -2,16 +2,15 @@
 //!
 //! Any of them can delete or discard a row before its delivery. Their code is not examined.
 
-use crate::{
+use toa_outbox_core::{
     error::Result,
-    store::{
-        check::{Drift, DriftKind},
-        sql::{
-            connection::{driver::NO_PARAMS, handle::SqlHandle},
-            dialect::Dialect,
-            schema::columns::State::Finished,
-        },
-    },
+    store::check::{Drift, DriftKind},
+};
+
+use crate::{
+    connection::{driver::NO_PARAMS, handle::SqlHandle},
+    dialect::Dialect,
+    schema::columns::State::Finished,
 };
 
 impl SqlHandle {

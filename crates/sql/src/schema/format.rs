@@ -3,17 +3,17 @@
 //! The columns decide, and not the manifest: it may be missing, or have been restored separately,
 //! and two layouts have both recorded version 1.
 
-use super::columns::OUTBOX_COLUMNS;
-use crate::{
-    error::{Error, Result, SqlFailure},
-    store::{
-        migration::{MIGRATIONS, Migration},
-        sql::{
-            connection::{driver::Params, handle::SqlHandle},
-            dialect::Dialect,
-        },
-    },
+use toa_outbox_core::{
+    error::{Error, Result},
+    store::migration::{MIGRATIONS, Migration},
     telemetry::command::CliCommand,
+};
+
+use super::{columns::OUTBOX_COLUMNS, migrations::Scripts};
+use crate::{
+    connection::{driver::Params, handle::SqlHandle},
+    dialect::Dialect,
+    error::SqlFailure,
 };
 
 /// The columns of `<outbox>_deliveries` in every format, which tell it from an application's table.
@@ -50,7 +50,7 @@ impl SqlHandle {
         }
 
         let missing = MIGRATIONS.into_iter().find(|migration| {
-            let column = migration.late_column;
+            let column = Scripts::of(migration).late_column;
             column.is_some_and(|column| !has(&deliveries, column))
         });
         if missing.is_some() && self.requires_payload(outbox).await? {
@@ -69,7 +69,7 @@ impl SqlHandle {
         let init = self.init_command(outbox);
         let problem = if error.is_unauthorized() {
             format!("this user may not alter its tables; run `{init}` as their owner")
-        } else if error.is_sql(SqlFailure::Conflict) {
+        } else if SqlFailure::Conflict.caused(&error) {
             format!(
                 "another transaction, such as a report or a dump, keeps its tables locked; run \
                  `{init}` again once that has ended"

@@ -1,14 +1,10 @@
 //! Finds the table options and constraints that make the database delete unfinished rows.
 
+use toa_outbox_core::{error::Result, store::Hazard};
+
 use crate::{
-    error::Result,
-    store::{
-        Hazard,
-        sql::{
-            connection::{driver::NO_PARAMS, handle::SqlHandle, record::Record},
-            dialect::Dialect,
-        },
-    },
+    connection::{driver::NO_PARAMS, handle::SqlHandle, record::Record},
+    dialect::Dialect,
 };
 
 impl SqlHandle {

@@ -2,6 +2,8 @@
 //!
 //! Names prove nothing: a renamed table keeps those of its indexes, and a copy gets new ones.
 
+use toa_outbox_core::error::Result;
+
 use super::{
     columns::{
         State::{Finished, New},
@@ -11,16 +13,13 @@ use super::{
     section::Section,
 };
 use crate::{
-    error::Result,
-    store::sql::{
-        connection::{
-            driver::{NO_PARAMS, Params},
-            handle::SqlHandle,
-            record::Record,
-            session::Session,
-        },
-        dialect::Dialect,
+    connection::{
+        driver::{NO_PARAMS, Params},
+        handle::SqlHandle,
+        record::Record,
+        session::Session,
     },
+    dialect::Dialect,
 };
 
 const OPERATION: &str = "reading the indexes";

@@ -7,25 +7,25 @@
 //!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
+use toa_outbox_core::{
+    error::Result,
+    store::migration::{MIGRATIONS, Migration},
+    telemetry::command::CliCommand,
+};
+
 use super::{
-    columns::OUTBOX_COLUMNS, indexes::without_indexes, key_triggers::Numbering, section::Section,
+    columns::OUTBOX_COLUMNS, indexes::without_indexes, key_triggers::Numbering,
+    migrations::Scripts, section::Section,
 };
 use crate::{
-    error::Result,
-    store::{
-        migration::{MIGRATIONS, Migration},
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, Params},
-                handle::SqlHandle,
-                request::retry_conflicts,
-                session::Session,
-            },
-            dialect::Dialect,
-            names::META,
-        },
+    connection::{
+        driver::{NO_PARAMS, Params},
+        handle::SqlHandle,
+        request::retry_conflicts,
+        session::Session,
     },
-    telemetry::command::CliCommand,
+    dialect::Dialect,
+    names::META,
 };
 
 /// The key of the PostgreSQL advisory lock that serializes DDL.
@@ -152,7 +152,7 @@ impl SqlHandle {
     }
 
     /// Checks the tables of an outbox, and creates those that are missing.
-    pub(crate) async fn ensure_outbox(&self, table: &str, is_ordered: bool) -> Result<()> {
+    pub async fn ensure_outbox(&self, table: &str, is_ordered: bool) -> Result<()> {
         self.ensure(Section::Outbox, table, true).await?;
         if is_ordered {
             self.ensure(Section::Keys, table, true).await?;
@@ -160,12 +160,12 @@ impl SqlHandle {
         self.ensure(Section::Meta, META, true).await
     }
 
-    pub(crate) async fn ensure_inbox(&self, table: &str) -> Result<()> {
+    pub async fn ensure_inbox(&self, table: &str) -> Result<()> {
         self.ensure(Section::Inbox, table, true).await
     }
 
     /// Returns `true` if the outbox is ready for a writer, who may have no access to other tables.
-    pub(crate) async fn accepts_rows(&self, table: &str, is_ordered: bool) -> Result<bool> {
+    pub async fn accepts_rows(&self, table: &str, is_ordered: bool) -> Result<bool> {
         let missing = self.missing_columns(table, OUTBOX_COLUMNS).await?;
         if missing.as_deref() != Some("") {
             return Ok(false);
@@ -207,7 +207,7 @@ impl SqlHandle {
             let Some(ddl) = section.ddl(migration, self.dialect, None, table) else {
                 continue;
             };
-            if migration.late_column.is_some() {
+            if Scripts::of(migration).late_column.is_some() {
                 let missing = self.first_missing_migration(table).await?;
                 if missing.is_none_or(|missing| missing.version > migration.version) {
                     continue;

@@ -6,16 +6,16 @@
 //! For key order, the trigger `<table>_number` gives each inserted row the next number of its key,
 //! from the *counters* in `<table>_keys`.
 
+use toa_outbox_core::error::Result;
+
 use super::section::Section;
 use crate::{
-    error::{Result, SqlFailure},
-    store::sql::{
-        connection::{
-            driver::{NO_PARAMS, Params},
-            handle::SqlHandle,
-        },
-        dialect::Dialect,
+    connection::{
+        driver::{NO_PARAMS, Params},
+        handle::SqlHandle,
     },
+    dialect::Dialect,
+    error::SqlFailure,
 };
 
 pub(crate) enum Numbering {
@@ -107,7 +107,7 @@ impl SqlHandle {
             // The user may see the trigger, yet it was not listed, so it is on another table.
             Ok(()) => Ok(false),
             // A missing trigger is classified like a missing table.
-            Err(error) if error.is_sql(SqlFailure::MissingTable) => Ok(false),
+            Err(error) if SqlFailure::MissingTable.caused(&error) => Ok(false),
             Err(error) if error.is_unauthorized() => Ok(true),
             Err(error) => Err(error),
         }
@@ -133,9 +133,9 @@ impl SqlHandle {
         let Err(error) = session.script(&format!("{insert} VALUES (NULL)")).await else {
             return Ok(Numbering::Working);
         };
-        if error.is_sql(SqlFailure::InvalidData) {
+        if SqlFailure::InvalidData.caused(&error) {
             Ok(Numbering::Working)
-        } else if error.is_outage() || error.is_sql(SqlFailure::ReadOnly) {
+        } else if error.is_outage() || SqlFailure::ReadOnly.caused(&error) {
             Err(error)
         } else {
             Ok(Numbering::Broken(format!(

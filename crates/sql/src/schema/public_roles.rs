@@ -4,21 +4,17 @@
 //! grants are revoked from whatever is created, and reported on what exists already. They are no
 //! part of the stored format, so this is not a migration.
 
+use toa_outbox_core::{error::Result, store::check::Exposure};
+
 use super::section::Section;
 use crate::{
-    error::Result,
-    store::{
-        check::Exposure,
-        sql::{
-            connection::{
-                driver::{NO_PARAMS, list},
-                handle::SqlHandle,
-                session::Session,
-            },
-            dialect::Dialect,
-            names::META,
-        },
+    connection::{
+        driver::{NO_PARAMS, list},
+        handle::SqlHandle,
+        session::Session,
     },
+    dialect::Dialect,
+    names::META,
 };
 
 /// Besides `PUBLIC`: the roles of Supabase's API, and the usual ones of PostgREST.

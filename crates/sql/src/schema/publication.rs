@@ -3,13 +3,12 @@
 //! The rules depend on the replica identity, the publication's columns and row filter, and the
 //! server's version. The server applies them when it plans a statement, so we ask it to plan some.
 
-use crate::{
-    error::{Result, SqlFailure},
-    store::{
-        check::{Drift, DriftKind},
-        sql::{connection::handle::SqlHandle, dialect::Dialect, names::META},
-    },
+use toa_outbox_core::{
+    error::Result,
+    store::check::{Drift, DriftKind},
 };
+
+use crate::{connection::handle::SqlHandle, dialect::Dialect, error::SqlFailure, names::META};
 
 impl SqlHandle {
     /// Reports each table of `outbox` whose rows the server refuses to update or delete.
@@ -37,7 +36,7 @@ impl SqlHandle {
             let mut session = self.session("checking publications", &table).await?;
             // Other checks report missing tables and privileges.
             let result = session.script(&sql).await;
-            if result.is_err_and(|error| error.is_sql(SqlFailure::ReplicaIdentity)) {
+            if result.is_err_and(|error| SqlFailure::ReplicaIdentity.caused(&error)) {
                 drift.push(Drift::new(
                     DriftKind::Broken,
                     format!(

@@ -7,13 +7,12 @@
 //! schema (the rows and `<table>_deliveries`) or to `Keys` (the counters that number each key's
 //! rows).
 
+use toa_outbox_core::error::Result;
+
 use super::section::Section;
 use crate::{
-    error::Result,
-    store::sql::{
-        connection::{driver::NO_PARAMS, handle::SqlHandle, record::Record, session::Session},
-        dialect::Dialect,
-    },
+    connection::{driver::NO_PARAMS, handle::SqlHandle, record::Record, session::Session},
+    dialect::Dialect,
 };
 
 /// A trigger or foreign key of ours that connects the tables of different outboxes.

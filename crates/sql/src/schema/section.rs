@@ -1,13 +1,12 @@
 //! The parts of a migration, and the tables that each creates.
 
-use super::columns::{DELIVERY_COLUMNS, OUTBOX_COLUMNS};
-use crate::{
-    model::event::NOT_IN_NAME,
-    store::{
-        migration::Migration,
-        sql::{connection::driver::list, dialect::Dialect},
-    },
+use toa_outbox_core::{model::event::NOT_IN_NAME, store::migration::Migration};
+
+use super::{
+    columns::{DELIVERY_COLUMNS, OUTBOX_COLUMNS},
+    migrations::Scripts,
 };
+use crate::{connection::driver::list, dialect::Dialect};
 
 /// A part of the DDL.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,14 +61,8 @@ pub(super) fn render(
     schema: Option<&str>,
     table: &str,
 ) -> Option<String> {
-    let [postgres, mysql, sqlite] = migration.scripts;
-    let template = match dialect {
-        Dialect::Postgres => postgres,
-        Dialect::MySql => mysql,
-        Dialect::Sqlite => sqlite,
-    };
-
-    let sql = template
+    let sql = Scripts::of(migration)
+        .template(dialect)
         .split("-- section: ")
         .find_map(|section| section.strip_prefix(title))?
         .trim()

@@ -396,7 +396,7 @@ test('prune deletes only old records', async () => {
 
 test('the inbox refuses a foreign table and accepts that of the Rust client', async () => {
   await assert.rejects(Inbox.open(pool, { table: 'outbox' }), /cannot be the inbox/)
-  const schema = readFileSync(`${__dirname}/../../../../src/store/sql/schema/migrations/001/${isMysql ? 'mysql' : 'postgres'}.sql`, 'utf8')
+  const schema = readFileSync(`${__dirname}/../../../../crates/sql/src/schema/migrations/001/${isMysql ? 'mysql' : 'postgres'}.sql`, 'utf8')
   const names = { schema: '', table: 'rust_inbox', now: 0 }
   await query(schema.match(/section: inbox([^;]+)/)[1].replace(/{(\w+)}/g, (_, name) => names[name]))
   const shared = await Inbox.open(pool, { table: names.table })

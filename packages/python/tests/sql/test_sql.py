@@ -476,7 +476,7 @@ class Sql(unittest.TestCase):
         self.assertRaisesRegex(ValueError, "cannot be the inbox", Inbox.open, self.db, table="outbox")
 
     def test_inbox_accepts_the_table_of_the_rust_client(self):
-        schema = (Path(__file__).parents[4] / f"src/store/sql/schema/migrations/001/{DIALECT}.sql").read_text()
+        schema = (Path(__file__).parents[4] / f"crates/sql/src/schema/migrations/001/{DIALECT}.sql").read_text()
         create = re.search(r"section: inbox([^;]+)", schema)[1]
         run(self.admin, create.format(schema="", table="rust_inbox", now=0))
         self.assertTrue(Inbox.open(self.db, table="rust_inbox").claim(self.db, "billing", MESSAGE))

@@ -2,6 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use toa_outbox_core::{
+    store::inspect::{RowQuery, StateFilter},
+    util::text::{counted, plural},
+};
+use toa_outbox_relay::admin::{
+    limits::{ActionLimits, POLL_INTERVAL},
+    replay::{Plan, RowAction},
+};
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -10,15 +18,7 @@ use super::{
     shop::{InjectedFault, OrderEvent},
     warehouse::Warehouse,
 };
-use crate::{
-    admin::{
-        limits::{ActionLimits, POLL_INTERVAL},
-        replay::{Plan, RowAction},
-    },
-    app::{cli::options::actor, config::Config, outboxes::Outboxes},
-    store::inspect::{RowQuery, StateFilter},
-    util::text::{counted, plural},
-};
+use crate::app::{cli::options::actor, config::Config, outboxes::Outboxes};
 
 /// How long the relay may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,13 +4,10 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use sqlx::{Sqlite, SqlitePool, sqlite::SqliteConnectOptions};
+use toa_outbox::{Event, SqlOutbox};
+use toa_outbox_core::{routing::component::Component, settings::Settings};
 
 use super::Result;
-use crate::{
-    client::{event::Event, sql::SqlOutbox},
-    routing::component::Component,
-    settings::Settings,
-};
 
 const FIRST_ORDER: u32 = 1001;
 const ROLL_BACK_EVERY: usize = 10;

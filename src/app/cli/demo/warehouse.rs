@@ -7,11 +7,12 @@ use std::{
 
 use axum::{Router, http::StatusCode, routing::post};
 use serde_json::{Value, json};
+use toa_outbox_core::util::task::spawn;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
 use super::shop::{InjectedFault, OrderEvent};
-use crate::{app::server, util::task::spawn};
+use crate::app::server;
 
 /// An order number, and the position of an event in that order.
 type EventId = (u32, u32);

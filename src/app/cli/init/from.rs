@@ -5,10 +5,7 @@
 //! event's name, and `aggregateid` is its key.
 
 use clap::{Args, ValueEnum};
-
-use crate::{
-    admin::invalid_arg,
-    app::config::Config,
+use toa_outbox_core::{
     error::Result,
     model::{
         event::source_record::{CONTENT_TYPE, is_reserved},
@@ -17,6 +14,9 @@ use crate::{
     },
     store::copy_trigger::{CopyTrigger, Header, Identifier, PayloadFormat, SourceTable},
 };
+use toa_outbox_relay::admin::invalid_arg;
+
+use crate::app::config::Config;
 
 /// Characters with a meaning in an SQL literal, or in the PostgreSQL code that generates one.
 const SQL_SYNTAX: [char; 4] = ['\'', '\\', '$', '%'];

@@ -2,20 +2,20 @@
 
 use clap::Args;
 use serde_json::json;
-
-use crate::{
-    app::{
-        cli::{
-            failure::{CliError, CliResult, print_stderr},
-            output::Output,
-        },
-        parse,
-    },
+use toa_outbox_core::{
     model::row::Date,
-    registry::{Registry, RegistrySnapshot, moved::MovedOutbox},
     store::{DatabaseRef, inherited::CopyTime},
     telemetry::command::CliCommand,
     util::text::counted,
+};
+use toa_outbox_relay::registry::{Registry, RegistrySnapshot, moved::MovedOutbox};
+
+use crate::app::{
+    cli::{
+        failure::{CliError, CliResult, print_stderr},
+        output::Output,
+    },
+    parse,
 };
 
 /// The arguments that create or change outboxes, which these options do not.

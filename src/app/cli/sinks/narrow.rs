@@ -11,22 +11,7 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use serde_json::json;
-
-use super::removal::{self, Removal};
-use crate::{
-    admin::{
-        audit::{Audit, Intent},
-        load_registry,
-        sinks::require_sink,
-    },
-    app::{
-        cli::{
-            failure::{CliResult, unconfirmed},
-            options::{Options, actor},
-            output::Output,
-        },
-        outboxes::Outboxes,
-    },
+use toa_outbox_core::{
     error::{Error, Result},
     lease::{
         group::{
@@ -39,8 +24,25 @@ use crate::{
         event::EventKind,
         route::{RouteId, events_of},
     },
+};
+use toa_outbox_relay::{
+    admin::{
+        audit::{Audit, Intent},
+        load_registry,
+        sinks::require_sink,
+    },
     registry::{RegistrationId, Registry, RegistrySnapshot},
-    relay::upkeep::cleanup::route_backlog,
+    upkeep::cleanup::route_backlog,
+};
+
+use super::removal::{self, Removal};
+use crate::app::{
+    cli::{
+        failure::{CliResult, unconfirmed},
+        options::{Options, actor},
+        output::Output,
+    },
+    outboxes::Outboxes,
 };
 
 #[derive(Args)]

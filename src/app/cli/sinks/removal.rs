@@ -9,18 +9,9 @@ use std::collections::HashSet;
 
 use futures::TryStreamExt;
 use serde::Serialize;
-
-use crate::{
-    admin::{
-        audit::Audit,
-        sinks::{sink_backlog, store_with_rows},
-    },
-    app::{cli::output::format_count, outboxes::Outboxes},
+use toa_outbox_core::{
     error::Result,
-    health::sink::{MAX_COUNT, is_truncated},
     model::route::RouteId,
-    registry::{Registry, SinkRecord},
-    relay::upkeep::cleanup::release_route,
     routing::{outbox_name::OutboxName, routes::carries},
     store::{
         DatabaseRef, RowClass, StoreRef, fetched_ref,
@@ -28,6 +19,17 @@ use crate::{
     },
     util::text::plural,
 };
+use toa_outbox_relay::{
+    admin::{
+        audit::Audit,
+        sinks::{sink_backlog, store_with_rows},
+    },
+    health::sink::{MAX_COUNT, is_truncated},
+    registry::{Registry, SinkRecord},
+    upkeep::cleanup::release_route,
+};
+
+use crate::app::{cli::output::format_count, outboxes::Outboxes};
 
 /// The routes that one sink loses in one outbox. Counts are capped as in `status`.
 #[derive(Serialize)]

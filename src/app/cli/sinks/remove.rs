@@ -8,28 +8,30 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use serde_json::json;
-
-use super::removal::{self, Removal};
-use crate::{
+use toa_outbox_core::{
+    error::{Error, Result},
+    lease::group::snapshot::MembershipSnapshot,
+    model::{route::RouteId, row::Date, transition::SkipCause},
+    util::text::plural,
+};
+use toa_outbox_relay::{
     admin::{
         audit::{Audit, Intent},
         invalid_arg, load_registry,
         sinks::require_sink,
     },
-    app::{
-        cli::{
-            failure::{CliResult, unconfirmed},
-            options::{Options, actor},
-            output::Output,
-        },
-        outboxes::Outboxes,
-    },
-    error::{Error, Result},
-    lease::group::snapshot::MembershipSnapshot,
-    model::{route::RouteId, row::Date, transition::SkipCause},
     registry::{RegistrationId, Registry, RegistrySnapshot},
-    relay::upkeep::cleanup::prune_dead,
-    util::text::plural,
+    upkeep::cleanup::prune_dead,
+};
+
+use super::removal::{self, Removal};
+use crate::app::{
+    cli::{
+        failure::{CliResult, unconfirmed},
+        options::{Options, actor},
+        output::Output,
+    },
+    outboxes::Outboxes,
 };
 
 #[derive(Args)]

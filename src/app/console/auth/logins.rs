@@ -8,10 +8,11 @@ use std::{
     time::Duration,
 };
 
+use toa_outbox_core::util::lock::lock;
 use tokio::time::Instant;
 
 use super::secret::Secret;
-use crate::{app::config::Token, util::lock::lock};
+use crate::app::config::Token;
 
 pub(super) const LIFETIME: Duration = Duration::from_hours(12);
 

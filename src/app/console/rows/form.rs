@@ -1,15 +1,15 @@
 //! The search form of the Rows page.
 
 use maud::{Markup, html};
-
-use crate::{
-    app::{
-        console::{Console, form::Fields, search::Search},
-        outboxes::Outboxes,
-    },
+use toa_outbox_core::{
     error::{Error, Result},
-    registry::RegistrySnapshot,
     store::inspect::StateFilter,
+};
+use toa_outbox_relay::registry::RegistrySnapshot;
+
+use crate::app::{
+    console::{Console, form::Fields, search::Search},
+    outboxes::Outboxes,
 };
 
 /// The id of the element that says why the search is invalid.

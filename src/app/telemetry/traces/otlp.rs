@@ -27,14 +27,14 @@ use reqwest::{
     redirect,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
-use tokio::{runtime::Handle, time::timeout};
-
-use super::variable::Variable;
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     telemetry::log::LogThrottle,
     util::{clock::format_duration, lock::lock, text_file},
 };
+use tokio::{runtime::Handle, time::timeout};
+
+use super::variable::Variable;
 
 /// Bounds an export with its retries, and a gRPC connection attempt.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(30);

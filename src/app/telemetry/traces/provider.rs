@@ -1,13 +1,14 @@
 //! The process-wide tracer, and the bounded queue between it and the exporter's thread.
 
-use std::{collections::HashMap, sync::OnceLock, time::Duration};
+use std::{sync::OnceLock, time::Duration};
 
 use opentelemetry::{InstrumentationScope, KeyValue, trace::TracerProvider};
 use opentelemetry_sdk::{
     Resource,
     resource::TelemetryResourceDetector,
-    trace::{BatchConfig, BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider},
+    trace::{BatchConfig, BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider},
 };
+use toa_outbox_relay::pipeline::driver::spans::DeliveryTracer;
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{otlp::Exporter, variable::Variable};
@@ -21,22 +22,7 @@ const EXPORT_BATCH_SIZE: u32 = 512;
 const SCHEDULE_DELAY: Duration = Duration::from_secs(5);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-static TRACER: OnceLock<DeliveryTracer> = OnceLock::new();
-
-/// Bypasses `tracing`, so that spans do not depend on the log level.
-pub(crate) struct DeliveryTracer {
-    pub(crate) tracer: SdkTracer,
-    /// The kind of each sink, by its name.
-    pub(crate) kinds: HashMap<String, &'static str>,
-    provider: SdkTracerProvider,
-}
-
-impl DeliveryTracer {
-    /// Returns `None` unless spans are exported.
-    pub(crate) fn get() -> Option<&'static Self> {
-        TRACER.get()
-    }
-}
+static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 
 pub(super) fn start<'a>(
     sinks: impl Iterator<Item = (&'a str, &'static str)>,
@@ -49,22 +35,23 @@ pub(super) fn start<'a>(
         .build();
 
     let scope = InstrumentationScope::builder(NAME).with_version(VERSION);
-    TRACER.get_or_init(|| DeliveryTracer {
+    let tracer = DeliveryTracer {
         tracer: provider.tracer_with_scope(scope.build()),
         kinds: sinks.map(|(name, kind)| (name.to_owned(), kind)).collect(),
-        provider,
-    });
+    };
+    tracer.install();
+    PROVIDER.get_or_init(|| provider);
     Ok(())
 }
 
 /// Exports the queued spans, waiting for at most three seconds. Later spans are dropped.
 pub(crate) async fn flush() {
-    let Some(tracer) = DeliveryTracer::get() else {
+    let Some(provider) = PROVIDER.get() else {
         return;
     };
 
     // The exporter logs its own failures.
-    let shutdown = spawn_blocking(|| tracer.provider.shutdown());
+    let shutdown = spawn_blocking(|| provider.shutdown());
     if timeout(FLUSH_TIMEOUT, shutdown).await.is_err() {
         tracing::warn!("the collector did not respond in time, dropping the last spans");
     }

@@ -5,7 +5,7 @@ use crate::error::old_certificate_remedy;
 /// Returns the cause and its remedy, if the dump shows a known mistake.
 ///
 /// `dump` is the driver's error text, which lists each server with its type and its last error.
-pub(crate) fn diagnose(dump: &str) -> Option<String> {
+pub fn diagnose(dump: &str) -> Option<String> {
     let servers = list_servers(dump);
     let has_state = |state| dump.contains(&format!("Type: {state}"));
     let is_member_up = ["RsPrimary", "RsSecondary", "RsArbiter", "RsOther"]
@@ -48,7 +48,7 @@ pub(crate) fn diagnose(dump: &str) -> Option<String> {
     }
 }
 
-pub(crate) fn summarize(dump: &str) -> String {
+pub fn summarize(dump: &str) -> String {
     let servers = list_servers(dump);
     if servers.is_empty() {
         format!("cannot reach MongoDB: {dump}")

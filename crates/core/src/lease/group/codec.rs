@@ -26,7 +26,7 @@ use crate::{
 };
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RequestError {
+pub enum RequestError {
     /// The primary applied the write, but a majority did not acknowledge it.
     #[error("not acknowledged by a majority: {0}")]
     Unacknowledged(Document),
@@ -38,7 +38,7 @@ pub(crate) enum RequestError {
 }
 
 /// Returns the response to a [read](Request::Read) that found `group`.
-pub(crate) fn parse_read(group: &Document) -> Result<Response, String> {
+pub fn parse_read(group: &Document) -> Result<Response, String> {
     match u32::try_from(protocol_version(group)?).unwrap_or(u32::MAX) {
         PROTOCOL_VERSION => decode(group).map(Response::Found),
         version => Ok(Response::Incompatible(version)),
@@ -50,7 +50,7 @@ pub(crate) fn parse_read(group: &Document) -> Result<Response, String> {
 ///
 /// Returns the response and, for a successful write, the new document. This function does no I/O:
 /// the caller must atomically replace `stored` with that document before it uses the response.
-pub(crate) fn apply(
+pub fn apply(
     stored: Option<&Document>,
     group: &str,
     request: &Request,
@@ -116,7 +116,7 @@ pub(super) fn members(group: &Document) -> impl Iterator<Item = &Document> {
 /// joiner owns the lanes at once.
 ///
 /// Sending it is safe only if no member of any earlier version of the group is still running.
-pub(crate) fn create_empty() -> Request {
+pub fn create_empty() -> Request {
     Request::Create(GroupState {
         epoch: Epoch {
             number: 1,
@@ -127,7 +127,7 @@ pub(crate) fn create_empty() -> Request {
 }
 
 impl GroupState {
-    pub(crate) fn encode(&self) -> Document {
+    pub fn encode(&self) -> Document {
         let members = self.members.iter().map(|member| {
             let mut document = doc! { "id": &*member.id, "heartbeat": to_i64(member.heartbeat) };
             if let Some(acked) = &member.acked_epoch {
@@ -146,7 +146,7 @@ impl GroupState {
     }
 }
 
-pub(crate) fn decode(document: &Document) -> Result<GroupState, String> {
+pub fn decode(document: &Document) -> Result<GroupState, String> {
     let members = document.get_array("members").map_err(decode_error)?;
     protocol_version(document)?;
     Ok(GroupState {
@@ -183,15 +183,15 @@ fn parse_epoch(epoch: &Document) -> Result<Epoch, String> {
     })
 }
 
-pub(crate) fn encode_epoch(epoch: &Epoch) -> Document {
+pub fn encode_epoch(epoch: &Epoch) -> Document {
     doc! { "number": to_i64(epoch.number), "nonce": &*epoch.nonce }
 }
 
-pub(crate) fn encode_routes(routes: &Routes) -> Vec<&str> {
+pub fn encode_routes(routes: &Routes) -> Vec<&str> {
     routes.iter().map(|route| &**route).collect()
 }
 
-pub(crate) fn to_i64(number: u64) -> i64 {
+pub fn to_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
@@ -214,11 +214,11 @@ pub(super) fn get_u64(document: &Document, field: &str) -> Result<u64, String> {
     u64::try_from(number).map_err(|_| format!("`{field}` is negative"))
 }
 
-pub(crate) fn decode_error(error: bson::error::Error) -> String {
+pub fn decode_error(error: bson::error::Error) -> String {
     format!("malformed membership document: {error}")
 }
 
-#[cfg(all(test, feature = "sql"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

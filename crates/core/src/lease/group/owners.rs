@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The assignment of one outbox's routes to the members of a sink's group.
-pub(crate) struct Owners<'a> {
+pub struct Owners<'a> {
     group: &'a GroupState,
     /// The members that share all routes that they serve. They serve the same ones.
     preferred: Vec<&'a Member>,
@@ -37,7 +37,7 @@ impl<'a> Owners<'a> {
     ///
     /// With key order, the candidates that serve the same routes as the first one share the lanes.
     /// A cursor has one owner, picked by a hash of the outbox and sink to spread the cursors.
-    pub(crate) fn new(group: &'a GroupState, outbox: &str, sink: &str, order: Order) -> Self {
+    pub fn new(group: &'a GroupState, outbox: &str, sink: &str, order: Order) -> Self {
         let preferred = match order {
             Order::None => Vec::new(),
             Order::Key => {

@@ -19,23 +19,23 @@ use crate::{
 };
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MembershipSnapshot {
+pub struct MembershipSnapshot {
     /// Keyed by sink.
-    pub(crate) groups: BTreeMap<String, Group>,
+    pub groups: BTreeMap<String, Group>,
     /// Why a sink's group document could not be decoded.
-    pub(crate) parse_errors: BTreeMap<String, String>,
+    pub parse_errors: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Group {
-    pub(crate) state: GroupState,
+pub struct Group {
+    pub state: GroupState,
     /// The ids of the members whose last heartbeat is within their lease.
     alive: BTreeSet<String>,
-    pub(crate) epoch_age: Duration,
+    pub epoch_age: Duration,
 }
 
 impl MembershipSnapshot {
-    pub(crate) async fn load(store: &Arc<impl GroupStore + ?Sized>) -> Result<Self> {
+    pub async fn load(store: &Arc<impl GroupStore + ?Sized>) -> Result<Self> {
         // Compare with the server's clock, which also wrote the timestamps.
         let (documents, now) = store.read_groups().await?;
         let now = DateTime::from_millis(now);
@@ -68,7 +68,7 @@ impl MembershipSnapshot {
     ///
     /// The last members of a retired sink are never evicted, so groups without a live member are
     /// returned only if there is no other.
-    pub(crate) fn groups_for(&self, outbox: &str) -> Vec<(&str, &Group)> {
+    pub fn groups_for(&self, outbox: &str) -> Vec<(&str, &Group)> {
         let groups = self
             .groups
             .iter()
@@ -79,7 +79,7 @@ impl MembershipSnapshot {
     }
 
     /// Counts the live instances and all instances that serve the outbox, for any sink.
-    pub(crate) fn instance_counts(&self, outbox: &str) -> (usize, usize) {
+    pub fn instance_counts(&self, outbox: &str) -> (usize, usize) {
         let mut instances = BTreeMap::new();
         for (_, group) in self.groups_for(outbox) {
             for member in group.serving(outbox) {
@@ -93,7 +93,7 @@ impl MembershipSnapshot {
     }
 
     /// Returns the ids of the live members that serve a route of the outbox.
-    pub(crate) fn served_by(&self, outbox: &str, route: &RouteId) -> Vec<&str> {
+    pub fn served_by(&self, outbox: &str, route: &RouteId) -> Vec<&str> {
         let name = route_name(outbox, route);
         self.live_in(&route.sink)
             .filter(|member| member.routes.contains(&*name))
@@ -102,7 +102,7 @@ impl MembershipSnapshot {
     }
 
     /// Returns `true` if a live member sends the events of a route, perhaps under a wider pattern.
-    pub(crate) fn is_covered(&self, outbox: &str, route: &RouteId) -> bool {
+    pub fn is_covered(&self, outbox: &str, route: &RouteId) -> bool {
         let name = route_name(outbox, route);
         self.live_in(&route.sink).any(|member| {
             // A member lists the routes of all its outboxes, so try the cheap comparison first.
@@ -116,7 +116,7 @@ impl MembershipSnapshot {
 
     /// Returns `false` if it is certain that no live instance runs `sink` for the outbox. A member
     /// has no routes while it starts, or while its sink keeps failing.
-    pub(crate) fn may_run(&self, outbox: &str, sink: &str) -> bool {
+    pub fn may_run(&self, outbox: &str, sink: &str) -> bool {
         let Some(group) = self.groups.get(sink) else {
             return self.parse_errors.contains_key(sink);
         };
@@ -127,7 +127,7 @@ impl MembershipSnapshot {
 
     /// Counts the distinct combinations of declaration and routes with which live members serve
     /// `sink` for the outbox.
-    pub(crate) fn declarations(&self, outbox: &str, sink: &str) -> usize {
+    pub fn declarations(&self, outbox: &str, sink: &str) -> usize {
         let prefixes = [declaration_name(outbox, ""), route_name(outbox, "")];
         let declarations = self.live_in(sink).filter_map(|member| {
             let names: Vec<_> = member
@@ -141,7 +141,7 @@ impl MembershipSnapshot {
     }
 
     /// Returns the routes of the outbox that any member serves, whether or not it is alive.
-    pub(crate) fn routes(&self, outbox: &str) -> BTreeSet<RouteId> {
+    pub fn routes(&self, outbox: &str) -> BTreeSet<RouteId> {
         let prefix = route_name(outbox, "");
         self.groups
             .values()
@@ -152,7 +152,7 @@ impl MembershipSnapshot {
     }
 
     /// Returns the instances that are live members of the group of `sink`.
-    pub(crate) fn live_instances(&self, sink: &str) -> BTreeSet<&str> {
+    pub fn live_instances(&self, sink: &str) -> BTreeSet<&str> {
         self.live_in(sink)
             .map(|member| instance_of(&member.id))
             .collect()
@@ -164,34 +164,34 @@ impl MembershipSnapshot {
     }
 
     /// Returns `true` if the same members are alive in both, and serve the same routes.
-    pub(crate) fn has_same_live_members(&self, other: &Self) -> bool {
+    pub fn has_same_live_members(&self, other: &Self) -> bool {
         let own = self.live_members().map(|it| (&it.id, &it.routes));
         own.eq(other.live_members().map(|it| (&it.id, &it.routes)))
     }
 
-    pub(crate) fn live_members(&self) -> impl Iterator<Item = &Member> {
+    pub fn live_members(&self) -> impl Iterator<Item = &Member> {
         self.groups.values().flat_map(Group::live)
     }
 }
 
 impl Group {
-    pub(crate) fn is_alive(&self, member: &Member) -> bool {
+    pub fn is_alive(&self, member: &Member) -> bool {
         self.alive.contains(&*member.id)
     }
 
-    pub(crate) fn live(&self) -> impl Iterator<Item = &Member> {
+    pub fn live(&self) -> impl Iterator<Item = &Member> {
         self.state
             .members
             .iter()
             .filter(|member| self.is_alive(member))
     }
 
-    pub(crate) fn live_count(&self) -> usize {
+    pub fn live_count(&self) -> usize {
         self.alive.len()
     }
 
     /// Returns the members that serve a route of the outbox.
-    pub(crate) fn serving(&self, outbox: &str) -> impl Iterator<Item = &Member> {
+    pub fn serving(&self, outbox: &str) -> impl Iterator<Item = &Member> {
         let prefix = route_name(outbox, "");
         self.state
             .members
@@ -200,7 +200,7 @@ impl Group {
     }
 
     /// Returns the lanes that `member` owns on at least one route of the outbox.
-    pub(crate) fn lanes(&self, member: &Member, outbox: &str, owners: &Owners<'_>) -> Vec<u8> {
+    pub fn lanes(&self, member: &Member, outbox: &str, owners: &Owners<'_>) -> Vec<u8> {
         if !self.state.is_stable() {
             return Vec::new();
         }

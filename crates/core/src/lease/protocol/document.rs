@@ -112,14 +112,14 @@ pub(super) struct IdGenerator {
 }
 
 impl IdGenerator {
-    pub fn new(process: &str) -> IdGenerator {
+    pub(crate) fn new(process: &str) -> IdGenerator {
         IdGenerator {
             process: process.into(),
             counter: 0,
         }
     }
 
-    pub fn next_id(&mut self) -> UniqueId {
+    pub(crate) fn next_id(&mut self) -> UniqueId {
         self.counter += 1;
         format!("{}.{}", self.process, self.counter).into()
     }

@@ -32,7 +32,7 @@ impl PeerHeartbeat {
 impl Peers {
     /// Records when each peer's counter last changed. A long gap between replies restarts all
     /// timers, because the same outage may have blocked the peers.
-    pub fn observe<'a>(
+    pub(crate) fn observe<'a>(
         &mut self,
         now: BootInstant,
         peers: impl Iterator<Item = &'a Member>,
@@ -58,13 +58,13 @@ impl Peers {
         }
     }
 
-    pub fn is_expired(&self, id: &str, now: BootInstant, timing: &Timing) -> bool {
+    pub(crate) fn is_expired(&self, id: &str, now: BootInstant, timing: &Timing) -> bool {
         self.heartbeats
             .get(id)
             .is_some_and(|peer| now >= peer.expires_at(timing))
     }
 
-    pub fn next_expiry(&self, timing: &Timing) -> Option<BootInstant> {
+    pub(crate) fn next_expiry(&self, timing: &Timing) -> Option<BootInstant> {
         self.heartbeats
             .values()
             .map(|peer| peer.expires_at(timing))
@@ -82,7 +82,12 @@ pub(super) struct Admission {
 
 impl Admission {
     /// Applies the result of a read. Returns `true` if the joiner may enter.
-    pub fn observe(&mut self, now: BootInstant, document: &GroupState, timing: &Timing) -> bool {
+    pub(crate) fn observe(
+        &mut self,
+        now: BootInstant,
+        document: &GroupState,
+        timing: &Timing,
+    ) -> bool {
         self.peers.observe(now, document.members.iter(), timing);
 
         let silent = self.silent.get_or_insert_with(|| {

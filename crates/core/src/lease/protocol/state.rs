@@ -38,7 +38,7 @@ pub(super) struct Membership {
 pub(super) struct MembershipLost;
 
 impl Membership {
-    pub fn new(id: UniqueId, peers: Peers, now: BootInstant) -> Membership {
+    pub(crate) fn new(id: UniqueId, peers: Peers, now: BootInstant) -> Membership {
         Membership {
             id,
             group: None,
@@ -56,7 +56,7 @@ impl Membership {
     /// says that the write was a heartbeat, which must have raised this member's counter.
     ///
     /// Fails if the member was evicted, or if the document was replaced or rolled back.
-    pub fn observe(
+    pub(crate) fn observe(
         &mut self,
         now: BootInstant,
         document: GroupState,
@@ -116,7 +116,7 @@ impl Membership {
 
     /// Returns the current epoch if all members have acknowledged it, it is not stale, and its
     /// stored lease covers the deadlines of `timing`.
-    pub fn granted_epoch(&self, timing: &Timing) -> Option<&Epoch> {
+    pub(crate) fn granted_epoch(&self, timing: &Timing) -> Option<&Epoch> {
         let group = self.group.as_ref()?;
         let is_stale = self.lease_expired || self.stale_epoch.is_some();
         let is_covered = self.own_entry()?.lease >= timing.lease;
@@ -124,17 +124,21 @@ impl Membership {
     }
 
     /// A creator must not leave before its first ack, or peers would skip the initial wait.
-    pub fn may_leave(&self) -> bool {
+    pub(crate) fn may_leave(&self) -> bool {
         self.own_entry()
             .is_some_and(|entry| entry.acked_epoch.is_some())
     }
 
-    pub fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         self.waiting_since.is_some()
     }
 
     /// Returns the first peer whose lease has expired. Call only right after a refresh.
-    pub fn expired_peer(&self, now: BootInstant, timing: &Timing) -> Option<(&Member, &Epoch)> {
+    pub(crate) fn expired_peer(
+        &self,
+        now: BootInstant,
+        timing: &Timing,
+    ) -> Option<(&Member, &Epoch)> {
         let group = self.group.as_ref()?;
         let expired = group
             .members
@@ -144,7 +148,7 @@ impl Membership {
     }
 
     /// Returns the current epoch if it is stale or has outdated routes or lease for this member.
-    pub fn epoch_to_renew(&self, routes: &Routes, timing: &Timing) -> Option<&Epoch> {
+    pub(crate) fn epoch_to_renew(&self, routes: &Routes, timing: &Timing) -> Option<&Epoch> {
         let group = self.group.as_ref()?;
         let entry = group.member(&self.id)?;
         let is_outdated = entry.routes != *routes || entry.lease != timing.lease;
@@ -152,7 +156,7 @@ impl Membership {
     }
 
     /// Returns the epoch to acknowledge. The caller must first release all lanes.
-    pub fn epoch_to_ack(&self, now: BootInstant, timing: &Timing) -> Option<&Epoch> {
+    pub(crate) fn epoch_to_ack(&self, now: BootInstant, timing: &Timing) -> Option<&Epoch> {
         let group = self.group.as_ref()?;
         let is_acked = group.member(&self.id)?.acked_epoch.as_ref() == Some(&group.epoch);
         let waited = self
@@ -161,7 +165,7 @@ impl Membership {
         (!is_acked && waited).then_some(&group.epoch)
     }
 
-    pub fn heartbeat_due(&self, now: BootInstant, timing: &Timing) -> bool {
+    pub(crate) fn heartbeat_due(&self, now: BootInstant, timing: &Timing) -> bool {
         now >= self.heartbeat_at + timing.heartbeat
     }
 
@@ -176,11 +180,11 @@ impl Membership {
         [immediate, debounced, expiry].into_iter().flatten().min()
     }
 
-    pub fn refresh_due(&self, now: BootInstant, timing: &Timing) -> bool {
+    pub(crate) fn refresh_due(&self, now: BootInstant, timing: &Timing) -> bool {
         self.refresh_at(now, timing).is_some_and(|at| now >= at)
     }
 
-    pub fn start_heartbeat(&mut self, now: BootInstant) -> Request {
+    pub(crate) fn start_heartbeat(&mut self, now: BootInstant) -> Request {
         self.heartbeat_at = now;
         self.needs_refresh = false;
         self.change_pending = false;
@@ -189,7 +193,7 @@ impl Membership {
         }
     }
 
-    pub fn next_tick(&self, now: BootInstant, timing: &Timing) -> BootInstant {
+    pub(crate) fn next_tick(&self, now: BootInstant, timing: &Timing) -> BootInstant {
         let wait = self
             .waiting_since
             .map(|since| since + timing.lease)

@@ -2,20 +2,20 @@
 
 use bson::Bson;
 
-pub(crate) const CONTENT_TYPE: &str = "content-type";
+pub const CONTENT_TYPE: &str = "content-type";
 
 /// The header with the whole of a column of headers, if not all of it could be mapped.
-pub(crate) const UNMAPPED_HEADERS: &str = "unmapped-headers";
+pub const UNMAPPED_HEADERS: &str = "unmapped-headers";
 
 /// The parts of a broker's record that an event cannot otherwise express.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SourceRecord {
+pub struct SourceRecord {
     /// Unlike the event's key, this may be binary, empty or long.
-    pub(crate) key: Option<Bson>,
+    pub key: Option<Bson>,
     /// The value of the [`CONTENT_TYPE`] header, in any case. It may be any text.
-    pub(crate) content_type: Option<String>,
+    pub content_type: Option<String>,
     /// The headers that are present without a value, rather than absent.
-    pub(crate) null_headers: Vec<String>,
+    pub null_headers: Vec<String>,
 }
 
 impl SourceRecord {
@@ -32,7 +32,7 @@ impl SourceRecord {
 }
 
 /// Returns `true` if the relay sets the header itself, so that no column can be mapped to it.
-pub(crate) fn is_reserved(name: &str) -> bool {
+pub fn is_reserved(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     name.starts_with("toa-") || name.starts_with("toa.io/") || name == UNMAPPED_HEADERS
 }

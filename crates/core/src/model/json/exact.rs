@@ -14,7 +14,7 @@ const MAX_DEPTH: usize = 128;
 /// Displays like a [`Value`]: on one line, or indented with `{:#}`. Converting it to one rounds.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
-pub(crate) enum ExactJson {
+pub enum ExactJson {
     Object(BTreeMap<String, Self>),
     Array(Vec<Self>),
     Number(Box<RawValue>),
@@ -24,7 +24,7 @@ pub(crate) enum ExactJson {
 
 impl ExactJson {
     /// Returns `None` unless `json` is valid.
-    pub(crate) fn parse(json: &[u8]) -> Option<Self> {
+    pub fn parse(json: &[u8]) -> Option<Self> {
         Self::from_raw(serde_json::from_slice(json).ok()?, MAX_DEPTH)
     }
 
@@ -50,7 +50,7 @@ impl ExactJson {
     }
 
     /// Returns a field, if this is an object that has it.
-    pub(crate) fn get(&self, name: &str) -> Option<&Self> {
+    pub fn get(&self, name: &str) -> Option<&Self> {
         match self {
             Self::Object(fields) => fields.get(name),
             _ => None,
@@ -58,7 +58,7 @@ impl ExactJson {
     }
 
     /// Sets the field at `path`, if the object that holds it exists.
-    pub(crate) fn set(&mut self, path: &[&str], value: Self) {
+    pub fn set(&mut self, path: &[&str], value: Self) {
         let Self::Object(fields) = self else { return };
         match path {
             [] => {}

@@ -3,11 +3,11 @@
 use bson::{RawBsonRef, RawDocument, error::Result, raw::RawElement};
 
 /// The top-level fields of a document. Each lookup in a [`RawDocument`] would parse them again.
-pub(crate) struct Fields<'a>(pub(super) Vec<RawElement<'a>>);
+pub struct Fields<'a>(pub(super) Vec<RawElement<'a>>);
 
 impl<'a> Fields<'a> {
     /// Fails if the name of a field is not UTF-8.
-    pub(crate) fn read(document: &'a RawDocument) -> Result<Self> {
+    pub fn read(document: &'a RawDocument) -> Result<Self> {
         let mut elements = Vec::with_capacity(8);
         for element in document.iter_elements() {
             elements.push(element?);
@@ -16,7 +16,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns null for a missing field. Fails if its value is not UTF-8.
-    pub(crate) fn get(&self, name: &str) -> Result<RawBsonRef<'a>> {
+    pub fn get(&self, name: &str) -> Result<RawBsonRef<'a>> {
         self.0
             .iter()
             .find(|element| element.key() == name)
@@ -24,7 +24,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns `false` if the field is missing or null.
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub fn has(&self, name: &str) -> bool {
         !matches!(self.get(name), Ok(RawBsonRef::Null))
     }
 }

@@ -4,30 +4,6 @@ use proptest::prelude::*;
 use super::*;
 use crate::routing::encoding::to_json;
 
-impl From<EventData> for RawEvent {
-    fn from(event: EventData) -> Self {
-        Self::encode(&event).unwrap()
-    }
-}
-
-impl From<Change> for RawEvent {
-    fn from(change: Change) -> Self {
-        EventData::from(change).into()
-    }
-}
-
-impl Clone for RawEvent {
-    fn clone(&self) -> Self {
-        self.decode().into()
-    }
-}
-
-impl PartialEq for RawEvent {
-    fn eq(&self, other: &Self) -> bool {
-        self.decode() == other.decode()
-    }
-}
-
 fn parse(fields: Document) -> RawEvent {
     RawEvent::parse(&RawDocumentBuf::try_from(fields).unwrap(), None, to_json).unwrap()
 }

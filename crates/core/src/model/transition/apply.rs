@@ -10,8 +10,8 @@
 //!   [waiting](SkippedDelivery::waits_in).
 
 use super::{
-    Attempt, DeadDelivery, DeliveryUpdate, PARKED, PendingDelivery, REGISTRY_MAX_AGE,
-    RegisteredRoutes, SkipCause, SkippedDelivery, Transition, Waiting,
+    Attempt, DeadDelivery, DeliveryUpdate, PARKED, PendingDelivery, RegisteredRoutes, SkipCause,
+    SkippedDelivery, Transition, Waiting,
     history::{History, HistoryEntry, TimelineKind},
 };
 use crate::{
@@ -26,35 +26,35 @@ use crate::{
 
 /// The delivery state of a row, and the other fields that transitions read.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct RowState {
+pub struct RowState {
     /// `None` if the event is malformed.
-    pub(crate) kind: Option<EventKind>,
+    pub kind: Option<EventKind>,
     /// `None` if it is not a number.
-    pub(crate) pending: Option<i64>,
+    pub pending: Option<i64>,
     /// When a scheduled row is due.
-    pub(crate) not_before: Option<Date>,
+    pub not_before: Option<Date>,
     /// Only Toa may change the row.
-    pub(crate) is_toa_managed: bool,
+    pub is_toa_managed: bool,
     /// Another writer stored something other than a list as the dead letters.
-    pub(crate) has_malformed_dead: bool,
-    pub(crate) is_published: bool,
+    pub has_malformed_dead: bool,
+    pub is_published: bool,
     /// `None` on an unpublished row means outstanding on every registered route.
-    pub(crate) deliveries: Option<Vec<PendingDelivery>>,
-    pub(crate) dead: Vec<DeadDelivery>,
-    pub(crate) skipped: Vec<SkippedDelivery>,
+    pub deliveries: Option<Vec<PendingDelivery>>,
+    pub dead: Vec<DeadDelivery>,
+    pub skipped: Vec<SkippedDelivery>,
     /// The routes that were ever replayed or backfilled, with their replay counts.
-    pub(crate) reopened: Vec<(RouteId, u32)>,
+    pub reopened: Vec<(RouteId, u32)>,
     /// The fingerprints of the routes that were registered when the row was routed.
-    pub(crate) routed: Option<Vec<i32>>,
-    pub(crate) published_at: Option<Date>,
+    pub routed: Option<Vec<i32>>,
+    pub published_at: Option<Date>,
     /// The first `published_at`, once a later transition has changed that.
-    pub(crate) first_published_at: Option<Date>,
-    pub(crate) history: History,
+    pub first_published_at: Option<Date>,
+    pub history: History,
 }
 
 impl Transition<'_> {
     /// Returns the row's next state, or `None` if the transition does not match the row.
-    pub(crate) fn apply(&self, row: &RowState, now: Date) -> Option<RowState> {
+    pub fn apply(&self, row: &RowState, now: Date) -> Option<RowState> {
         if row.is_toa_managed || !self.matches(row, now) {
             return None;
         }
@@ -170,11 +170,11 @@ impl Transition<'_> {
     /// Returns `true` if the precondition of the transition holds for `row` at `now`. It keeps a
     /// delayed or repeated write from changing a row that has moved on.
     fn matches(&self, row: &RowState, now: Date) -> bool {
-        // A transition that can route the row carries the registered routes, as read at `read_at`.
-        // Refuse it if they are stale, because it could miss a new sink.
-        let is_fresh = |read_at: i64| now.0 < read_at + millis(REGISTRY_MAX_AGE);
+        // A transition that can route the row carries the registered routes. Refuse it if they
+        // have expired, because it could miss a new sink.
+        let is_fresh = |expires_at: i64| now.0 < expires_at;
         if let Some(registry) = self.registry()
-            && !is_fresh(registry.read_at)
+            && !is_fresh(registry.expires_at)
         {
             return false;
         }
@@ -202,9 +202,11 @@ impl Transition<'_> {
             Self::AddRoutes { .. } => true,
             // Moves an outstanding delivery from the event pattern `from` to other patterns.
             Self::Reassign { from, .. } => row.delivery(from).is_some(),
-            // Skips the delivery of a route that was removed as of `read_at`. If that is stale, the
-            // route may have been registered again.
-            Self::Cancel { route, read_at } => is_fresh(read_at) && row.delivery(route).is_some(),
+            // Skips the delivery of a removed route. Once that knowledge has expired, the route may
+            // have been registered again.
+            Self::Cancel { route, expires_at } => {
+                is_fresh(expires_at) && row.delivery(route).is_some()
+            }
             // A row that is not routed yet is outstanding on every route.
             Self::SkipOutstanding { route, .. } => {
                 !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
@@ -264,7 +266,7 @@ impl Attempt {
 
 impl DeliveryUpdate {
     /// Returns the attempt that has failed at `now`, and its entry for the history.
-    pub(crate) fn failure(&self, now: Date) -> Option<(Attempt, HistoryEntry)> {
+    pub fn failure(&self, now: Date) -> Option<(Attempt, HistoryEntry)> {
         let (kind, attempt, error, is_sent) = match self {
             Self::FailedEarlier { attempt, entry } => return Some((*attempt, entry.clone())),
             Self::Failed { attempt, error, .. } => (TimelineKind::Failed, attempt, error, true),
@@ -290,7 +292,7 @@ impl DeliveryUpdate {
     }
 
     /// Returns `true` if it advances the delivery's [`Attempt`], and so cannot apply twice.
-    pub(crate) fn uses_attempt(&self) -> bool {
+    pub fn uses_attempt(&self) -> bool {
         matches!(self, Self::Failed { .. } | Self::Dead { .. })
     }
 }
@@ -326,7 +328,7 @@ impl RowState {
     }
 
     /// Returns `true` if the delivery on `route` is outstanding or dead.
-    pub(crate) fn is_unfinished(&self, route: &RouteId) -> bool {
+    pub fn is_unfinished(&self, route: &RouteId) -> bool {
         self.delivery(route).is_some() || self.is_dead(route)
     }
 

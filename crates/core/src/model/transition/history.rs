@@ -12,19 +12,19 @@ use super::{SkipCause, SkippedDelivery};
 use crate::model::{route::RouteId, row::Date};
 
 /// The most entries per route: enough for the first and the last of each of the five stored kinds.
-pub(crate) const MAX_ENTRIES: usize = 10;
+pub const MAX_ENTRIES: usize = 10;
 
 /// The entries of each route, oldest first.
 pub(crate) type History = BTreeMap<RouteId, Vec<HistoryEntry>>;
 
-/// What a [`TimelineEntry`](crate::admin::TimelineEntry) records.
+/// What a `TimelineEntry` records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum TimelineKind {
     /// The event was written.
     Created,
-    /// The [scheduled](crate::Event::not_before) time, which may be in the future.
+    /// The scheduled time, which may be in the future.
     Due,
     /// An attempt failed, or the sink was unavailable.
     Failed,
@@ -41,7 +41,8 @@ pub enum TimelineKind {
 }
 
 impl TimelineKind {
-    pub(crate) fn as_str(self) -> &'static str {
+    #[doc(hidden)]
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Created => "created",
             Self::Due => "due",
@@ -58,22 +59,22 @@ impl TimelineKind {
 /// One step of a delivery, or consecutive failures with one error, in its stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct HistoryEntry {
-    pub(crate) kind: TimelineKind,
+pub struct HistoryEntry {
+    pub kind: TimelineKind,
     /// The error, or the [`SkipCause`].
-    pub(crate) detail: Option<String>,
-    pub(crate) at: Option<DateTime>,
-    pub(crate) last_at: Option<DateTime>,
-    pub(crate) count: u32,
+    pub detail: Option<String>,
+    pub at: Option<DateTime>,
+    pub last_at: Option<DateTime>,
+    pub count: u32,
     /// The steps up to and including these. A gap shows how many were dropped.
-    pub(crate) total: u32,
+    pub total: u32,
     /// The attempts up to and including these.
-    pub(crate) attempts: u32,
+    pub attempts: u32,
 }
 
 impl HistoryEntry {
     /// Returns a single step, which `is_attempt` if the message was sent.
-    pub(crate) fn new(
+    pub fn new(
         kind: TimelineKind,
         detail: Option<&str>,
         at: Option<Date>,
@@ -90,14 +91,14 @@ impl HistoryEntry {
         }
     }
 
-    pub(crate) fn skipped(skipped: &SkippedDelivery) -> Self {
+    pub fn skipped(skipped: &SkippedDelivery) -> Self {
         let cause = Some(skipped.cause.as_str());
         let is_attempt = skipped.cause == SkipCause::Unroutable;
         Self::new(TimelineKind::Skipped, cause, Some(skipped.at), is_attempt)
     }
 
     /// Appends the entry to those of a route, or merges it with the last one.
-    pub(crate) fn append_to(mut self, entries: &mut Vec<Self>) {
+    pub fn append_to(mut self, entries: &mut Vec<Self>) {
         if let Some(last) = entries.last() {
             // Only failures repeat. Anything else is a transition that was applied twice.
             let is_repeat = last.kind == self.kind && last.detail == self.detail;

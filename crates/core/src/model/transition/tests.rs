@@ -1,7 +1,7 @@
 //! What a comparison with a server cannot show: exact times, and the code that both sides share.
 
 use super::{apply::RowState, *};
-use crate::{model::event::EventKind, util::clock::millis};
+use crate::model::event::EventKind;
 
 fn route(sink: &str) -> RouteId {
     RouteId::new(sink, "*")
@@ -16,7 +16,7 @@ fn registry() -> RegisteredRoutes {
     RegisteredRoutes {
         routes: routes.into(),
         removed: Vec::new(),
-        read_at: 1000,
+        expires_at: 2000,
     }
 }
 
@@ -55,7 +55,7 @@ fn row_is_published_from_its_due_time_until_the_snapshot_is_stale() {
             .is_some()
     };
 
-    let stale_at = registry.read_at + millis(REGISTRY_MAX_AGE);
+    let stale_at = registry.expires_at;
     assert!(!matches(1099) && matches(1100));
     assert!(matches(stale_at - 1) && !matches(stale_at));
 }

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Compiles a boolean expression. A constant one is evaluated now, to report errors early.
-pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> {
+pub fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> {
     let expression = parse(text, &[])?;
     if let Some(value) = eval_constant(&expression)? {
         as_bool(&value)?;
@@ -29,7 +29,7 @@ pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> 
 }
 
 /// Compiles a payload expression. A constant one is evaluated now, to report errors early.
-pub(crate) fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
+pub fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
     let expression = parse(text, &[])?;
     eval_constant(&expression)?;
 

@@ -14,7 +14,7 @@ use super::{
 use crate::routing::{filter::Condition, message::Message};
 
 /// Compiles a sink's filter. A constant one must be a boolean.
-pub(crate) fn compile_filter(source: &str) -> Result<Condition, String> {
+pub fn compile_filter(source: &str) -> Result<Condition, String> {
     let expression = Expression::parse(source)?;
     if let Some(value) = eval_constant(&expression.parsed)? {
         as_bool(&value)?;

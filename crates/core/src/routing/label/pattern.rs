@@ -3,7 +3,7 @@
 use wildmatch::WildMatchPattern;
 
 /// Returns `true` if `name` matches `pattern`, in which `*` matches any sequence of characters.
-pub(crate) fn matches(pattern: &str, name: &str) -> bool {
+pub fn matches(pattern: &str, name: &str) -> bool {
     // wildmatch requires a single-character wildcard. A Unicode noncharacter keeps `?` literal.
     WildMatchPattern::<'*', { char::MAX }>::new(pattern).matches(name)
 }

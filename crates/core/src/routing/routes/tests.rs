@@ -1,6 +1,6 @@
 use bson::doc;
 
-use super::*;
+use super::{fixtures::routes, *};
 use crate::{
     model::{event::Change, payload::Payload},
     routing::{
@@ -10,23 +10,6 @@ use crate::{
     },
     sink::fixtures::event_message,
 };
-
-/// Returns the routes of `tea.pots` to each sink, for patterns that leave out the component.
-pub(crate) fn routes(sinks: &[(&str, &[&str])]) -> Routes {
-    let pots = Component::new("tea", "pots").labels([Label::created(), Label::deleted()]);
-    let selectors: Vec<_> = sinks
-        .iter()
-        .map(|(_, patterns)| {
-            Selector::Patterns(
-                patterns
-                    .iter()
-                    .map(|event| format!("tea.pots.{event}"))
-                    .collect(),
-            )
-        })
-        .collect();
-    build_routes(&pots, sinks.iter().map(|(name, _)| *name).zip(&selectors)).unwrap()
-}
 
 fn named(name: &str) -> RawEvent {
     RawEvent::named(name, None, Payload::Json("1".into()), None).unwrap()

@@ -12,10 +12,10 @@ use crate::{
 };
 
 /// The time between the polls for new rows that replace a change stream.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[async_trait]
-pub(crate) trait ChangeSource: Send + Sync {
+pub trait ChangeSource: Send + Sync {
     /// Watches unpublished rows inserted into `lanes` from now on.
     async fn open(&self, outboxes: &OutboxSet, lanes: &[u8]) -> Result<Box<dyn ChangeStream>>;
 
@@ -25,7 +25,7 @@ pub(crate) trait ChangeSource: Send + Sync {
 
 /// Inserts in commit order, without gaps.
 #[async_trait]
-pub(crate) trait ChangeStream: Send {
+pub trait ChangeStream: Send {
     /// Returns the next insert, or `None` if a request sent during this call found none.
     ///
     /// Not cancel safe. Discard the stream after an error or a cancellation.
@@ -37,7 +37,7 @@ pub(crate) trait ChangeStream: Send {
 }
 
 /// One insert of a [`ChangeStream`].
-pub(crate) trait InsertEvent: Send + Sync {
+pub trait InsertEvent: Send + Sync {
     fn outbox(&self) -> Option<&str>;
 
     /// Decodes the row with the options of its `outbox`.
@@ -48,7 +48,7 @@ pub(crate) trait InsertEvent: Send + Sync {
 
 /// Returns `true` if a change stream has passed `fence`: it yielded a later `event`, or it is idle
 /// and its `position` has reached the fence.
-pub(crate) fn has_passed(
+pub fn has_passed(
     fence: Timestamp,
     event: Option<&dyn InsertEvent>,
     position: Option<Timestamp>,

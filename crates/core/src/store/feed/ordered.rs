@@ -17,12 +17,12 @@ use crate::{
     store::{Fetched, Store, StoredId},
 };
 
-pub(crate) const SAVE_OPERATION: &str = "saving the cursor of an ordered sink";
-pub(crate) const SNAPSHOT_OPERATION: &str = "snapshotting rows for an ordered sink";
+pub const SAVE_OPERATION: &str = "saving the cursor of an ordered sink";
+pub const SNAPSHOT_OPERATION: &str = "snapshotting rows for an ordered sink";
 
 /// The rows of one outbox, as one ordered sink sees them.
 #[async_trait]
-pub(crate) trait OrderedRows: Send + Sync {
+pub trait OrderedRows: Send + Sync {
     /// Returns the rows after `start` that are [queued](Unsent::Queued) or that Toa manages, in
     /// delivery order.
     fn feed<'a>(&'a self, start: FeedStart, options: FeedOptions<'a>) -> Box<dyn OrderedFeed + 'a>;
@@ -54,7 +54,7 @@ pub(crate) trait OrderedRows: Send + Sync {
 ///
 /// Without one, a feed returns the lowest outstanding ids, and its cursor holds no position.
 #[async_trait]
-pub(crate) trait CommitLog: ChangeSource {
+pub trait CommitLog: ChangeSource {
     /// Returns the names of the outboxes that a watermark covers, within the request timeout.
     async fn list_names(&self) -> Result<Vec<String>>;
 
@@ -100,7 +100,7 @@ pub(crate) trait CommitLog: ChangeSource {
 
 impl dyn CommitLog + '_ {
     /// Returns the time from which a feed returns only future commits.
-    pub(crate) async fn next_start(&self) -> Result<Timestamp> {
+    pub async fn next_start(&self) -> Result<Timestamp> {
         let mut time = self.fence().await?;
         time.increment += 1;
         Ok(time)
@@ -109,7 +109,7 @@ impl dyn CommitLog + '_ {
 
 /// A class of the rows that exist when a new sink starts.
 #[derive(Clone, Copy)]
-pub(crate) enum Retained<'a> {
+pub enum Retained<'a> {
     /// The finished rows that the server itself will delete.
     Expiring,
     /// At least the rows that do not list all of `routes` as outstanding, except for the new rows
@@ -122,7 +122,7 @@ pub(crate) enum Retained<'a> {
 
 /// A class of the rows that an ordered sink has yet to receive.
 #[derive(Clone, Copy)]
-pub(crate) enum Unsent<'a> {
+pub enum Unsent<'a> {
     /// The rows that its feed delivers: new rows without `notBefore`, and those with a delivery on
     /// one of these routes without `nextAttemptAt`.
     Queued(&'a [RouteId]),
@@ -131,33 +131,33 @@ pub(crate) enum Unsent<'a> {
 }
 
 /// The position of a cursor that is past the `snapshot` phase.
-pub(crate) struct FeedStart {
-    pub(crate) phase: Phase,
+pub struct FeedStart {
+    pub phase: Phase,
     /// Where the stream opens without a `token`.
-    pub(crate) time: Timestamp,
+    pub time: Timestamp,
     /// The highest id of the backlog.
-    pub(crate) max_id: Option<Bson>,
+    pub max_id: Option<Bson>,
     /// The id of the last delivered row.
-    pub(crate) row: Option<Bson>,
-    pub(crate) token: Option<Bson>,
+    pub row: Option<Bson>,
+    pub token: Option<Bson>,
 }
 
-pub(crate) struct FeedOptions<'a> {
-    pub(crate) batch_size: u32,
+pub struct FeedOptions<'a> {
+    pub batch_size: u32,
     /// How often to look for [passed rows](FeedEntry::passed_rows).
-    pub(crate) interval: Duration,
+    pub interval: Duration,
     /// The sink's routes in this instance.
-    pub(crate) routes: Vec<RouteId>,
+    pub routes: Vec<RouteId>,
     /// Returns the sink's other registered routes.
-    pub(crate) remote_routes: &'a (dyn Fn() -> Vec<RouteId> + Sync),
+    pub remote_routes: &'a (dyn Fn() -> Vec<RouteId> + Sync),
     /// Returns the estimated server time in Unix milliseconds.
-    pub(crate) now: &'a (dyn Fn() -> i64 + Sync),
+    pub now: &'a (dyn Fn() -> i64 + Sync),
 }
 
 /// The rows of an ordered sink. It is read ahead of delivery, so a row that it has returned may
 /// stay outstanding for any length of time.
 #[async_trait]
-pub(crate) trait OrderedFeed: Send {
+pub trait OrderedFeed: Send {
     /// Returns the next entry. An idle feed returns one without a row after a short wait.
     ///
     /// Not cancel safe. Discard the feed after an error or a cancellation.
@@ -166,26 +166,26 @@ pub(crate) trait OrderedFeed: Send {
 
 /// The default is the entry of an idle feed.
 #[derive(Default)]
-pub(crate) struct FeedEntry {
+pub struct FeedEntry {
     /// The cursor enters this phase once it advances past the entry.
-    pub(crate) phase: Phase,
+    pub phase: Phase,
     /// Never a new row with `notBefore`.
-    pub(crate) row: Option<Fetched>,
+    pub row: Option<Fetched>,
     /// When `row` was seen to exist and not to be discarded, if that is known. In Unix milliseconds
     /// by the local clock.
-    pub(crate) read_at: Option<i64>,
+    pub read_at: Option<i64>,
     /// Whether the entry stands for a row of Toa that was deleted before it could be read.
-    pub(crate) is_deleted_toa_row: bool,
+    pub is_deleted_toa_row: bool,
     /// The resume token after this entry, if the feed has positions.
-    pub(crate) token: Option<Bson>,
+    pub token: Option<Bson>,
     /// Due rows that may be outstanding, but that neither this entry nor a later one returns:
     /// scheduled rows, malformed rows, and rows for remote routes. The relay hands them to the
     /// pumps, unless they are finished or still queued.
-    pub(crate) passed_rows: Vec<RowRef>,
+    pub passed_rows: Vec<RowRef>,
 }
 
 #[derive(Debug)]
-pub(crate) enum FeedError {
+pub enum FeedError {
     /// The feed cannot resume from the cursor's position.
     HistoryLost(String),
     Failed(Error),
@@ -198,7 +198,7 @@ impl From<Error> for FeedError {
 }
 
 /// The current state of a row that an ordered sink is about to retry.
-pub(crate) enum StoredRow {
+pub enum StoredRow {
     Deleted,
     /// It was routed before the sink was registered, so its state says nothing about the sink.
     Unrouted,
@@ -208,7 +208,7 @@ pub(crate) enum StoredRow {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub enum Phase {
     /// Existing rows are being made outstanding. Nothing is delivered yet.
     Snapshot,
     /// Existing rows are delivered in `_id` order.
@@ -219,7 +219,7 @@ pub(crate) enum Phase {
 }
 
 impl Phase {
-    pub(crate) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Snapshot => "snapshot",
             Self::Backlog => "backlog",
@@ -228,7 +228,7 @@ impl Phase {
     }
 
     /// Returns the phase of a stored cursor.
-    pub(crate) fn of(cursor: &Document) -> Self {
+    pub fn of(cursor: &Document) -> Self {
         match cursor.get_str("phase").unwrap_or_default() {
             "snapshot" => Self::Snapshot,
             "stream" => Self::Stream,
@@ -239,11 +239,11 @@ impl Phase {
 }
 
 /// Returns the `_id` of a cursor in the registry.
-pub(crate) fn cursor_id(outbox: &str, sink: &str) -> Document {
+pub fn cursor_id(outbox: &str, sink: &str) -> Document {
     doc! { "cursor": { "collection": outbox, "sink": sink } }
 }
 
 /// Returns the resume token's `_data` string, which sorts in commit order.
-pub(crate) fn token_position(token: &Bson) -> Option<&str> {
+pub fn token_position(token: &Bson) -> Option<&str> {
     token.as_document()?.get_str("_data").ok()
 }

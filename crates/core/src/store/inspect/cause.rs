@@ -9,7 +9,7 @@ mod words;
 use crate::store::state::MAX_ERROR_LEN;
 use words::{MAX_ID_LEN, SEPARATORS, find_word, first_word, is_name, is_value, is_word_char};
 
-pub(crate) use brief::brief;
+pub use brief::brief;
 
 /// Stands for a value.
 const WILDCARD: char = '*';
@@ -21,7 +21,7 @@ const ELLIPSIS: char = '…';
 const RESPONSE_MARKER: &str = "; response:";
 
 /// Precedes the status code of a webhook's response.
-pub(crate) const HTTP_STATUS_PREFIX: &str = "the destination returned HTTP ";
+pub const HTTP_STATUS_PREFIX: &str = "the destination returned HTTP ";
 
 /// A short number after one of these words names the kind of an error, as in `HTTP 422`.
 const CODE_WORDS: [&str; 7] = [
@@ -36,7 +36,7 @@ const CODE_WORDS: [&str; 7] = [
 const MAX_CODE_LEN: usize = 6;
 
 /// Returns `error` with `*` in place of ids, numbers, times, email addresses and quoted values.
-pub(crate) fn of(error: &str) -> String {
+pub fn of(error: &str) -> String {
     // An empty cause would be no filter at all.
     if error.is_empty() {
         return WILDCARD.into();
@@ -91,12 +91,12 @@ fn without_fragment(error: &str) -> &str {
 }
 
 /// Returns the status code of the webhook's response that `error` reports.
-pub(crate) fn http_status(error: &str) -> Option<&str> {
+pub fn http_status(error: &str) -> Option<&str> {
     Some(first_word(error.split_once(HTTP_STATUS_PREFIX)?.1))
 }
 
 /// Returns `true` if `other` is the same cause, or continues where `cause` was truncated.
-pub(crate) fn leads_to(cause: &str, other: &str) -> bool {
+pub fn leads_to(cause: &str, other: &str) -> bool {
     let stem = cause.strip_suffix(ELLIPSIS);
     stem.map_or(cause == other, |stem| other.starts_with(stem))
 }
@@ -129,7 +129,7 @@ pub(super) fn sort_key(cause: &str) -> (bool, &str) {
 }
 
 /// Returns the text that all errors with this cause start with, or `None` if it has only one error.
-pub(crate) fn literal_prefix(cause: &str) -> Option<&str> {
+pub fn literal_prefix(cause: &str) -> Option<&str> {
     if is_brief(cause) {
         return Some("");
     }

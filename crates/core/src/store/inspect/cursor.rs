@@ -14,7 +14,7 @@ use crate::{
 /// Stands for an outbox. It is shorter than the name, since a URL may have many.
 type OutboxHash = u64;
 
-/// The position after a page of a list. See [`Admin::list_after`](crate::admin::Admin::list_after).
+/// The position after a page of a list. See `Admin::list_after`.
 ///
 /// It converts to and from opaque, URL-safe text, which contains a row id but nothing of an event.
 /// It holds nothing open in the database, and does not expire.
@@ -23,14 +23,15 @@ pub struct Cursor {
     /// Identifies the order of the list, without which a place has no meaning.
     order: u8,
     /// When the first page was read, by the server's clock.
-    pub(crate) started: Date,
+    #[doc(hidden)]
+    pub started: Date,
     /// Primary keys cannot be compared across outboxes, so each has its own position.
     marks: BTreeMap<OutboxHash, Mark>,
 }
 
 /// The position of a list in one outbox. The default is its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct Mark {
+pub struct Mark {
     /// The list is complete up to and including this place.
     pub(super) after: Option<Place>,
     /// Set within the rows of a key, which are sorted once they were all found.
@@ -55,14 +56,15 @@ pub(super) struct KeyPlace {
 impl Mark {
     /// Returns `true` if this is among rows of a key whose search stopped early, so that rows which
     /// precede them in sequence order may follow.
-    pub(crate) fn is_in_partial_key(&self) -> bool {
+    pub fn is_in_partial_key(&self) -> bool {
         self.in_key.as_ref().is_some_and(|mark| mark.end.is_some())
     }
 }
 
 impl Cursor {
     /// Returns the start of the list that `filter` selects.
-    pub(crate) fn new(filter: &RowQuery, started: Date) -> Self {
+    #[doc(hidden)]
+    pub fn new(filter: &RowQuery, started: Date) -> Self {
         Self {
             order: order_code(filter),
             started,
@@ -71,18 +73,21 @@ impl Cursor {
     }
 
     /// Fails if the cursor is from a list with another order than that of `filter`.
-    pub(crate) fn check(&self, filter: &RowQuery) -> Result<()> {
+    #[doc(hidden)]
+    pub fn check(&self, filter: &RowQuery) -> Result<()> {
         if self.order == order_code(filter) {
             return Ok(());
         }
         Err(invalid("it belongs to another search"))
     }
 
-    pub(crate) fn mark(&self, outbox: &str) -> Mark {
+    #[doc(hidden)]
+    pub fn mark(&self, outbox: &str) -> Mark {
         self.marks.get(&hash(outbox)).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn advance(&mut self, outbox: &str, mark: Mark) {
+    #[doc(hidden)]
+    pub fn advance(&mut self, outbox: &str, mark: Mark) {
         self.marks.insert(hash(outbox), mark);
     }
 }

@@ -8,43 +8,43 @@ use super::cause;
 use crate::model::{failure::Fault, row::Date};
 
 /// The maximum number of labels listed per group. Writers can use any number of event names.
-pub(crate) const MAX_LABELS: usize = 50;
+pub const MAX_LABELS: usize = 50;
 
 /// The failed deliveries to one sink that have the same cause.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct FailureStats {
-    pub(crate) sink: String,
+pub struct FailureStats {
+    pub sink: String,
     /// The error if all deliveries have the same one, or else the cause.
     #[serde(rename = "reason")]
-    pub(crate) error: String,
+    pub error: String,
     /// See [`cause::of`]. As [`RowQuery::reason`](super::RowQuery::reason), it selects the group.
-    pub(crate) cause: String,
+    pub cause: String,
     #[serde(skip)]
-    pub(crate) fault: Option<Fault>,
+    pub fault: Option<Fault>,
     #[serde(skip)]
-    pub(crate) is_dead: bool,
-    pub(crate) deliveries: u64,
+    pub is_dead: bool,
+    pub deliveries: u64,
     /// `false` if the deliveries were only throttled or held up, which uses no attempt.
     #[serde(skip)]
-    pub(crate) was_attempted: bool,
+    pub was_attempted: bool,
     /// Labels and event names.
     #[serde(rename = "events")]
-    pub(crate) labels: BTreeSet<String>,
+    pub labels: BTreeSet<String>,
     /// Whether there are more than the [`MAX_LABELS`] that are listed.
     #[serde(rename = "eventsMore")]
-    pub(crate) has_more_labels: bool,
+    pub has_more_labels: bool,
     /// The time of the earliest dead letter, or the start of the sink's outage.
-    pub(crate) since: Option<Date>,
-    pub(crate) last: Option<Date>,
+    pub since: Option<Date>,
+    pub last: Option<Date>,
     /// When the first of the deliveries is due again. `None` for dead letters.
     #[serde(rename = "nextAttemptAt")]
-    pub(crate) next_attempt: Option<Date>,
+    pub next_attempt: Option<Date>,
     /// The id of an example row.
-    pub(crate) row: Option<String>,
+    pub row: Option<String>,
 }
 
 impl FailureStats {
-    pub(crate) fn merge(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         if self.error != other.error {
             self.error.clone_from(&self.cause);
         }
@@ -74,7 +74,7 @@ impl FailureStats {
 }
 
 /// Merges the `groups` that have the same sink, state and cause, and sorts them, largest first.
-pub(crate) fn merge_by_cause<T>(
+pub fn merge_by_cause<T>(
     groups: &mut Vec<T>,
     stats: impl Fn(&T) -> &FailureStats,
     merge: impl Fn(&mut T, &T),
@@ -97,7 +97,7 @@ pub(crate) fn merge_by_cause<T>(
 }
 
 /// Groups the `failures` of one outbox: dead letters first, and then the largest group first.
-pub(crate) fn group_by_cause(mut failures: Vec<FailureStats>) -> Vec<FailureStats> {
+pub fn group_by_cause(mut failures: Vec<FailureStats>) -> Vec<FailureStats> {
     merge_by_cause(&mut failures, |stats| stats, FailureStats::merge);
     failures.sort_by_key(|stats| !stats.is_dead);
     failures

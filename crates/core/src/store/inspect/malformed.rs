@@ -6,19 +6,19 @@ use bson::RawDocument;
 
 use crate::store::{Defect, Fetched, row_problem, state};
 
-pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+pub const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The scan stops after this many rows, so the counts are then lower bounds.
-pub(crate) const MAX_UNREADABLE: u64 = 1000;
+pub const MAX_UNREADABLE: u64 = 1000;
 
 const MAX_EXAMPLES: usize = 3;
 
 /// How many rows of each class a [sample](ScanDepth::Sample) consists of.
-pub(crate) const SAMPLE_ROWS: u32 = 200;
+pub const SAMPLE_ROWS: u32 = 200;
 
 /// How thoroughly to look for undeliverable rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ScanDepth {
+pub enum ScanDepth {
     /// The first unpublished rows. Unreadable ones remain while the rest of a backlog drains.
     Sample,
     /// All rows. With `has_validator`, there is no need to look for those that the schema rejects.
@@ -26,7 +26,7 @@ pub(crate) enum ScanDepth {
 }
 
 impl ScanDepth {
-    pub(crate) fn timeout(self) -> Duration {
+    pub fn timeout(self) -> Duration {
         match self {
             Self::Sample => Duration::from_secs(2),
             Self::Full { .. } => SCAN_TIMEOUT,
@@ -35,34 +35,34 @@ impl ScanDepth {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct InvalidRows {
-    pub(crate) rows: u64,
-    pub(crate) examples: Vec<String>,
+pub struct InvalidRows {
+    pub rows: u64,
+    pub examples: Vec<String>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct UnreadableReport {
-    pub(crate) malformed: InvalidRows,
+pub struct UnreadableReport {
+    pub malformed: InvalidRows,
     /// Rows whose event does not match its digest.
-    pub(crate) altered: InvalidRows,
+    pub altered: InvalidRows,
     /// The id of a row that has no `notBefore`, but is due too late to count as backlog. Such rows
     /// exist only where writers set `pending`, and only a [full](ScanDepth::Full) scan finds them.
-    pub(crate) postdated: Option<String>,
+    pub postdated: Option<String>,
     /// `false` if the scan timed out, or reached [`MAX_UNREADABLE`] or the end of its sample.
-    pub(crate) is_complete: bool,
+    pub is_complete: bool,
 }
 
 impl UnreadableReport {
-    pub(crate) fn count(&self) -> u64 {
+    pub fn count(&self) -> u64 {
         self.malformed.rows + self.altered.rows
     }
 
-    pub(crate) fn examples_mut(&mut self) -> impl Iterator<Item = &mut String> {
+    pub fn examples_mut(&mut self) -> impl Iterator<Item = &mut String> {
         let classes = [&mut self.malformed, &mut self.altered];
         classes.into_iter().flat_map(|class| &mut class.examples)
     }
 
-    pub(crate) fn add(&mut self, diagnosis: Diagnosis) {
+    pub fn add(&mut self, diagnosis: Diagnosis) {
         let class = match diagnosis.defect {
             Defect::Invalid => &mut self.malformed,
             Defect::Altered => &mut self.altered,
@@ -76,15 +76,15 @@ impl UnreadableReport {
 }
 
 /// Why a row cannot be delivered.
-pub(crate) struct Diagnosis {
+pub struct Diagnosis {
     defect: Defect,
-    pub(crate) message: String,
+    pub message: String,
 }
 
 impl Diagnosis {
     /// Returns `None` if the row `id` can be delivered. `problem` is one that decoding does not
     /// find, and takes precedence.
-    pub(crate) fn new(id: &str, problem: Option<&str>, row: &Fetched) -> Option<Self> {
+    pub fn new(id: &str, problem: Option<&str>, row: &Fetched) -> Option<Self> {
         let malformed = row.as_ref().err();
         let problem = problem.or(malformed.map(|malformed| malformed.problem.as_str()))?;
         Some(Self {
@@ -95,7 +95,7 @@ impl Diagnosis {
 }
 
 /// Returns what hides a row from polling, if its [delivery state](state) does.
-pub(crate) fn state_problem(
+pub fn state_problem(
     is_published: bool,
     has_published_at: bool,
     delivery: &RawDocument,

@@ -8,7 +8,7 @@ type SortKey<'a, T> = Box<dyn Fn(&T) -> Option<i64> + Send + Sync + 'a>;
 
 /// Merges streams by a sort key, buffering one item per stream. The items of each stream keep their
 /// order, even if that is not the order of the key.
-pub(crate) struct MergedStream<'a, T> {
+pub struct MergedStream<'a, T> {
     sources: Vec<Source<'a, T>>,
     /// The source whose head was returned last. Finding its next item can take a search of the
     /// whole history, so that waits until one is asked for.
@@ -23,7 +23,7 @@ struct Source<'a, T> {
 }
 
 impl<'a, T> MergedStream<'a, T> {
-    pub(crate) async fn new(
+    pub async fn new(
         streams: Vec<BoxStream<'a, Result<T>>>,
         sort_key: impl Fn(&T) -> Option<i64> + Send + Sync + 'a,
         limit: u64,
@@ -42,7 +42,7 @@ impl<'a, T> MergedStream<'a, T> {
     }
 
     /// Returns the next item. Not cancel safe.
-    pub(crate) async fn next(&mut self) -> Result<Option<T>> {
+    pub async fn next(&mut self) -> Result<Option<T>> {
         if self.remaining == 0 {
             return Ok(None);
         }

@@ -9,7 +9,7 @@ use super::{RowQuery, RowSummary, StateFilter};
 
 /// What the time of a [`Place`](super::Place) is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ListOrder {
+pub enum ListOrder {
     /// When a finished row finished, and when any other row first became due.
     Time,
     /// When a delivery was dead-lettered. A row has a place for each of its dead letters.
@@ -19,7 +19,7 @@ pub(crate) enum ListOrder {
 }
 
 impl RowQuery {
-    pub(crate) fn order(&self) -> ListOrder {
+    pub fn order(&self) -> ListOrder {
         if !self.ids.is_empty() {
             return ListOrder::Time;
         }
@@ -40,12 +40,12 @@ impl RowQuery {
     }
 
     /// Compares two places in the direction of the list.
-    pub(crate) fn compare<T: Ord>(&self, a: &T, b: &T) -> Ordering {
+    pub fn compare<T: Ord>(&self, a: &T, b: &T) -> Ordering {
         if self.newest { b.cmp(a) } else { a.cmp(b) }
     }
 
     /// Returns the time by which the lists of several outboxes are interleaved.
-    pub(crate) fn sort_key(&self, row: &RowSummary) -> Option<i64> {
+    pub fn sort_key(&self, row: &RowSummary) -> Option<i64> {
         let sign = if self.newest { -1 } else { 1 };
         let finished_at = row.published_at.filter(|_| row.is_published);
         let time = match self.order() {

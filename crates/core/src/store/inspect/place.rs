@@ -9,27 +9,27 @@ use crate::store::StoredId;
 
 /// A place in the list of one outbox.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-pub(crate) struct Place {
+pub struct Place {
     /// In Unix milliseconds, or [`UNDATED`](Self::UNDATED).
-    pub(crate) time: i64,
-    pub(crate) key: PrimaryKey,
+    pub time: i64,
+    pub key: PrimaryKey,
 }
 
 impl Place {
     /// The time of a malformed row that has none. It counts as older than any other.
-    pub(crate) const UNDATED: i64 = -i64::MAX;
+    pub const UNDATED: i64 = -i64::MAX;
 }
 
 /// The `id` of a SQL row or the `_id` of a MongoDB row, ordered as the server orders it.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(untagged)]
-pub(crate) enum PrimaryKey {
+pub enum PrimaryKey {
     Serial(i64),
     Stored(StoredId),
 }
 
 impl PrimaryKey {
-    pub(crate) fn from_bson(key: Bson) -> Self {
+    pub fn from_bson(key: Bson) -> Self {
         match key {
             Bson::Int64(id) => Self::Serial(id),
             other => Self::Stored(StoredId::from_bson(other)),
@@ -37,7 +37,7 @@ impl PrimaryKey {
     }
 
     /// Text that is not UTF-8 is approximated, so no query matches the result.
-    pub(crate) fn to_bson(&self) -> Bson {
+    pub fn to_bson(&self) -> Bson {
         match self {
             Self::Serial(id) => Bson::Int64(*id),
             Self::Stored(StoredId::Opaque(encoded)) => {
@@ -50,7 +50,7 @@ impl PrimaryKey {
     }
 
     /// Returns the encoded key if it is not UTF-8.
-    pub(crate) fn as_opaque(&self) -> Option<&[u8]> {
+    pub fn as_opaque(&self) -> Option<&[u8]> {
         match self {
             Self::Stored(StoredId::Opaque(encoded)) => Some(encoded),
             _ => None,

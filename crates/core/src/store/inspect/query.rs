@@ -21,26 +21,26 @@ use crate::{
         event::EventKind,
         route::RouteId,
         row::{Date, RowRef},
-        transition::{SkipCause, SkippedDelivery},
+        transition::{DeadDelivery, SkipCause, SkippedDelivery},
     },
     routing::routes::matches_name,
-    store::{DeadDelivery, StoredId},
+    store::StoredId,
 };
 
 /// The most entries in a slice of an index. A long search examines one slice per request, so that
 /// none times out. A console page and a [bounded](RowQuery::is_bounded) query stop after this many.
-pub(crate) const SCAN_WINDOW: usize = 10_000;
+pub const SCAN_WINDOW: usize = 10_000;
 
 /// The rows that a query examines. The coverage of several outboxes is the maximum of theirs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Coverage {
+pub enum Coverage {
     Complete,
     Partial,
 }
 
 /// Counts the slices that a query has examined. Clones share the count.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Progress(Arc<AtomicUsize>);
+pub struct Progress(Arc<AtomicUsize>);
 
 impl Progress {
     pub(crate) fn add_slice(&self) {
@@ -48,93 +48,93 @@ impl Progress {
     }
 
     /// Returns the number of examined rows, to within a slice per index.
-    pub(crate) fn rows(&self) -> usize {
+    pub fn rows(&self) -> usize {
         self.0.load(Ordering::Relaxed) * SCAN_WINDOW
     }
 }
 
 /// Selects rows, and deliveries within them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RowQuery {
+pub struct RowQuery {
     /// Row ids, as printed by `list`.
-    pub(crate) ids: Vec<String>,
+    pub ids: Vec<String>,
     /// Only rows in this state.
-    pub(crate) state: Option<StateFilter>,
+    pub state: Option<StateFilter>,
     /// Only deliveries to this sink.
-    pub(crate) sink: Option<String>,
+    pub sink: Option<String>,
     /// Only deliveries of events with this name or entity label; can be repeated.
-    pub(crate) labels: Vec<String>,
+    pub labels: Vec<String>,
     /// Only deliveries with exactly this last error or skip reason, or with this cause from
     /// `status`.
-    pub(crate) reason: Option<String>,
+    pub reason: Option<String>,
     /// Only rows with a message that waits for a consumer of this exchange.
-    pub(crate) partition: Option<String>,
+    pub partition: Option<String>,
     /// Only rows that became due, dead or delivered at or after this time.
-    pub(crate) since: Option<Date>,
+    pub since: Option<Date>,
     /// Only rows that became due, dead or delivered before this time.
-    pub(crate) until: Option<Date>,
+    pub until: Option<Date>,
     /// Only rows in this lane.
-    pub(crate) lane: Option<u8>,
+    pub lane: Option<u8>,
     /// Only rows with this ordering key, event key or entity id, in sequence order.
-    pub(crate) key: Option<String>,
+    pub key: Option<String>,
     /// Only rows that match this MongoDB filter.
-    pub(crate) condition: Option<Document>,
+    pub condition: Option<Document>,
     /// Maximum number of rows, or 0 for no limit; ignored if ids are given.
-    pub(crate) limit: u32,
+    pub limit: u32,
     /// Start with the newest row.
-    pub(crate) newest: bool,
+    pub newest: bool,
     /// If not empty, only these dead letters, each as outbox, row id and displayed route.
-    pub(crate) dead_letters: Vec<(String, String, RouteId)>,
+    pub dead_letters: Vec<(String, String, RouteId)>,
     /// Makes the result a *sample* from only [`SCAN_WINDOW`] entries of each index.
-    pub(crate) is_bounded: bool,
+    pub is_bounded: bool,
     /// The server-side time limit of each query.
-    pub(crate) timeout: Option<Duration>,
+    pub timeout: Option<Duration>,
     /// Makes [`StateFilter::Delivered`] keep rows on which some of the selected routes are skipped.
-    pub(crate) allows_skipped: bool,
-    pub(crate) progress: Progress,
+    pub allows_skipped: bool,
+    pub progress: Progress,
 }
 
 #[derive(Serialize)]
-pub(crate) struct RowMatch {
-    pub(crate) component: String,
-    pub(crate) outbox: String,
+pub struct RowMatch {
+    pub component: String,
+    pub outbox: String,
     #[serde(flatten, serialize_with = "RowSummary::serialize_with_name")]
-    pub(crate) row: RowSummary,
+    pub row: RowSummary,
     /// Set by [`with_routes`](Self::with_routes).
-    pub(crate) state: DeliveryState,
+    pub state: DeliveryState,
     /// When the deliveries to the filter's sink and labels ended, if it names any and they have.
     #[serde(rename = "endedAt", skip_serializing_if = "Option::is_none")]
-    pub(crate) ended_at: Option<Date>,
+    pub ended_at: Option<Date>,
     /// Why the row is unreadable. Checked only if the filter
     /// [asks for it](RowQuery::needs_validation).
-    pub(crate) problem: Option<String>,
-    pub(crate) bytes: u64,
+    pub problem: Option<String>,
+    pub bytes: u64,
     #[serde(skip)]
-    pub(crate) stored: RowRef<StoredId>,
+    pub stored: RowRef<StoredId>,
     #[serde(skip)]
-    pub(crate) is_toa_managed: bool,
+    pub is_toa_managed: bool,
     #[serde(skip)]
-    pub(crate) kind: EventKind,
+    pub kind: EventKind,
     /// Whether a registered route carries the event. Set by [`with_routes`](Self::with_routes).
     #[serde(skip)]
-    pub(crate) has_sink: bool,
+    pub has_sink: bool,
     /// The routes that were added after the row, and that the filter does not ask for.
     #[serde(skip)]
-    pub(crate) later_routes: Vec<RouteId>,
+    pub later_routes: Vec<RouteId>,
 }
 
 /// A route by which a query interprets the rows, which do not list the routes that delivered them.
 #[derive(Clone)]
-pub(crate) struct KnownRoute {
-    pub(crate) route: RouteId,
+pub struct KnownRoute {
+    pub route: RouteId,
     /// When it was registered, or `None` for a pattern that its sink no longer has.
-    pub(crate) since: Option<Date>,
+    pub since: Option<Date>,
 }
 
 impl RowMatch {
     /// Shows the row as skipped on those of `routes` that never had it, and sets its state. They
     /// are as for [`Inspector::query`](super::Inspector::query).
-    pub(crate) fn with_routes(mut self, routes: &[KnownRoute], filter: &RowQuery) -> Self {
+    pub fn with_routes(mut self, routes: &[KnownRoute], filter: &RowQuery) -> Self {
         let carriers: Vec<_> = routes
             .iter()
             .filter(|known| self.is_carried_by(&known.route))
@@ -272,7 +272,7 @@ impl RowMatch {
     }
 
     /// Returns when the row reached its final state or, until then, when it is due.
-    pub(crate) fn state_time(&self) -> Option<Date> {
+    pub fn state_time(&self) -> Option<Date> {
         let row = &self.row;
         let finished_at = self
             .ended_at
@@ -285,7 +285,7 @@ impl RowMatch {
     }
 
     /// Returns `true` if `route` matches the row's event. Does not evaluate label conditions.
-    pub(crate) fn is_carried_by(&self, route: &RouteId) -> bool {
+    pub fn is_carried_by(&self, route: &RouteId) -> bool {
         match (self.kind, &self.row.name) {
             (EventKind::Named, Some(name)) => matches_name(route, name),
             _ => route.kind() == self.kind,
@@ -294,9 +294,17 @@ impl RowMatch {
 }
 
 impl RowQuery {
+    /// Without ids or a state, an action selects dead letters.
+    pub fn with_action_state(mut self) -> Self {
+        if self.state.is_none() && self.ids.is_empty() {
+            self.state = Some(StateFilter::Dead);
+        }
+        self
+    }
+
     /// Without a state, a lookup by id, key or field covers all of them, since the user does not
     /// know what became of the event. `replay` and `discard` have their own default.
-    pub(crate) fn state(&self) -> StateFilter {
+    pub fn state(&self) -> StateFilter {
         let is_lookup = !self.ids.is_empty() || self.key.is_some() || self.condition.is_some();
         self.state.unwrap_or(if self.partition.is_some() {
             StateFilter::Skipped
@@ -307,23 +315,23 @@ impl RowQuery {
         })
     }
 
-    pub(crate) fn max_rows(&self) -> Option<u32> {
+    pub fn max_rows(&self) -> Option<u32> {
         (self.limit > 0 && self.ids.is_empty()).then_some(self.limit)
     }
 
     /// Returns how many entries of each index a sample examines, or `None` if this is not one.
-    pub(crate) fn window(&self) -> Option<usize> {
+    pub fn window(&self) -> Option<usize> {
         (self.is_bounded && self.may_stop_early()).then_some(SCAN_WINDOW)
     }
 
     /// Returns `false` for ids and for dead letters, whose lists are always complete because
     /// operators act on them.
-    pub(crate) fn may_stop_early(&self) -> bool {
+    pub fn may_stop_early(&self) -> bool {
         self.ids.is_empty() && self.state() != StateFilter::Dead
     }
 
     /// Returns `true` if the filter selects by sink, label or reason.
-    pub(crate) fn restricts_routes(&self) -> bool {
+    pub fn restricts_routes(&self) -> bool {
         self.sink.is_some() || !self.labels.is_empty() || self.reason.is_some()
     }
 
@@ -331,7 +339,7 @@ impl RowQuery {
     ///
     /// Every row of a query passes through here. The store has evaluated `ids`, `key` and
     /// `condition`, whose meaning depends on its value types.
-    pub(crate) fn select(&self, matched: RowMatch, routes: &[KnownRoute]) -> Option<RowMatch> {
+    pub fn select(&self, matched: RowMatch, routes: &[KnownRoute]) -> Option<RowMatch> {
         let matched = matched.with_routes(routes, self);
         let row = &matched.row;
 
@@ -460,7 +468,7 @@ impl RowQuery {
     }
 
     /// Returns `true` if the sink, labels and reason select a delivery on `route` with `error`.
-    pub(crate) fn matches(&self, row: &RowSummary, route: &RouteId, error: Option<&str>) -> bool {
+    pub fn matches(&self, row: &RowSummary, route: &RouteId, error: Option<&str>) -> bool {
         self.matches_route(row, route)
             && self
                 .reason
@@ -468,12 +476,12 @@ impl RowQuery {
                 .is_none_or(|reason| error.is_some_and(|error| cause::selects(reason, error)))
     }
 
-    pub(crate) fn matches_skipped(&self, row: &RowSummary, skipped: &SkippedDelivery) -> bool {
+    pub fn matches_skipped(&self, row: &RowSummary, skipped: &SkippedDelivery) -> bool {
         self.matches(row, &skipped.route, Some(skipped.cause.as_str()))
             && (self.partition.is_none() || self.partition == skipped.partition)
     }
 
-    pub(crate) fn dead_deliveries<'a>(
+    pub fn dead_deliveries<'a>(
         &'a self,
         matched: &'a RowMatch,
     ) -> impl Iterator<Item = &'a DeadDelivery> {
@@ -496,7 +504,7 @@ impl RowQuery {
     }
 
     /// Returns `true` if rows are read with their events, so that they can be validated.
-    pub(crate) fn needs_validation(&self) -> bool {
+    pub fn needs_validation(&self) -> bool {
         matches!(
             self.state(),
             StateFilter::Backlog

@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 
-/// How far a [`Delivery`](crate::admin::Delivery) has come. It is in exactly one state.
+/// How far a `Delivery` has come. It is in exactly one state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum DeliveryState {
-    /// It is [scheduled](crate::Event::not_before) for later.
+    /// It is scheduled for later.
     Scheduled,
     /// It is due, and has not failed yet.
     Pending,
@@ -17,7 +17,7 @@ pub enum DeliveryState {
     Dead,
     /// The sink has acknowledged it.
     Delivered,
-    /// It ended without reaching the sink, for a [reason](crate::admin::Delivery::skip_reason).
+    /// It ended without reaching the sink, for a reason.
     Skipped,
     /// Its row is malformed, altered or too large, so it cannot be sent.
     Unreadable,
@@ -30,17 +30,19 @@ impl DeliveryState {
     }
 
     /// Returns the state of a delivery in the backlog whose last error is `error`.
-    pub(crate) fn in_backlog(error: Option<&str>) -> Self {
+    #[doc(hidden)]
+    pub fn in_backlog(error: Option<&str>) -> Self {
         error.map_or(Self::Pending, |_| Self::Retrying)
     }
 
     /// Returns the name of the filter that selects it, so that every printed state is accepted.
-    pub(crate) fn as_str(self) -> &'static str {
+    #[doc(hidden)]
+    pub fn as_str(self) -> &'static str {
         StateFilter::from(self).as_str()
     }
 }
 
-/// Selects one [`DeliveryState`], or several, in a [`Filter`](crate::admin::Filter).
+/// Selects one [`DeliveryState`], or several, in a `Filter`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -80,7 +82,8 @@ impl From<DeliveryState> for StateFilter {
 }
 
 impl StateFilter {
-    pub(crate) const VALUES: [Self; 9] = [
+    #[doc(hidden)]
+    pub const VALUES: [Self; 9] = [
         Self::Backlog,
         Self::Scheduled,
         Self::Pending,
@@ -92,7 +95,8 @@ impl StateFilter {
         Self::All,
     ];
 
-    pub(crate) fn as_str(self) -> &'static str {
+    #[doc(hidden)]
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Backlog => "backlog",
             Self::Scheduled => "scheduled",
@@ -107,7 +111,8 @@ impl StateFilter {
     }
 
     /// Returns `true` if it selects only pending or retrying deliveries.
-    pub(crate) fn is_backlog(self) -> bool {
+    #[doc(hidden)]
+    pub fn is_backlog(self) -> bool {
         matches!(self, Self::Backlog | Self::Pending | Self::Retrying)
     }
 }

@@ -21,14 +21,14 @@ use crate::{error::Result, model::row::Date};
 
 /// The most places that a walk holds. An index in another order than the list is read once for
 /// this many rows.
-pub(crate) const MAX_ROUND: usize = 100_000;
+pub const MAX_ROUND: usize = 100_000;
 
 /// The most rows that a walk reads ahead of its consumer.
 pub(super) const READ_AHEAD: usize = 1000;
 
 /// One query on one outbox, as a store executes it.
 #[async_trait]
-pub(crate) trait Search: Send + Sync {
+pub trait Search: Send + Sync {
     /// Returns the number of index ranges that together have all matching rows.
     ///
     /// They are listed in this order. If a row can move from one to another while it matches, the
@@ -46,37 +46,37 @@ pub(crate) trait Search: Send + Sync {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct SliceRequest<'a> {
-    pub(crate) after: Option<&'a Place>,
+pub struct SliceRequest<'a> {
+    pub after: Option<&'a Place>,
     /// About how many index entries to examine, if the range is in the order of the list.
-    pub(crate) entries: usize,
+    pub entries: usize,
     /// The number of places after which the slice may end.
-    pub(crate) places: usize,
+    pub places: usize,
 }
 
-pub(crate) struct Slice {
+pub struct Slice {
     /// All places up to `end`. They may include earlier ones than were asked for.
-    pub(crate) places: Vec<Place>,
+    pub places: Vec<Place>,
     /// The last place that the slice covers, or `None` at the end of the range.
-    pub(crate) end: Option<Place>,
+    pub end: Option<Place>,
 }
 
 /// Where a walk starts, and how far it may go.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Start {
-    pub(crate) mark: Mark,
+pub struct Start {
+    pub mark: Mark,
     /// When the list was first read, by the server's clock.
-    pub(crate) started: Option<Date>,
+    pub started: Option<Date>,
     /// Stops the walk once it has examined this many entries of a range.
-    pub(crate) window: Option<usize>,
+    pub window: Option<usize>,
 }
 
 /// A step of a walk.
-pub(crate) struct Visit {
+pub struct Visit {
     /// `None` if the walk stops here because of its [window](Start::window).
-    pub(crate) row: Option<RowMatch>,
+    pub row: Option<RowMatch>,
     /// Where another walk continues after this step.
-    pub(crate) mark: Mark,
+    pub mark: Mark,
 }
 
 /// Whether a walk has more places to list.

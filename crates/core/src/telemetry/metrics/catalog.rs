@@ -1,7 +1,7 @@
 //! The name, type and help text of every metric.
 //!
-//! A name can only be declared together with its help text, and `make lint` rejects a metric that
-//! is registered with a string literal.
+//! A name can only be declared together with its help text. The names are private to the parent
+//! module, which has a function or a type to record each metric.
 
 use metrics::{describe_counter, describe_gauge, describe_histogram};
 
@@ -10,7 +10,7 @@ macro_rules! catalog {
         $(pub(super) const $constant: &str = $name;)*
 
         /// Registers the help texts with the installed recorder.
-        pub(crate) fn describe() {
+        pub fn describe() {
             $($describe!($constant, $help);)*
         }
     };
@@ -93,7 +93,7 @@ catalog! {
 mod tests {
     #[test]
     fn every_metric_is_documented_with_its_type() {
-        let page = include_str!("../../../docs/reference/metrics.md");
+        let page = include_str!("../../../../../docs/reference/metrics.md");
         let lines = include_str!("catalog.rs").lines();
         let entries = lines.filter_map(|line| line.strip_prefix("    describe_"));
 

@@ -35,7 +35,7 @@ impl Extractor for Headers<&Document> {
 
 /// Adds the context of the current `tracing` span, or else the current OpenTelemetry context.
 /// Existing headers are never overwritten.
-pub(crate) fn inject(headers: &mut Document) {
+pub fn inject(headers: &mut Document) {
     if headers.contains_key(TRACEPARENT) {
         return;
     }
@@ -58,7 +58,7 @@ pub(crate) fn inject(headers: &mut Document) {
 
 /// Extracts the context from the first of `sources` that has a `traceparent`. It is empty if there
 /// is none, or it is malformed.
-pub(crate) fn writer_context(sources: [&Document; 2]) -> Context {
+pub fn writer_context(sources: [&Document; 2]) -> Context {
     match sources
         .into_iter()
         .find(|headers| headers.contains_key(TRACEPARENT))
@@ -71,7 +71,7 @@ pub(crate) fn writer_context(sources: [&Document; 2]) -> Context {
 }
 
 /// Runs `future` in a span whose parent is extracted from `headers`.
-pub(crate) fn in_trace<F: Future>(
+pub fn in_trace<F: Future>(
     headers: &Document,
     label: &str,
     row: &str,

@@ -1,17 +1,15 @@
-//! Writes a row's [history](crate::model::transition::history) within its update.
+//! Writes a row's [history](toa_outbox_core::model::transition::history) within its update.
 //!
 //! Stages [collect](add_notes) new entries in a temporary field, and [`append`] moves them to `history`.
 
 use bson::{Bson, Document, doc};
+use toa_outbox_core::model::transition::{
+    SkipCause,
+    history::{MAX_ENTRIES, TimelineKind},
+};
 
 use super::{entry_key, entry_keys, literal, without};
-use crate::{
-    model::transition::{
-        SkipCause,
-        history::{MAX_ENTRIES, TimelineKind},
-    },
-    store::mongo::expr::{array_or_empty, filter_array, map_array},
-};
+use crate::expr::{array_or_empty, filter_array, map_array};
 
 /// Holds the new `{ sink, label, entry }` during an update. It is never stored.
 pub(super) const NOTES_FIELD: &str = "_toaOutboxNotes";

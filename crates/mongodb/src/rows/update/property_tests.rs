@@ -9,20 +9,17 @@ use bson::{RawDocument, RawDocumentBuf};
 use futures::TryStreamExt;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use test_support::{shared_mongo, unique};
-
-use super::*;
-use crate::{
+use toa_outbox_core::{
     model::{
         failure::{Fault, Reason},
         row::{Date, now_millis},
         transition::{DeadDelivery, Waiting, apply::RowState, history::HistoryEntry},
     },
-    store::{
-        Store, any_rows,
-        mongo::{MongoStore, codec},
-        state::*,
-    },
+    store::{Store, any_rows, state::*},
 };
+
+use super::*;
+use crate::{MongoStore, codec};
 
 const SEEDS: u64 = 40;
 const ROWS: usize = 12;
@@ -189,7 +186,7 @@ impl Generator {
             routes: routes.collect(),
             removed: Vec::new(),
             // A snapshot from the future stays fresh however slowly the test runs.
-            read_at: self.pick(&[
+            expires_at: self.pick(&[
                 self.now - HOUR,
                 self.now + HOUR,
                 self.now + 2 * HOUR,
@@ -367,7 +364,7 @@ async fn transitions_match_their_definition() {
                 Transition::AddRoutes { routes, registry },
                 Transition::Cancel {
                     route,
-                    read_at: registry.read_at,
+                    expires_at: registry.expires_at,
                 },
                 Transition::PruneDead {
                     sink: &route.sink,

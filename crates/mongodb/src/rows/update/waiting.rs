@@ -1,6 +1,10 @@
 //! The conditions and changes of the entries in `skipped` that wait for a consumer.
 
 use bson::{Bson, Document, doc};
+use toa_outbox_core::{
+    model::transition::{SkipCause, Waiting},
+    store::state::NEVER,
+};
 
 use super::{
     entry_key, entry_keys,
@@ -8,14 +12,8 @@ use super::{
     literal, skip, without,
 };
 use crate::{
-    model::transition::{SkipCause, Waiting},
-    store::{
-        mongo::{
-            connection::request::server_now,
-            expr::{filter_array, has_type, map_array, matches_sink},
-        },
-        state::NEVER,
-    },
+    connection::request::server_now,
+    expr::{filter_array, has_type, map_array, matches_sink},
 };
 
 /// Matches the rows that have a `selected` entry.

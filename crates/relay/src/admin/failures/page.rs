@@ -13,7 +13,7 @@ const PAGE_SIZE: usize = 100;
 
 /// The place of a group in the list.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct FailureCursor {
+pub struct FailureCursor {
     deliveries: Reverse<u64>,
     /// Orders groups of the same size.
     name: String,
@@ -52,19 +52,19 @@ impl FromStr for FailureCursor {
 }
 
 #[derive(Serialize)]
-pub(crate) struct FailurePage<'a> {
-    pub(crate) failures: Vec<&'a FailureSummary>,
+pub struct FailurePage<'a> {
+    pub failures: Vec<&'a FailureSummary>,
     /// The number of groups on earlier pages.
     #[serde(skip)]
-    pub(crate) offset: usize,
+    pub offset: usize,
     /// The number of groups on all pages.
-    pub(crate) total: usize,
+    pub total: usize,
     /// The [cursor](FailureCursor) of the next page, if there is one.
-    pub(crate) next: Option<String>,
+    pub next: Option<String>,
 }
 
 impl<'a> FailurePage<'a> {
-    pub(crate) fn new(groups: &'a [FailureSummary], after: Option<&FailureCursor>) -> Self {
+    pub fn new(groups: &'a [FailureSummary], after: Option<&FailureCursor>) -> Self {
         let mut remaining: Vec<_> = groups
             .iter()
             .map(|group| (FailureCursor::at(group), group))

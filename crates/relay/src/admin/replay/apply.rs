@@ -8,6 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::route::RouteId,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -26,8 +30,6 @@ use crate::{
         audit_log::{AuditProgress, AuditResult},
         load_registry, outbox_names,
     },
-    error::{Error, Result},
-    model::route::RouteId,
     registry::Registry,
 };
 
@@ -39,7 +41,7 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_REGISTRY_AGE: Duration = Duration::from_secs(1);
 
 /// Receives the row id and displayed route of each delivery, and why it was left unchanged.
-pub(crate) trait Report: FnMut(&str, &RouteId, Option<&SkipReason>) {}
+pub trait Report: FnMut(&str, &RouteId, Option<&SkipReason>) {}
 
 impl<F: FnMut(&str, &RouteId, Option<&SkipReason>)> Report for F {}
 
@@ -56,7 +58,7 @@ struct Run<'a> {
 
 impl Plan<'_> {
     /// Fills in the [`summary`](Self::summary) as [`run`](Self::run) would, and changes nothing.
-    pub(crate) fn dry_run(&mut self, mut report: impl Report) -> Result<()> {
+    pub fn dry_run(&mut self, mut report: impl Report) -> Result<()> {
         while let Some(mut page) = self.items.pop()? {
             let size = self.summary.count_fitting(&self.limits, &page);
             for item in &mut page[..size] {
@@ -75,7 +77,7 @@ impl Plan<'_> {
 
     /// [Authorizes](Self::authorize) and [applies](Self::apply) the plan, and records that in the
     /// audit log under the name of `actor`.
-    pub(crate) async fn run(
+    pub async fn run(
         &mut self,
         actor: &Actor,
         stop: &CancellationToken,
@@ -111,12 +113,12 @@ impl Plan<'_> {
 
     /// Returns `true` if the plan takes an approval. Clearing a backoff sends nothing new, so it
     /// needs none.
-    pub(crate) fn needs_approval(&self) -> bool {
+    pub fn needs_approval(&self) -> bool {
         ActionLimits::needs_approval(self.resent_rows)
     }
 
     /// Checks that a replay can have its canary, and checks and records its approval.
-    pub(crate) async fn authorize(&self) -> Result<()> {
+    pub async fn authorize(&self) -> Result<()> {
         if self.operation == RowAction::Discard {
             return Ok(());
         }
@@ -147,7 +149,7 @@ impl Plan<'_> {
     ///
     /// Fails if the canary is not delivered or the database fails. [`summary`](Self::summary) then
     /// lacks at most the rows of the request that failed.
-    pub(crate) async fn apply(
+    pub async fn apply(
         &mut self,
         audit: &Audit,
         stop: &CancellationToken,
@@ -217,7 +219,7 @@ impl Plan<'_> {
         }
     }
 
-    pub(crate) fn progress(&self) -> AuditProgress {
+    pub fn progress(&self) -> AuditProgress {
         AuditProgress {
             changed: self.summary.deliveries,
             selected: self.selected,

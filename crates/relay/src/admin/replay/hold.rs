@@ -9,15 +9,13 @@ use std::{
 };
 
 use futures::future::join;
+use toa_outbox_core::{
+    error::Result, lease::group::snapshot::MembershipSnapshot, store::DatabaseRef,
+};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    error::Result,
-    lease::group::snapshot::MembershipSnapshot,
-    registry::{Registry, cache::MAX_NOTICE},
-    store::DatabaseRef,
-};
+use crate::registry::{Registry, cache::MAX_NOTICE};
 
 /// How long a hold lasts after each renewal, and the remainder at which it is renewed.
 const DURATION: Duration = Duration::from_secs(3);

@@ -1,13 +1,13 @@
 //! A selected row, reduced to what changing it takes.
 
 use serde::{Deserialize, Serialize};
-
-use super::steps::Step;
-use crate::{
-    admin::ActionLimits,
+use toa_outbox_core::{
     model::{route::RouteId, row::RowRef},
     store::{StoredId, inspect::RowMatch},
 };
+
+use super::steps::Step;
+use crate::admin::ActionLimits;
 
 /// A row and the steps for its selected deliveries.
 #[derive(Deserialize, Serialize)]
@@ -103,8 +103,7 @@ impl Usage {
 
 mod route_id {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    use crate::model::route::RouteId;
+    use toa_outbox_core::model::route::RouteId;
 
     pub(super) fn serialize<S: Serializer>(route: &RouteId, output: S) -> Result<S::Ok, S::Error> {
         (&*route.sink, &*route.label).serialize(output)

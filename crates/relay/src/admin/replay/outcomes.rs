@@ -7,12 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
-
-use super::{Plan, item::PlanItem, spool::Spool};
-use crate::{
-    admin::{Terms, limits::POLL_INTERVAL},
+use toa_outbox_core::{
     error::{Error, Result},
     store::{
         StoreRef,
@@ -20,30 +15,35 @@ use crate::{
     },
     util::clock::format_duration,
 };
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{Plan, item::PlanItem, spool::Spool};
+use crate::admin::{Terms, limits::POLL_INTERVAL};
 
 /// The number of replayed deliveries in each state.
 #[derive(Default)]
-pub(crate) struct Outcomes {
-    pub(crate) delivered: u64,
-    pub(crate) retrying: u64,
-    pub(crate) dead: u64,
-    pub(crate) skipped: u64,
+pub struct Outcomes {
+    pub delivered: u64,
+    pub retrying: u64,
+    pub dead: u64,
+    pub skipped: u64,
     /// Not attempted yet.
-    pub(crate) pending: u64,
+    pub pending: u64,
     /// What happened to a delivery that is dead or skipped.
     problem: Option<String>,
 }
 
 impl Plan<'_> {
     /// Makes [`apply`](Self::apply) keep the changed rows, for [`outcomes`](Self::outcomes).
-    pub(crate) fn track_outcomes(&mut self) {
+    pub fn track_outcomes(&mut self) {
         self.changed = Some(Spool::default());
     }
 
     /// Returns how many replayed deliveries are in each state. Waits until all were attempted,
     /// `stop` is cancelled, or no row has made progress for `idle_timeout`. Reads every row at
     /// least once.
-    pub(crate) async fn outcomes(
+    pub async fn outcomes(
         &mut self,
         idle_timeout: Duration,
         stop: &CancellationToken,

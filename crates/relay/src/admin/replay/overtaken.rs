@@ -7,18 +7,21 @@ use std::{
     time::Duration,
 };
 
+use toa_outbox_core::{
+    error::Result,
+    model::{retention::Retention, route::RouteId},
+    store::inspect::{
+        Coverage, RouteState, RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter,
+    },
+};
+
 use super::item::RouteStep;
 use crate::{
     admin::{
         Date, OutboxHandle,
         rows::{coverage, scan},
     },
-    error::Result,
-    model::{retention::Retention, route::RouteId},
     registry::RegistrySnapshot,
-    store::inspect::{
-        Coverage, RouteState, RowMatch, RowQuery, RowSummary, SCAN_WINDOW, StateFilter,
-    },
 };
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -151,10 +154,10 @@ impl Overtaken {
 
         let progress = history.progress(registry.route_ids(outbox.name()).collect(), events);
         // Finished rows from before this time may have been deleted. `None` means that none are.
-        let expired_before = match registry.retention(outbox.name()) {
-            Some(Retention::For(period)) => Some(Date(registry.now() - period.as_millis() as i64)),
-            Some(Retention::Forever) | None => None,
-        };
+        let expired_before = registry
+            .retention(outbox.name())
+            .and_then(Retention::period)
+            .map(|period| Date(registry.now() - period.as_millis() as i64));
 
         for event in events {
             let mut sinks = event

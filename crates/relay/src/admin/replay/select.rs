@@ -6,14 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{
-    Plan, RowAction, SelectedDeadLetter,
-    item::{PlanItem, Usage},
-    overtaken::{Overtaken, ReplayedEvents},
-    steps::{SkipReason, Step, drop_empty_resends, select_steps},
-};
-use crate::{
-    admin::{outbox_names, rows::search},
+use toa_outbox_core::{
     error::Result,
     lease::group::snapshot::MembershipSnapshot,
     model::{route::RouteId, sink::Order},
@@ -22,6 +15,14 @@ use crate::{
         inspect::{RouteState, RowMatch, RowQuery, StateFilter},
     },
 };
+
+use super::{
+    Plan, RowAction, SelectedDeadLetter,
+    item::{PlanItem, Usage},
+    overtaken::{Overtaken, ReplayedEvents},
+    steps::{SkipReason, Step, drop_empty_resends, select_steps},
+};
+use crate::admin::{outbox_names, rows::search};
 
 /// A page ends before its stored rows exceed this many bytes, because changing it is one request.
 const MAX_PAGE_BYTES: u64 = 8 << 20;
@@ -293,15 +294,5 @@ impl<'p, 'a> Selection<'p, 'a> {
     fn is_running(&self, outbox: &str, route: &RouteId) -> bool {
         !self.plan.registry.paused.contains_key(&*route.sink)
             && !self.membership.served_by(outbox, route).is_empty()
-    }
-}
-
-impl RowQuery {
-    /// Without ids or a state, an action selects dead letters.
-    pub(super) fn with_action_state(mut self) -> Self {
-        if self.state.is_none() && self.ids.is_empty() {
-            self.state = Some(StateFilter::Dead);
-        }
-        self
     }
 }

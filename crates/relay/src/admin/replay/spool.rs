@@ -6,9 +6,9 @@ use std::{
 };
 
 use tempfile::SpooledTempFile;
+use toa_outbox_core::error::{BoxError, Error, Result};
 
 use super::item::PlanItem;
-use crate::error::{BoxError, Error, Result};
 
 /// About 100,000 rows fit in this many bytes. More go to an unnamed temporary file.
 const MAX_MEMORY: usize = 16 << 20;
@@ -82,12 +82,12 @@ fn spool_error(error: impl fmt::Display) -> Error {
 #[cfg(test)]
 mod tests {
     use bson::{Bson, doc, oid::ObjectId};
-
-    use super::*;
-    use crate::{
+    use toa_outbox_core::{
         model::row::{RowRef, Stamp},
         store::StoredId,
     };
+
+    use super::*;
 
     #[test]
     fn ids_of_every_type_survive_the_move_to_disk() {

@@ -12,13 +12,15 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
+use toa_outbox_core::{
+    model::{route::RouteId, row::Row, transition::SkipCause},
+    store::inspect::{DeliveryState, RouteState, RowMatch, RowQuery, StateFilter},
+};
 
 use super::RowAction;
 use crate::{
     admin::{OutboxHandle, Terms, preview::render},
-    model::{route::RouteId, row::Row, transition::SkipCause},
     registry::RegistrySnapshot,
-    store::inspect::{DeliveryState, RouteState, RowMatch, RowQuery, StateFilter},
 };
 
 /// The time that is allowed for the update of one batch.
@@ -81,7 +83,7 @@ impl Step {
 
 /// Why a selected delivery is left unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
-pub(crate) enum SkipReason {
+pub enum SkipReason {
     #[error("already in the backlog; it is not due yet, or its sink is paused or has no relay")]
     Outstanding,
     #[error(

@@ -1,21 +1,22 @@
 //! Says in words which deliveries an action selects, for the audit log and the confirmation page.
 
 use bson::Document;
-
-use crate::{
-    admin::{ActionLimits, audit::Intent},
+use toa_outbox_core::{
     store::{
         id::value_candidates,
         inspect::{RowQuery, StateFilter},
     },
-    util::text::plural,
+    util::{text::plural, variant::unknown_variant},
 };
+
+use crate::admin::{ActionLimits, audit::Intent};
 
 /// The most ids that a subject spells out. An entry lists more of them separately.
 const MAX_NAMED_ROWS: usize = 3;
 
 /// Returns the singular and the plural noun for the deliveries in `state`.
-pub(crate) fn deliveries_name(state: StateFilter) -> [&'static str; 2] {
+pub fn deliveries_name(state: StateFilter) -> [&'static str; 2] {
+    #[deny(clippy::wildcard_enum_match_arm)]
     match state {
         StateFilter::Dead => ["dead letter", "dead letters"],
         StateFilter::Skipped => ["skipped delivery", "skipped deliveries"],
@@ -29,11 +30,12 @@ pub(crate) fn deliveries_name(state: StateFilter) -> [&'static str; 2] {
             "deliveries of unreadable rows",
         ],
         StateFilter::All => ["delivery", "deliveries"],
+        _ => unknown_variant(),
     }
 }
 
 /// Describes the `action` on what `filter` selects in `outbox`, or else in all outboxes.
-pub(crate) fn describe_action(
+pub fn describe_action(
     action: &'static str,
     filter: &RowQuery,
     outbox: Option<&str>,
@@ -50,7 +52,7 @@ pub(crate) fn describe_action(
 ///
 /// The parts that can quote an event come last and start with `with`, because the console may mask
 /// everything from there on.
-pub(crate) fn describe_selection(
+pub fn describe_selection(
     filter: &RowQuery,
     outbox: Option<&str>,
     max_rows: Option<u64>,
@@ -118,9 +120,9 @@ fn describe_condition(condition: &Document) -> String {
 #[cfg(test)]
 mod tests {
     use bson::doc;
+    use toa_outbox_core::model::row::Date;
 
     use super::*;
-    use crate::model::row::Date;
 
     #[test]
     fn every_condition_is_put_in_words() {

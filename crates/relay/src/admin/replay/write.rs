@@ -1,25 +1,28 @@
 //! Writes the steps of a batch of rows, with one request for all the rows that get the same change.
 
+#![expect(clippy::disallowed_types, reason = "operators replay and discard deliveries")]
+
 use std::{
     collections::HashMap,
     mem::{Discriminant, discriminant},
 };
 
-use super::{RowAction, item::PlanItem, steps::Step};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         route::RouteId,
         row::Date,
         transition::{SkipCause, Transition},
     },
-    registry::RegistrySnapshot,
     routing::routes::Routes,
     store::{
         StoreRef,
         inspect::{RouteState, RowSummary},
     },
 };
+
+use super::{RowAction, item::PlanItem, steps::Step};
+use crate::registry::RegistrySnapshot;
 
 /// What the rows of one request have in common.
 #[derive(PartialEq, Eq, Hash)]

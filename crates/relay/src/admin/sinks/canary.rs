@@ -4,20 +4,22 @@
 
 use std::time::{Duration, Instant};
 
-use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
-
-use crate::{
-    admin::{Terms, limits::POLL_INTERVAL},
+use toa_outbox_core::{
     error::{Error, Result},
     model::{
         pause::{CanaryMessage, CanaryState},
         route::RouteId,
     },
-    registry::{Registry, SinkRecord},
     store::{StoreOptions, StoreRef, StoredId, backlog::RowFilter},
     telemetry::log::Escaped,
     util::clock::format_duration,
+};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    admin::{Terms, limits::POLL_INTERVAL},
+    registry::{Registry, SinkRecord},
 };
 
 const STAYS_PAUSED: &str = "so the sink stays paused with the same circuit id";

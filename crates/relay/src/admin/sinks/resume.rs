@@ -4,6 +4,15 @@
 
 use std::time::Instant;
 
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::pause::Pause,
+    store::{
+        StoreRef,
+        backlog::{BacklogStats, RowFilter},
+    },
+    util::text::counted,
+};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -16,22 +25,15 @@ use crate::{
         limits::{ActionLimits, POLL_INTERVAL},
         load_registry,
     },
-    error::{Error, Result},
     health::sink::{MAX_COUNT, is_truncated},
-    model::pause::Pause,
     registry::{Registry, SinkRecord},
-    store::{
-        StoreRef,
-        backlog::{BacklogStats, RowFilter},
-    },
-    util::text::counted,
 };
 
 /// Resumes a sink that was paused with the id `circuit`. Returns `false` if it was not paused.
 ///
 /// With a canary, the sink stays paused until that one message is delivered. With a time limit,
 /// pauses the sink again if the backlog does not drain in time, or `stop` is cancelled.
-pub(crate) async fn resume(
+pub async fn resume(
     operator: Operator<'_>,
     name: &str,
     circuit: &str,

@@ -1,15 +1,14 @@
 //! Observes an outbox and its sinks, for operator commands and for the relay's gauges.
 
+use toa_outbox_core::{
+    error::Error, lease::group::snapshot::MembershipSnapshot, model::route::RouteId,
+    routing::outbox_name::OutboxName, sink::DEFAULT_SINK, store::StoreRef,
+};
+
 use super::ObservedOutbox;
 use crate::{
-    error::Error,
     health::sink::{OutboxCounts, SinkStatus, ToaRows, Unselected},
-    lease::group::snapshot::MembershipSnapshot,
-    model::route::RouteId,
     registry::{RegistrySnapshot, SinkRecord},
-    routing::outbox_name::OutboxName,
-    sink::DEFAULT_SINK,
-    store::StoreRef,
 };
 
 /// What is known of an outbox before its rows are counted.

@@ -7,15 +7,13 @@
 use std::collections::BTreeSet;
 
 use futures::{StreamExt, TryStreamExt};
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         event::EventKind,
         retry::APPROVAL_THRESHOLD,
         route::{RouteId, events_of},
     },
-    registry::{RegistrySnapshot, SinkRecord},
     routing::{label::Label, outbox_name::OutboxName},
     sink::DEFAULT_SINK,
     store::{
@@ -23,6 +21,8 @@ use crate::{
         inspect::{RouteState, RowMatch, RowQuery, StateFilter},
     },
 };
+
+use crate::registry::{RegistrySnapshot, SinkRecord};
 
 /// The number of finished rows that are examined, newest first. If there are fewer, replaying them
 /// needs no approval.

@@ -10,9 +10,7 @@ use std::{
 };
 
 use serde::Serialize;
-
-use super::{Unselected, waiting::WaitingMessages};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::{
@@ -24,7 +22,6 @@ use crate::{
         sink::Order,
         transition::SkipCause,
     },
-    registry::{Registration, RegistrySnapshot, ReportedIssue, SinkRecord},
     routing::{outbox_name::OutboxName, routes::carries},
     store::{
         StoreRef,
@@ -33,38 +30,41 @@ use crate::{
     },
 };
 
+use super::{Unselected, waiting::WaitingMessages};
+use crate::registry::{Registration, RegistrySnapshot, ReportedIssue, SinkRecord};
+
 /// Caps every row count, so that status queries stay cheap with a large backlog. A sink lags once
 /// this many rows are outstanding.
-pub(crate) const MAX_COUNT: u64 = 10_000;
+pub const MAX_COUNT: u64 = 10_000;
 
-pub(crate) fn is_truncated(count: u64) -> bool {
+pub fn is_truncated(count: u64) -> bool {
     count >= MAX_COUNT
 }
 
 /// The status of a sink for one outbox. A `*_more` flag means that its count was truncated.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct SinkStatus {
-    pub(crate) sink: String,
-    pub(crate) outbox: String,
+pub struct SinkStatus {
+    pub sink: String,
+    pub outbox: String,
     /// The name of the outbox, such as `shop.orders`.
     pub(crate) component: String,
     /// How text refers to the outbox.
     #[serde(skip)]
-    pub(crate) title: OutboxName,
+    pub title: OutboxName,
     /// Such as `amqp` or `handler`.
-    pub(crate) kind: String,
-    pub(crate) order: Order,
+    pub kind: String,
+    pub order: Order,
     pub(crate) scope: Scope,
     /// The patterns of event names and the entity labels that the sink receives, if in use.
-    pub(crate) events: BTreeSet<String>,
+    pub events: BTreeSet<String>,
     /// The labels of the routes that an instance serves.
     #[serde(skip)]
     pub(crate) served_routes: Vec<String>,
     pub(crate) since: Date,
     pub(crate) active_at: Date,
     /// Whether at least one of the sink's routes is served.
-    pub(crate) is_served: bool,
+    pub is_served: bool,
     /// The ids of the live instances that serve the sink.
     pub(crate) served_by: Vec<String>,
     /// Those of them that have no current health report.
@@ -85,24 +85,24 @@ pub(crate) struct SinkStatus {
     pub(crate) grace: Option<Duration>,
     /// Whether it is a handler whose grace period has passed.
     pub(crate) is_abandoned: bool,
-    pub(crate) paused: Option<Pause>,
+    pub paused: Option<Pause>,
     /// Outstanding rows. New and partially delivered rows are each counted up to [`MAX_COUNT`].
-    pub(crate) backlog: u64,
-    pub(crate) backlog_more: bool,
-    pub(crate) oldest: Option<OldestRow>,
-    pub(crate) retrying: u64,
-    pub(crate) retrying_more: bool,
+    pub backlog: u64,
+    pub backlog_more: bool,
+    pub oldest: Option<OldestRow>,
+    pub retrying: u64,
+    pub retrying_more: bool,
     /// The error of one of the retrying deliveries.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
     #[serde(skip)]
     pub(crate) fault: Option<Fault>,
     #[serde(skip)]
     pub(crate) streak: Streak,
     /// What the instances and the sink's cursor report.
     #[serde(skip)]
-    pub(crate) reported: Vec<ReportedIssue>,
-    pub(crate) dead: u64,
-    pub(crate) dead_more: bool,
+    pub reported: Vec<ReportedIssue>,
+    pub dead: u64,
+    pub dead_more: bool,
     /// The retained rows that were skipped while the handler was abandoned.
     pub(crate) abandoned: u64,
     pub(crate) unroutable: WaitingMessages,

@@ -2,12 +2,7 @@
 
 use std::time::Duration;
 
-use super::{
-    SinkStatus, select_skipped,
-    waiting::{MAX_PARTITIONS, PartitionCount},
-    with_approval,
-};
-use crate::{
+use toa_outbox_core::{
     model::{
         issue::{Issue, IssueKind, Severity},
         sink::Order,
@@ -18,6 +13,12 @@ use crate::{
         clock::format_secs,
         text::{at_least, counted},
     },
+};
+
+use super::{
+    SinkStatus, select_skipped,
+    waiting::{MAX_PARTITIONS, PartitionCount},
+    with_approval,
 };
 
 /// Messages that have waited for this long are an error.

@@ -3,13 +3,9 @@
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
+use toa_outbox_core::{error::Result, model::row::Date, store::StoreRef};
 
-use crate::{
-    error::Result,
-    model::row::Date,
-    registry::{RegistrySnapshot, SinkRecord},
-    store::StoreRef,
-};
+use crate::registry::{RegistrySnapshot, SinkRecord};
 
 /// The most partitions that are counted, per sink and outbox.
 pub(super) const MAX_PARTITIONS: usize = 50;

@@ -3,7 +3,7 @@
 use tokio::time::advance;
 
 use super::{DeliveryUpdate::Delivered, *};
-use crate::relay::pipeline::completion::tests::{awaited, completion, failed};
+use crate::pipeline::completion::tests::{awaited, completion, failed};
 
 const LINGER: Duration = Duration::from_millis(100);
 

@@ -18,22 +18,24 @@ use futures::{TryStreamExt, future::join_all};
 use mongodb::{Collection, Database, options::UpdateModifications};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use test_support::{ReplicaSet, unique};
-
-use super::*;
-use crate::{
-    model::row::RowId,
-    registry::{RegistrationId, RegistrationRequest, Registry},
-    relay::pipeline::in_flight::Source,
+use toa_outbox_core::{
+    model::{
+        row::RowId,
+        transition::{Attempt, DeadDelivery},
+    },
     routing::{
         component::Component,
         label::Label,
         selector::{Selector, build_routes},
     },
-    store::{
-        Attempt, DeadDelivery, REGISTRY_MAX_AGE, RemainingRoutes, Store,
-        mongo::{MongoDatabase, MongoStore, codec, rows::update::RowUpdate},
-        state,
-    },
+    store::{DEFAULT_RETENTION, RemainingRoutes, Schema, Store, state},
+};
+use toa_outbox_mongodb::{MongoDatabase, MongoStore, codec, rows::update::RowUpdate};
+
+use super::*;
+use crate::{
+    pipeline::in_flight::Source,
+    registry::{RegistrationId, RegistrationRequest, Registry, snapshot::REGISTRY_MAX_AGE},
 };
 
 const OUTBOX: &str = "pots_outbox";
@@ -86,7 +88,7 @@ fn flaky_network(
     mutation: Mutation,
     rows: Collection<Document>,
     seed: u64,
-) -> crate::store::mongo::Interceptor {
+) -> toa_outbox_mongodb::Interceptor {
     let rng = Arc::new(Mutex::new(StdRng::seed_from_u64(seed)));
     Arc::new(move |transition: RowUpdate| {
         let rows = rows.clone();
@@ -497,7 +499,9 @@ async fn simulate(
     static SERVER: tokio::sync::OnceCell<ReplicaSet> = tokio::sync::OnceCell::const_new();
     let server = SERVER.get_or_init(|| ReplicaSet::start(1)).await;
     let database = server.client().await.database(&unique("storm"));
-    crate::init(&database, OUTBOX, None).await.unwrap();
+    let store = MongoStore::new(&database, OUTBOX);
+    store.create().await.unwrap();
+    store.set_retention(DEFAULT_RETENTION).await.unwrap();
 
     let sim = Arc::new(Simulation {
         database,

@@ -5,13 +5,13 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use toa_outbox_core::{
+    error::Error, model::row::RowRef, operations::Operation, telemetry::command::CliCommand,
+};
 use tokio::time::Instant;
 
 use super::{BATCH_SIZE, Completer};
-use crate::{
-    error::Error, model::row::RowRef, operations::Operation,
-    relay::pipeline::completion::Completion, telemetry::command::CliCommand,
-};
+use crate::pipeline::completion::Completion;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 

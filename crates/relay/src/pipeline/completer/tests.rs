@@ -5,27 +5,29 @@ use futures::FutureExt;
 use mongodb::Collection;
 use test_support::{TIMEOUT, event, eventually, row, shared_mongo, unique, with};
 
+use toa_outbox_core::{
+    error::Error,
+    model::{row::RowId, transition::RegisteredRoute},
+    routing::{
+        component::Component,
+        label::Label,
+        routes::fixtures::routes,
+        selector::{Selector, build_routes},
+    },
+};
+use toa_outbox_mongodb::{MongoDatabase, MongoStore, rows::update::RowUpdate};
 use tokio::sync::oneshot;
 
 use super::*;
 use crate::{
-    Error, RowId,
-    model::transition::RegisteredRoute,
-    registry::Registry,
-    relay::pipeline::{
+    pipeline::{
         completion::{
             Chain, Written,
             tests::{awaited, completion, dead, failed},
         },
         in_flight::Source,
     },
-    routing::{
-        component::Component,
-        label::Label,
-        routes::tests::routes,
-        selector::{Selector, build_routes},
-    },
-    store::mongo::{MongoDatabase, MongoStore, rows::update::RowUpdate},
+    registry::Registry,
 };
 
 async fn outbox_with(row: Document) -> (Collection<Document>, MongoStore) {

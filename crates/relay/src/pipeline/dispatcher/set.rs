@@ -2,16 +2,15 @@
 
 use std::sync::{Arc, Mutex};
 
+use toa_outbox_core::util::lock::lock;
+
 use super::Dispatcher;
-use crate::{
-    relay::pipeline::{pump_timer::PollRange, stream_progress::StreamProgress, worker::Worker},
-    util::lock::lock,
-};
+use crate::pipeline::{pump_timer::PollRange, stream_progress::StreamProgress, worker::Worker};
 
 #[derive(Clone, Default)]
-pub(crate) struct Dispatchers {
+pub struct Dispatchers {
     inner: Arc<Mutex<Inner>>,
-    pub(crate) workers: Arc<[Arc<Worker>]>,
+    pub workers: Arc<[Arc<Worker>]>,
     /// Written by the change listener and read by every outbox's pump.
     pub(crate) progress: Arc<StreamProgress>,
 }
@@ -58,7 +57,7 @@ impl Dispatchers {
         inner.update_polling();
     }
 
-    pub(crate) fn list(&self) -> Vec<Arc<Dispatcher>> {
+    pub fn list(&self) -> Vec<Arc<Dispatcher>> {
         lock(&self.inner).dispatchers.clone()
     }
 

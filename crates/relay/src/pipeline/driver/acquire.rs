@@ -6,13 +6,13 @@
 
 use std::borrow::Borrow;
 
-use tokio::time::Instant;
-
-use super::{BatchSlot, Driver, Load, Partition, WHOLE_SINK};
-use crate::{
+use toa_outbox_core::{
     routing::message::Message,
     util::{clock::sleep_until_opt, lock::lock},
 };
+use tokio::time::Instant;
+
+use super::{BatchSlot, Driver, Load, Partition, WHOLE_SINK};
 
 /// Why no batch can be sent now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Calls [`Sink::send`](crate::Sink::send) with a timeout and panic isolation.
+//! Calls [`Sink::send`](toa_outbox_core::sink::Sink::send) with a timeout and panic isolation.
 
 use std::{
     future::pending,
@@ -8,18 +8,18 @@ use std::{
 };
 
 use futures::{FutureExt, future::BoxFuture};
-
-use super::breaker::MIN_BACKOFF;
-use crate::{
+use toa_outbox_core::{
     routing::message::Message,
     sink::{BatchError, DynSink, Outcome},
     util::text::plural,
 };
 
+use super::breaker::MIN_BACKOFF;
+
 /// Upper bound for a delay that a sink requests.
 const MAX_RETRY_AFTER: Duration = Duration::from_hours(24);
 
-/// What [`Sink::send`](crate::Sink::send) returns.
+/// What [`Sink::send`](toa_outbox_core::sink::Sink::send) returns.
 pub(super) type SendResult = Result<Vec<Outcome>, BatchError>;
 
 /// Sends a batch, and returns `None` if it times out. `Ok` has one outcome per message, and

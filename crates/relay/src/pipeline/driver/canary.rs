@@ -1,15 +1,15 @@
-//! Lets one message, the [canary](crate::relay::pipeline::canary), pass a pause.
+//! Lets one message, the [canary](crate::pipeline::canary), pass a pause.
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout};
-
-use super::{BatchSlot, Driver, Load};
-use crate::{
+use toa_outbox_core::{
     model::{failure::Reason, pause::CanaryId},
     routing::message::Message,
     util::lock::lock,
 };
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::{BatchSlot, Driver, Load};
 
 /// How long a canary waits for the sink to connect, and then for the rate limit.
 const MAX_WAIT: Duration = Duration::from_secs(5);

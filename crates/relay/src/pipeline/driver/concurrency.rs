@@ -13,9 +13,8 @@
 
 use std::time::Duration;
 
+use toa_outbox_core::sink::Limits;
 use tokio::time::Instant;
-
-use crate::sink::Limits;
 
 /// The limit before the first response. Above one, so that one hanging request blocks nothing.
 const INITIAL_LIMIT: usize = 4;
@@ -201,10 +200,8 @@ mod tests {
     fn retry_of_the_only_hanging_request_is_alone() {
         let now = Instant::now();
         let timeout = Duration::from_secs(30);
-        let limits = Limits {
-            concurrency: 32,
-            ..Limits::default()
-        };
+        let mut limits = Limits::default();
+        limits.concurrency = 32;
         let mut concurrency = Concurrency::new(&limits, timeout);
 
         let answered = concurrency.begin(now);

@@ -1,6 +1,8 @@
 //! Tracks which partitions and events of a sink have had a consumer. Performs no I/O.
 
-use crate::{registry::ConsumerHistory, routing::message::Message, sink::Outcome};
+use toa_outbox_core::{routing::message::Message, sink::Outcome};
+
+use crate::registry::ConsumerHistory;
 
 #[derive(Default)]
 pub(super) struct Consumers {
@@ -72,7 +74,7 @@ impl Consumers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sink::fixtures::message;
+    use toa_outbox_core::sink::fixtures::message;
 
     fn message_to(partition: &str) -> Message {
         let mut message = message("a", "{}");

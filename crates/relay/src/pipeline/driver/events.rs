@@ -13,10 +13,10 @@ use std::{
     time::Duration,
 };
 
+use toa_outbox_core::{model::failure::Reason, routing::message::Message, util::hash::hash_of};
 use tokio::time::Instant;
 
 use super::breaker::Breaker;
-use crate::{model::failure::Reason, routing::message::Message, util::hash::hash_of};
 
 /// How many distinct recent messages the failure rate covers, at least and at most.
 const MIN_SAMPLES: usize = 5;

@@ -9,9 +9,8 @@
 use std::time::Duration;
 
 use hashbrown::HashMap;
+use toa_outbox_core::{routing::message::Message, sink::Limits, util::hash::hash_of};
 use tokio::time::Instant;
-
-use crate::{routing::message::Message, sink::Limits, util::hash::hash_of};
 
 /// A flow is silent if none of its requests has ended for this long.
 const SILENCE: Duration = Duration::from_secs(1);

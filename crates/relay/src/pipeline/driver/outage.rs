@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use crate::{
+use toa_outbox_core::{
     model::{
         row::{Date, RowId},
         transition::history::{HistoryEntry, TimelineKind},

@@ -19,6 +19,13 @@
 //! - An unroutable message had no consumer. It is *kept* if it stays in the backlog.
 
 use std::{collections::HashMap, ops::Add, time::Duration};
+use toa_outbox_core::{
+    model::failure::Reason,
+    routing::message::Message,
+    sink::{BatchError, Limits, Outcome},
+    telemetry::metrics::PartitionLabel,
+    util::{hash::hash_of, variant::unknown_variant},
+};
 
 use tokio::time::Instant;
 
@@ -29,13 +36,6 @@ use super::{
     events::{EventId, Events},
     flows::{FlowId, Flows},
     suspects::{Cause, Suspects},
-};
-use crate::{
-    model::failure::Reason,
-    routing::message::Message,
-    sink::{BatchError, Limits, Outcome},
-    telemetry::metrics::PartitionLabel,
-    util::hash::hash_of,
 };
 
 /// How long a failure is reported as a health issue after its retry was due. It only expires if no
@@ -451,6 +451,7 @@ impl Partition {
                     self.concurrency.on_response(&ended.request, ended.at);
                 }
             }
+            Err(_) => unknown_variant(),
         }
         None
     }
@@ -537,6 +538,7 @@ impl Partition {
             Err(BatchError::Throttled {
                 reason,
                 retry_after,
+                ..
             }) => {
                 // `is_outage` can pause the sink for an operator's review. One request to slow down
                 // does not justify that, but a throttled probe does.
@@ -559,6 +561,7 @@ impl Partition {
             }
             // Bisection will show which messages fail.
             Err(BatchError::Failed(_)) => None,
+            Err(_) => unknown_variant(),
         }
     }
 
@@ -580,6 +583,7 @@ impl Partition {
         // `informative` leaves out the messages of a key that follow a failed one.
         for (index, (message, outcome)) in informative(batch, outcomes) {
             let is_kept = ended.kept.contains(&index);
+            #[deny(clippy::wildcard_enum_match_arm)]
             match outcome {
                 Outcome::Delivered | Outcome::Unroutable => {
                     self.on_delivery(message, ended);
@@ -621,6 +625,7 @@ impl Partition {
                 // the breakers stay as they are. An ordered sink withholds the next messages.
                 Outcome::Reject(_) => follows_rejection = message.is_ordered,
                 Outcome::Pause { .. } => {}
+                _ => unknown_variant(),
             }
         }
 

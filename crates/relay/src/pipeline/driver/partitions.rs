@@ -6,10 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use hashbrown::HashMap;
-use tokio::time::Instant;
-
-use super::{WHOLE_SINK, call::SendResult, partition::Partition};
-use crate::{
+use toa_outbox_core::{
     model::{
         failure::Reason,
         sink::{HealthIssue, IssueScope},
@@ -19,6 +16,9 @@ use crate::{
     telemetry::metrics::{self, PartitionLabel},
     util::text::plural,
 };
+use tokio::time::Instant;
+
+use super::{WHOLE_SINK, call::SendResult, partition::Partition};
 
 /// From this many partitions, idle ones are evicted. One that returns starts with a closed breaker.
 const MAX_PARTITIONS: usize = 1024;
@@ -170,7 +170,7 @@ impl Partitions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sink::fixtures::message;
+    use toa_outbox_core::sink::fixtures::message;
 
     #[test]
     fn busy_and_failing_partitions_outlast_eviction() {

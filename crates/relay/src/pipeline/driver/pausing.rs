@@ -1,12 +1,13 @@
 //! Pauses and resumes a sink, as an operator, the sink or its outage policy asks.
 
-use super::Driver;
-use crate::{
+use toa_outbox_core::{
     model::pause::{Pause, PauseState},
     sink::Outcome,
     telemetry::metrics,
     util::lock::lock,
 };
+
+use super::Driver;
 
 impl Driver {
     /// Returns a pause that was requested locally but is not yet stored in the registry.
@@ -52,6 +53,7 @@ impl Driver {
                 reason,
                 circuit,
                 retry_after,
+                ..
             } = outcome
             {
                 self.pause(Pause::new(

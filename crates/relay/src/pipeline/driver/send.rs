@@ -4,6 +4,16 @@
 //! own circuit breakers, concurrency limit and batch size.
 
 use std::time::Duration;
+use toa_outbox_core::{
+    model::{
+        failure::{Reason, Streak},
+        row::Date,
+    },
+    routing::message::Message,
+    sink::{BatchError, Outcome},
+    telemetry::{log::LogThrottle, metrics},
+    util::{clock::format_duration, lock::lock, variant::unknown_variant},
+};
 
 use tokio::{sync::watch, time::Instant};
 
@@ -12,16 +22,6 @@ use super::{
     call::{SendResult, call},
     partition::{Ended, Partition, Ticket},
     suspects::Cause,
-};
-use crate::{
-    model::{
-        failure::{Reason, Streak},
-        row::Date,
-    },
-    routing::message::Message,
-    sink::{BatchError, Outcome},
-    telemetry::{log::LogThrottle, metrics},
-    util::{clock::format_duration, lock::lock},
 };
 
 /// Why a message has no outcome after its batch was [aborted](BatchResult::Aborted).
@@ -63,7 +63,7 @@ impl BatchSlot<'_> {
         self.ticket.request.sent_at = Instant::now();
         self.annotate(batch);
 
-        #[cfg(all(feature = "cli", feature = "opentelemetry"))]
+        #[cfg(feature = "opentelemetry")]
         let spans = super::spans::Spans::start(driver.name(), batch);
         let result = tokio::select! {
             biased;
@@ -72,7 +72,7 @@ impl BatchSlot<'_> {
         };
 
         let result = self.record(batch, result);
-        #[cfg(all(feature = "cli", feature = "opentelemetry"))]
+        #[cfg(feature = "opentelemetry")]
         spans.end(&result);
         let outcomes = result.as_deref().unwrap_or_default();
         driver.stats.record_batch(&driver.name, batch, outcomes);
@@ -103,6 +103,7 @@ impl BatchSlot<'_> {
             Err(BatchError::Throttled {
                 reason,
                 retry_after,
+                ..
             }) => {
                 // A refused message may have reached some of its consumers, so it is not the next
                 // probe. While the whole sink waits, its rows need no update.
@@ -111,6 +112,7 @@ impl BatchSlot<'_> {
             }
             Err(BatchError::Overloaded(reason)) if len == 1 => BatchResult::Overloaded(reason),
             Err(BatchError::Failed(_) | BatchError::Overloaded(_)) => BatchResult::Bisect,
+            Err(_) => unknown_variant(),
         }
     }
 

@@ -2,25 +2,45 @@
 //!
 //! [messaging conventions]: https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/
 
+use std::{collections::HashMap, sync::OnceLock};
+use toa_outbox_core::{
+    model::failure::without_excerpt,
+    routing::message::Message,
+    sink::{BatchError, Outcome},
+    telemetry::trace::writer_context,
+    util::variant::unknown_variant,
+};
+
 use opentelemetry::{
     KeyValue,
     trace::{Link, Span as _, SpanKind, Status, TraceContextExt, Tracer},
 };
-use opentelemetry_sdk::trace::Span;
+use opentelemetry_sdk::trace::{SdkTracer, Span};
 
 use super::call::SendResult;
-use crate::{
-    routing::message::Message,
-    sink::{BatchError, Outcome, http::without_excerpt},
-    telemetry::trace::{export::DeliveryTracer, writer_context},
-};
+
+static TRACER: OnceLock<DeliveryTracer> = OnceLock::new();
+
+/// Bypasses `tracing`, so that spans do not depend on the log level.
+pub struct DeliveryTracer {
+    pub tracer: SdkTracer,
+    /// The kind of each sink, by its name.
+    pub kinds: HashMap<String, &'static str>,
+}
+
+impl DeliveryTracer {
+    /// Traces the deliveries of this process from now on. Only the first call has an effect.
+    pub fn install(self) {
+        TRACER.get_or_init(|| self);
+    }
+}
 
 /// The sampled spans of a batch, with the indexes of their messages. Dropping it aborts them.
 pub(super) struct Spans(Vec<(usize, Span)>);
 
 impl Spans {
     pub(super) fn start(sink: &str, batch: &[Message]) -> Self {
-        let Some(tracer) = DeliveryTracer::get() else {
+        let Some(tracer) = TRACER.get() else {
             return Self(Vec::new());
         };
 
@@ -40,6 +60,7 @@ impl Spans {
                 Err(BatchError::Throttled { reason, .. }) => ("throttled", Some(reason)),
                 Err(BatchError::Overloaded(reason)) => ("overloaded", Some(reason)),
                 Err(BatchError::Failed(reason)) => ("failed", Some(reason)),
+                Err(_) => unknown_variant(),
             };
             end(span, outcome, reason.map(|reason| &**reason));
         }
@@ -56,11 +77,7 @@ impl Drop for Spans {
 }
 
 /// Starts the span of one message, as a child of the span in which its row was written.
-fn start(
-    DeliveryTracer { tracer, kinds, .. }: &DeliveryTracer,
-    sink: &str,
-    message: &Message,
-) -> Span {
+fn start(DeliveryTracer { tracer, kinds }: &DeliveryTracer, sink: &str, message: &Message) -> Span {
     // The writer's trace context is in the headers. The conventions ask for a link to it, so it is
     // both the parent and a link.
     let parent = writer_context([message.row.event.headers(), message.headers()]);
@@ -115,6 +132,7 @@ fn end(mut span: Span, outcome: &'static str, error: Option<&str>) {
 }
 
 fn name(outcome: &Outcome) -> &'static str {
+    #[deny(clippy::wildcard_enum_match_arm)]
     match outcome {
         Outcome::Delivered => "delivered",
         Outcome::Unroutable => "unroutable",
@@ -122,5 +140,6 @@ fn name(outcome: &Outcome) -> &'static str {
         Outcome::Reject(_) => "rejected",
         Outcome::Throttled { .. } => "throttled",
         Outcome::Pause { .. } => "paused",
+        _ => unknown_variant(),
     }
 }

@@ -2,11 +2,13 @@
 //!
 //! A *partition* is a part of the sink, such as an exchange.
 
-use super::{Driver, State};
-use crate::{
-    model::sink::Order, registry::ConsumerHistory, routing::message::Message, sink::Outcome,
-    telemetry::command::CliCommand, util::lock::lock,
+use toa_outbox_core::{
+    model::sink::Order, routing::message::Message, sink::Outcome, telemetry::command::CliCommand,
+    util::lock::lock,
 };
+
+use super::{Driver, State};
+use crate::registry::ConsumerHistory;
 
 /// What becomes of the unroutable messages of a partition.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,7 +42,6 @@ impl Driver {
         lock(&self.state).consumers.is_forgotten(partition)
     }
 
-    #[cfg(feature = "mongodb")]
     pub(crate) fn has_had_consumer(&self, partition: &str) -> bool {
         lock(&self.state).consumers.has_had_consumer(partition)
     }

@@ -1,7 +1,7 @@
 use futures::FutureExt;
+use toa_outbox_core::model::{event::Change, row::RowId};
 
 use super::*;
-use crate::model::{event::Change, row::RowId};
 
 const FIRST: usize = 0;
 const SECOND: usize = 1;

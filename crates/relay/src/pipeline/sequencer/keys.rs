@@ -30,15 +30,13 @@ use std::{
 };
 
 use hashbrown::HashMap;
+use toa_outbox_core::model::{
+    failure::Reason,
+    row::{RowRef, Sequence},
+};
 use tokio::time::Instant;
 
-use crate::{
-    model::{
-        failure::Reason,
-        row::{RowRef, Sequence},
-    },
-    relay::pipeline::{completion::Chain, limit::WAIT_REFILL},
-};
+use crate::pipeline::{completion::Chain, limit::WAIT_REFILL};
 
 /// The number of active keys and rows to park at which offers are refused. As many idle keys are
 /// remembered, and as many polled rows.

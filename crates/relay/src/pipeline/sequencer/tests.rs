@@ -4,10 +4,10 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
+use toa_outbox_core::model::row::{RowId, RowRef, Sequence};
 use tokio::time::{Instant, advance};
 
 use super::keys::{Found, Keys, Loaded, MAX_PASSES, Offer, SHARE_ROWS, Setback};
-use crate::model::row::{RowId, RowRef, Sequence};
 
 const KEYS: usize = 4;
 const SEEDS: u64 = 1000;

@@ -6,34 +6,35 @@
 
 use std::sync::{Arc, atomic::AtomicUsize};
 
-use tokio::sync::{mpsc, oneshot};
-
-use super::{Worker, unrecorded::UnrecordedFailures};
-use crate::{
+use toa_outbox_core::{
     error::BoxError,
     model::{
         retry::{RetryDecision, RetryPolicy},
         row::{Date, Row, RowId, now_millis},
-    },
-    relay::pipeline::{
-        completion::{Ack, Completion, Written},
-        driver::Unrouted,
-        in_flight::Attempts,
-        sendable::Sendable,
-        sequencer::Sequencer,
+        transition::{Attempt, DeliveryUpdate},
     },
     routing::{
         message::Message,
         routes::{Rendering, RouteSet, Routes},
     },
     sink::Outcome,
-    store::{Attempt, DeliveryUpdate, sanitize_error, sanitize_reason},
+    store::{sanitize_error, sanitize_reason},
     telemetry::{
         command::CliCommand,
         log::Escaped,
         metrics::{FailureKind, SinkMetrics},
     },
-    util::{clock::LeaseDeadline, lock::lock},
+    util::{clock::LeaseDeadline, lock::lock, variant::unknown_variant},
+};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{Worker, unrecorded::UnrecordedFailures};
+use crate::pipeline::{
+    completion::{Ack, Completion, Written},
+    driver::Unrouted,
+    in_flight::Attempts,
+    sendable::Sendable,
+    sequencer::Sequencer,
 };
 
 /// A sink's worker, together with its routes, metrics and completer for one outbox.
@@ -226,6 +227,7 @@ impl SinkHandle {
         let sink = &*worker.name;
         let row = Escaped(row);
 
+        #[deny(clippy::wildcard_enum_match_arm)]
         match outcome {
             Outcome::Delivered | Outcome::Unroutable => {}
             // Debug level, because the driver logs outages and pauses.
@@ -241,6 +243,7 @@ impl SinkHandle {
                     );
                 });
             }
+            _ => unknown_variant(),
         }
 
         let waits =
@@ -294,6 +297,7 @@ impl SinkHandle {
             metrics.retried.increment(1);
         }
 
+        #[deny(clippy::wildcard_enum_match_arm)]
         match outcome {
             Outcome::Unroutable => metrics.unroutable.increment(1),
             Outcome::Delivered => {
@@ -313,6 +317,7 @@ impl SinkHandle {
             Outcome::Throttled { .. } | Outcome::Pause { .. } => {
                 metrics.record_failed(route, name, FailureKind::Interrupted);
             }
+            _ => unknown_variant(),
         }
     }
 }
@@ -331,6 +336,7 @@ fn to_update(
     attempt: Attempt,
     policy: &RetryPolicy,
 ) -> Option<DeliveryUpdate> {
+    #[deny(clippy::wildcard_enum_match_arm)]
     let (reason, decision) = match outcome {
         Outcome::Delivered => return Some(DeliveryUpdate::Delivered),
         Outcome::Unroutable => {
@@ -343,6 +349,7 @@ fn to_update(
         Outcome::Throttled {
             reason,
             retry_after,
+            ..
         } => {
             return retry_after.map(|delay| DeliveryUpdate::Postponed {
                 attempt,
@@ -353,6 +360,7 @@ fn to_update(
         }
         Outcome::Retry(reason) => (reason, policy.after_failure(attempt.attempts + 1)),
         Outcome::Reject(reason) => (reason, policy.after_rejection(attempt.attempts + 1)),
+        _ => unknown_variant(),
     };
 
     let error = sanitize_reason(reason);

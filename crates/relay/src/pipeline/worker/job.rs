@@ -15,17 +15,17 @@ use std::{
 };
 
 use slab::Slab;
-
-use super::handle::{RenderedRow, SinkHandle};
-use crate::{
-    relay::pipeline::{
-        completion::{Ack, Completion},
-        limit::{Admission, Permit, Usage},
-        sendable::Sendable,
-    },
+use toa_outbox_core::{
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
     telemetry::metrics::InFlightGuard,
+};
+
+use super::handle::{RenderedRow, SinkHandle};
+use crate::pipeline::{
+    completion::{Ack, Completion},
+    limit::{Admission, Permit, Usage},
+    sendable::Sendable,
 };
 
 /// Rows of one outbox for one sink.

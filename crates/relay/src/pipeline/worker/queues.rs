@@ -20,17 +20,15 @@ use std::{
 };
 
 use hashbrown::HashMap;
+use toa_outbox_core::{
+    model::failure::Reason, routing::message::Message, sink::Outcome,
+    util::clock::LEASE_CHECK_INTERVAL,
+};
 use tokio::time::Instant;
 
 use super::job::{Jobs, Reply, Run};
-use crate::{
-    model::failure::Reason,
-    relay::pipeline::driver::{
-        BatchResult, BatchSlot, Blocked, Driver, Group, LEASE_EXPIRED, Load, MIN_BACKOFF,
-    },
-    routing::message::Message,
-    sink::Outcome,
-    util::clock::LEASE_CHECK_INTERVAL,
+use crate::pipeline::driver::{
+    BatchResult, BatchSlot, Blocked, Driver, Group, LEASE_EXPIRED, Load, MIN_BACKOFF,
 };
 
 /// How long messages wait for a busy partition, while they hold permits that the others need.

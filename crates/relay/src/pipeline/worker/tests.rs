@@ -13,15 +13,15 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, time::sleep};
-
-use crate::{
+use toa_outbox_core::{
     model::{rate_limit::RateLimit, retry::RetryPolicy, sink::IssueScope},
     sink::{
         BatchError, Outcome,
         options::{AfterOutage, SinkOptions},
     },
 };
+use tokio::{sync::watch, time::sleep};
+
 use simulation::{Call, DAY, REREAD_PAUSE, Response, Setup, Simulation};
 
 /// The default duration of a call.
@@ -81,11 +81,7 @@ fn throttle(call: &Call, retry_after: Option<Duration>) -> Response {
 
 /// Asks the whole partition to wait.
 fn slow_down(retry_after: Option<Duration>) -> Response {
-    let reason = "busy".into();
-    let error = BatchError::Throttled {
-        reason,
-        retry_after,
-    };
+    let error = BatchError::throttled("busy", retry_after);
     (LATENCY, Err(error))
 }
 
@@ -606,10 +602,8 @@ async fn requested_pause_lasts_until_stored_and_resumed() {
 }
 
 fn pause(call: &Call) -> Response {
-    respond(call, |_| Outcome::Pause {
-        reason: "410".into(),
-        circuit: Some("gone".into()),
-        retry_after: Some(Duration::MAX),
+    respond(call, |_| {
+        Outcome::pause("410", Some("gone".into()), Some(Duration::MAX))
     })
 }
 

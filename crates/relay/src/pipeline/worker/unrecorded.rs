@@ -5,12 +5,15 @@
 
 use std::{collections::BTreeMap, sync::Mutex};
 
-use crate::{
+use toa_outbox_core::{
     model::{
         row::{Date, RowId},
-        transition::history::{HistoryEntry, TimelineKind},
+        transition::{
+            Attempt, DeliveryUpdate,
+            history::{HistoryEntry, TimelineKind},
+        },
     },
-    store::{Attempt, DeliveryUpdate, sanitize_error},
+    store::sanitize_error,
     util::lock::lock,
 };
 

@@ -14,13 +14,13 @@
 use std::time::Duration;
 
 use bson::{DateTime, Document, doc};
-use uuid::Uuid;
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::pause::{CanaryId, CanaryMessage, CanaryState},
-    registry::{Registry, edit::set_optional, get_datetime, pause_id},
 };
+use uuid::Uuid;
+
+use crate::registry::{Registry, edit::set_optional, get_datetime, pause_id};
 
 /// How long a request outlives a command that is killed.
 const REQUEST_TTL: Duration = Duration::from_secs(10);

@@ -4,8 +4,7 @@
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::Deserialize;
-
-use crate::model::canonical::digest;
+use toa_outbox_core::model::canonical::digest;
 
 /// With 20,000 names, it mistakes about one other name in 350 for one of them.
 const BYTES: usize = 32 << 10;

@@ -1,9 +1,10 @@
 //! The record that an ordered sink had to fall back to id order.
 
 use bson::{Document, doc};
+use toa_outbox_core::{model::row::Date, store::sanitize_error};
 
 use super::REPORT_PERIOD;
-use crate::{model::row::Date, registry::get_date, store::sanitize_error};
+use crate::registry::get_date;
 
 #[derive(Clone, Debug)]
 pub(crate) struct OrderLoss {

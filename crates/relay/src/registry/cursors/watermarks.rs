@@ -17,18 +17,18 @@ use std::{sync::Arc, time::Duration};
 use bson::{Document, Timestamp, doc};
 use futures::{StreamExt, future::ready, stream};
 use serde::Deserialize;
-use tokio::{sync::Mutex, time::Instant};
-
-use super::Start;
-use crate::{
+use toa_outbox_core::{
     error::Result,
-    registry::Registry,
     store::{
         DatabaseRef, StoreOptions,
         documents::{Key, NO_DEADLINE},
         feed::ordered::CommitLog,
     },
 };
+use tokio::{sync::Mutex, time::Instant};
+
+use super::Start;
+use crate::registry::Registry;
 
 const SAVE_OPERATION: &str = "saving the watermark of an ordered sink";
 
@@ -126,7 +126,7 @@ impl Watermarks {
 
 impl Registry {
     /// Deletes the watermark of a removed sink, if it has one.
-    pub(crate) async fn delete_watermark(&self, sink: &str) -> Result<()> {
+    pub async fn delete_watermark(&self, sink: &str) -> Result<()> {
         let operation = "removing the watermark of an ordered sink";
         self.delete(operation, &id(sink)).await
     }

@@ -1,8 +1,8 @@
 use bson::{DateTime, Document, doc};
 use test_support::with;
+use toa_outbox_core::routing::component::Component;
 
 use super::*;
-use crate::routing::component::Component;
 
 const POTS: &str = "tea_pots_outbox";
 const CUPS: &str = "tea_cups_outbox";

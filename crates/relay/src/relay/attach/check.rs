@@ -1,19 +1,20 @@
 //! The conditions under which a relay starts. Testing them changes nothing.
 //!
-//! There is one function per scope: [`Database::check_relay`](crate::store::Database::check_relay),
+//! There is one function per scope: [`Database::check_relay`](toa_outbox_core::store::Database::check_relay),
 //! [`orders`], [`route_limit`], [`streams`], [`routes`] and [`outbox`]. A starting relay stops at
 //! their first failure, and a [`DryRun`] lists them all, so a new check belongs in one of them.
 
-use super::registration;
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
     model::issue::IssueKind,
-    registry::{RegistrationRequest, RegistrySnapshot},
     routing::{component::Component, routes::Routes, selector::Selector},
     settings::Settings,
     sink::options::SinkOptions,
     store::{DatabaseRef, RelayRole, StoreRef, feed::OutboxSet},
 };
+
+use super::registration;
+use crate::registry::{RegistrationRequest, RegistrySnapshot};
 
 /// Fails with the first of `failures`.
 pub(super) fn require(failures: Vec<(IssueKind, Error)>) -> Result<()> {
@@ -127,28 +128,28 @@ fn no_stream(database: &DatabaseRef, sink: &str, refusal: &Error) -> Error {
 }
 
 /// A sidecar that is checked instead of started.
-pub(crate) struct DryRun<'a> {
-    pub(crate) database: &'a DatabaseRef,
-    pub(crate) settings: &'a Settings,
-    pub(crate) snapshot: &'a RegistrySnapshot,
-    pub(crate) role: RelayRole,
+pub struct DryRun<'a> {
+    pub database: &'a DatabaseRef,
+    pub settings: &'a Settings,
+    pub snapshot: &'a RegistrySnapshot,
+    pub role: RelayRole,
     /// Whether the settings are those of a service, which needs less of the database.
-    pub(crate) is_service: bool,
-    pub(crate) sinks: Vec<(&'a str, &'a SinkOptions, &'a Selector)>,
-    pub(crate) outboxes: Vec<CheckedOutbox<'a>>,
+    pub is_service: bool,
+    pub sinks: Vec<(&'a str, &'a SinkOptions, &'a Selector)>,
+    pub outboxes: Vec<CheckedOutbox<'a>>,
 }
 
-pub(crate) struct CheckedOutbox<'a> {
-    pub(crate) component: &'a Component,
-    pub(crate) store: &'a StoreRef,
-    pub(crate) routes: &'a Routes,
+pub struct CheckedOutbox<'a> {
+    pub component: &'a Component,
+    pub store: &'a StoreRef,
+    pub routes: &'a Routes,
     /// A sink with commit or audit order, which may be that of another instance.
-    pub(crate) ordered_sink: Option<String>,
+    pub ordered_sink: Option<String>,
 }
 
 impl DryRun<'_> {
     /// Returns every failure, each with the name of its outbox if it concerns only one.
-    pub(crate) async fn failures(&self) -> Vec<(Option<String>, IssueKind, Error)> {
+    pub async fn failures(&self) -> Vec<(Option<String>, IssueKind, Error)> {
         // A service embeds its relay, and needs less of the database than a sidecar does.
         let role = if self.is_service {
             RelayRole::Embedded

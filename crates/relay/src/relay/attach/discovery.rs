@@ -11,36 +11,36 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::sink::IssueScope,
+    routing::{component::Component, routes::Routes, selector::Selector},
+    store::{StoreRef, open_store},
+    util::lock::lock,
+};
 
 use super::{
     Attacher, PlannedOutbox, check,
     registration::{self, Activation, starting_now},
 };
-use crate::{
-    error::{Error, Result},
-    model::sink::IssueScope,
-    registry::{
-        Author, RegistrationRequest, RegistrySnapshot,
-        cursors::Watermarks,
-        discovery::{Exclusion, discover},
-    },
-    routing::{component::Component, routes::Routes, selector::Selector},
-    store::{StoreRef, open_store},
-    util::lock::lock,
+use crate::registry::{
+    Author, RegistrationRequest, RegistrySnapshot,
+    cursors::Watermarks,
+    discovery::{Exclusion, discover},
 };
 
 /// The number of outboxes prepared concurrently.
 const CONCURRENCY: usize = 16;
 
 /// Why an outbox is not attached.
-pub(crate) struct AttachFailure {
+pub struct AttachFailure {
     /// Where the stored health reports list it, or `None` if `status` finds it by itself.
-    pub(crate) scope: Option<IssueScope>,
-    pub(crate) cause: String,
+    pub scope: Option<IssueScope>,
+    pub cause: String,
 }
 
 impl AttachFailure {
-    pub(crate) fn new(component: &Component, cause: impl Display) -> Self {
+    pub fn new(component: &Component, cause: impl Display) -> Self {
         let name = component.id();
         Self {
             cause: format!("cannot attach {name}: {cause}; run `toa-outbox check` for details"),
@@ -60,7 +60,7 @@ impl From<Error> for AttachFailure {
 
 /// The outboxes of one round of discovery.
 #[derive(Default)]
-pub(crate) struct Found {
+pub struct Found {
     /// Those that this relay may attach.
     components: Vec<Component>,
     /// Those that are unreadable, or were renamed with a backlog.
@@ -109,7 +109,7 @@ impl Found {
 
 /// What earlier rounds have found.
 #[derive(Default)]
-pub(crate) struct Discovery {
+pub struct Discovery {
     prepared: Mutex<HashSet<String>>,
     /// The outboxes that no local sink matches, each with its name. A new name may make it match.
     unmatched: Mutex<HashMap<String, String>>,
@@ -124,7 +124,7 @@ impl Discovery {
     /// that a sink subscribes to. Safe to repeat.
     ///
     /// Returns the times from which every writer knows of the sinks, and the present outboxes.
-    pub(crate) async fn register(
+    pub async fn register(
         &self,
         attacher: &mut Attacher,
         selector: impl Fn(&str) -> Selector,
@@ -176,7 +176,7 @@ impl Discovery {
 
     /// Lists the outboxes that earlier rounds have not handled, as candidates to attach or as
     /// failures. Logs each skipped one once.
-    pub(crate) async fn find(&self, attacher: &Attacher) -> Result<Found> {
+    pub async fn find(&self, attacher: &Attacher) -> Result<Found> {
         let database = attacher.database();
         let snapshot = attacher.cache.snapshot();
 
@@ -236,7 +236,7 @@ impl Discovery {
 
     /// Prepares the `found` outboxes concurrently, and returns the prepared ones and the failures.
     /// The caller must attach the former, because later rounds do not find them again.
-    pub(crate) async fn prepare(
+    pub async fn prepare(
         &self,
         attacher: &Attacher,
         found: Found,
@@ -310,7 +310,7 @@ impl Discovery {
 
 impl Attacher {
     /// Call this after each round of discovery has attached its outboxes.
-    pub(crate) async fn advance_watermarks(&self) -> Result<()> {
+    pub async fn advance_watermarks(&self) -> Result<()> {
         match &self.watermarks {
             Some(watermarks) => watermarks.advance().await,
             None => Ok(()),

@@ -10,22 +10,24 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
-use tokio::time::{Instant, sleep_until, timeout};
-
-use crate::{
+use toa_outbox_core::{
     error::Result,
     lease::group::codec::create_empty,
     model::{route::RouteId, row::Date},
-    registry::{
-        RegistrationId, RegistrationRequest, RegistrySnapshot,
-        cache::{RegistryCache, refresh_interval},
-    },
-    relay::upkeep::cleanup::route_backlog,
     routing::routes::Routes,
     settings::Settings,
     sink::options::SinkOptions,
     store::{DatabaseRef, StoreRef},
     util::clock::format_duration,
+};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::{
+    registry::{
+        RegistrationId, RegistrationRequest, RegistrySnapshot,
+        cache::{RegistryCache, refresh_interval},
+    },
+    upkeep::cleanup::route_backlog,
 };
 
 /// The number of concurrent registrations.
@@ -96,7 +98,7 @@ pub(super) fn starting_now(
 
 /// The times at which this instance's sinks become active.
 #[derive(Clone, Default)]
-pub(crate) struct Activation(Vec<(Instant, String, Date)>);
+pub struct Activation(Vec<(Instant, String, Date)>);
 
 impl Activation {
     fn new(requests: &[RegistrationRequest], snapshot: &RegistrySnapshot) -> Self {
@@ -118,7 +120,7 @@ impl Activation {
     }
 
     /// Waits until every instance writes and keeps rows for the sinks.
-    pub(crate) async fn wait(&self) {
+    pub async fn wait(&self) {
         for (deadline, sink, since) in &self.0 {
             let wait = deadline
                 .duration_since(Instant::now())
@@ -146,8 +148,8 @@ impl Activation {
 ///
 /// # Errors
 ///
-/// [`Error::Setting`](crate::Error::Setting) if a sink is registered with a conflicting order, and
-/// [`Error::Store`](crate::Error::Store) if the registry or such an outbox cannot be written.
+/// [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a sink is registered with a conflicting order, and
+/// [`Error::Store`](toa_outbox_core::error::Error::Store) if the registry or such an outbox cannot be written.
 pub(super) async fn register(
     cache: &RegistryCache,
     requests: &[RegistrationRequest],

@@ -5,8 +5,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use super::Candidate;
-use crate::{
+use toa_outbox_core::{
     error::Result,
     lease::Lanes,
     model::{
@@ -14,13 +13,15 @@ use crate::{
         sink::Order,
         transition::{PARKED, PendingDelivery},
     },
-    relay::pipeline::{
-        dispatcher::Dispatcher,
-        in_flight::Attempts,
-        sendable::Sendable,
-        worker::{RenderedRow, SinkHandle},
-    },
     store::{Fetched, ReadLimit, RemainingRoutes, RowClass, RowCursor},
+};
+
+use super::Candidate;
+use crate::pipeline::{
+    dispatcher::Dispatcher,
+    in_flight::Attempts,
+    sendable::Sendable,
+    worker::{RenderedRow, SinkHandle},
 };
 
 /// The rows per read of the outstanding deliveries, and per lookup of a key.

@@ -8,22 +8,22 @@
 use std::{collections::VecDeque, mem::take, time::Duration};
 
 use bson::Bson;
-use tokio::time::{Instant, sleep};
-
-use super::{Owner, StopReason, check_saved, item::Item};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{
         failure::Reason,
         row::{RowId, RowRef},
+        transition::{Attempt, DeliveryUpdate},
     },
-    registry::cursors::Cursor,
-    relay::pipeline::{completion::Completion, in_flight::OrderedGuard},
-    store::{
-        Attempt, DeliveryUpdate,
-        feed::ordered::{Phase, Unsent},
-    },
+    store::feed::ordered::{Phase, Unsent},
     util::backoff::retry_delays,
+};
+use tokio::time::{Instant, sleep};
+
+use super::{Owner, StopReason, check_saved, item::Item};
+use crate::{
+    pipeline::{completion::Completion, in_flight::OrderedGuard},
+    registry::cursors::Cursor,
 };
 
 /// How long a busy stream collects outcomes before it records them.

@@ -19,6 +19,20 @@ use std::{
     time::Duration,
 };
 
+use toa_outbox_core::{
+    error::Result,
+    model::{
+        failure::Reason,
+        pause::CanaryId,
+        row::{Date, RowRef, now_millis},
+        transition::Attempt,
+    },
+    routing::message::Message,
+    sink::Outcome,
+    store::feed::ordered::StoredRow,
+    telemetry::log::LogThrottle,
+    util::clock::sleep_until_opt,
+};
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
@@ -33,19 +47,8 @@ use super::{
     reader::MAX_ROW_BYTES,
 };
 use crate::{
-    error::Result,
-    model::{
-        failure::Reason,
-        pause::CanaryId,
-        row::{Date, RowRef, now_millis},
-    },
+    pipeline::driver::{BatchResult, BatchSlot},
     registry::cursors::Cursor,
-    relay::pipeline::driver::{BatchResult, BatchSlot},
-    routing::message::Message,
-    sink::Outcome,
-    store::{Attempt, feed::ordered::StoredRow},
-    telemetry::log::LogThrottle,
-    util::clock::sleep_until_opt,
 };
 
 /// How long after it was read a row is sent without checking that it is still wanted.

@@ -4,18 +4,22 @@
 //! have a result for each of its routes.
 
 use bson::Bson;
-use tokio::sync::OwnedSemaphorePermit;
-
-use crate::{
-    model::{failure::Reason, row::RowRef},
-    relay::pipeline::{
-        completion::{Completion, EventKey},
-        in_flight::Attempts,
-        worker::SinkHandle,
+use toa_outbox_core::{
+    model::{
+        failure::Reason,
+        row::RowRef,
+        transition::{Attempt, DeliveryUpdate},
     },
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
-    store::{Attempt, DeliveryUpdate, feed::ordered::Phase, sanitize_reason},
+    store::{feed::ordered::Phase, sanitize_reason},
+};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::pipeline::{
+    completion::{Completion, EventKey},
+    in_flight::Attempts,
+    worker::SinkHandle,
 };
 
 pub(super) struct Item {

@@ -19,7 +19,7 @@
 
 use std::time::Duration;
 
-use crate::{
+use toa_outbox_core::{
     model::retry::{RetryDecision, RetryPolicy},
     sink::Outcome,
 };

@@ -8,6 +8,17 @@
 use std::sync::Arc;
 
 use bson::Bson;
+use toa_outbox_core::{
+    error::Result,
+    model::{failure::Reason, transition::Attempt},
+    sink::Outcome,
+    store::{
+        Fetched,
+        feed::ordered::{FeedOptions, Phase, token_position},
+        fetched_ref, is_toa_managed,
+    },
+    util::clock::LeaseDeadline,
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     task::yield_now,
@@ -16,17 +27,8 @@ use tokio::{
 
 use super::{CommitOrderDelivery, StopReason, item::Item};
 use crate::{
-    error::Result,
-    model::failure::Reason,
+    pipeline::{completion::EventKey, in_flight::Attempts, worker::RENDER_SLICE},
     registry::cursors::Cursor,
-    relay::pipeline::{completion::EventKey, in_flight::Attempts, worker::RENDER_SLICE},
-    sink::Outcome,
-    store::{
-        Attempt, Fetched,
-        feed::ordered::{FeedOptions, Phase, token_position},
-        fetched_ref, is_toa_managed,
-    },
-    util::clock::LeaseDeadline,
 };
 
 /// The total size of the rows that a stream holds.

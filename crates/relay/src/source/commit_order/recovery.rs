@@ -1,14 +1,11 @@
 //! Recovery after the change stream's history was lost, because the oplog rolled over or the
 //! collection was dropped. Outstanding rows can then be delivered only in id order.
 
+use toa_outbox_core::{error::Result, util::clock::LEASE_CHECK_INTERVAL};
 use tokio::time::sleep;
 
 use super::{Owner, StopReason};
-use crate::{
-    error::Result,
-    registry::cursors::{Cursor, Recovery},
-    util::clock::LEASE_CHECK_INTERVAL,
-};
+use crate::registry::cursors::{Cursor, Recovery};
 
 impl Owner<'_> {
     /// Resets the cursor to deliver the backlog in id order, then stream from now. If

@@ -5,16 +5,17 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use crate::{
+use toa_outbox_core::{
     error::Result,
     lease::Lease,
     model::{failure::Reason, row::Sequence},
-    relay::pipeline::{
-        dispatcher::Dispatcher,
-        sendable::Sendable,
-        sequencer::{self, keys::Found},
-    },
     store::{Fetched, row_problem},
+};
+
+use crate::pipeline::{
+    dispatcher::Dispatcher,
+    sendable::Sendable,
+    sequencer::{self, keys::Found},
 };
 
 pub(super) struct Lookup {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::sink::fixtures::message;
+use toa_outbox_core::sink::fixtures::message;
 
 fn response(status: u16, body: &str) -> Response {
     Response {

@@ -7,7 +7,7 @@
 //!
 //! A *run* is a sequence of messages with the same key that must not overtake each other. A round
 //! has only the first remaining record of each run, unless it goes through the
-//! [gapless producer](crate::sink::kafka::producer). That is a second producer, which fails for
+//! [gapless producer](crate::kafka::producer). That is a second producer, which fails for
 //! good when a record is refused, so that no later record can overtake it.
 //!
 //! A record is *purged* if its producer gave it up without an answer from the broker, and
@@ -18,19 +18,17 @@
 use std::{collections::HashSet, time::Duration};
 
 use rdkafka::error::RDKafkaErrorCode as Code;
-
-use crate::{
+use toa_outbox_core::{
     routing::message::Message,
-    sink::{
-        BatchError, Outcome,
-        kafka::{
-            record::Record,
-            report::{Report, is_purged, is_refusal, rejection},
-            round::RoundLimits,
-            settings::KafkaConfig,
-            stalls::{Cause, Placement},
-        },
-    },
+    sink::{BatchError, Outcome},
+};
+
+use crate::kafka::{
+    record::Record,
+    report::{Report, is_purged, is_refusal, rejection},
+    round::RoundLimits,
+    settings::KafkaConfig,
+    stalls::{Cause, Placement},
 };
 
 /// The most bytes in flight under a quota. The broker would leave more unread until they time out.

@@ -1,6 +1,8 @@
 use std::{fs, time::Duration};
 
-use crate::{Kafka, KafkaBuilder, SaslMechanism, Template};
+use toa_outbox_core::routing::template::Template;
+
+use crate::kafka::{Kafka, KafkaBuilder, SaslMechanism};
 
 fn builder() -> KafkaBuilder {
     Kafka::builder(["127.0.0.1:1"])

@@ -1,9 +1,7 @@
 //! The parameters of a MySQL URL.
 
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
-
-use super::{TlsFiles, parse_options};
-use crate::{
+use toa_outbox_core::{
     error::DECRYPT_KEY,
     settings::query::{
         BOOLEAN, Query,
@@ -11,6 +9,8 @@ use crate::{
         Rules,
     },
 };
+
+use super::{TlsFiles, parse_options};
 
 /// For `VERIFY_CA`, see the parent module.
 const MODES: &[&str] = &[

@@ -3,9 +3,7 @@
 use std::env;
 
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
-
-use super::{TlsFiles, parse_options};
-use crate::{
+use toa_outbox_core::{
     error::DECRYPT_KEY,
     settings::query::{
         Query,
@@ -13,6 +11,8 @@ use crate::{
         Rules,
     },
 };
+
+use super::{TlsFiles, parse_options};
 
 /// `allow` would make sqlx never try TLS. For `verify-ca`, see the parent module.
 const MODES: &[&str] = &[

@@ -1,13 +1,13 @@
 //! The parameters of a SQLite URL.
 
 use sqlx::sqlite::SqliteConnectOptions;
-
-use super::parse_options;
-use crate::settings::query::{
+use toa_outbox_core::settings::query::{
     BOOLEAN, Query,
     Rule::{Apply, Ignore},
     Rules,
 };
+
+use super::parse_options;
 
 const RULES: &Rules = &[
     ("mode", Apply(&["ro", "rw", "rwc"])),

@@ -3,18 +3,17 @@
 //! The trigger copies each insert into an application's own outbox table, the *source*, to ours.
 //! The statements come from one SQL template per dialect, whose placeholders are filled in here.
 
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::canonical,
+    store::copy_trigger::{CopyTrigger, Identifier, SourceTable},
+};
+
 use super::{
     types::{check_not_before, postgres_types},
     values::{COLUMNS, Values, literal, postgres_fields},
 };
-use crate::{
-    error::{Error, Result},
-    model::canonical,
-    store::{
-        copy_trigger::{CopyTrigger, Identifier, SourceTable},
-        sql::{connection::driver::list, dialect::Dialect, names::META, schema::ddl::split},
-    },
-};
+use crate::{connection::driver::list, dialect::Dialect, names::META, schema::ddl::split};
 
 /// The `kind` of the record in `outbox_meta` that says that a source should have a trigger. Its
 /// `name` is the source, and its `body` the outbox.
@@ -27,11 +26,11 @@ const COPIED: &str = "source_copied";
 /// In bytes. Leaves room for the prefix and suffix of a trigger's name.
 const MAX_TABLE_LEN: usize = 40;
 
-pub(crate) struct Script<'a> {
-    pub(crate) dialect: Dialect,
+pub struct Script<'a> {
+    pub dialect: Dialect,
     /// The schema of the outbox, or `None` for that of the connection.
-    pub(crate) schema: Option<&'a str>,
-    pub(crate) source: &'a SourceTable,
+    pub schema: Option<&'a str>,
+    pub source: &'a SourceTable,
 }
 
 impl Script<'_> {
@@ -46,7 +45,7 @@ impl Script<'_> {
     /// - Create or replace the trigger, which inserts one outbox row for each new source row.
     /// - Copy the existing rows that match the condition, if that is still needed.
     /// - Write the records to `outbox_meta`.
-    pub(crate) fn install(&self, trigger: &CopyTrigger, outbox: &str) -> Result<Vec<String>> {
+    pub fn install(&self, trigger: &CopyTrigger, outbox: &str) -> Result<Vec<String>> {
         let dialect = self.dialect;
         // Fail if the column that schedules events cannot hold a time.
         check_not_before(trigger, dialect)?;
@@ -133,7 +132,7 @@ impl Script<'_> {
         )
     }
 
-    pub(crate) fn remove(&self) -> Result<Vec<String>> {
+    pub fn remove(&self) -> Result<Vec<String>> {
         let name = self.record_name();
         let is_record = format!("kind IN ('{SOURCE}', '{COPIED}') AND name = {name}");
         self.render("remove", &[("{is_record}", &is_record)])

@@ -3,15 +3,14 @@
 //! The *source* is the application's own outbox table, which a trigger copies to ours. Its
 //! consumers may be used to the messages that Debezium made of it, so we warn where ours differ.
 
-use super::values::literal;
-use crate::{
+use toa_outbox_core::{
     error::{Error, Result},
-    store::{
-        copy_trigger::{CopyTrigger, Identifier, PayloadFormat},
-        sql::{column_type::ColumnType, dialect::Dialect},
-    },
+    store::copy_trigger::{CopyTrigger, Identifier, PayloadFormat},
     telemetry::command::cli_option,
 };
+
+use super::values::literal;
+use crate::{column_type::ColumnType, dialect::Dialect};
 
 /// The type of a row of `pg_attribute`, with domains resolved. `OFFSET` makes each step a lookup.
 pub(super) const POSTGRES_TYPE: &str = "(WITH RECURSIVE chain(id, modifier) AS \

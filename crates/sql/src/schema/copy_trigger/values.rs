@@ -5,19 +5,18 @@
 //! connect, so they must accept a column of any type. They therefore copy values as text, which
 //! the relay converts when it reads the row.
 
-use crate::{
+use toa_outbox_core::{
     model::{event::MAX_NAME_LEN, row::MAX_KEY_LEN},
-    store::{
-        copy_trigger::{CopyTrigger, Identifier, PayloadFormat},
-        sql::{
-            column_type::{BINARY, ColumnType},
-            connection::driver::list,
-            dialect::Dialect,
-            schema::{
-                columns::{COPY_NOTES, MAYBE_JSON},
-                section::not_in_name,
-            },
-        },
+    store::copy_trigger::{CopyTrigger, Identifier, PayloadFormat},
+};
+
+use crate::{
+    column_type::{BINARY, ColumnType},
+    connection::driver::list,
+    dialect::Dialect,
+    schema::{
+        columns::{COPY_NOTES, MAYBE_JSON},
+        section::not_in_name,
     },
 };
 
@@ -150,7 +149,7 @@ impl Values<'_> {
         format!("nullif(least(greatest(ceil({due}), {now}), {MAX_TIME}), {now})")
     }
 
-    /// Replaces what [`event_name_error`](crate::model::event::event_name_error) would refuse.
+    /// Replaces what [`event_name_error`](toa_outbox_core::model::event::event_name_error) would refuse.
     fn name(&self) -> String {
         let Some(column) = &self.trigger.name else {
             return format!("'{DEFAULT_NAME}'");

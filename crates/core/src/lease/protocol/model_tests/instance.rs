@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use crate::util::clock::BootInstant;
-
 use super::{
     super::{Input, Output, Protocol, Response, Route, Routes, Timing},
     store::{Envelope, Mutation, mutate_request, mutate_response},
 };
-use crate::model::lane::LANES;
+use crate::{model::lane::LANES, util::clock::BootInstant};
 
 /// A lane bitmask per route.
 pub type Lanes = Vec<(Route, u128)>;

@@ -164,6 +164,6 @@ fn restore_without_surviving_member_is_unsafe() {
     );
     assert!(
         report.violation.is_some(),
-        "this case is now safe; update \"Not covered\" in src/lease/protocol.rs"
+        "this case is now safe; update \"Not covered\" in lease/protocol.rs"
     );
 }

@@ -17,7 +17,7 @@ const MESSAGE_FIELDS: [&str; 8] = [
 
 /// Returns the gist of `error`, with its JSON escapes decoded. Of a webhook's error, it keeps the
 /// status and the message in the response, as in `HTTP 422: unknown carrier`.
-pub(crate) fn brief(error: &str) -> String {
+pub fn brief(error: &str) -> String {
     let error = unescape(error);
     let Some((before, rest)) = error.split_once(HTTP_STATUS_PREFIX) else {
         return error;

@@ -10,6 +10,11 @@ use std::{
 };
 
 use proptest::{prelude::*, test_runner::RngSeed};
+use toa_outbox_core::{
+    model::{retry::RetryPolicy, sink::IssueScope},
+    sink::{BatchError, Outcome},
+    util::lock::lock,
+};
 use tokio::time::sleep;
 
 use super::{
@@ -17,11 +22,6 @@ use super::{
     retry, secs,
     simulation::{Call, Response, Setup, Simulation},
     single, slow_down, throttle, unavailable, until,
-};
-use crate::{
-    model::{retry::RetryPolicy, sink::IssueScope},
-    sink::{BatchError, Outcome},
-    util::lock::lock,
 };
 
 const NAMES: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];

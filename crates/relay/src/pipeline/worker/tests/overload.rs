@@ -2,17 +2,17 @@
 
 use std::{sync::Mutex, time::Duration};
 
+use toa_outbox_core::{
+    model::{retry::RetryPolicy, row::Date},
+    sink::BatchError,
+    util::lock::lock,
+};
 use tokio::time::sleep;
 
 use super::{
     LATENCY, accept, batched, calls_before, fail, hang, max_latency, ms, poisoned, retry, secs,
     simulation::{Call, DAY, Response, Setup, Simulation},
     single, slow_down, unavailable, until,
-};
-use crate::{
-    model::{retry::RetryPolicy, row::Date},
-    sink::BatchError,
-    util::lock::lock,
 };
 
 /// A receiver with a fixed number of workers. It also finishes the requests that have timed out.

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures::{FutureExt, future::join_all};
+use toa_outbox_core::sink::{BatchError, Outcome};
 use tokio::time::timeout;
 
 use super::simulation::{Call, DAY, Response, Setup, Simulation};
-use crate::sink::{BatchError, Outcome};
 
 const LATENCY: Duration = Duration::from_millis(10);
 

@@ -13,29 +13,13 @@ use std::{
 
 use bson::{Bson, Document};
 use futures::FutureExt;
-use tokio::{
-    sync::{mpsc, watch},
-    task::coop::unconstrained,
-    time::{Instant, sleep, sleep_until, timeout},
-};
-use tokio_util::sync::DropGuard;
-
-use crate::{
+use toa_outbox_core::{
     lease::Lease,
     model::{
         event::{EventData, NamedEvent},
         lane::LANES,
         row::{Row, RowId},
-    },
-    relay::{
-        pipeline::{
-            completion::{Ack, Completion},
-            driver::Driver,
-            in_flight::Attempts,
-            sendable::Sendable,
-            worker::{JobBuilder, SinkHandle, Worker, Workers},
-        },
-        standalone,
+        transition::{Attempt, DeliveryUpdate},
     },
     routing::{
         component::Component,
@@ -44,11 +28,27 @@ use crate::{
     },
     settings::Settings,
     sink::{BatchError, Limits, Outcome, Sink, options::SinkOptions},
-    store::{Attempt, DeliveryUpdate},
     util::{
         clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline, ticker},
         lock::lock,
     },
+};
+use tokio::{
+    sync::{mpsc, watch},
+    task::coop::unconstrained,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+use tokio_util::sync::DropGuard;
+
+use crate::{
+    pipeline::{
+        completion::{Ack, Completion},
+        driver::Driver,
+        in_flight::Attempts,
+        sendable::Sendable,
+        worker::{JobBuilder, SinkHandle, Worker, Workers},
+    },
+    relay::standalone,
 };
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -165,10 +165,11 @@ pub(super) struct Simulation {
 impl Setup {
     pub(crate) fn new(batch_size: usize, concurrency: usize) -> Self {
         Self {
-            limits: Limits {
-                batch_size,
-                concurrency,
-                ..Limits::default()
+            limits: {
+                let mut limits = Limits::default();
+                limits.batch_size = batch_size;
+                limits.concurrency = concurrency;
+                limits
             },
             options: SinkOptions::new(),
             partition: |_| "",

@@ -1,13 +1,14 @@
-//! Offers the head of an ordered stream as the [canary](crate::relay::pipeline::canary).
+//! Offers the head of an ordered stream as the [canary](crate::pipeline::canary).
 
-use super::{DeliveryLoop, StopReason};
-use crate::{
+use toa_outbox_core::{
     error::Result,
     model::{failure::Reason, pause::CanaryId},
-    relay::pipeline::{canary::Canary, driver::LEASE_EXPIRED},
     routing::message::Message,
     sink::Outcome,
 };
+
+use super::{DeliveryLoop, StopReason};
+use crate::pipeline::{canary::Canary, driver::LEASE_EXPIRED};
 
 impl DeliveryLoop<'_> {
     /// Sends the first message of the head, unless another source has claimed the request `id`.

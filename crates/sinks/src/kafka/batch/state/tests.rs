@@ -1,5 +1,5 @@
 use super::*;
-use crate::sink::fixtures::keyed_message;
+use toa_outbox_core::sink::fixtures::keyed_message;
 
 const OK: Report = Ok(());
 const REFUSED: Report = Err(Code::InvalidRecord);
