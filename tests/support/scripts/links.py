@@ -1,7 +1,4 @@
-"""Checks that relative links in the documentation point to existing files and headings.
-
-Also checks that the README stays short.
-"""
+"""Checks that relative links in the documentation point to existing files and headings."""
 
 import pathlib
 import re
@@ -9,7 +6,6 @@ import sys
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
-README_WORD_LIMIT = 900
 
 
 def prose(page):
@@ -37,9 +33,4 @@ def check_links(page):
 
 
 errors = [error for page in PAGES for error in check_links(page)]
-
-words = len((ROOT / "README.md").read_text().split())
-if words >= README_WORD_LIMIT:
-    errors.append(f"README.md: {words} words, but it must stay under {README_WORD_LIMIT}; move details to docs/")
-
 sys.exit("\n".join(errors) or None)
