@@ -4,6 +4,7 @@ mod auth_mongo;
 mod collector;
 mod library;
 mod log;
+pub mod message_ids;
 mod mock_service;
 pub mod seeded;
 mod service;

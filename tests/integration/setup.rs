@@ -9,6 +9,7 @@ mod mongodb_servers;
 mod mongodb_validators;
 mod public_roles;
 mod quickstart;
+mod service_links;
 mod sql_errors;
 mod sql_privileges;
 mod startup;

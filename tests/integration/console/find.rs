@@ -5,24 +5,7 @@ use serde_json::json;
 use test_support::{EVENT, Fixture, event, store_test, with};
 
 use super::{Console, browser::Browser};
-use crate::common::Library;
-
-/// Needs escaping in every kind of message id.
-const ROW: &str = "order 7/a.b";
-
-/// Delivers [`ROW`], and returns its `webhook-id`, its `toa-row` header and its CloudEvents id.
-async fn deliver(fixture: &Fixture) -> [String; 3] {
-    let row = with(event(EVENT, 1), doc! { "_id": ROW });
-    fixture.insert(row).await;
-    fixture.wait_received("shop", &[ROW]).await;
-
-    let request = &fixture.requests("shop")[0];
-    [
-        request.header("webhook-id").to_owned(),
-        request.header("toa-row").to_owned(),
-        format!("order%207/a%2Eb.{EVENT}"),
-    ]
-}
+use crate::common::message_ids::{ROW, deliver};
 
 async fn search(browser: &Browser, text: &str) {
     let script = format!(
@@ -56,17 +39,13 @@ async fn search_box_finds_message_ids() {
 
 #[store_test(mongodb, sql)]
 async fn queries_take_message_ids_and_actions_do_not() {
-    let library = Library::new().await;
-    let console = Console::start(Fixture::clone(&library).init().await).await;
+    let console = Console::start(Fixture::new().await).await;
     let ids = deliver(&console).await;
     console.wait_published().await;
-    let service = library.without_sinks().open().await;
 
     for id in &ids {
         let shown = console.run(&["show", id]).await;
         shown.line(&format!("row {ROW} in"));
-        let row = service.admin().show(id).await.unwrap().expect(id);
-        assert_eq!(row.fields()["_id"], ROW);
         let path = format!("/row?id={}", id.replace('%', "%25"));
         let page = console.sidecar.wait_page(&path, 200, "Timeline").await;
         assert!(page.contains(&format!("Row {ROW}")), "{page}");
@@ -77,5 +56,4 @@ async fn queries_take_message_ids_and_actions_do_not() {
     for other in [format!("other.{}", ids[0]), format!("{}s", ids[2])] {
         console.assert_fails(&["show", &other], "no row").await;
     }
-    service.shutdown().await;
 }

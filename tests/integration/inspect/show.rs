@@ -7,6 +7,7 @@ use test_support::{Fixture, ReplicaSet, state::dead_fields, store_test, with};
 
 use crate::common::{
     Behavior, Library, MockSink,
+    message_ids::{ROW, deliver},
     seeded::{change, created, published},
 };
 
@@ -158,4 +159,19 @@ async fn commands_agree_while_the_majority_lags() {
     assert_eq!(shown["messages"][0]["delivery"]["state"], "dead");
     assert_eq!(fixture.list_ids("--state unreadable").await, ["malformed"]);
     fixture.try_run("status").await.line("unreadable");
+}
+
+#[store_test(mongodb, sql)]
+async fn admin_takes_message_ids() {
+    let library = Library::new().await;
+    let fixture = Fixture::clone(&library).init().await.with_sink("shop", "");
+    let _sidecar = fixture.start();
+    let ids = deliver(&fixture).await;
+
+    let service = library.without_sinks().open().await;
+    for id in &ids {
+        let row = service.admin().show(id).await.unwrap().expect(id);
+        assert_eq!(row.fields()["_id"], ROW);
+    }
+    service.shutdown().await;
 }

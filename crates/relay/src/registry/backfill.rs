@@ -10,7 +10,10 @@
 //! - **Completions** that were prepared before the sink was registered. They would finish a new row
 //!   without the sink, so new rows are routed too, unless there is no other sink.
 
-#![expect(clippy::disallowed_types, reason = "a new sink is added to existing rows")]
+#![expect(
+    clippy::disallowed_types,
+    reason = "a new sink is added to existing rows"
+)]
 
 use bson::{Bson, doc};
 use futures::TryStreamExt;

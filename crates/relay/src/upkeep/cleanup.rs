@@ -5,7 +5,10 @@
 //! of sinks. A *handler* is a sink that runs a function of the service. It is *abandoned* once no
 //! instance has run it for its grace period.
 
-#![expect(clippy::disallowed_types, reason = "the deliveries of changed routes must follow")]
+#![expect(
+    clippy::disallowed_types,
+    reason = "the deliveries of changed routes must follow"
+)]
 
 use std::collections::{BTreeSet, HashMap};
 

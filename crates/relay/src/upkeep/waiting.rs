@@ -4,7 +4,10 @@
 //! every partition as a *probe*, which changes no row unless it arrives. If it does, the others
 //! return to the backlog. The instance that owns the lane of that row sends the probe.
 
-#![expect(clippy::disallowed_types, reason = "this module ends the wait of a delivery")]
+#![expect(
+    clippy::disallowed_types,
+    reason = "this module ends the wait of a delivery"
+)]
 
 use std::{
     collections::BTreeSet,

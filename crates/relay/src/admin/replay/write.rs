@@ -1,6 +1,9 @@
 //! Writes the steps of a batch of rows, with one request for all the rows that get the same change.
 
-#![expect(clippy::disallowed_types, reason = "operators replay and discard deliveries")]
+#![expect(
+    clippy::disallowed_types,
+    reason = "operators replay and discard deliveries"
+)]
 
 use std::{
     collections::HashMap,
