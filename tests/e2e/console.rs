@@ -29,11 +29,13 @@ use std::{fs, ops::Deref, time::Duration};
 
 use bson::Document;
 use serde_json::Value;
-use test_support::{EVENT, Fixture, Sidecar, event, eventually};
+use test_support::{
+    EVENT, Fixture, Sidecar, event, eventually,
+    features::seeded::{created, keyed},
+};
 use tokio::process::Child;
 
 use self::{browser::Browser, terminal::Terminal};
-use crate::common::seeded::{created, keyed};
 
 /// The console caches a query for up to 10 seconds, and a page depends on up to three caches.
 const TIMEOUT: Duration = Duration::from_secs(180);

@@ -1,23 +1,17 @@
 //! Every committed row is delivered, whatever fails on the way, and at a bounded cost.
 
 mod budgets;
-mod change_stream;
 mod completion;
 mod crashes;
 mod dead_letters;
-mod headers;
 mod inserts;
 mod interactions;
-mod memory;
 mod named_events;
-mod names;
 mod pump;
 mod query_plans;
 mod rest;
 mod scheduled;
-mod shutdown;
 mod startup;
-mod surroundings;
 mod ttl_index;
 
 use std::{
@@ -30,7 +24,7 @@ use bson::{Document, doc};
 use futures::{StreamExt, stream};
 use mongodb::{ClientSession, Collection};
 use sqlx::{Any, AssertSqlSafe, Executor};
-use test_support::{EVENT, Fixture, Store, event, eventually, row, with};
+use test_support::{EVENT, Fixture, Store, event, eventually, features::delivery::seed, row, with};
 use toa_outbox::{BatchError, Event, Message, Outcome, Sink};
 
 use crate::common::{Library, Service};
@@ -41,19 +35,6 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(20);
 /// Half of the gap at [`SLOW_INTERVAL`].
 const HALF_GAP: Duration = Duration::from_secs(30);
 
-/// Returns a fixture with a webhook sink for each name.
-async fn webhook_fixture(sinks: &[&str]) -> Fixture {
-    let fixture = Fixture::new().await;
-    sinks
-        .iter()
-        .fold(fixture, |fixture, name| fixture.with_sink(name, ""))
-}
-
-/// Adds the default sink, and sets a poll interval of 2 s.
-async fn with_broker(fixture: Fixture) -> Fixture {
-    fixture.with_broker().await.with("INTERVAL", 2000)
-}
-
 /// Returns a library that accepts rows before it is opened.
 async fn library() -> Library {
     let library = Library::new().await;
@@ -63,26 +44,6 @@ async fn library() -> Library {
 
 fn row_with_id(id: &str) -> Document {
     with(event(EVENT, doc! {}), doc! { "_id": id })
-}
-
-/// Returns rows in all lanes that are published as `created`: entity changes on MongoDB, and named
-/// events on a SQL store.
-fn created_rows(fixture: &Fixture, count: usize) -> Vec<Document> {
-    let created = |index| {
-        let state = doc! { "material": "clay" };
-        let row = if fixture.store.is_mongo() {
-            row(state)
-        } else {
-            event("created", state)
-        };
-        with(row, doc! { "lane": (index % 128) as i32 })
-    };
-    (0..count).map(created).collect()
-}
-
-/// Inserts [`created_rows`], bypassing the commit hook, and returns their ids.
-async fn seed(fixture: &Fixture, count: usize) -> Vec<String> {
-    fixture.insert_all(created_rows(fixture, count)).await
 }
 
 /// Writes rows like [`created_rows`] through the library, each in its own transaction.

@@ -1,57 +1,7 @@
 //! Health: the endpoints, issues, sink states, metrics and traces.
 
 mod auxiliary;
-mod causes;
-mod endpoints;
-mod evidence;
 mod hazards;
 mod metrics;
-mod monitoring;
-#[cfg(feature = "opentelemetry")]
-mod otlp;
-mod privacy;
-mod refusals;
-mod replication;
-mod restart;
 #[cfg(feature = "opentelemetry")]
 mod traces;
-mod writes;
-
-use serde_json::Value;
-use test_support::{Fixture, TIMEOUT, eventually};
-
-/// Runs SQL that changes the schema.
-async fn execute(fixture: &Fixture, sql: &str) {
-    if fixture.store.is_sqlite() {
-        // The query makes the connection reload a schema that another one has changed.
-        let sql = format!("SELECT count(*) FROM sqlite_master; {sql}");
-        fixture.execute(&sql).await;
-    } else {
-        fixture.execute(sql).await;
-    }
-}
-
-/// Waits until a line of `status --json` satisfies `is_expected`, and returns it.
-async fn wait_status(fixture: &Fixture, what: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
-    eventually(TIMEOUT, what, async || {
-        let lines = fixture.run("status --json").await.json();
-        let line = lines.iter().find(|line| is_expected(line));
-        line.cloned().ok_or(format!("{lines:#?}"))
-    })
-    .await
-}
-
-/// Waits until `status` shows `state` for `sink` in the fixture's outbox, and returns that line.
-async fn wait_state(fixture: &Fixture, sink: &str, state: &str) -> Value {
-    let what = format!("{sink} of {} is {state}", fixture.outbox);
-    wait_status(fixture, &what, |line| {
-        line["sink"] == sink && line["outbox"] == fixture.outbox && line["state"] == state
-    })
-    .await
-}
-
-/// Returns the value of the first series in Prometheus text that starts with `prefix`.
-fn metric(metrics: &str, prefix: &str) -> Option<f64> {
-    let line = metrics.lines().find(|line| line.starts_with(prefix))?;
-    line.rsplit_once(' ')?.1.parse().ok()
-}

@@ -3,10 +3,8 @@
 //! A test of behavior that the stores share runs on all of them; see `test_support::store_test`.
 //! Its tags select the tier. Plain `cargo test` runs only the tests that need no server.
 
-mod cli;
 mod clients;
 mod common;
-mod console;
 #[cfg(feature = "kafka")]
 mod debezium;
 mod delivery;

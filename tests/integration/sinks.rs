@@ -5,12 +5,10 @@ mod amqp;
 pub mod aws;
 mod conformance;
 mod custom;
-mod declared;
 mod defaults;
 mod file;
 mod harness;
 mod http;
-mod isolation;
 #[cfg(feature = "kafka")]
 mod kafka;
 #[cfg(feature = "nats")]
@@ -22,19 +20,15 @@ use std::ops::Range;
 use bson::{Bson, Document, doc};
 use serde_json::Value;
 use test_support::{
-    EVENT, Fixture, TIMEOUT, event, eventually, now_millis, state::FailedDelivery, with,
+    EVENT, Fixture, TIMEOUT, event, eventually, features::seeded::keyed, now_millis,
+    state::FailedDelivery, with,
 };
 use toa_outbox::{Event, RetryPolicy, SinkOptions};
 
-use crate::common::{LogCapture, Service, seeded::keyed};
+use crate::common::{LogCapture, Service};
 
 fn retry_forever() -> SinkOptions {
     SinkOptions::new().retry(RetryPolicy::forever())
-}
-
-/// Returns a fixture without an outbox, whose sidecars poll every 2 s.
-async fn with_slow_polls() -> Fixture {
-    Fixture::empty().await.with("INTERVAL", 2000)
 }
 
 /// Commits one event per number, which is its key and the `n` of its payload.
@@ -96,26 +90,4 @@ async fn wait_log(log: &LogCapture, scope: &str, text: &str) -> String {
         lines.find(|line| line.contains(text))
     })
     .await
-}
-
-/// Waits until each of `lines` has all of its parts in one line of the command's output.
-async fn wait_output(fixture: &Fixture, command: &str, lines: &[&[&str]]) -> String {
-    eventually(TIMEOUT, &format!("{command} shows {lines:?}"), async || {
-        let output = fixture.try_run(command).await.stdout;
-        let has = |parts: &&[&str]| {
-            let mut lines = output.lines();
-            lines.any(|line| parts.iter().all(|part| line.contains(part)))
-        };
-        if lines.iter().all(has) {
-            Ok(output)
-        } else {
-            Err(output)
-        }
-    })
-    .await
-}
-
-/// Waits until one line of `status` has all of `parts`.
-async fn wait_status(fixture: &Fixture, parts: &[&str]) {
-    wait_output(fixture, "status", &[parts]).await;
 }

@@ -4,14 +4,15 @@
 
 mod beside;
 mod envelope;
-mod indexes;
 mod takeover;
 
 use std::{path::Path, process::Stdio};
 
 use bson::{Document, doc};
 use serde_json::Value;
-use test_support::{Fixture, TIMEOUT, eventually, now_millis, shared_rabbit};
+use test_support::{
+    Fixture, TIMEOUT, eventually, features::toa::start_toa, now_millis, shared_rabbit,
+};
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines},
     process::{Child, ChildStdout, Command},
@@ -29,30 +30,6 @@ async fn toa_fixture() -> Fixture {
 /// Adds the default sink, in a virtual host of its own.
 async fn with_vhost(fixture: Fixture) -> Fixture {
     fixture.with("AMQP", shared_rabbit().await.create_vhost().await)
-}
-
-/// Does what Toa does when it starts: drops every index that it does not know, and creates its own.
-async fn start_toa(fixture: &Fixture, retention_secs: i32) {
-    let names = fixture.collection().list_index_names().await;
-    for name in names.unwrap_or_default() {
-        if name != "_id_" && name != "outbox_pending" {
-            fixture.collection().drop_index(name).await.unwrap();
-        }
-    }
-    let indexes = [
-        doc! {
-            "name": "outbox_pending",
-            "key": { "lane": 1, "pending": 1 },
-            "partialFilterExpression": { "published": false },
-        },
-        doc! {
-            "name": "outbox_published_at",
-            "key": { "publishedAt": 1 },
-            "expireAfterSeconds": retention_secs,
-        },
-    ];
-    let create = doc! { "createIndexes": &fixture.outbox, "indexes": indexes.to_vec() };
-    fixture.mongo().run_command(create).await.unwrap();
 }
 
 fn pot(id: &str, version: i32, temperature: i32) -> Document {

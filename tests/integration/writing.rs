@@ -2,7 +2,6 @@
 
 mod backlog_limit;
 mod commit;
-mod constraints;
 mod contract;
 mod entities;
 mod inline;

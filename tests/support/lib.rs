@@ -2,9 +2,11 @@
 //!
 //! - `servers/`: databases, brokers, a webhook and a TCP proxy, shared or private to a test
 //! - `fixture/`: the [`Fixture`], which works on every store, and other helpers
+//! - `features/`: the helpers of single features that two packages of tests share
 //! - `scripts/`: install and run the servers, and run the tests and lints
 //! - `macros/`: [`store_test`], which runs a test once per store
 
+pub mod features;
 mod fixture;
 mod servers;
 

@@ -26,7 +26,7 @@ impl Demo {
     fn start(args: &[&str]) -> Self {
         let dir = TempDir::new().unwrap();
         fs::write(dir.path().join("toa-outbox.toml"), "invalid").unwrap();
-        let mut child = Command::new(env!("CARGO_BIN_EXE_toa-outbox"))
+        let mut child = Command::new(test_support::binary())
             .args(["demo", "--store", "sqlite:real.db"])
             .args(args)
             .current_dir(&dir)
@@ -107,10 +107,13 @@ async fn serves_console_until_interrupted() {
 
 /// Runs a command line, as an operator would paste it.
 async fn paste(store: &str, line: &str) -> CliOutput {
-    let binary = env!("CARGO_BIN_EXE_toa-outbox");
+    let binary = test_support::binary();
     let mut shell = Command::new("sh");
     shell
-        .args(["-c", &line.replacen("toa-outbox", binary, 1)])
+        .args([
+            "-c",
+            &line.replacen("toa-outbox", binary.to_str().unwrap(), 1),
+        ])
         .env_clear()
         .env("TOA_OUTBOX_STORE", store);
     CliOutput::of(shell).await.assert_code(0)

@@ -3,7 +3,7 @@
 use test_support::CliOutput;
 
 async fn cli(args: &[&str]) -> CliOutput {
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+    let mut command = tokio::process::Command::new(test_support::binary());
     command.env_clear().args(args);
     command.output().await.unwrap().into()
 }

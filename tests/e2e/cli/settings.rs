@@ -691,7 +691,7 @@ pub fn run_config(dir: &Path, input: &Input) -> Output {
     if !input.file.is_empty() {
         std::fs::write(dir.join("toa-outbox.toml"), &input.file).unwrap();
     }
-    let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+    let mut command = Command::new(test_support::binary());
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("TOA_")) {
         command.env_remove(name);
     }

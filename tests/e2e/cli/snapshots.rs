@@ -10,10 +10,7 @@ use super::settings::{Input, run_config};
 /// Runs the cases of `configs/<name>.txt`. Only the default sink changes the top-level settings,
 /// so the other snapshots omit them.
 fn assert_cases(name: &str) {
-    let path = format!(
-        "{}/tests/integration/cli/configs/{name}.txt",
-        env!("CARGO_MANIFEST_DIR")
-    );
+    let path = format!("{}/tests/e2e/cli/configs/{name}.txt", test_support::PROJECT);
     let text = std::fs::read_to_string(path).unwrap();
     let (base, cases) = text.trim_end().split_once("\n\n").unwrap();
     let dir = TempDir::new().unwrap();

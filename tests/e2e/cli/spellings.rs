@@ -4,10 +4,9 @@ use std::fs;
 
 use serde_json::Value;
 use tempfile::TempDir;
-use test_support::CertAuthority;
+use test_support::{CertAuthority, features::files::as_saved_on_windows};
 
 use super::settings::{Input, run_config};
-use crate::common::as_saved_on_windows;
 
 /// Returns what `config --json` prints, in a directory with `files`.
 fn effective(env: &[(&str, &str)], files: &[(&str, Vec<u8>)]) -> Value {

@@ -2,16 +2,16 @@
 
 use std::path::Path;
 
-use test_support::{Fixture, shared_rabbit, store_test};
+use test_support::{Fixture, features::clients::assert_succeeds_with, shared_rabbit, store_test};
 
-use crate::clients::{assert_succeeds, assert_succeeds_with};
+use crate::clients::assert_succeeds;
 
 /// Relative to `packages`.
 const TESTS: &str = "../tests/examples";
 
 async fn assert_tests_pass(args: &[&str], env: &[(&str, &str)]) {
     let fixture = Fixture::empty().await;
-    let libraries = Path::new(env!("CARGO_MANIFEST_DIR")).join(".servers/examples/python");
+    let libraries = Path::new(test_support::PROJECT).join(".servers/examples/python");
     let common = [
         ("TOA_OUTBOX_STORE", fixture.url.as_str()),
         ("PYTHONPATH", libraries.to_str().unwrap()),
@@ -39,7 +39,7 @@ async fn nestjs_example_delivers_to_both_consumers() {
 /// Needs `make packages`.
 #[store_test(postgres, third_party)]
 async fn services_run_from_the_packages() {
-    let packages = concat!(env!("CARGO_MANIFEST_DIR"), "/target/packages");
+    let packages = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/packages");
     let broker = shared_rabbit().await.create_vhost().await;
     let env = [("PACKAGES", packages), ("TOA_OUTBOX_AMQP", &broker)];
     assert_tests_pass(&["test_services"], &env).await;

@@ -1,8 +1,6 @@
 //! Runs `tests/examples/kafka_docs`: the Kafka quickstart, and the Spring Boot and Go examples.
 
-use test_support::{Fixture, store_test};
-
-use crate::clients::assert_succeeds_with;
+use test_support::{Fixture, features::clients::assert_succeeds_with, store_test};
 
 async fn assert_passes(test: &str) {
     let fixture = Fixture::empty().await;
@@ -11,7 +9,7 @@ async fn assert_passes(test: &str) {
         ".servers/python",
         ".servers/python-brokers",
     ];
-    let libraries = libraries.map(|path| format!("{}/{path}", env!("CARGO_MANIFEST_DIR")));
+    let libraries = libraries.map(|path| format!("{}/{path}", test_support::PROJECT));
     let env: [(&str, &str); 2] = [
         ("TOA_OUTBOX_STORE", &fixture.url),
         ("PYTHONPATH", &libraries.join(":")),

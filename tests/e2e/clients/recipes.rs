@@ -7,12 +7,13 @@ use lapin::types::FieldTable;
 use serde_json::Value;
 use test_support::{
     BrokerAdmin, EVENT, Fixture, Progress, Reply, TIMEOUT, TestConsumer, event, eventually,
-    shared_rabbit, sql::Engine, store_test, with,
-};
-
-use crate::{
-    clients::assert_succeeds_with,
-    common::seeded::{keyed, scheduled},
+    features::{
+        clients::assert_succeeds_with,
+        seeded::{keyed, scheduled},
+    },
+    shared_rabbit,
+    sql::Engine,
+    store_test, with,
 };
 
 const PAGE: &str = include_str!("../../../docs/guides/recipes.md");

@@ -5,11 +5,12 @@ use std::fs;
 use serde_json::{Value, json};
 use test_support::{
     Fixture, TIMEOUT, eventually,
+    features::clients::assert_succeeds_with,
     sql::{Engine, Pooler, SqlServer},
     store_test,
 };
 
-use crate::clients::{assert_succeeds_with, distinct_messages};
+use crate::clients::distinct_messages;
 
 struct Package {
     dir: &'static str,
@@ -101,7 +102,7 @@ async fn node_package_works() {
 #[store_test(postgres, third_party)]
 async fn node_package_works_with_the_latest_libraries() {
     let fixture = with_outboxes().await;
-    let servers = concat!(env!("CARGO_MANIFEST_DIR"), "/.servers");
+    let servers = concat!(env!("CARGO_MANIFEST_DIR"), "/../../.servers");
     let node = format!("{servers}/nodejs-24/bin/node");
     let libraries = format!("{servers}/node-latest/node_modules");
     let env = [

@@ -13,13 +13,15 @@ use std::{fs, path::Path};
 use bson::{Document, doc};
 use serde_json::{Value, json};
 use test_support::{
-    Fixture, TIMEOUT, eventually, shared, shared_mongo,
+    Fixture, TIMEOUT, eventually,
+    features::clients::assert_succeeds_with,
+    shared, shared_mongo,
     sql::{Engine, SqlServer},
     store_test,
 };
 use uuid::Uuid;
 
-use crate::clients::{assert_succeeds_with, distinct_messages};
+use crate::clients::distinct_messages;
 
 const CLASS_PATH: &str = "target/classes:target/dependency/*";
 
@@ -77,8 +79,8 @@ async fn copy_sources(language: &str) -> String {
         fs::remove_dir_all(&dir).unwrap();
     }
     fs::create_dir_all(&dir).unwrap();
-    let project = env!("CARGO_MANIFEST_DIR");
-    for sources in ["examples/writers", "tests/integration/clients/writers"] {
+    let project = test_support::PROJECT;
+    for sources in ["examples/writers", "tests/e2e/clients/writers"] {
         let sources = format!("{project}/{sources}/{language}/.");
         run(&dir, &["cp", "-R", &sources, "."]).await;
     }

@@ -42,7 +42,7 @@ const CHROMIUM_ARGS: [&str; 13] = [
 
 const AXE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/.servers/axe/node_modules/axe-core/axe.min.js"
+    "/../../.servers/axe/node_modules/axe-core/axe.min.js"
 );
 
 /// A viewport in CSS pixels, and the preferred color scheme.

@@ -1,10 +1,9 @@
 //! The overview's charts, compared with what a receiver counted.
 
 use bson::{Document, doc};
-use test_support::{Reply, eventually, row, store_test};
+use test_support::{Reply, eventually, features::seeded::change, row, store_test};
 
 use super::{Browser, Console, READ_TOKEN, TIMEOUT};
-use crate::common::seeded::change;
 
 /// Returns the total that is shown above a chart, without thousands separators.
 async fn shown_total(browser: &Browser, chart: &str) -> Option<String> {

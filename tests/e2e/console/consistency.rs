@@ -2,13 +2,14 @@
 
 use bson::{DateTime, doc};
 use serde_json::{Value, json};
-use test_support::{EVENT, Fixture, Reply, event, eventually, state, store_test};
+use test_support::{
+    EVENT, Fixture, Reply, event, eventually, features::seeded::due, state, store_test,
+};
 
 use super::{
     Browser, Console, TIMEOUT, events,
     paging::{assert_once, list_pages},
 };
-use crate::common::seeded::due;
 
 #[store_test(mongodb, sql, nightly)]
 async fn console_cli_and_database_agree() {

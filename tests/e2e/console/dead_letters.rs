@@ -1,10 +1,13 @@
 //! Inspecting, replaying and discarding dead letters in the console.
 
 use bson::doc;
-use test_support::{EVENT, Fixture, Reply, event, eventually, row, state, store_test, with};
+use test_support::{
+    EVENT, Fixture, Reply, event, eventually,
+    features::seeded::{created, keyed},
+    row, state, store_test, with,
+};
 
 use super::{Console, TIMEOUT, WRITE_TOKEN, events};
-use crate::common::seeded::{created, keyed};
 
 #[store_test(mongodb, sqlite)]
 async fn dead_letter_is_inspected_and_replayed() {

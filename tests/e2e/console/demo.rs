@@ -22,7 +22,7 @@ pub(super) struct Demo {
 impl Demo {
     pub(super) fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+        let mut command = Command::new(test_support::binary());
         command.arg("demo").env_clear().env("TMPDIR", dir.path());
         let mut child = command
             .stdout(Stdio::piped())

@@ -5,11 +5,14 @@ use std::process::Stdio;
 use bson::{Decimal128, Document, doc};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
-use test_support::{EVENT, Fixture, Reply, event, eventually, row, state, store_test, with};
+use test_support::{
+    EVENT, Fixture, Reply, event, eventually,
+    features::seeded::{keyed, renamed},
+    row, state, store_test, with,
+};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::{Browser, Console, TIMEOUT, WRITE_TOKEN, browser::SCREENS};
-use crate::common::seeded::{keyed, renamed};
 
 /// Returns `text` as Python and PHP write it in JSON.
 fn escape(text: &str) -> String {

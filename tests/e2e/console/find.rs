@@ -1,11 +1,13 @@
 //! Finding a row by an id that a consumer quotes.
 
-use bson::doc;
 use serde_json::json;
-use test_support::{EVENT, Fixture, event, store_test, with};
+use test_support::{
+    Fixture,
+    features::message_ids::{ROW, deliver},
+    store_test,
+};
 
 use super::{Console, browser::Browser};
-use crate::common::message_ids::{ROW, deliver};
 
 async fn search(browser: &Browser, text: &str) {
     let script = format!(

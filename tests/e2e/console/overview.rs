@@ -2,10 +2,11 @@
 
 use bson::{Document, doc};
 use serde_json::{Value, json};
-use test_support::{EVENT, Fixture, Reply, event, eventually, state, store_test, with};
+use test_support::{
+    EVENT, Fixture, Reply, event, eventually, features::seeded::keyed, state, store_test, with,
+};
 
 use super::{Browser, Console, READ_TOKEN, TIMEOUT, WRITE_TOKEN, browser::SCREENS, events};
-use crate::common::seeded::keyed;
 
 const BODY: &str = r#"{"request_id":"req_71","error":"the ledger is locked"}"#;
 

@@ -1,8 +1,6 @@
 //! Every page and its JSON, with rows in every state.
 
-use test_support::{TIMEOUT, eventually, store_test};
-
-use crate::common::seeded::rows_in_every_state;
+use test_support::{TIMEOUT, eventually, features::seeded::rows_in_every_state, store_test};
 
 #[store_test(mongodb, sql, every_store)]
 async fn console_serves_every_page() {

@@ -4,10 +4,13 @@ use std::collections::HashMap;
 
 use bson::{DateTime, Document, doc};
 use serde_json::Value;
-use test_support::{EVENT, Fixture, event, state, store_test};
+use test_support::{
+    EVENT, Fixture, event,
+    features::seeded::{keyed, published},
+    state, store_test,
+};
 
 use super::{Console, TIMEOUT, events};
-use crate::common::seeded::{keyed, published};
 
 /// Enough for three pages.
 const ROWS: usize = 250;

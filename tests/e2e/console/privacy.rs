@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use bson::{Document, doc};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-use test_support::{Fixture, Reply, Sidecar, event, eventually, row, store_test, with};
+use test_support::{
+    Fixture, Reply, Sidecar, event, eventually, features::seeded::keyed, row, store_test, with,
+};
 
 use super::{Console, TIMEOUT, WRITE_TOKEN, http::Client};
-use crate::common::seeded::keyed;
 
 const CANARY: &str = "xcanaryx";
 

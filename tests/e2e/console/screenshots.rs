@@ -66,7 +66,7 @@ async fn replay(browser: &Browser, page: &str) {
 async fn capture(browser: &Browser, screen: Screen, dir: &Path, name: &str) {
     let png = browser.screenshot(screen).await;
     if screen == SCREENS[0] && DOCS_PAGES.contains(&name) {
-        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
+        let docs = Path::new(test_support::PROJECT).join("docs");
         fs::write(docs.join(format!("console-{name}.png")), &png).unwrap();
     }
     fs::create_dir_all(dir).unwrap();

@@ -2,10 +2,13 @@
 
 use bson::{DateTime, Document, doc};
 use serde_json::Value;
-use test_support::{EVENT, event, eventually, now_millis, row, state, store_test, with};
+use test_support::{
+    EVENT, event, eventually,
+    features::seeded::{keyed, published, scheduled},
+    now_millis, row, state, store_test, with,
+};
 
 use super::{Console, TIMEOUT, WRITE_TOKEN, events, http::Client};
-use crate::common::seeded::{keyed, published, scheduled};
 
 const HOUR_MILLIS: i64 = 3_600_000;
 

@@ -1,9 +1,8 @@
 //! The row page: its timeline and its actions.
 
-use test_support::{Fixture, Reply, eventually, store_test};
+use test_support::{Fixture, Reply, eventually, features::seeded::scheduled, store_test};
 
 use super::{Browser, Console, TIMEOUT, WRITE_TOKEN};
-use crate::common::seeded::scheduled;
 
 /// Reloads `page` until its timeline has `steps`.
 async fn wait_steps(browser: &Browser, page: &str, steps: &[&str]) {

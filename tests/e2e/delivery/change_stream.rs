@@ -5,10 +5,10 @@ use std::time::Duration;
 use bson::{DateTime, Document, doc};
 use futures::{StreamExt, TryStreamExt, stream};
 use test_support::{
-    Fixture, ReplicaSet, TIMEOUT, TestConsumer, eventually, exclusive_mongo, row, store_test, with,
+    Fixture, ReplicaSet, TIMEOUT, TestConsumer, eventually, exclusive_mongo,
+    features::delivery::{seed, with_broker},
+    row, store_test, with,
 };
-
-use super::{seed, with_broker};
 
 const STREAM_FAILED: &str = "reading the change stream failed";
 

@@ -1,9 +1,10 @@
 //! Headers of foreign rows that RabbitMQ would refuse.
 
 use bson::{Document, doc};
-use test_support::{BrokerAdmin, EVENT, Fixture, TIMEOUT, event, eventually, store_test, with};
-
-use super::with_broker;
+use test_support::{
+    BrokerAdmin, EVENT, Fixture, TIMEOUT, event, eventually, features::delivery::with_broker,
+    store_test, with,
+};
 
 fn with_headers(headers: Document) -> Document {
     with(event(EVENT, 1), doc! { "headers": headers })

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use bson::{Document, RawDocumentBuf, doc};
-use test_support::{Fixture, Reply, Sidecar, Store, TIMEOUT, eventually, store_test};
-
-use super::webhook_fixture;
+use test_support::{
+    Fixture, Reply, Sidecar, Store, TIMEOUT, eventually, features::delivery::webhook_fixture,
+    store_test,
+};
 
 async fn fixture(reply: Reply) -> Fixture {
     let fixture = webhook_fixture(&["hook"]).await;

@@ -5,11 +5,10 @@ use std::time::Duration;
 use rustix::process::Signal;
 use test_support::{
     Fixture, Proxy, Rabbit, ReplicaSet, Sidecar, TIMEOUT, TestConsumer, exclusive_rabbit,
+    features::delivery::{seed, webhook_fixture},
     shared_rabbit, store_test,
 };
 use tokio::time::Instant;
-
-use super::{seed, webhook_fixture};
 
 /// Draining takes 10 s and leaving the group 1 s. A shutdown that waits for a server instead takes
 /// at least 30 s, the timeout of a MongoDB request.

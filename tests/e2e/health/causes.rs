@@ -6,11 +6,15 @@ use bson::doc;
 use rustix::process::Signal;
 use serde_json::Value;
 use test_support::{
-    EVENT, Fixture, Reply, TIMEOUT, TestConsumer, event, eventually, store_test, with,
+    EVENT, Fixture, Reply, TIMEOUT, TestConsumer, event, eventually,
+    features::{
+        health::metric,
+        seeded::{due, outstanding_for},
+    },
+    store_test, with,
 };
 
-use super::{metric, wait_state, wait_status};
-use crate::common::seeded::{due, outstanding_for};
+use super::{wait_state, wait_status};
 
 /// Waits until the failure groups of `sink` have these sizes and likely causes.
 async fn wait_groups(fixture: &Fixture, sink: &str, expected: &[(u64, &str)]) {

@@ -3,11 +3,9 @@
 use bson::doc;
 use test_support::{
     BrokerAdmin, EVENT, Fixture, Proxy, Sidecar, TIMEOUT, TestConsumer, eventually,
-    exclusive_mongo, exclusive_rabbit, row, shared_rabbit, store_test,
+    exclusive_mongo, exclusive_rabbit, features::health::metric, row, shared_rabbit, store_test,
 };
 use tokio::time::Instant;
-
-use super::metric;
 
 const AMQP_READY: &str = "sink amqp: ok: ready";
 const BACKLOG: &str = "toa_outbox_backlog_rows{";

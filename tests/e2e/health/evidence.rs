@@ -2,10 +2,13 @@
 
 use bson::doc;
 use serde_json::{Value, json};
-use test_support::{Fixture, OUTBOX, ReplicaSet, Sidecar, TIMEOUT, eventually, store_test};
+use test_support::{
+    Fixture, OUTBOX, ReplicaSet, Sidecar, TIMEOUT, eventually,
+    features::{seeded::change, writes::Writes},
+    store_test,
+};
 
-use super::{wait_state, wait_status, writes::Writes};
-use crate::common::seeded::change;
+use super::{wait_state, wait_status};
 
 /// Waits until `status` shows `state` for the fixture's outbox, with an issue of this kind.
 async fn wait_issue(fixture: &Fixture, state: &str, kind: &str) {

@@ -9,11 +9,12 @@ use std::{
 
 use bson::{DateTime, doc};
 use test_support::{
-    CliOutput, EVENT, Fixture, Sidecar, TIMEOUT, event, eventually, now_millis, store_test,
+    CliOutput, EVENT, Fixture, Sidecar, TIMEOUT, event, eventually, features::health::metric,
+    now_millis, store_test,
 };
 use tokio::process::Command;
 
-use super::{metric, wait_state};
+use super::wait_state;
 
 /// Waits until the metrics, the console and `status` all report `state` for the only sink.
 async fn wait_for_state(fixture: &Fixture, sidecar: &Sidecar, state: &str) {
@@ -44,7 +45,7 @@ async fn wait_for_state(fixture: &Fixture, sidecar: &Sidecar, state: &str) {
 
 /// Runs `promtool` in the root of the repository and asserts that it succeeds.
 async fn promtool(args: &str, stdin: Stdio) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(test_support::PROJECT);
     let mut command = Command::new(root.join(".servers/promtool"));
     command.args(args.split(' ')).current_dir(root).stdin(stdin);
     CliOutput::of(command).await.assert_code(0);
@@ -119,7 +120,7 @@ async fn metrics_have_help_and_pass_promtool() {
 async fn alert_rules_pass_promtool() {
     for args in [
         "check rules examples/deploy/alerts.yaml",
-        "test rules tests/integration/health/alerts.test.yaml",
+        "test rules tests/e2e/health/alerts.test.yaml",
     ] {
         promtool(args, Stdio::null()).await;
     }

@@ -4,10 +4,8 @@ use bson::{Document, doc};
 use serde_json::json;
 use test_support::{
     CertAuthority, CollectedSpan, Fixture, OtelCollector, Reply, Request, Sidecar, TIMEOUT, event,
-    eventually, store_test, with,
+    eventually, features::seeded::keyed, store_test, with,
 };
-
-use crate::common::seeded::keyed;
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const WRITER: &str = "b7ad6b7169203331";

@@ -3,13 +3,13 @@
 use bson::{Bson, DateTime, Document, doc};
 use serde_json::Value;
 use test_support::{
-    EVENT, Fixture, OUTBOX, Reply, Sidecar, TIMEOUT, engine, event, eventually, sql::Engine,
+    EVENT, Fixture, OUTBOX, Reply, Sidecar, TIMEOUT, engine, event, eventually,
+    features::{
+        health::execute,
+        writes::{Writes, validate},
+    },
+    sql::Engine,
     store_test, with,
-};
-
-use super::{
-    execute,
-    writes::{Writes, validate},
 };
 
 /// The kinds of issue whose cause is the database.

@@ -1,8 +1,8 @@
 //! The state of a sink in the metrics of a relay that has just restarted.
 
-use test_support::{Fixture, Reply, Sidecar, TIMEOUT, eventually, store_test};
-
-use super::metric;
+use test_support::{
+    Fixture, Reply, Sidecar, TIMEOUT, eventually, features::health::metric, store_test,
+};
 
 async fn has_state(sidecar: &Sidecar, fixture: &Fixture, sink: &str, state: &str) -> bool {
     let component = fixture.component();

@@ -2,13 +2,15 @@
 
 use std::process::Stdio;
 
-use test_support::{CliOutput, Fixture, OUTBOX, store_test};
+use test_support::{
+    CliOutput, Fixture, OUTBOX,
+    features::seeded::{due, published},
+    store_test,
+};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::Child,
 };
-
-use crate::common::seeded::{due, published};
 
 fn spawn(fixture: &Fixture, args: &str) -> Child {
     let mut command = fixture.command(args);

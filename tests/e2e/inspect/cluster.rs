@@ -1,9 +1,11 @@
 //! Commands against running instances that have different labels configured.
 
 use serde_json::Value;
-use test_support::{Fixture, TIMEOUT, eventually, store_test};
-
-use crate::common::seeded::{change, outstanding_for, published};
+use test_support::{
+    Fixture, TIMEOUT, eventually,
+    features::seeded::{change, outstanding_for, published},
+    store_test,
+};
 
 /// Returns the sorted lane counts of an outbox per instance, without unassigned lanes.
 fn lane_counts(status: &Value) -> Vec<u64> {

@@ -5,13 +5,13 @@ use std::process::Stdio;
 use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
 use test_support::{
-    EVENT, Fixture, event, memory, now_millis, row,
+    EVENT, Fixture, event,
+    features::seeded::{change, published},
+    memory, now_millis, row,
     sql::{Engine, SqlServer},
     state, store_test, with,
 };
 use tokio::io::{AsyncBufReadExt, BufReader};
-
-use crate::common::seeded::{change, published};
 
 #[store_test(mongodb, core)]
 async fn commands_do_not_scan_published_rows() {

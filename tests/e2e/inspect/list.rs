@@ -1,10 +1,13 @@
 //! The order, the columns and the filters of `list`.
 
 use bson::{Decimal128, doc};
-use test_support::{Fixture, now_millis, store_test, with};
+use test_support::{
+    Fixture,
+    features::seeded::{change, created, due, outstanding_for, published},
+    now_millis, store_test, with,
+};
 
 use super::cups;
-use crate::common::seeded::{change, created, due, outstanding_for, published};
 
 #[store_test(mongodb, sql, core)]
 async fn list_sorts_oldest_first_across_components() {

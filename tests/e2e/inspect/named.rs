@@ -2,9 +2,11 @@
 
 use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use serde_json::Value;
-use test_support::{Fixture, Store, row, state, store_test, with};
-
-use crate::common::seeded::{due, keyed, scheduled};
+use test_support::{
+    Fixture, Store,
+    features::seeded::{due, keyed, scheduled},
+    row, state, store_test, with,
+};
 
 /// Runs a command that prints exactly one JSON document.
 async fn json(fixture: &Fixture, command: &str) -> Value {

@@ -5,12 +5,12 @@ use std::time::Duration;
 use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use futures::TryStreamExt;
 use test_support::{
-    Fixture, event, now_millis, row,
+    Fixture, event,
+    features::seeded::{keyed, published},
+    now_millis, row,
     sql::{Client, Engine, SqlServer},
     state, store_test, with,
 };
-
-use crate::common::seeded::{keyed, published};
 
 const BY_KEY: &str = "--state all --key pot-7";
 

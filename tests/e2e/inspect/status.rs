@@ -3,10 +3,13 @@
 use bson::{DateTime, doc};
 use lapin::uri::AMQPUri;
 use serde_json::json;
-use test_support::{Fixture, TIMEOUT, eventually, store_test, with};
+use test_support::{
+    Fixture, TIMEOUT, eventually,
+    features::seeded::{due, published, scheduled},
+    store_test, with,
+};
 
 use super::unprepared;
-use crate::common::seeded::{due, published, scheduled};
 
 #[store_test(mongodb, sql, core)]
 async fn status_reports_backlog_and_owners() {

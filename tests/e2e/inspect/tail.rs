@@ -5,7 +5,12 @@ use std::process::Stdio;
 use bson::{Binary, doc, spec::BinarySubtype};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use test_support::{Fixture, Mongo, Store, TIMEOUT, sql::Engine, store_test, with};
+use test_support::{
+    Fixture, Mongo, Store, TIMEOUT,
+    features::seeded::{created, due, keyed},
+    sql::Engine,
+    store_test, with,
+};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, BufReader, Lines},
     process::{Child, ChildStdout},
@@ -13,7 +18,6 @@ use tokio::{
 };
 
 use super::{cups, unprepared};
-use crate::common::seeded::{created, due, keyed};
 
 /// Starts `tail` and waits until it is watching. Returns the process and its stdout lines.
 async fn spawn_tail(fixture: &Fixture, args: &str) -> (Child, Lines<BufReader<ChildStdout>>) {

@@ -1,10 +1,14 @@
 //! Rows that are malformed, or do not match their digest.
 
 use bson::{Binary, Bson, doc, oid::ObjectId, spec::BinarySubtype};
-use test_support::{Fixture, state::DELIVERIES, store_test, with};
+use test_support::{
+    Fixture,
+    features::seeded::{change, created, due, published},
+    state::DELIVERIES,
+    store_test, with,
+};
 
 use super::unprepared;
-use crate::common::seeded::{change, created, due, published};
 
 fn binary(bytes: Vec<u8>) -> Bson {
     let subtype = BinarySubtype::Generic;

@@ -5,10 +5,14 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bson::doc;
 use serde_json::{Value, json};
 use test_support::{
-    EVENT, Fixture, SECRET, Store, TIMEOUT, eventually, sql::Engine, store_test, with,
+    EVENT, Fixture, SECRET, Store, TIMEOUT, eventually,
+    features::{
+        payloads::{PROTOBUF, binary, samples},
+        seeded::named_row,
+    },
+    sql::Engine,
+    store_test, with,
 };
-
-use super::{PROTOBUF, binary, named_row, samples};
 
 /// The start of the default sink's table.
 const AMQP_SINK: &str = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\n";

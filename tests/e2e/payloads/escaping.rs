@@ -1,8 +1,6 @@
 //! Row data cannot forge log lines or control a terminal.
 
-use test_support::{Fixture, Reply, store_test};
-
-use super::named_row;
+use test_support::{Fixture, Reply, features::seeded::named_row, store_test};
 
 const ID: &str = "a\nFORGED\x1b[2J\u{9b}0";
 const ESCAPED: &str = r"a\nFORGED\u001b[2J\u009b0";

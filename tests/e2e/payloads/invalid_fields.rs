@@ -1,9 +1,9 @@
 //! MongoDB rows with invalid fields are reported with their id and the reason, and delay no others.
 
 use bson::{Bson, Document, doc};
-use test_support::{Fixture, Sidecar, TIMEOUT, eventually, state, store_test};
-
-use super::binary;
+use test_support::{
+    Fixture, Sidecar, TIMEOUT, eventually, features::payloads::binary, state, store_test,
+};
 
 fn row(id: impl Into<Bson>) -> Document {
     let fields = doc! { "_id": id.into(), "lane": 3, "pending": 0_i64 };

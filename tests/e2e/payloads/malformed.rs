@@ -2,9 +2,10 @@
 
 use bson::{RawDocumentBuf, doc};
 use serde_json::Value;
-use test_support::{Fixture, OUTBOX, Reply, Sidecar, sql::Engine, state::DELIVERIES, store_test};
-
-use super::named_row;
+use test_support::{
+    Fixture, OUTBOX, Reply, Sidecar, features::seeded::named_row, sql::Engine, state::DELIVERIES,
+    store_test,
+};
 
 /// Adds an unordered sink, `hook`, and one in commit order, `log`. Both reject ids with `rejected`
 /// and retry those with `failing`.

@@ -1,13 +1,15 @@
 //! A sink keeps its rows for however long it has no instance.
 
 use bson::doc;
-use test_support::{EVENT, Fixture, TIMEOUT, event, eventually, now_millis, store_test, with};
-
-use super::{
-    issues::{wait_issue, wait_no_issue},
-    start_ready, stop,
+use test_support::{
+    EVENT, Fixture, TIMEOUT, event, eventually,
+    features::{
+        issues::{wait_issue, wait_no_issue},
+        registry::{start_ready, stop},
+        timeouts::DAY,
+    },
+    now_millis, store_test, with,
 };
-use crate::common::DAY;
 
 const COMMIT: &str = "order = 'commit'";
 

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use bson::{Document, doc};
 use mongodb::{IndexModel, options::IndexOptions};
-use test_support::{Fixture, OUTBOX, TIMEOUT, eventually, row, state, store_test};
-
-use super::{new_fixture, stop, write_changes};
+use test_support::{
+    Fixture, OUTBOX, TIMEOUT, eventually,
+    features::registry::{new_fixture, stop, write_changes},
+    row, state, store_test,
+};
 
 /// Inserts an entity and its row in one transaction, and retries while a sidecar locks the outbox
 /// to build its indexes.

@@ -2,12 +2,12 @@
 
 use bson::DateTime;
 use test_support::{
-    Fixture, Sidecar, TIMEOUT, TestConsumer, event, eventually, state, store_test, unique,
-};
-
-use super::{
-    count_received, issues::wait_issue, new_fixture, register_sinks, start_ready, stop,
-    write_changes,
+    Fixture, Sidecar, TIMEOUT, TestConsumer, event, eventually,
+    features::{
+        issues::wait_issue,
+        registry::{count_received, new_fixture, register_sinks, start_ready, stop, write_changes},
+    },
+    state, store_test, unique,
 };
 
 /// An outbox whose declaration publishes to another exchange than discovery would.

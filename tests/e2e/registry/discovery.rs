@@ -2,11 +2,15 @@
 
 use bson::doc;
 use test_support::{
-    Fixture, OUTBOX, Reply, Sidecar, TIMEOUT, eventually, exclusive_mongo, store_test,
+    Fixture, OUTBOX, Reply, Sidecar, TIMEOUT, eventually, exclusive_mongo,
+    features::{
+        registry::{count_received, new_fixture},
+        seeded::{named_row, published},
+    },
+    store_test,
 };
 
-use super::{count_received, new_fixture, start_serving};
-use crate::common::seeded::{named_row, published};
+use super::start_serving;
 
 const LOG_SINK: &str = "[[sink]]\nname = 'log'\nkind = 'stdout'\nevents = ['*']\n";
 const PLACED: &str = "events = ['shop.sales.placed']";

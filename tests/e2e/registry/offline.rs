@@ -5,10 +5,14 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bson::Document;
 use rustix::process::Signal;
-use test_support::{Fixture, TIMEOUT, eventually, now_millis, store_test};
+use test_support::{
+    Fixture, TIMEOUT, eventually,
+    features::registry::{new_fixture, stop, write_changes},
+    now_millis, store_test,
+};
 use tokio::time::{sleep, timeout};
 
-use super::{new_fixture, start_serving, stop, write_changes};
+use super::start_serving;
 
 const CREATED: &str = "labels = ['created']";
 const CREATED_AND_SYNC: &str = "labels = ['created', 'sync']";

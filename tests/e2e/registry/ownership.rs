@@ -6,10 +6,10 @@ use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Collection, options::IndexOptions};
 use test_support::{
-    Fixture, Proxy, TIMEOUT, eventually, now_millis, row, shared_rabbit, store_test, with,
+    Fixture, Proxy, TIMEOUT, eventually,
+    features::registry::{new_fixture, stop, write_changes},
+    now_millis, row, shared_rabbit, store_test, with,
 };
-
-use super::{new_fixture, stop, write_changes};
 
 /// Creates an unrelated collection named like an outbox, with documents "published" a week ago.
 async fn seed_mails(fixture: &Fixture) -> Collection<Document> {

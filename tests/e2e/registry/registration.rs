@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use bson::doc;
 use rustix::process::Signal;
-use test_support::{Fixture, exclusive_mongo, state, store_test};
+use test_support::{
+    Fixture, exclusive_mongo,
+    features::registry::{count_received, new_fixture, start_ready, stop},
+    state, store_test,
+};
 use tokio::time::sleep;
-
-use super::{count_received, new_fixture, start_ready, stop};
 
 /// Leaves the sink `stopped` registered, after it has delivered a row.
 async fn with_stopped_sink() -> Fixture {

@@ -10,9 +10,13 @@ use std::{
 };
 
 use bson::doc;
-use test_support::{Fixture, OUTBOX, Progress, Reply, TIMEOUT, eventually, store_test};
+use test_support::{
+    Fixture, OUTBOX, Progress, Reply, TIMEOUT, eventually,
+    features::registry::{new_fixture, stop, write_changes},
+    store_test,
+};
 
-use super::{new_fixture, start_serving, stop, write_changes};
+use super::start_serving;
 
 /// Writes rows one by one. Awaiting the result stops that, and returns the ids of the `created` and
 /// the `updated` rows.

@@ -4,9 +4,11 @@ use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use test_support::{CliOutput, Fixture, state, store_test, with};
-
-use crate::common::seeded::{change, due, published, renamed};
+use test_support::{
+    CliOutput, Fixture,
+    features::seeded::{change, due, published, renamed},
+    state, store_test, with,
+};
 
 #[store_test(mongodb, sql, core)]
 async fn replay_respects_filter_limit_dry_run_and_approval() {

@@ -4,9 +4,11 @@ use std::collections::HashMap;
 
 use bson::doc;
 use serde_json::Value;
-use test_support::{Fixture, OUTBOX, Reply, Sidecar, store_test, with};
-
-use crate::common::seeded::{due, keyed, renamed};
+use test_support::{
+    Fixture, OUTBOX, Reply, Sidecar,
+    features::seeded::{due, keyed, renamed},
+    store_test, with,
+};
 
 /// Starts a relay whose webhook rejects events not named `accepted`, and echoes their id. Each
 /// event is an id, a name and a key.

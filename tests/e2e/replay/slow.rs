@@ -3,9 +3,11 @@
 use std::{ops::Range, time::Duration};
 
 use bson::doc;
-use test_support::{Fixture, OUTBOX, Reply, TIMEOUT, eventually, store_test, with};
-
-use crate::common::seeded::{due, keyed};
+use test_support::{
+    Fixture, OUTBOX, Reply, TIMEOUT, eventually,
+    features::seeded::{due, keyed},
+    store_test, with,
+};
 
 const RATE_LIMIT: &str = "rate_limit = { requests = 2, per = '1s' }";
 

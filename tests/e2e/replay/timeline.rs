@@ -3,9 +3,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use serde_json::Value;
-use test_support::{Fixture, OUTBOX, Proxy, Reply, TIMEOUT, amqp_uri, eventually, store_test};
-
-use crate::common::seeded::{due, keyed};
+use test_support::{
+    Fixture, OUTBOX, Proxy, Reply, TIMEOUT, amqp_uri, eventually,
+    features::seeded::{due, keyed},
+    store_test,
+};
 
 const SECRET: &str = "no account for anna";
 

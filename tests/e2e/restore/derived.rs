@@ -3,9 +3,13 @@
 
 use bson::{Document, doc};
 use mongodb::{IndexModel, options::IndexOptions};
-use test_support::{Fixture, OUTBOX, Reply, TIMEOUT, event, eventually, store_test, with};
+use test_support::{
+    Fixture, OUTBOX, Reply, TIMEOUT, event, eventually,
+    features::restore::{apply_ddl, initialized, new_fixture},
+    store_test, with,
+};
 
-use super::{apply_ddl, initialized, new_fixture, truncate};
+use super::truncate;
 
 const ROWS: usize = 20;
 const DROP_DELIVERIES: &str = "DROP TABLE orders_outbox_deliveries";

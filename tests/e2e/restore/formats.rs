@@ -1,9 +1,11 @@
 //! A release leaves alone what a newer one has written.
 
 use bson::{Document, doc};
-use test_support::{Fixture, OUTBOX, store_test};
-
-use super::{manifest, new_fixture};
+use test_support::{
+    Fixture, OUTBOX,
+    features::restore::{manifest, new_fixture},
+    store_test,
+};
 
 const UPGRADE: &str = "upgrade toa-outbox";
 

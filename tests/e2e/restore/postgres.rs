@@ -3,9 +3,11 @@
 use std::path::Path;
 
 use tempfile::NamedTempFile;
-use test_support::{Fixture, OUTBOX, store_test};
-
-use super::{empty_fixture, initialized};
+use test_support::{
+    Fixture, OUTBOX,
+    features::restore::{empty_fixture, initialized},
+    store_test,
+};
 
 /// Runs a PostgreSQL tool whose last argument is `file`. Returns its stderr if it fails.
 async fn run_tool(fixture: &Fixture, command_line: &str, file: &Path) -> Result<(), String> {

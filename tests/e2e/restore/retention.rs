@@ -2,9 +2,11 @@
 
 use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
-use test_support::{Fixture, OUTBOX, Store, TIMEOUT, eventually, now_millis, store_test};
-
-use super::{apply_ddl, empty_fixture, initialized, manifest, new_fixture};
+use test_support::{
+    Fixture, OUTBOX, Store, TIMEOUT, eventually,
+    features::restore::{apply_ddl, empty_fixture, initialized, manifest, new_fixture},
+    now_millis, store_test,
+};
 
 const COPY: &str = "archived_outbox";
 

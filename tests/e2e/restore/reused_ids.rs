@@ -4,7 +4,9 @@ use std::{process::Stdio, time::Duration};
 
 use bson::{Bson, Document, Uuid, doc, oid::ObjectId};
 use test_support::{
-    Fixture, OUTBOX, Reply, TIMEOUT, event, eventually, now_millis,
+    Fixture, OUTBOX, Reply, TIMEOUT, event, eventually,
+    features::restore::{initialized, new_fixture},
+    now_millis,
     sql::{Client, Engine},
     store_test, with,
 };
@@ -13,7 +15,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{initialized, new_fixture, truncate};
+use super::truncate;
 
 /// Long enough to replace a row while its requests are open.
 const SLOW: Duration = Duration::from_secs(3);

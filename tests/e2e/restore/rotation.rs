@@ -1,9 +1,11 @@
 //! The rows of a renamed outbox are delivered under the name that they were written for.
 
 use bson::{DateTime, Document, doc};
-use test_support::{Fixture, OUTBOX, Sidecar, Store, TIMEOUT, eventually, store_test};
-
-use super::{declare, manifest, new_fixture, wait_names};
+use test_support::{
+    Fixture, OUTBOX, Sidecar, Store, TIMEOUT, eventually,
+    features::restore::{declare, manifest, new_fixture, wait_names},
+    store_test,
+};
 
 const ROTATED: &str = "orders_old_outbox";
 const WAITING: &str = "it was renamed from orders_outbox, so its rows wait";

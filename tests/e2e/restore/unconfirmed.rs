@@ -3,9 +3,7 @@
 use bson::{Document, doc};
 use futures::TryStreamExt;
 use serde_json::Value;
-use test_support::{Fixture, OUTBOX, Reply, Store, store_test};
-
-use super::new_fixture;
+use test_support::{Fixture, OUTBOX, Reply, Store, features::restore::new_fixture, store_test};
 
 /// Finishes the unfinished rows as another pump would. Only some of those set the time.
 async fn finish(fixture: &Fixture, is_dated: bool) {

@@ -3,9 +3,7 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bson::doc;
 use serde_json::{Value, json};
-use test_support::{EVENT, Fixture, event, store_test, with};
-
-use super::keyed;
+use test_support::{EVENT, Fixture, event, features::routing::keyed, store_test, with};
 
 #[store_test(mongodb, sql)]
 async fn sinks_of_one_outbox_have_their_own_encoding_and_headers() {

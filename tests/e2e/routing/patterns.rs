@@ -4,9 +4,11 @@ use std::ops::Range;
 
 use bson::{DateTime, Document};
 use serde_json::Value;
-use test_support::{Fixture, OUTBOX, Reply, Sidecar, TIMEOUT, eventually, state, store_test};
-
-use super::{ORDERS, keyed, numbered};
+use test_support::{
+    Fixture, OUTBOX, Reply, Sidecar, TIMEOUT, eventually,
+    features::routing::{ORDERS, keyed, numbered},
+    state, store_test,
+};
 
 const DECLARATION: &str = "[[component]]\nnamespace = 'shop'\nname = 'orders'\n";
 

@@ -9,10 +9,10 @@ use lapin::{
     types::{AMQPValue, FieldTable},
 };
 use test_support::{
-    BrokerAdmin, Fixture, TIMEOUT, event, eventually, row, shared_rabbit, store_test, with,
+    BrokerAdmin, Fixture, TIMEOUT, event, eventually,
+    features::routing::{bind_topic, drain},
+    row, shared_rabbit, store_test, with,
 };
-
-use super::{bind_topic, drain};
 
 /// Configures one label on the topic exchange named after the database, routed by country, with
 /// custom headers and payload.

@@ -9,6 +9,11 @@ use std::{fs, net::TcpListener, path::Path, process::Stdio};
 use bson::doc;
 use test_support::{
     CertAuthority, CliOutput, EVENT, Fixture, Mongo, Rabbit, ReplicaSet, TIMEOUT, eventually,
+    features::{
+        auth_mongo::PASSWORD,
+        files::write_encrypted_key,
+        setup::{admin_uri, shared_auth_mongo},
+    },
     shared_mongo, shared_rabbit, store_test,
 };
 use tokio::{
@@ -17,8 +22,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{PASSWORD, admin_uri, shared_auth_mongo};
-use crate::common::{write_encrypted_key, write_version_1_bundle};
+use crate::common::write_version_1_bundle;
 
 /// Runs all cases concurrently and reports every failure. `values` replace the `{PLACEHOLDERS}`.
 async fn assert_cases(table: &str, values: &[(&str, String)]) {

@@ -70,7 +70,7 @@ async fn print_offline(args: &str, config: Option<&str>) -> CliOutput {
     if let Some(config) = config {
         std::fs::write(directory.path().join("toa-outbox.toml"), config).unwrap();
     }
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+    let mut command = tokio::process::Command::new(test_support::binary());
     command.env_clear().current_dir(&directory);
     command.args(["init", "--print"]);
     let output = command.args(args.split_whitespace()).output().await;

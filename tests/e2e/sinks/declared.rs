@@ -3,11 +3,10 @@
 use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
 use bson::doc;
-use test_support::{EVENT, Fixture, Reply, TIMEOUT, row, store_test};
-
-use super::{
-    file::{assert_file_has, file_sink},
-    with_slow_polls,
+use test_support::{
+    EVENT, Fixture, Reply, TIMEOUT,
+    features::sinks::{assert_file_has, file_sink, with_slow_polls},
+    row, store_test,
 };
 
 const START_NOW: &str = "order = 'commit'\nstart = 'now'\n";

@@ -5,30 +5,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bson::{Document, doc};
+use bson::doc;
 use futures::future::join_all;
 use serde_json::json;
-use test_support::{EVENT, Fixture, Reply, event, store_test, with};
-
-use super::wait_status;
-use crate::common::seeded::keyed;
+use test_support::{
+    EVENT, Fixture, Reply, event,
+    features::sinks::{in_sequence, number_rows, wait_status},
+    store_test,
+};
 
 async fn with_webhook(options: &str) -> Fixture {
     let fixture = Fixture::new().await.with_default_timers();
     fixture.with_sink("hook", options)
-}
-
-/// Makes a SQL outbox number its rows. On MongoDB, the writer does.
-pub(super) async fn number_rows(fixture: &Fixture) {
-    if !fixture.store.is_mongo() {
-        fixture.run(&["init", "--ordered", &fixture.outbox]).await;
-    }
-}
-
-/// Returns the row with the number `seq` among those of `key`.
-pub(super) fn in_sequence(row: Document, key: usize, seq: i64) -> Document {
-    let fields = doc! { "lane": key as i32 % 128, "key": key.to_string(), "seq": seq };
-    with(keyed(row, key.to_string()), fields)
 }
 
 #[store_test(mongodb, sql)]

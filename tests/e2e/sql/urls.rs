@@ -4,11 +4,12 @@ use std::{fs, os::unix::fs::PermissionsExt};
 
 use test_support::{
     CertAuthority, CliOutput, Fixture, Sidecar, engine,
+    features::files::{copy_as_saved_on_windows, write_encrypted_key},
     sql::{Engine, SqlServer},
     store_test,
 };
 
-use crate::common::{copy_as_saved_on_windows, write_encrypted_key, write_version_1_bundle};
+use crate::common::write_version_1_bundle;
 
 /// Runs `command` for each line `[VARIABLE=value] ARGUMENT... => OUTCOME`. The outcome is `ok`, or
 /// a part of the error.
@@ -16,7 +17,7 @@ async fn assert_outcomes(command: &str, cases: &str) {
     let mut failures = Vec::new();
     for case in cases.lines().map(str::trim).filter(|it| !it.is_empty()) {
         let (input, expected) = case.split_once(" => ").unwrap();
-        let mut process = tokio::process::Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+        let mut process = tokio::process::Command::new(test_support::binary());
         process.arg(command).env_clear();
         for word in input.split(' ') {
             match word.split_once('=') {

@@ -2,9 +2,7 @@
 
 use bson::{Document, doc};
 use futures::TryStreamExt;
-use test_support::{Fixture, OUTBOX, TIMEOUT, row, store_test};
-
-use super::start_toa;
+use test_support::{Fixture, OUTBOX, TIMEOUT, features::toa::start_toa, row, store_test};
 
 async fn toa_fixture() -> Fixture {
     let fixture = Fixture::empty().await;

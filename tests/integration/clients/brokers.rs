@@ -16,10 +16,11 @@ use std::collections::BTreeSet;
 use bson::{Document, doc};
 use mongodb::Database;
 use serde_json::json;
-use test_support::{Fixture, TIMEOUT, TestConsumer, eventually, shared_mongo, store_test, unique};
+use test_support::{
+    Fixture, TIMEOUT, TestConsumer, eventually, features::clients::assert_succeeds_with,
+    shared_mongo, store_test, unique,
+};
 use toa_outbox::{Error, Inbox, InboxMessage};
-
-use crate::clients::assert_succeeds_with;
 
 /// Each of two writers emits three events to an unordered outbox, and three to an ordered one.
 const EVENTS: usize = 12;

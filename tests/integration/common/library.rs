@@ -8,9 +8,6 @@ use toa_outbox::{Amqp, Component, Label, Outbox, Settings, SqlOutbox};
 
 use super::{AnyBuilder, Service};
 
-/// A timeout that never elapses during a test.
-pub const DAY: Duration = Duration::from_secs(86_400);
-
 /// A fixture with the component `DATABASE.pots`, and the settings of a service that opens it.
 #[derive(Clone)]
 pub struct Library {

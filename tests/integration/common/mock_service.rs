@@ -7,10 +7,10 @@ use std::{
 };
 
 use serde_json::Value;
-use test_support::{TIMEOUT, eventually};
+use test_support::{TIMEOUT, eventually, features::timeouts::DAY};
 use toa_outbox::{BatchError, Message, Outcome, RetryPolicy, Sink, SinkOptions};
 
-use super::{DAY, Library, Service};
+use super::{Library, Service};
 
 /// A sink that accepts, rejects or fails every message, depending on its [`Behavior`].
 #[derive(Clone, Default)]

@@ -7,13 +7,16 @@ use std::{
 };
 
 use bson::doc;
-use test_support::{EVENT, Fixture, TIMEOUT, event, eventually, store_test, with};
+use test_support::{
+    EVENT, Fixture, TIMEOUT, event, eventually, features::delivery::webhook_fixture, store_test,
+    with,
+};
 use toa_outbox::{
     BatchError, HealthIssue, Message, Outcome, Settings, Severity, Sink, SinkOptions,
 };
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
-use super::{library, webhook_fixture};
+use super::library;
 
 /// Records what it receives. Its `partition` panics on the row `poison`, and its `health` always.
 #[derive(Clone, Default)]

@@ -12,12 +12,13 @@ use std::{
 use bson::doc;
 use futures::future::join_all;
 use test_support::{
-    Progress, Rabbit, TIMEOUT, TestConsumer, eventually, exclusive_rabbit, ids, is_soak, memory,
-    store_test,
+    Progress, Rabbit, TIMEOUT, TestConsumer, eventually, exclusive_rabbit,
+    features::delivery::{created_rows, seed},
+    ids, is_soak, memory, store_test,
 };
 use toa_outbox::{Error, Event, Label, Message};
 
-use super::{created_rows, library, seed};
+use super::library;
 
 fn restarts() -> usize {
     if is_soak() { 5 } else { 3 }

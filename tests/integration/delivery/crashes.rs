@@ -11,10 +11,14 @@ use std::{
 
 use bson::doc;
 use mongodb::options::WriteConcern;
-use test_support::{Fixture, ReplicaSet, Reply, TIMEOUT, eventually, ids, store_test};
+use test_support::{
+    Fixture, ReplicaSet, Reply, TIMEOUT, eventually,
+    features::delivery::{webhook_fixture, with_broker},
+    ids, store_test,
+};
 use toa_outbox::{Event, Outbox};
 
-use super::{Transaction, commit_change, webhook_fixture, with_broker};
+use super::{Transaction, commit_change};
 use crate::common::Library;
 
 #[store_test(mongodb, sql, every_store)]

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use bson::{DateTime, Document, doc};
 use test_support::{
-    Fixture, TIMEOUT, eventually, is_soak,
+    Fixture, TIMEOUT, eventually,
+    features::delivery::{created_rows, seed},
+    is_soak,
     state::{self, FailedDelivery},
     store_test,
 };
 use toa_outbox::{Outcome, RetryPolicy, SinkOptions};
 
-use super::{RecordingSink, created_rows, library, seed};
+use super::{RecordingSink, library};
 
 fn rejecting_sink() -> RecordingSink {
     RecordingSink::new(Outcome::Reject("not on the list".into()))

@@ -3,12 +3,14 @@
 use aws_lc_rs::digest::{SHA256, digest};
 use bson::doc;
 use test_support::{
-    Fixture, OUTBOX, Store, TIMEOUT, event, eventually, id, now_millis,
+    Fixture, OUTBOX, Store, TIMEOUT, event, eventually,
+    features::delivery::{seed, webhook_fixture, with_broker},
+    id, now_millis,
     sql::{Engine, SqlServer},
     store_test, with,
 };
 
-use super::{Transaction, commit_change, row_with_id, seed, webhook_fixture, with_broker};
+use super::{Transaction, commit_change, row_with_id};
 
 #[store_test(mongodb, sql, every_store)]
 async fn foreign_rows_are_published_immediately() {

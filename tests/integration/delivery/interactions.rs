@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use bson::doc;
 use futures::future::join_all;
-use test_support::{TIMEOUT, store_test};
+use test_support::{
+    TIMEOUT,
+    features::{delivery::seed, timeouts::DAY},
+    store_test,
+};
 use toa_outbox::{Event, Outcome, ShutdownReport};
 use tokio::time::{Instant, sleep};
 
-use super::{RecordingSink, SLOW_INTERVAL, commit, library, pump::proxied, seed};
-use crate::common::{DAY, Library, LogCapture, Service};
+use super::{RecordingSink, SLOW_INTERVAL, commit, library, pump::proxied};
+use crate::common::{Library, LogCapture, Service};
 
 async fn open(fixture: &Library, name: &str, sink: &RecordingSink) -> Service {
     let builder = fixture.builder().sink(name, &["*"], sink.clone());

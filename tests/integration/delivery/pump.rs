@@ -10,12 +10,12 @@ use std::{
 
 use bson::doc;
 use test_support::{
-    BrokerAdmin, Proxy, TIMEOUT, TestConsumer, event, eventually, now_millis, row, shared_rabbit,
-    store_test, with,
+    BrokerAdmin, Proxy, TIMEOUT, TestConsumer, event, eventually, features::delivery::seed,
+    now_millis, row, shared_rabbit, store_test, with,
 };
 use tokio::time::sleep;
 
-use super::{HALF_GAP, RecordingSink, SLOW_INTERVAL, commit, library, seed};
+use super::{HALF_GAP, RecordingSink, SLOW_INTERVAL, commit, library};
 use crate::common::Library;
 
 /// Returns a library that reaches the broker through a proxy, and a consumer that does not.

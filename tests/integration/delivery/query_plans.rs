@@ -2,9 +2,9 @@
 
 use bson::{Bson, DateTime, Document, doc};
 use futures::TryStreamExt;
-use test_support::{is_soak, now_millis, state, store_test};
+use test_support::{features::delivery::created_rows, is_soak, now_millis, state, store_test};
 
-use super::{RecordingSink, created_rows, library};
+use super::{RecordingSink, library};
 use crate::common::{Library, Service};
 
 /// Number of polls to profile.

@@ -4,12 +4,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bson::{DateTime, doc};
 use test_support::{
-    Fixture, Reply, Sidecar, TIMEOUT, eventually, exclusive_mongo, now_millis,
+    Fixture, Reply, Sidecar, TIMEOUT, eventually, exclusive_mongo,
+    features::delivery::seed,
+    now_millis,
     sql::{Engine, Pooler, SqlServer},
     state, store_test,
 };
 
-use super::{Transaction, row_with_id, scheduled::schedule, seed};
+use super::{Transaction, row_with_id, scheduled::schedule};
 
 /// The fewest outboxes that rest.
 const OUTBOXES: usize = 10;

@@ -4,10 +4,14 @@ use std::time::Duration;
 
 use bson::{DateTime, doc};
 use futures::future::join_all;
-use test_support::{EVENT, Fixture, TIMEOUT, event, eventually, now_millis, row, store_test, with};
+use test_support::{
+    EVENT, Fixture, TIMEOUT, event, eventually,
+    features::delivery::{seed, webhook_fixture, with_broker},
+    now_millis, row, store_test, with,
+};
 use tokio::time::Instant;
 
-use super::{Transaction, row_with_id, seed, webhook_fixture, with_broker};
+use super::{Transaction, row_with_id};
 
 /// Inserts an event that is due at `time`, in Unix milliseconds.
 pub(super) async fn schedule(fixture: &Fixture, id: &str, time: i64) {

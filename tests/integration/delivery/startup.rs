@@ -2,10 +2,12 @@
 
 use bson::doc;
 use test_support::{
-    Fixture, Mongo, OUTBOX, ReplicaSet, TIMEOUT, eventually, shared, state, store_test, unique,
+    Fixture, Mongo, OUTBOX, ReplicaSet, TIMEOUT, eventually,
+    features::delivery::{seed, webhook_fixture, with_broker},
+    shared, state, store_test, unique,
 };
 
-use super::{Transaction, seed, webhook_fixture, with_broker};
+use super::Transaction;
 
 #[store_test(mongodb, nightly)]
 async fn standalone_server_is_rejected_with_one_line() {

@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use bson::{Document, doc};
 use futures::TryStreamExt;
-use test_support::{Fixture, TIMEOUT, eventually, exclusive_mongo, state, store_test};
+use test_support::{
+    Fixture, TIMEOUT, eventually, exclusive_mongo, features::delivery::created_rows, state,
+    store_test,
+};
 use toa_outbox::Retention;
 
-use super::{created_rows, library};
+use super::library;
 use crate::common::Library;
 
 /// Returns the expiry of the TTL index, or `None` if there is no such index.

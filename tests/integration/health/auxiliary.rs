@@ -1,10 +1,13 @@
 //! A failure is an issue even if no delivery depends on the request.
 
 use sqlx::SqlitePool;
-use test_support::{Fixture, TIMEOUT, eventually, store_test};
+use test_support::{
+    Fixture, TIMEOUT, eventually,
+    features::{health::execute, writes::Writes},
+    store_test,
+};
 use toa_outbox::{BacklogLimit, Event, HealthReport, Settings, SqlOutbox};
 
-use super::{execute, writes::Writes};
 use crate::common::Library;
 
 fn mentions(report: &HealthReport, text: &str) -> bool {

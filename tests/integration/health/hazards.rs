@@ -2,9 +2,9 @@
 //! rule that might do so is a warning of `check`.
 
 use bson::{Document, doc};
-use test_support::{Fixture, OUTBOX, Sidecar, engine, sql::Engine, store_test};
-
-use super::execute;
+use test_support::{
+    Fixture, OUTBOX, Sidecar, engine, features::health::execute, sql::Engine, store_test,
+};
 
 async fn declared() -> Fixture {
     let mut fixture = Fixture::new().await.with_sink("hook", "");

@@ -7,11 +7,11 @@ use bson::doc;
 use futures::{StreamExt, stream};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use test_support::{
-    EVENT, TIMEOUT, TestConsumer, eventually, exclusive_rabbit, row, run_isolated, store_test, with,
+    EVENT, TIMEOUT, TestConsumer, eventually, exclusive_rabbit, features::health::metric, row,
+    run_isolated, store_test, with,
 };
 use toa_outbox::Event;
 
-use super::metric;
 use crate::common::{Library, MockSink};
 
 /// Waits until a series, given as its name without `toa_outbox_` and its labels, is as expected.

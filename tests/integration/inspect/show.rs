@@ -3,13 +3,17 @@
 use bson::{Bson, doc, oid::ObjectId};
 use mongodb::options::WriteConcern;
 use serde_json::{Value, json};
-use test_support::{Fixture, ReplicaSet, state::dead_fields, store_test, with};
-
-use crate::common::{
-    Behavior, Library, MockSink,
-    message_ids::{ROW, deliver},
-    seeded::{change, created, published},
+use test_support::{
+    Fixture, ReplicaSet,
+    features::{
+        message_ids::{ROW, deliver},
+        seeded::{change, created, published},
+    },
+    state::dead_fields,
+    store_test, with,
 };
+
+use crate::common::{Behavior, Library, MockSink};
 
 #[store_test(mongodb, core)]
 async fn show_accepts_any_id_format() {

@@ -8,11 +8,10 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
 };
+use test_support::features::ordering::long_timeout;
 
 use toa_outbox::{BatchError, Message, Outcome, Sink};
 use tokio::sync::watch;
-
-use super::long_timeout;
 
 /// Records every delivered message. Clones share the records; the number identifies the instance.
 #[derive(Clone, Default)]

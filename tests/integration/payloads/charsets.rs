@@ -6,11 +6,10 @@ use bson::doc;
 use serde_json::json;
 use sqlx::{Executor, Pool, mysql::MySqlPoolOptions, postgres::PgPoolOptions};
 use test_support::{
-    EVENT, Fixture, Reply, TIMEOUT, event, eventually, sql::Engine, store_test, with,
+    EVENT, Fixture, Reply, TIMEOUT, event, eventually, features::seeded::named_row, sql::Engine,
+    store_test, with,
 };
 use toa_outbox::{Cancellation, Component, Event, RowId, Settings, SqlDatabase, SqlOutbox};
-
-use super::named_row;
 
 const TEXT: &str = "Привет🙂";
 

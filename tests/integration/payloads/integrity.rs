@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, time::Duration};
 use aws_lc_rs::digest::{SHA256, digest};
 use bson::{Document, doc};
 use test_support::{
-    EVENT, Fixture, TIMEOUT, TestConsumer, event, eventually, ids, row, store_test, with,
+    EVENT, Fixture, TIMEOUT, TestConsumer, event, eventually, features::payloads::binary, ids, row,
+    store_test, with,
 };
 use toa_outbox::{Amqp, Error, Event};
 
-use super::binary;
 use crate::common::{Library, LogCapture};
 
 /// Inserts an intact row, a modified row and a row without a digest, and returns their ids. They

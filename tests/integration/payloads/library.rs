@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::{Value, json};
-use test_support::{Fixture, Mongo, TIMEOUT, eventually, shared, store_test};
+use test_support::{
+    Fixture, Mongo, TIMEOUT, eventually,
+    features::payloads::{PROTOBUF, samples},
+    shared, store_test,
+};
 use toa_outbox::{
     Encoding, Error, Event, Format, Message, Redact, Result, RowId, SubscriptionEvent,
 };
 
-use super::{PROTOBUF, samples};
 use crate::common::{Collector, Library, Service};
 
 /// A service with one handler or sink, and what that has received.

@@ -7,10 +7,14 @@ use std::{
 };
 
 use bson::{Document, doc};
-use test_support::{TIMEOUT, event, eventually, state, store_test};
+use test_support::{
+    TIMEOUT, event, eventually,
+    features::issues::{issue, wait_issue, wait_no_issue},
+    state, store_test,
+};
 use toa_outbox::Event;
 
-use super::issues::{issue, run_remedy, wait_issue, wait_no_issue};
+use super::issues::run_remedy;
 use crate::common::{Library, MockSink, Service};
 
 const ABANDONED: &str = "--sink billing --state skipped --reason abandoned";

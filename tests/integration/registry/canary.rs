@@ -12,14 +12,17 @@ use std::{
 use bson::{DateTime, Document, doc};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::{
-    CliOutput, EVENT, Fixture, Reply, TIMEOUT, event, eventually, exclusive_rabbit, now_millis,
-    state, store_test, with,
+    CliOutput, EVENT, Fixture, Reply, TIMEOUT, event, eventually, exclusive_rabbit,
+    features::{
+        registry::{start_ready, stop},
+        seeded::keyed,
+    },
+    now_millis, state, store_test, with,
 };
 use toa_outbox::{Event, admin::ActionLimits};
 use tokio::time::sleep;
 
-use super::{start_ready, stop};
-use crate::common::{Library, seeded::keyed};
+use crate::common::Library;
 
 const SINK: &str = "hook";
 

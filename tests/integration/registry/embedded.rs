@@ -6,12 +6,13 @@ use bson::{Document, doc};
 use futures::TryStreamExt;
 use rustix::process::Signal;
 use test_support::{
-    Fixture, OUTBOX, Proxy, Sidecar, TIMEOUT, eventually, shared_rabbit, store_test,
+    Fixture, OUTBOX, Proxy, Sidecar, TIMEOUT, eventually,
+    features::registry::{count_received, new_fixture, start_ready, stop, write_changes},
+    shared_rabbit, store_test,
 };
 use toa_outbox::{Component, Event, Label};
 use tokio::time::timeout;
 
-use super::{count_received, new_fixture, start_ready, stop, write_changes};
 use crate::common::{Library, Service};
 
 /// How `status` shows the embedded flag.

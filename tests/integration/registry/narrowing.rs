@@ -2,14 +2,16 @@
 
 use bson::{Bson, DateTime, doc};
 use serde_json::json;
-use test_support::{Fixture, TIMEOUT, event, eventually, now_millis, store_test, with};
+use test_support::{
+    Fixture, TIMEOUT, event, eventually,
+    features::{
+        issues::{wait_issue, wait_no_issue},
+        registry::{count_received, new_fixture, register_sinks, start_ready, stop},
+    },
+    now_millis, store_test, with,
+};
 use toa_outbox::Component;
 
-use super::{
-    count_received,
-    issues::{wait_issue, wait_no_issue},
-    new_fixture, register_sinks, start_ready, stop,
-};
 use crate::common::{Library, Service};
 
 const PLACED: &str = "['*.placed']";

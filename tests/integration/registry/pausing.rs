@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use bson::{DateTime, doc};
 use test_support::{
-    Fixture, Reply, TIMEOUT, event, eventually, exclusive_mongo, now_millis, state, store_test,
+    Fixture, Reply, TIMEOUT, event, eventually, exclusive_mongo, features::registry::start_ready,
+    now_millis, state, store_test,
 };
 use tokio::time::sleep;
 
-use super::start_ready;
 use crate::common::{Behavior, Library, MockSink, Service};
 
 /// Waits until the service observes the pause of `till`, by writing probe rows until one stays

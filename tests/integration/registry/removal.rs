@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use bson::DateTime;
-use test_support::{TIMEOUT, event, eventually, now_millis, state, store_test};
+use test_support::{
+    TIMEOUT, event, eventually,
+    features::registry::{count_received, new_fixture, register_sinks, start_ready, stop},
+    now_millis, state, store_test,
+};
 use toa_outbox::{Component, Retention};
 
-use super::{
-    count_received, issues::run_remedy, new_fixture, pausing::wait_paused, register_sinks,
-    start_ready, stop,
-};
+use super::{issues::run_remedy, pausing::wait_paused};
 use crate::common::{Library, MockSink};
 
 #[store_test(mongodb, sql)]

@@ -2,10 +2,14 @@
 //! empty and no sink is registered.
 
 use bson::doc;
-use test_support::{Fixture, Mongo, OUTBOX, TIMEOUT, shared, store_test};
+use test_support::{
+    Fixture, Mongo, OUTBOX, TIMEOUT,
+    features::registry::{new_fixture, start_ready},
+    shared, store_test,
+};
 use toa_outbox::{Component, Error, Event, Label, Outbox, RowId, Settings, Transaction};
 
-use super::{embedded::create, new_fixture, start_ready};
+use super::embedded::create;
 use crate::common::{Library, Service};
 
 /// Declares the outbox as `shop.sales`, with the default timers. Discovery derives another name.

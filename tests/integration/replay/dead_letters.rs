@@ -1,10 +1,10 @@
 //! Replaying and discarding dead letters with the CLI.
 
 use bson::doc;
-use test_support::{CliOutput, Fixture, state, store_test, with};
+use test_support::{CliOutput, Fixture, features::seeded::due, state, store_test, with};
 use toa_outbox::{Event, SinkOptions};
 
-use crate::common::{Behavior, Library, MockSink, seeded::due};
+use crate::common::{Behavior, Library, MockSink};
 
 #[store_test(mongodb, sql, core, workers = 2)]
 async fn concurrent_replays_send_each_dead_letter_once() {

@@ -1,13 +1,14 @@
 //! `replay` of delivered and outstanding rows.
 
 use bson::doc;
-use test_support::{Fixture, Reply, TIMEOUT, eventually, row, state, store_test};
+use test_support::{
+    Fixture, Reply, TIMEOUT, eventually,
+    features::seeded::{due, outstanding_for, published, rows_in_every_state},
+    row, state, store_test,
+};
 use toa_outbox::{RetryPolicy, SinkOptions};
 
-use crate::common::{
-    Behavior, Collector, Library, MockSink,
-    seeded::{due, outstanding_for, published, rows_in_every_state},
-};
+use crate::common::{Behavior, Collector, Library, MockSink};
 
 #[store_test(mongodb, sql, core, every_store)]
 async fn commands_inspect_and_replay_rows_in_every_state() {

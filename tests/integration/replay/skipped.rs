@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use bson::doc;
 use lapin::ExchangeKind;
 use serde_json::Value;
-use test_support::{BrokerAdmin, Fixture, TIMEOUT, eventually, row, store_test, with};
+use test_support::{
+    BrokerAdmin, Fixture, TIMEOUT, eventually,
+    features::seeded::{created, due},
+    row, store_test, with,
+};
 use toa_outbox::{Amqp, ExchangeType, Label, Template};
 
-use crate::common::{
-    Behavior, Library, MockSink,
-    seeded::{created, due},
-};
+use crate::common::{Behavior, Library, MockSink};
 
 /// The id of the only row in most tests.
 const ID: &str = "pot";

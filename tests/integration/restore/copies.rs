@@ -8,15 +8,15 @@ use std::{
 
 use bson::{DateTime, doc};
 use test_support::{
-    Fixture, OUTBOX, TIMEOUT, event, eventually, now_millis,
+    Fixture, OUTBOX, TIMEOUT, event, eventually,
+    features::restore::{apply_ddl, empty_fixture, initialized, manifest, new_fixture, wait_names},
+    now_millis,
     sql::{Pooler, SqlServer},
     state, store_test, with,
 };
 use toa_outbox::{Component, Event};
 
-use super::{
-    apply_ddl, empty_fixture, initialized, manifest, move_elsewhere, new_fixture, wait_names,
-};
+use super::move_elsewhere;
 use crate::common::{Library, Service};
 
 const SINKS: [&str; 3] = ["all", "keyed", "ledger"];

@@ -2,13 +2,16 @@
 
 use bson::doc;
 use serde_json::Value;
-use test_support::{OUTBOX, TIMEOUT, eventually, store_test};
+use test_support::{
+    OUTBOX, TIMEOUT, eventually,
+    features::restore::{
+        apply_ddl, declare, empty_fixture, initialized, manifest, new_fixture, wait_names,
+    },
+    store_test,
+};
 use toa_outbox::{Component, Event};
 
-use super::{
-    apply_ddl, declare, empty_fixture, initialized, manifest, move_elsewhere, new_fixture,
-    wait_names,
-};
+use super::move_elsewhere;
 use crate::common::Library;
 
 const RENAME: &str = "init orders_outbox --name shop.sales";

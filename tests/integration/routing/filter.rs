@@ -4,10 +4,13 @@ use std::collections::HashSet;
 
 use bson::{Document, doc};
 use serde_json::Value;
-use test_support::{EVENT, Fixture, Sidecar, TIMEOUT, event, eventually, row, store_test, with};
+use test_support::{
+    EVENT, Fixture, Sidecar, TIMEOUT, event, eventually,
+    features::routing::{ORDERS, keyed, numbered},
+    row, store_test, with,
+};
 use toa_outbox::SinkOptions;
 
-use super::{ORDERS, keyed, numbered};
 use crate::common::{Collector, Library};
 
 const FILTERED: &str = "--state skipped --reason filtered";

@@ -10,12 +10,13 @@ use std::{
 
 use test_support::{
     TIMEOUT, eventually,
+    features::timeouts::DAY,
     state::{self, FailedDelivery},
     store_test,
 };
 use toa_outbox::{BatchError, Event, Message, Outcome, Sink, SinkOptions};
 
-use crate::common::{AnyBuilder, Collector, DAY, Library, Service};
+use crate::common::{AnyBuilder, Collector, Library, Service};
 
 const SHORT_GRACE: Duration = Duration::from_secs(3);
 

@@ -2,10 +2,13 @@
 
 use lapin::types::AMQPValue;
 use serde::{Deserialize, Serialize};
-use test_support::{BrokerAdmin, TIMEOUT, eventually, store_test};
+use test_support::{
+    BrokerAdmin, TIMEOUT, eventually,
+    features::routing::{bind_topic, drain},
+    store_test,
+};
 use toa_outbox::{Amqp, BatchError, Event, ExchangeType, Outcome, Sink, Template};
 
-use super::{bind_topic, drain};
 use crate::common::{Collector, Library, Service};
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";

@@ -6,11 +6,11 @@ use bson::{Binary, Bson, DateTime, Document, doc, spec::BinarySubtype};
 use rustix::time::ClockId;
 use test_support::{
     BrokerAdmin, CliOutput, ClockOffset, EVENT, Fixture, Mongo, TIMEOUT, event, eventually,
-    now_millis, shared_rabbit, state, store_test, unique, with,
+    features::seeded::change, now_millis, shared_rabbit, state, store_test, unique, with,
 };
 
 use super::assert_finding;
-use crate::common::{Library, seeded::change};
+use crate::common::Library;
 
 /// Returns a fixture with the sink `hook` and one row.
 async fn initialized() -> Fixture {

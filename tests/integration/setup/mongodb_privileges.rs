@@ -7,13 +7,17 @@ use bson::{Bson, Document, doc};
 use mongodb::Client;
 use tempfile::TempDir;
 use test_support::{
-    CliOutput, EVENT, Fixture, ReplicaSet, Sidecar, Store, TIMEOUT, event, eventually, row,
-    shared_rabbit, store_test,
+    CliOutput, EVENT, Fixture, ReplicaSet, Sidecar, Store, TIMEOUT, event, eventually,
+    features::{
+        auth_mongo::{PASSWORD, start_auth_mongo},
+        setup::{admin_uri, shared_auth_mongo},
+    },
+    row, shared_rabbit, store_test,
 };
 use toa_outbox::{Error, Event, Inbox, Outbox};
 use tokio::process::Command;
 
-use super::{PASSWORD, admin_uri, assert_finding, shared_auth_mongo, start_auth_mongo};
+use super::assert_finding;
 use crate::common::{Library, MockSink};
 
 /// The outbox that the role and the documentation name.

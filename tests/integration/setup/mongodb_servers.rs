@@ -3,12 +3,12 @@
 use bson::{Binary, Document, doc, spec::BinarySubtype};
 use test_support::{
     CertAuthority, CliOutput, Fixture, Mongo, Proxy, ReplicaSet, Reply, TIMEOUT, event, eventually,
-    exclusive_mongo, state, store_test,
+    exclusive_mongo, features::files::copy_as_saved_on_windows, state, store_test,
 };
 use toa_outbox::{Inbox, SinkOptions};
 
 use super::assert_finding;
-use crate::common::{Library, MockSink, copy_as_saved_on_windows};
+use crate::common::{Library, MockSink};
 
 const POLLING: &str = "polling instead";
 

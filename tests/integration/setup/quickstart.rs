@@ -4,11 +4,11 @@
 use std::{fs, path::Path, process::Stdio};
 
 use serde_json::Value;
-use test_support::{CliOutput, Fixture, shared_rabbit, store_test};
+use test_support::{CliOutput, Fixture, features::seeded::scheduled, shared_rabbit, store_test};
 use toa_outbox::{Event, Settings};
 use tokio::process::Command;
 
-use crate::common::{Library, seeded::scheduled};
+use crate::common::Library;
 
 const PAGE: &str = include_str!("../../../docs/start/quickstart.md");
 

@@ -3,9 +3,7 @@
 mod brokers;
 mod connection;
 mod default_exchange;
-mod exchanges;
 mod existing;
-mod full_queues;
 mod isolation;
 mod outage;
 mod returns;
@@ -17,10 +15,8 @@ use std::time::Duration;
 
 use bson::{Document, doc};
 use futures::{StreamExt, stream};
-use lapin::types::{AMQPValue, FieldTable};
 use test_support::{
-    BrokerAdmin, Fixture, Progress, Proxy, Rabbit, TIMEOUT, TestConsumer, eventually, is_soak, row,
-    with,
+    Progress, Proxy, Rabbit, TIMEOUT, TestConsumer, eventually, is_soak, row, with,
 };
 use toa_outbox::{Amqp, Label};
 
@@ -37,28 +33,6 @@ async fn on_shared_broker() -> Library {
 
 async fn on_broker(uri: &str) -> Library {
     Library::new().await.with_broker_at(uri).await
-}
-
-/// Returns a fixture whose default sink has the keys `options`, and its broker's administrator.
-async fn with_sink(options: &str) -> (Fixture, BrokerAdmin) {
-    let mut fixture = Fixture::new().await.with_broker().await;
-    fixture.config = format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\n{options}");
-    let admin = BrokerAdmin::connect(fixture.amqp()).await;
-    (fixture, admin)
-}
-
-/// Returns the arguments of a declaration or a binding.
-fn table(entries: &[(&str, &str)]) -> FieldTable {
-    let mut table = FieldTable::default();
-    for &(name, value) in entries {
-        table.insert(name.into(), AMQPValue::LongString(value.into()));
-    }
-    table
-}
-
-async fn wait_depth(admin: &BrokerAdmin, queue: &str, depth: u32) {
-    let what = format!("the queue has {depth} messages");
-    eventually(TIMEOUT, &what, async || admin.depth(queue).await >= depth).await;
 }
 
 fn proxy_uri(proxy: &Proxy) -> String {

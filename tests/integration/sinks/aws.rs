@@ -10,11 +10,11 @@ mod scripted;
 
 use bson::{Bson, Document, doc};
 use serde_json::{Value, json};
-use test_support::{EVENT, Fixture, TIMEOUT, aws::Emulator, event, eventually};
+use test_support::{
+    EVENT, Fixture, TIMEOUT, aws::Emulator, event, eventually, features::seeded::keyed,
+};
 use toa_outbox::aws_config::{BehaviorVersion, Region, SdkConfig, defaults};
 use toa_outbox::aws_sdk_sqs::config::Credentials;
-
-use crate::common::seeded::keyed;
 
 /// Returns a fixture with the component `shop.orders` and the tables of `sinks`, whose processes
 /// send to `endpoint`.

@@ -13,7 +13,12 @@ use bson::{Document, doc};
 use futures::TryStreamExt;
 use mongodb::Client;
 use test_support::{
-    EVENT, Fixture, TIMEOUT, eventually, exclusive_mongo, is_soak, row, state, store_test,
+    EVENT, Fixture, TIMEOUT, eventually, exclusive_mongo,
+    features::{
+        auth_mongo::{PASSWORD, start_auth_mongo},
+        timeouts::DAY,
+    },
+    is_soak, row, state, store_test,
 };
 use toa_outbox::{BatchError, Error, Event, Label, Limits, Message, Outcome, Sink};
 use tokio::sync::Notify;
@@ -23,7 +28,7 @@ use super::{
     harness::{MockSink, SinkHarness, message_id},
     retry_forever, seed,
 };
-use crate::common::{DAY, Library, PASSWORD, Service, start_auth_mongo};
+use crate::common::{Library, Service};
 
 /// Number of polls to profile.
 const POLLS: usize = 5;

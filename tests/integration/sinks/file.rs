@@ -3,47 +3,23 @@
 use std::{
     fs::{self, OpenOptions},
     os::unix::fs::symlink,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::Stdio,
     time::Duration,
 };
 
-use serde_json::Value;
-use test_support::{EVENT, Fixture, TIMEOUT, eventually, store_test};
+use test_support::{
+    EVENT, Fixture, TIMEOUT,
+    features::sinks::{assert_file_has, file_sink, read_messages, with_slow_polls},
+    store_test,
+};
 use toa_outbox::JsonLines;
 
 use super::{
     harness::{Behavior, SinkHarness, assert_conforms},
-    number, with_slow_polls,
+    number,
 };
 use crate::common::AnyBuilder;
-
-/// Returns a `[[sink]]` table named `log`.
-pub fn file_sink(path: &Path, events: &str) -> String {
-    format!("[[sink]]\nname = 'log'\nkind = 'file'\nevents = ['{events}']\npath = {path:?}\n")
-}
-
-/// Parses the messages in a file, except one that is still being written.
-fn read_messages(path: &Path) -> Vec<Value> {
-    let text = fs::read_to_string(path).unwrap_or_default();
-    let lines = text.split_inclusive('\n').filter(|it| it.ends_with('\n'));
-    lines.map(|it| serde_json::from_str(it).unwrap()).collect()
-}
-
-/// Waits until the file has the rows `ids`, and asserts that it has each of them once.
-pub async fn assert_file_has(path: &Path, ids: &[String]) {
-    eventually(TIMEOUT, "the file contains every row", async || {
-        let messages = read_messages(path);
-        ids.iter()
-            .all(|id| messages.iter().any(|it| it["row"] == id.as_str()))
-    })
-    .await;
-    assert_eq!(
-        read_messages(path).len(),
-        ids.len(),
-        "duplicates in the file"
-    );
-}
 
 #[store_test(mongodb, sql)]
 async fn file_sink_works_without_broker() {

@@ -13,10 +13,9 @@ use bson::{Bson, Document};
 use serde_json::Value;
 use test_support::{
     Fixture,
+    features::seeded::keyed,
     nats::{Message, Nats},
 };
-
-use crate::common::seeded::keyed;
 
 const STREAM: &str = "orders";
 const SUBJECTS: &[&str] = &["shop.orders.>"];

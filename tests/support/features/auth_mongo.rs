@@ -3,7 +3,8 @@
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
 use bson::doc;
-use test_support::ReplicaSet;
+
+use crate::ReplicaSet;
 
 /// The password of every MongoDB user. No output may contain it.
 pub const PASSWORD: &str = "hunter2";

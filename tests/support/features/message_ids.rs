@@ -1,7 +1,8 @@
 //! The ids by which consumers know a row.
 
 use bson::doc;
-use test_support::{EVENT, Fixture, event, with};
+
+use crate::{EVENT, Fixture, event, with};
 
 /// Needs escaping in every kind of message id.
 pub const ROW: &str = "order 7/a.b";

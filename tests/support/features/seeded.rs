@@ -1,7 +1,8 @@
 //! Rows with readable ids and in known states, for the tests of the operator's tools.
 
 use bson::{Bson, DateTime, Document, doc};
-use test_support::{EVENT, Fixture, Reply, Request, Sidecar, event, now_millis, row, state, with};
+
+use crate::{EVENT, Fixture, Reply, Request, Sidecar, event, now_millis, row, state, with};
 
 /// Returns a named event in lane 3 that has been due for `seconds`.
 pub fn due(id: impl Into<Bson>, seconds: i64) -> Document {

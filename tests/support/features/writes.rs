@@ -1,9 +1,8 @@
 //! Makes the database refuse writes, with a validator on MongoDB and triggers elsewhere.
 
 use bson::{Document, doc};
-use test_support::{Fixture, OUTBOX, engine, sql::Engine};
 
-use super::execute;
+use crate::{Fixture, OUTBOX, engine, features::health::execute, sql::Engine};
 
 /// The writes to refuse, by what they would store.
 #[derive(Debug)]

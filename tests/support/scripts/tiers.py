@@ -48,6 +48,8 @@ FOLDERS = {
     **{f"toa-outbox-{name}": f"crates/{name}/src" for name in ["core", "mongodb", "relay", "sinks", "sql"]},
     "conformance": "tests/conformance",
     "membership-model": "crates/core/src",
+    "e2e::e2e": "tests/e2e",
+    "toa-outbox::e2e": "tests/e2e/binary",
     "toa-outbox::integration": "tests/integration",
     "toa-outbox::chaos": "tests/chaos",
     "toa-outbox::upgrade": "tests/upgrade",

@@ -1,6 +1,6 @@
 'use strict'
 
-// Writes the events that tests/integration/clients/sql.rs expects the relay to verify.
+// Writes the events that tests/e2e/clients/sql.rs expects the relay to verify.
 
 const { emit } = require('toa-outbox/sql')
 const { pool, transaction } = require('./drivers')

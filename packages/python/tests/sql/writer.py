@@ -1,4 +1,4 @@
-"""Writes the events that tests/integration/clients/sql.rs expects the relay to verify."""
+"""Writes the events that tests/e2e/clients/sql.rs expects the relay to verify."""
 
 from drivers import connect
 

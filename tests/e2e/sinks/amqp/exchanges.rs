@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bson::doc;
 use test_support::{
-    BrokerAdmin, EVENT, Fixture, Sidecar, TIMEOUT, eventually, row, shared_rabbit, store_test,
+    BrokerAdmin, EVENT, Fixture, Sidecar, TIMEOUT, eventually,
+    features::sinks::{wait_output, wait_status},
+    row, shared_rabbit, store_test,
 };
 use tokio::time::sleep;
-
-use crate::sinks::{wait_output, wait_status};
 
 /// Returns a fixture with the default sink, and an administrator of its broker.
 async fn with_broker(interval_ms: u64) -> (Fixture, BrokerAdmin) {

@@ -2,10 +2,14 @@
 
 use futures::StreamExt;
 use lapin::{ExchangeKind::Topic, types::AMQPValue};
-use test_support::{EVENT, Progress, TIMEOUT, eventually, store_test};
-
-use super::{table, wait_depth, with_sink};
-use crate::sinks::wait_status;
+use test_support::{
+    EVENT, Progress, TIMEOUT, eventually,
+    features::{
+        amqp::{table, wait_depth, with_sink},
+        sinks::wait_status,
+    },
+    store_test,
+};
 
 #[store_test(mongodb, sql)]
 async fn full_queue_delays_no_other_routing_key() {

@@ -297,7 +297,7 @@ async fn open_transaction_makes_init_give_up_without_stalling_inserts() {
 
 #[tokio::test]
 async fn mongodb_is_refused_without_connecting() {
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+    let mut command = tokio::process::Command::new(test_support::binary());
     command
         .env_clear()
         .args(INIT)

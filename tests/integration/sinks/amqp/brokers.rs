@@ -2,15 +2,12 @@
 
 use bson::doc;
 use test_support::{
-    CommitLog, EVENT, Fixture, TIMEOUT, TestConsumer, eventually, rewinds, row, shared_rabbit,
-    store_test,
+    CommitLog, EVENT, Fixture, TIMEOUT, TestConsumer, eventually, features::sinks::with_slow_polls,
+    rewinds, row, shared_rabbit, store_test,
 };
 use toa_outbox::{Amqp, Settings, SinkOptions};
 
-use crate::{
-    common::Library,
-    sinks::{emit, with_slow_polls},
-};
+use crate::{common::Library, sinks::emit};
 
 const DEFAULT_TABLE: &str = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\n";
 

@@ -5,8 +5,9 @@ use std::{net::TcpListener, time::Duration};
 use bson::doc;
 use futures::future::join_all;
 use test_support::{
-    BrokerAdmin, Fixture, Proxy, TIMEOUT, TestConsumer, eventually, exclusive_rabbit, memory,
-    run_isolated, shared_rabbit, store_test,
+    BrokerAdmin, Fixture, Proxy, TIMEOUT, TestConsumer, eventually, exclusive_rabbit,
+    features::{sinks::wait_output, timeouts::DAY},
+    memory, run_isolated, shared_rabbit, store_test,
 };
 use toa_outbox::{Amqp, Settings, Sink};
 
@@ -15,8 +16,8 @@ use super::{
     padded, proxy_uri,
 };
 use crate::{
-    common::{DAY, LogCapture},
-    sinks::{count_logs, wait_log, wait_output},
+    common::LogCapture,
+    sinks::{count_logs, wait_log},
 };
 
 fn closed_port() -> u16 {

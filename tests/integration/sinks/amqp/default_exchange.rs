@@ -2,11 +2,17 @@
 
 use bson::doc;
 use lapin::types::AMQPValue;
-use test_support::{BrokerAdmin, EVENT, event, store_test, unique};
+use test_support::{
+    BrokerAdmin, EVENT, event,
+    features::{
+        amqp::{table, wait_depth, with_sink},
+        sinks::wait_status,
+    },
+    store_test, unique,
+};
 use toa_outbox::{Amqp, Template};
 
-use super::{on_shared_broker, open_with, table, wait_depth, with_sink};
-use crate::sinks::wait_status;
+use super::{on_shared_broker, open_with};
 
 /// Each event goes to the queue with its full name.
 const SINK: &str = "exchange = ''\nrouting_key = '{namespace}.{name}.{label}'\n";

@@ -6,11 +6,17 @@ use lapin::{
     options::ExchangeDeclareOptions,
     types::FieldTable,
 };
-use test_support::{BrokerAdmin, EVENT, event, row, shared_rabbit, store_test, unique, with};
+use test_support::{
+    BrokerAdmin, EVENT, event,
+    features::{
+        amqp::{table, wait_depth, with_sink},
+        sinks::wait_status,
+    },
+    row, shared_rabbit, store_test, unique, with,
+};
 use toa_outbox::{Amqp, Template};
 
-use super::{on_shared_broker, open_with, table, wait_depth, with_sink};
-use crate::sinks::wait_status;
+use super::{on_shared_broker, open_with};
 
 /// Binds a new queue to an exchange that exists, and returns its name.
 async fn bind(admin: &BrokerAdmin, exchange: &str, key: &str, arguments: FieldTable) -> String {

@@ -1,14 +1,17 @@
 //! Exchanges that the broker has lost, and the setting `mandatory`. The module `waiting` has what
 //! happens by default to a message that reaches no queue.
 
-use test_support::{BrokerAdmin, EVENT, Fixture, event, store_test};
+use test_support::{
+    BrokerAdmin, EVENT, Fixture, event,
+    features::{
+        amqp::{wait_depth, with_sink},
+        sinks::{in_sequence, number_rows, wait_output, wait_status},
+    },
+    store_test,
+};
 use toa_outbox::SinkOptions;
 
-use super::{on_shared_broker, wait_depth, with_sink};
-use crate::sinks::{
-    isolation::{in_sequence, number_rows},
-    wait_output, wait_status,
-};
+use super::on_shared_broker;
 
 const UNROUTABLE: &str = "--state skipped --reason unroutable";
 

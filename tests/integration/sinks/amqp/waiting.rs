@@ -4,11 +4,15 @@ use std::collections::HashMap;
 
 use bson::doc;
 use test_support::{
-    EVENT, Fixture, TIMEOUT, event, eventually, id, now_millis, row, store_test, with,
+    EVENT, Fixture, TIMEOUT, event, eventually,
+    features::{
+        amqp::{wait_depth, with_sink},
+        sinks::wait_status,
+    },
+    id, now_millis, row, store_test, with,
 };
 
-use super::{on_shared_broker, wait_depth, with_sink};
-use crate::sinks::wait_status;
+use super::on_shared_broker;
 
 const UNROUTABLE: &str = "--state skipped --reason unroutable";
 const NO_ISSUES: &str = "No issues found";

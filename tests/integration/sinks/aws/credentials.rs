@@ -4,14 +4,15 @@ use std::fs;
 
 use bson::doc;
 use serde_json::json;
-use test_support::{Fixture, WebhookServer, aws::Emulator, store_test};
+use test_support::{
+    Fixture, WebhookServer, aws::Emulator, features::sinks::wait_status, store_test,
+};
 
 use super::{
     receive, row,
     scripted::{Call, Verdict, addresses},
     table, with_sinks,
 };
-use crate::sinks::wait_status;
 
 /// Returns a fixture whose only AWS settings are in the file `credentials` of its directory.
 async fn with_profile(address: &str) -> Fixture {

@@ -6,14 +6,19 @@ use std::{
 };
 
 use bson::doc;
-use test_support::{Reply, TIMEOUT, WebhookServer, aws::Emulator, eventually, store_test};
+use test_support::{
+    Reply, TIMEOUT, WebhookServer,
+    aws::Emulator,
+    eventually,
+    features::sinks::{wait_output, wait_status},
+    store_test,
+};
 
 use super::{
     receive, row,
     scripted::{Call, Verdict, addresses},
     table, with_sinks,
 };
-use crate::sinks::{wait_output, wait_status};
 
 /// Any counted attempt makes a dead letter.
 const STRICT: &str = "retry = 'backoff'\nmax_attempts = 1";

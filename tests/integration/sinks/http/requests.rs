@@ -4,16 +4,14 @@ use std::{fs, process::Stdio};
 
 use serde_json::json;
 use test_support::{
-    CliOutput, EVENT, Fixture, Reply, SECRET, TIMEOUT, WebhookServer, eventually, store_test,
+    CliOutput, EVENT, Fixture, Reply, SECRET, TIMEOUT, WebhookServer, eventually,
+    features::seeded::named_row, store_test,
 };
 use toa_outbox::{Http, InboxMessage, SinkOptions, WebhookId};
 use tokio::{io::AsyncWriteExt, process::Command};
 
 use super::{PATH, delivered, hook, numbers, open, wait_requests};
-use crate::{
-    common::{Library, seeded::named_row},
-    sinks::emit,
-};
+use crate::{common::Library, sinks::emit};
 
 #[store_test(mongodb, sql, workers = 2)]
 async fn default_sends_up_to_32_single_messages_concurrently() {

@@ -103,7 +103,7 @@ async fn check_names_missing_and_forbidden_topics() {
 async fn encrypted_key_needs_its_password() {
     let authority = test_support::CertAuthority::new();
     let cert = authority.issue("client", &[]).cert;
-    let key = crate::common::write_encrypted_key(&authority);
+    let key = test_support::features::files::write_encrypted_key(&authority);
     let fixture = offline(&format!("cert = {cert:?}\nkey = {key:?}")).await;
     fixture
         .assert_fails("run", "set `properties.ssl.key.password`")

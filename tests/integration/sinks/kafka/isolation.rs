@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 use bson::{Bson, Document, doc};
 use test_support::{
     Fixture,
+    features::sinks::wait_status,
     kafka::{Kafka as Cluster, shared},
     store_test, unique,
 };
 
 use super::{events, sorted_numbers, start, topic_of, with_login, with_sink};
-use crate::sinks::{numbered, wait_status};
+use crate::sinks::numbered;
 
 /// Far below the 30 seconds for which librdkafka holds messages by default.
 const MAX_DELAY: Duration = Duration::from_secs(15);

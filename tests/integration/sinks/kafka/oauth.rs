@@ -12,12 +12,12 @@ use base64::{
 use serde_json::json;
 use test_support::{
     Fixture, Reply, TIMEOUT, WebhookServer, eventually,
+    features::sinks::{wait_output, wait_status},
     kafka::{Listener, USER, shared},
     now_millis, store_test,
 };
 
 use super::{events, sorted_numbers, start, topic_of, with_sink};
-use crate::sinks::{wait_output, wait_status};
 
 /// In seconds.
 const LIFETIME: i64 = 10;

@@ -6,13 +6,14 @@ use bson::{Document, doc};
 use futures::TryStreamExt;
 use test_support::{
     Proxy, TIMEOUT, eventually,
+    features::sinks::wait_status,
     kafka::{Kafka as Cluster, Listener, PASSWORD, shared},
     state::{self, Outstanding},
     store_test,
 };
 
 use super::{events, login, numbers, sorted_numbers, start, topic_of, with_sink};
-use crate::sinks::{numbered, wait_status};
+use crate::sinks::numbered;
 
 #[store_test(mongodb, nightly)]
 async fn outage_rewrites_no_rows_and_bounds_memory() {

@@ -5,10 +5,13 @@
 use std::ops::Range;
 
 use bson::{Bson, doc};
-use test_support::{Fixture, TIMEOUT, eventually, kafka::Kafka as Cluster, store_test, with};
+use test_support::{
+    Fixture, TIMEOUT, eventually, features::sinks::wait_output, kafka::Kafka as Cluster,
+    store_test, with,
+};
 
 use super::{events, numbers, sorted_numbers, start, topic_of, with_sink};
-use crate::sinks::{numbered, wait_output};
+use crate::sinks::numbered;
 
 const PARTITIONS: u32 = 12;
 const STALLED: u32 = 7;

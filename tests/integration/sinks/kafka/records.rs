@@ -1,10 +1,10 @@
 //! What a consumer receives.
 
 use bson::{Bson, DateTime, doc};
-use test_support::{event, kafka::shared, store_test, with};
+use test_support::{event, features::seeded::keyed, kafka::shared, store_test, with};
 
 use super::{events, numbers, shop, start, topic_of, with_sink};
-use crate::{common::seeded::keyed, sinks::numbered};
+use crate::sinks::numbered;
 
 #[store_test(mongodb, sql)]
 async fn every_ordering_mode_delivers() {

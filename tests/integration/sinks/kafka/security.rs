@@ -5,12 +5,12 @@ use std::{fs, path::Path};
 use rustix::process::Signal;
 use test_support::{
     CertAuthority, CliOutput, Identity,
+    features::sinks::wait_status,
     kafka::{Listener, PASSWORD, USER, shared},
     store_test, unique,
 };
 
 use super::{events, login, start, topic_of, with_sink};
-use crate::sinks::wait_status;
 
 fn trust(authority: &CertAuthority) -> String {
     format!("ca = {:?}\n", authority.ca_path())

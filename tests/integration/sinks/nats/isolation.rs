@@ -3,12 +3,12 @@
 use bson::Document;
 use serde_json::json;
 use test_support::{
+    features::sinks::{wait_output, wait_status},
     nats::{Nats, Options},
     store_test,
 };
 
 use super::{STREAM, event, initialized, server, with_sink};
-use crate::sinks::{wait_output, wait_status};
 
 const GOOD: usize = 300;
 

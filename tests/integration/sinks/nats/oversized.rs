@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 use test_support::{
     Fixture,
+    features::sinks::wait_status,
     nats::{Nats, Options},
     store_test,
 };
 
 use super::{STREAM, SUBJECTS, event, payloads, with_sink};
-use crate::sinks::wait_status;
 
 const LIMIT: usize = 5000;
 

@@ -2,10 +2,9 @@
 
 use futures::StreamExt;
 use serde_json::json;
-use test_support::{Proxy, nats::Nats, store_test};
+use test_support::{Proxy, features::sinks::wait_status, nats::Nats, store_test};
 
 use super::{STREAM, SUBJECTS, event, initialized, payloads, server, with_sink};
-use crate::sinks::wait_status;
 
 /// The stream calls the retry a duplicate with sequence 0, for as long as it remembers the id.
 #[store_test(sqlite, nightly)]

@@ -1,0 +1,6 @@
+//! Setting up: `init`, `check`, privileges, and the errors of a wrong setup.
+
+mod diagnostics;
+mod indexes;
+mod sql_errors;
+mod tables;
