@@ -12,13 +12,12 @@ use toa_outbox_core::{
     error::{Error, Result},
     model::{backlog_limit::BacklogLimit, sink::IssueScope},
     operations::{Operation, Operations},
+    settings::Settings,
     store::StoreRef,
     telemetry::command::CliCommand,
     util::{clock::format_duration, lock::lock},
 };
 use tokio::time::timeout;
-
-const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Minimum time between counts while the estimate is below the limit.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,6 +31,7 @@ const SLOW_COUNT_FACTOR: u32 = 10;
 /// Rejects writes while the estimated backlog is at its limit.
 pub(super) struct BacklogLimiter {
     limit: BacklogLimit,
+    count_timeout: Duration,
     store: StoreRef,
     estimate: Mutex<BacklogEstimate>,
     /// Held while counting, so that concurrent writers share one query.
@@ -40,15 +40,22 @@ pub(super) struct BacklogLimiter {
 }
 
 impl BacklogLimiter {
-    pub(super) fn new(limit: BacklogLimit, store: StoreRef, operations: &Operations) -> Self {
+    /// Returns `None` if `settings` has no limit.
+    pub(super) fn new(
+        settings: &Settings,
+        store: StoreRef,
+        operations: &Operations,
+    ) -> Option<Self> {
+        let limit = settings.backlog_limit?;
         let name = format!("checking the backlog limit of {}", store.name());
-        Self {
+        Some(Self {
             limit,
+            count_timeout: settings.backlog_count_timeout,
             store,
             estimate: Mutex::new(BacklogEstimate::new(limit.value())),
             count_lock: tokio::sync::Mutex::default(),
             operation: operations.add_for_all(name, IssueScope::Auxiliary),
-        }
+        })
     }
 
     /// Adds a row of `size` bytes to the estimate, recounting first if it is stale. Cancel safe.
@@ -85,14 +92,16 @@ impl BacklogLimiter {
         let started = Instant::now();
         let written_before = lock(&self.estimate).written;
         let count = self.store.size(self.limit);
-        let backlog = timeout(COUNT_TIMEOUT, count).await.unwrap_or_else(|_| {
-            let cause = format!("timed out after {}", format_duration(COUNT_TIMEOUT));
-            Err(Error::store(
-                "counting the backlog",
-                self.store.qualified_name(),
-                cause,
-            ))
-        });
+        let backlog = timeout(self.count_timeout, count)
+            .await
+            .unwrap_or_else(|_| {
+                let cause = format!("timed out after {}", format_duration(self.count_timeout));
+                Err(Error::store(
+                    "counting the backlog",
+                    self.store.qualified_name(),
+                    cause,
+                ))
+            });
 
         lock(&self.estimate).last_count = Some(Count {
             backlog: backlog.as_ref().ok().copied(),

@@ -197,13 +197,13 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
             ),
             None => (Arc::new(self.routes()?), &[][..], Operations::default()),
         };
-        let limit = self.settings.backlog_limit;
+        let limiter = BacklogLimiter::new(&self.settings, store, &operations);
 
         let inner = Inner {
             admin: Admin::new(database, &self.component, routes, workers),
             component: self.component,
             writer: Writer::new(DB::DIALECT, table),
-            limiter: limit.map(|limit| BacklogLimiter::new(limit, store, &operations)),
+            limiter,
             started,
             lacks_sink: self.lacks_sink,
             operations,

@@ -148,6 +148,10 @@ pub struct Settings {
     /// How long a graceful shutdown waits for in-flight deliveries. Defaults to 10 s.
     #[serde(skip)]
     pub shutdown_timeout: Duration,
+    /// How long a write waits for a count of the backlog, before it proceeds without the limit.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub backlog_count_timeout: Duration,
 }
 
 impl Default for Settings {
@@ -175,6 +179,7 @@ impl Default for Settings {
             sink_timeout: Duration::from_secs(30),
             consumer_grace: None,
             shutdown_timeout: Duration::from_secs(10),
+            backlog_count_timeout: Duration::from_secs(2),
         }
     }
 }

@@ -350,10 +350,7 @@ impl Builder<Database> {
             } => (operations, &workers[..]),
         };
         let admin = Admin::new(database, &self.component, routes.clone(), workers);
-        let limiter = self
-            .settings
-            .backlog_limit
-            .map(|limit| BacklogLimiter::new(limit, Arc::new(store.clone()), operations));
+        let limiter = BacklogLimiter::new(&self.settings, Arc::new(store.clone()), operations);
 
         let inner = Inner {
             admin,

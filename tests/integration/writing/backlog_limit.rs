@@ -18,6 +18,8 @@ use crate::common::{Library, Service};
 async fn stalled(base: &Fixture, limit: BacklogLimit) -> Library {
     let mut fixture = Library::on(base).with_broker_at("amqp://127.0.0.1:1").await;
     fixture.settings.backlog_limit = Some(limit);
+    // A count that times out admits every write, which a busy machine must not cause.
+    fixture.settings.backlog_count_timeout = TIMEOUT;
     fixture
 }
 
@@ -68,11 +70,6 @@ async fn concurrent_writers_overshoot_within_bound() {
 
     let fixture = stalled_fixture(BacklogLimit::Rows(LIMIT)).await;
     let instances = join_all((0..INSTANCES).map(|_| fixture.open())).await;
-    // A count that times out admits everything, so on SQL make the first before the writers all
-    // connect.
-    for outbox in instances.iter().filter(|_| !fixture.store.is_mongo()) {
-        assert!(try_write(outbox).await);
-    }
     let writers = instances
         .iter()
         .flat_map(|outbox| vec![outbox; TASKS as usize]);

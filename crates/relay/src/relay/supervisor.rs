@@ -88,6 +88,7 @@ impl Supervisor {
         tracing::info!(
             in_flight = report.in_flight,
             unwritten = report.unwritten,
+            timed_out = !is_drained,
             "relay stopped, undelivered rows remain in the outbox"
         );
         report

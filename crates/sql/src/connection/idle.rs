@@ -60,3 +60,32 @@ impl SqlHandle {
         }
     }
 }
+
+#[cfg(all(test, feature = "postgres"))]
+mod tests {
+    use test_support::{engine, sql::SqlServer, store_test, unique};
+
+    use super::*;
+
+    #[store_test(postgres)]
+    async fn queued_polls_share_a_request() {
+        let database = SqlServer::shared(engine())
+            .await
+            .database(&unique("idle"))
+            .await;
+        let pool = sqlx::PgPool::connect_lazy(&database.url).unwrap();
+        let handle = SqlHandle::beside(&pool, None, 2).unwrap();
+
+        // The runtime has one thread, so nothing is sent before both are queued.
+        let polls = [1, 2].map(|n| handle.enqueue_poll(format!("SELECT {n}, txid_current()")));
+        let mut results = Vec::new();
+        for poll in polls {
+            let record = Record::single(poll.await.unwrap());
+            results.push((record.int(0).unwrap(), record.int(1).unwrap()));
+        }
+
+        // Each request is a transaction of its own.
+        let (_, transaction) = results[0];
+        assert_eq!(results, [(1, transaction), (2, transaction)]);
+    }
+}

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use bson::{Document, doc};
 use futures::TryStreamExt;
+use rustix::process::Signal;
 use test_support::{
     Proxy, TIMEOUT, eventually,
     features::sinks::wait_status,
@@ -21,7 +22,7 @@ async fn outage_rewrites_no_rows_and_bounds_memory() {
     let fixture = with_sink(&kafka.brokers(), "").await;
     let topic = topic_of(&fixture, "placed");
     kafka.create_topic(&topic, 3).await;
-    let sidecar = start(&fixture).await;
+    let mut sidecar = start(&fixture).await;
     fixture.insert_all(events("placed", 0..10)).await;
     kafka.wait_for(&topic, 10).await;
 
@@ -53,9 +54,9 @@ async fn outage_rewrites_no_rows_and_bounds_memory() {
     assert!(sidecar.logs("Kafka client error").len() < 10);
 
     // Nothing is in flight, so the shutdown does not wait.
-    let started_at = Instant::now();
-    assert!(sidecar.stop().await.success());
-    assert!(started_at.elapsed() < Duration::from_secs(5));
+    sidecar.signal(Signal::TERM);
+    assert!(sidecar.wait().await.success());
+    assert_eq!(sidecar.logs("timed_out=false").len(), 1);
 
     let _sidecar = start(&fixture).await;
     kafka.node().restart().await;
