@@ -81,6 +81,10 @@ class Case:
         return cls(binary, name, "::".join(parts), frozenset(tags), store, is_ignored)
 
     @property
+    def is_store_contract(self):
+        return self.binary in ("conformance", "toa-outbox::upgrade")
+
+    @property
     def is_in_readme_commands(self):
         # Cargo builds the chaos tests only if `--test` names them.
         return self.binary != "toa-outbox::chaos" and (not self.is_ignored or "core" in self.tags)
@@ -112,7 +116,7 @@ def select_gate(cases):
     """Each test that the README's commands have not run, once. Conformance and upgrades on every store."""
     cases = [case for case in cases if not case.tags & {"nightly", "rotating", "third_party"}]
     for siblings in group_by_function(cases):
-        if siblings[0].binary in ("conformance", "toa-outbox::upgrade"):
+        if siblings[0].is_store_contract:
             yield from (case for case in siblings if not case.is_in_readme_commands)
         elif not any(case.is_in_readme_commands for case in siblings):
             yield min(siblings, key=gate_rank)
@@ -122,13 +126,23 @@ def gate_rank(case):
     return STORES.index(case.store) if case.store else 0
 
 
+def without_shared_mariadb(siblings):
+    """Leaves to the soak the MariaDB case of a test that is for every SQL server.
+
+    PgBouncer needs no such rule, because only its own tests and conformance name it.
+    """
+    is_shared = {"postgres", "mysql"} <= {case.store for case in siblings} and not siblings[0].is_store_contract
+    return [case for case in siblings if not (is_shared and case.store == "mariadb")]
+
+
 def select_all(cases):
     """Each test on every store that matters to it, or else on one. A few of the long chaos runs."""
     seed = os.environ.get("SEED") or str(random.randrange(1_000_000))
     print(f"To choose the same stores and chaos runs again, set SEED={seed}", file=sys.stderr)
 
     rotating = []
-    for siblings in group_by_function(case for case in cases if "third_party" not in case.tags):
+    for all_siblings in group_by_function(case for case in cases if "third_party" not in case.tags):
+        siblings = without_shared_mariadb(all_siblings)
         tags = siblings[0].tags
         if "rotating" in tags:
             rotating += siblings
