@@ -4,7 +4,9 @@
 //! This crate knows no sink and no relay, and sends no request itself. It names a driver in one
 //! place, `error::mongo`, because the public error type converts from MongoDB's.
 //!
-//! It has no stable API. `toa_outbox` re-exports what is meant for services.
+//! The [glossary] defines the terms that all crates use.
+//!
+//! This crate has no stable API. `toa_outbox` re-exports what is meant for services.
 //!
 //! [toa-outbox]: https://docs.rs/toa-outbox
 
@@ -16,6 +18,8 @@ compile_error!(
 );
 
 pub mod error;
+#[doc = include_str!("../GLOSSARY.md")]
+pub mod glossary {}
 pub mod lease;
 pub mod model;
 pub mod operations;

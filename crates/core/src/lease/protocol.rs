@@ -147,7 +147,7 @@ mod request;
 mod state;
 mod timing;
 
-// Built with optimisations by tests/model: `cargo test --lib model::`.
+// Built with optimisations by tests/model: `cargo test --package membership-model`.
 #[cfg(all(test, feature = "model-check"))]
 mod model_tests;
 #[cfg(test)]
