@@ -87,7 +87,7 @@ fixture: ## record what a commit stores, for the upgrade tests; COMMIT defaults 
 
 mutants: ## mutate the code that finishes deliveries, for at most two hours; ARGS=--iterate resumes
 	@$(support)/install.sh rust mutants
-	@FEATURES='$(FEATURES)' $(support)/mutants.sh $(ARGS)
+	@$(support)/mutants.sh $(ARGS)
 
 lint: ## check the Rust, Python and JavaScript code, licenses, docs, workflows and deployment files
 	@$(MAKE) --no-print-directory --keep-going lint-sources lint-clients lint-release lint-rust
@@ -105,23 +105,27 @@ skip_librdkafka = --config 'target.$(shell rustc --print host-tuple).rdkafka.rus
 
 lint-rust:
 	cargo clippy $(skip_librdkafka) --workspace --lib --bins --examples --benches --test '*' --features $(optional) -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc $(skip_librdkafka) --no-deps --features $(optional)
+	RUSTDOCFLAGS="-D warnings" cargo doc $(skip_librdkafka) --lib --no-deps --features $(optional)
+	@python3 $(support)/rust_members.py $(or $(CARGO_TARGET_DIR),target)/doc
 
 lint-clients:
 	@$(support)/install.sh clients
 	@$(support)/lint_clients.sh
 
+only := cargo clippy $(skip_librdkafka) --package toa-outbox --no-default-features
+dependencies := cargo tree --package toa-outbox --no-default-features --edges normal --prefix none
+
 lint-features:
-	cargo clippy --no-default-features --features cli,sqlite -- -D warnings
-	cargo clippy --no-default-features --features mongodb,amqp,opentelemetry --all-targets -- -D warnings
-	@! cargo tree --no-default-features --features mongodb,opentelemetry --edges normal --prefix none | grep '^tonic ' || { echo 'only the binary may depend on the OTLP transports'; exit 1; }
-	cargo clippy --no-default-features --features sqlite -- -D warnings
-	cargo clippy --no-default-features --features sidecar,postgres -- -D warnings
-	@! cargo tree --no-default-features --features sidecar,postgres --edges normal --prefix none | grep '^mongodb ' || { echo 'only the mongodb feature may depend on the MongoDB driver'; exit 1; }
-	cargo clippy --no-default-features --features sqlite,kafka -- -D warnings
-	cargo clippy --no-default-features --features sqlite,nats,cel -- -D warnings
-	cargo clippy --no-default-features --features aws,mongodb-cloud-auth -- -D warnings
-	cargo clippy --no-default-features -- -D warnings
+	$(only) --features cli,sqlite -- -D warnings
+	$(only) --features mongodb,amqp,opentelemetry --all-targets -- -D warnings
+	@! $(dependencies) --features mongodb,opentelemetry | grep '^tonic ' || { echo 'only the binary may depend on the OTLP transports'; exit 1; }
+	$(only) --features sqlite -- -D warnings
+	$(only) --features sidecar,postgres -- -D warnings
+	@! $(dependencies) --features sidecar,postgres | grep '^mongodb ' || { echo 'only the mongodb feature may depend on the MongoDB driver'; exit 1; }
+	$(only) --features sqlite,kafka -- -D warnings
+	$(only) --features sqlite,nats,cel -- -D warnings
+	$(only) --features aws,mongodb-cloud-auth -- -D warnings
+	$(only) -- -D warnings
 	cargo clippy --lib --bins --examples --benches --test '*' -- -D warnings
 
 chart := examples/deploy/helm

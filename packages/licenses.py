@@ -56,7 +56,7 @@ used = {
 crates_by_text = {}
 for name, version in sorted(used):
     crate = crates[name, version.removeprefix("v")]
-    if name != "toa-outbox":
+    if not name.startswith("toa-outbox"):
         for text in license_texts(crate) or [fallback_notice(crate)]:
             crates_by_text.setdefault(text, []).append(f"{name} {crate['version']}")
 

@@ -106,7 +106,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: cargo publish --dry-run --locked --package toa-outbox
+      - run: cargo publish --dry-run --locked --workspace
 
   # Every publishing job depends on this one, so nothing is published unless everything passed.
   ready:
@@ -132,12 +132,15 @@ jobs:
           persist-credentials: false
       - id: auth
         uses: rust-lang/crates-io-auth-action@v1
-      # build-crate has verified the package, so no build script runs with the token.
+      # build-crate has verified the packages, so no build script runs with the token.
       - env:
           CARGO_REGISTRY_TOKEN: ${{ steps.auth.outputs.token }}
         run: |
-          cargo info --registry crates-io "toa-outbox@$VERSION" ||
-            cargo publish --no-verify --locked --package toa-outbox
+          for crate in toa-outbox-{core,mongodb,sql,sinks,relay} toa-outbox; do
+            # Inside the workspace, `cargo info` would find the local package.
+            (cd / && cargo info --registry crates-io "$crate@$VERSION") ||
+              cargo publish --no-verify --locked --package "$crate"
+          done
 
   publish-pypi:
     needs: ready

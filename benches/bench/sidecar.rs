@@ -17,8 +17,8 @@ use test_support::{cpu_time, eventually, memory, peak_memory};
 use crate::{TIMEOUT, broker::broker, env_text, progress::Progress};
 
 /// Enables only the log lines that are parsed, because logging affects the measurement.
-const LOG_FILTER: &str = "warn,toa_outbox::lease=info,\
-    toa_outbox::relay::pipeline::completer=debug";
+const LOG_FILTER: &str = "warn,toa_outbox_core::lease=info,\
+    toa_outbox_relay::pipeline::completer=debug";
 
 #[derive(Clone)]
 pub enum Sink {

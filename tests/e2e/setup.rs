@@ -2,5 +2,6 @@
 
 mod diagnostics;
 mod indexes;
+mod installs;
 mod sql_errors;
 mod tables;

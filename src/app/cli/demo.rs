@@ -155,7 +155,7 @@ fn configure(database: &Path, url: &str, options: &Options) -> Result<Config> {
         // The relay would log each dead letter as an error.
         (
             "log_level",
-            "error,toa_outbox::relay::pipeline::worker=off".into(),
+            "error,toa_outbox_relay::pipeline::worker=off".into(),
         ),
     ] {
         flags.insert(key, value, &format!("--{key}"), "command line");

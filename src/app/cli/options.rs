@@ -202,7 +202,7 @@ mod tests {
     use super::*;
     use toa_outbox_core::settings::keys::KEYS;
 
-    const BEGIN: &str = "cargo test --lib documentation -->\n";
+    const BEGIN: &str = "cargo test --bins documentation -->\n";
     const END: &str = "<!-- end -->";
 
     /// Renders the help text of every setting as a Markdown table.

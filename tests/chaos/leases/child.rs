@@ -152,9 +152,12 @@ struct JsonLayer;
 impl<S: Subscriber> Layer<S> for JsonLayer {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         let target = metadata.target();
-        let is_membership = ["toa_outbox::lease", "toa_outbox::relay::upkeep::rebalance"]
-            .iter()
-            .any(|module| target.starts_with(module));
+        let is_membership = [
+            "toa_outbox_core::lease",
+            "toa_outbox_relay::upkeep::rebalance",
+        ]
+        .iter()
+        .any(|module| target.starts_with(module));
         let max_level = if is_membership {
             LevelFilter::DEBUG
         } else {

@@ -35,7 +35,7 @@ impl LogCapture {
     pub fn crate_lines(&self, needle: &str) -> Vec<String> {
         self.filter(|line| {
             line.contains(" toa_outbox")
-                && !line.contains(" toa_outbox::lease")
+                && !line.contains(" toa_outbox_core::lease")
                 && !line.contains("sink is active")
                 && !line.contains("sink becomes active")
                 && line.contains(needle)

@@ -22,7 +22,7 @@ const INTERVAL: &str = "2s";
 /// Adds a sink, and returns outboxes that each have a row, for discovery.
 async fn create(fixture: &mut Fixture, interval: &str) -> [Fixture; OUTBOXES] {
     fixture.add_sink("hook", "");
-    let log_level = "info,toa_outbox::relay::upkeep::rest=debug";
+    let log_level = "info,toa_outbox_relay::upkeep::rest=debug";
     *fixture = fixture
         .clone()
         .with("INTERVAL", interval)

@@ -1,4 +1,4 @@
-"""Checks the module structure that docs/internals/architecture.md describes.
+"""Checks the parts of docs/internals/architecture.md that Cargo cannot: the modules inside a crate.
 
 An import counts towards the module that defines the name, even if another one re-exports it.
 Tests and comments are not checked.
@@ -10,33 +10,20 @@ import pathlib
 import re
 import sys
 
-# The children of each of these modules may import only from later rows.
+ROOT = pathlib.Path(__file__).resolve().parents[3]
+SOURCES = {"facade": ROOT / "src", **{crate.name: crate / "src" for crate in (ROOT / "crates").iterdir()}}
+
+# The top-level modules of these crates may import only from later rows. Elsewhere, siblings must
+# not import each other in a cycle.
 LAYERS = {
-    (): [
-        "app",
-        "client",
-        "admin",
-        "relay",
-        "health",
-        "registry",
-        "sink store",
-        "lease",
-        "operations",
-        "routing",
-        "settings",
-        "model",
-        "telemetry",
-        "util",
-        "error",
-    ],
-    ("relay",): ["attach polls", "standalone supervisor upkeep", "source", "pipeline"],
+    "core": ["sink store", "lease", "operations", "routing", "settings", "model", "telemetry", "util", "error"],
+    "relay": ["admin", "relay", "upkeep", "source", "pipeline", "health", "registry"],
 }
-WITHOUT_SIDECAR = {"model", "store"}
 MAX_FILES = 20
 
-SOURCE = pathlib.Path(__file__).resolve().parents[3] / "src"
 COMMENT_OR_LITERAL = re.compile(r"""//[^\n]*|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])'""", re.DOTALL)
 TEST_ITEM = re.compile(r"^#\[cfg\((?:all\()?test\b.*\n(?:.*\buse [^;]+;|.*\{\n(?s:.*?)^\})", re.MULTILINE)
+EXPORT = re.compile(r"\bpub (?:const fn|async fn|fn|const) (\w+)")
 USE = re.compile(r"\buse ([^;]+);")
 PATH = re.compile(r"(?<![\w:])(?<!pub\(in )\w+(?:::\w+)+")
 
@@ -63,18 +50,23 @@ def flatten(tree):
 
 
 def is_checked(module):
-    is_root = module[0] in ("lib", "main")
-    is_test = any(part.endswith(("tests", "conformance")) for part in module)
-    return not is_root and not is_test
+    is_test = any(part.endswith(("tests", "fixtures")) for part in module)
+    return module[-1] != "main" and not is_test
 
 
 def read_code(file):
     """Returns the text of `file` without comments, literals and test items."""
-    return TEST_ITEM.sub("", COMMENT_OR_LITERAL.sub("", file.read_text()))
+    text = file.read_text().replace('feature = "test-util"', "test")
+    return TEST_ITEM.sub("", COMMENT_OR_LITERAL.sub("", text))
 
 
-# A module is the tuple of the names in its path, such as `("relay", "source")`.
-FILES = {file.relative_to(SOURCE).with_suffix("").parts: file for file in SOURCE.rglob("*.rs")}
+def name_module(crate, file):
+    """Returns the name of the crate, followed by the path: `("relay", "source", "pump")`."""
+    parts = file.relative_to(SOURCES[crate]).with_suffix("").parts
+    return (crate,) if parts == ("lib",) else (crate, *parts)
+
+
+FILES = {name_module(crate, file): file for crate, folder in SOURCES.items() for file in folder.rglob("*.rs")}
 CODE = {module: read_code(file) for module, file in sorted(FILES.items()) if is_checked(module)}
 USES = {module: [leaf for tree in USE.findall(code) for leaf in flatten(tree)] for module, code in CODE.items()}
 
@@ -85,7 +77,7 @@ def resolve(module, path):
         return module
 
     first, rest = path[0], path[1:]
-    keywords = {"crate": (), "super": module[:-1], "self": module}
+    keywords = {"crate": module[:1], "super": module[:-1], "self": module}
     if first in keywords:
         return resolve(keywords[first], rest)
     if (*module, first) in FILES:
@@ -106,13 +98,9 @@ def imports(module):
 
 
 def row(module):
-    """Returns the index of the layer of `module` among its siblings, or `None` if it has none."""
-    rows = enumerate(LAYERS[module[:-1]])
-    return next((index for index, names in rows if module[-1] in names.split()), None)
-
-
-def show(module):
-    return "::".join(module) or "crate"
+    """Returns the index of the layer that `module` is in, or `None` if it has none."""
+    rows = enumerate(LAYERS[module[0]])
+    return next((index for index, names in rows if module[1] in names.split()), None)
 
 
 def common_depth(module, target):
@@ -123,37 +111,22 @@ def common_depth(module, target):
     return None
 
 
-def check_import(module, target):
-    """Returns why the layers forbid `module` to import `target`, or `None` if they allow it."""
-    depth = common_depth(module, target)
-    if depth is None:
-        # A module with layers is above them. Only the code that starts the relay names it.
-        starts_relay = target == ("relay",) and module[:2] == ("relay", "attach")
-        if target in LAYERS and not starts_relay:
-            return f"may not import from `{show(target)}` itself"
-        return None
-
-    if module[:depth] not in LAYERS:
-        return None
-
-    own = module[: depth + 1]
-    own_row = row(own)
-    target_row = row(target[: depth + 1])
-    if own_row is not None and target_row is not None and target_row <= own_row:
-        return f"`{show(own)}` may not import `{show(target)}`"
-    return None
+def show(path):
+    return path.relative_to(ROOT)
 
 
 def check_layers():
     """Yields an error for each module without a layer, and each import against the layers."""
     for module in CODE:
-        file = f"src/{'/'.join(module)}.rs"
-        if module[:-1] in LAYERS and row(module) is None:
-            yield f"{file}: `{show(module)}` is not in any layer"
+        if module[0] not in LAYERS or len(module) == 1:
+            continue
+        if row(module) is None:
+            yield f"{show(FILES[module])}: `{module[1]}` is not in any layer"
+            continue
 
         for target in imports(module):
-            if error := check_import(module, target):
-                yield f"{file}: {error}"
+            if common_depth(module, target) == 1 and (row(target) or 0) <= row(module):
+                yield f"{show(FILES[module])}: `{module[1]}` may not import `{'::'.join(target[1:])}`"
 
 
 def check_cycles():
@@ -162,41 +135,40 @@ def check_cycles():
     siblings = collections.defaultdict(lambda: collections.defaultdict(set))
     for module in CODE:
         for target in imports(module):
-            depth = common_depth(module, target)
-            if depth is None:
-                continue
-
-            parent = module[:depth]
-            if parent not in LAYERS:
-                siblings[parent][target[depth]].add(module[depth])
+            if depth := common_depth(module, target):
+                siblings[module[:depth]][target[depth]].add(module[depth])
 
     for parent, importers in siblings.items():
         graph = {child: sorted(names) for child, names in importers.items()}
         try:
             graphlib.TopologicalSorter(graph).prepare()
         except graphlib.CycleError as error:
-            yield f"src/{'/'.join(parent)}: import cycle {' -> '.join(error.args[1])}"
+            yield f"{show(FILES[parent])}: import cycle {' -> '.join(error.args[1])}"
 
 
-def check_features():
-    for module, file in sorted(FILES.items()):
-        if module[0] in WITHOUT_SIDECAR and re.search('feature = "(cli|sidecar)"', file.read_text()):
-            yield f"src/{file.relative_to(SOURCE)}: may not depend on the features `cli` and `sidecar`"
+def check_exports():
+    """Yields an error for each `pub` function or constant whose name no other crate has.
 
+    The compiler does not report such an item once it is dead.
+    """
+    words = collections.defaultdict(set)
+    for module, file in FILES.items():
+        words[module[0]].update(re.findall(r"\w+", file.read_text()))
+    for file in [*(ROOT / "tests/conformance").glob("*.rs"), ROOT / "tests/surface/rust_members.txt"]:
+        words["tests"].update(re.findall(r"\w+", file.read_text()))
 
-def backend_folders(backend):
-    return {path.name for path in (SOURCE / "store" / backend).iterdir() if path.is_dir()}
+    for module, code in CODE.items():
+        for name in EXPORT.findall(code) if module[0] != "facade" else []:
+            if not any(name in used for crate, used in words.items() if crate != module[0]):
+                yield f"{show(FILES[module])}: no other crate uses `{name}`; make it `pub(crate)`"
 
 
 def check_folders():
-    files = (file for file in SOURCE.rglob("*") if file.is_file())
+    files = (file for folder in SOURCES.values() for file in folder.rglob("*") if file.is_file())
     for folder, count in collections.Counter(file.parent for file in files).items():
         if count > MAX_FILES:
-            yield f"{folder.relative_to(SOURCE.parent)}: has more than {MAX_FILES} files"
-
-    for name in sorted(backend_folders("mongo") ^ backend_folders("sql")):
-        yield f"src/store: only one backend has the folder `{name}`"
+            yield f"{show(folder)}: has more than {MAX_FILES} files"
 
 
-errors = [*check_layers(), *check_cycles(), *check_features(), *check_folders()]
+errors = [*check_layers(), *check_cycles(), *check_exports(), *check_folders()]
 sys.exit("\n".join(errors) or None)
