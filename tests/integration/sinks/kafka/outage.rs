@@ -1,7 +1,5 @@
 //! The whole cluster is unavailable.
 
-use std::time::{Duration, Instant};
-
 use bson::{Document, doc};
 use futures::TryStreamExt;
 use rustix::process::Signal;
