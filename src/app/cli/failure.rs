@@ -68,5 +68,5 @@ pub(super) fn unconfirmed(reason: &str) -> CliError {
 
 /// Prints a line to stderr, ignoring write errors.
 pub(super) fn print_stderr(text: &str) {
-    log::write_line(format!("toa-outbox: {}\n", Escaped(text)));
+    log::write_line(&format!("toa-outbox: {}\n", Escaped(text)));
 }

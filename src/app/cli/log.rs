@@ -4,17 +4,17 @@
 
 use std::{
     io::{self, IsTerminal, Write},
+    mem,
     sync::{
-        OnceLock,
-        atomic::{AtomicUsize, Ordering::SeqCst},
+        Mutex, OnceLock,
         mpsc::{self, Receiver, Sender},
     },
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use toa_outbox_core::telemetry::log::Escaped;
+use toa_outbox_core::{telemetry::log::Escaped, util::lock::lock};
 use toa_outbox_sinks::kinds::KINDS;
+use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 use tracing_subscriber::{
     EnvFilter,
     field::MakeExt,
@@ -26,28 +26,45 @@ use tracing_subscriber::{
 
 use crate::app::config::ProcessConfig;
 
-const MAX_QUEUED_BYTES: usize = 8 << 20;
+/// The queue is allocated up front, so the default of 128,000 lines would take 4 MB while idle.
+const MAX_QUEUED_LINES: usize = 16_384;
 
 /// How long the exit waits for the queued lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Set once the thread is running.
-static QUEUE: OnceLock<Sender<String>> = OnceLock::new();
+/// Unset in the commands that do not log, so that their messages are never dropped.
+static QUEUE: OnceLock<Queue> = OnceLock::new();
 
-/// Includes the line that is being written.
-static QUEUED_BYTES: AtomicUsize = AtomicUsize::new(0);
+struct Queue {
+    lines: NonBlocking,
+    /// Signals that [`QueueOutput`] has reached the empty line that [`flush`] queues.
+    flushed: Mutex<Receiver<()>>,
+}
 
-/// The lines that were lost since that was last logged.
-static DROPPED: AtomicUsize = AtomicUsize::new(0);
+impl Queue {
+    fn start() -> Self {
+        let (sender, receiver) = mpsc::channel();
+        let output = QueueOutput {
+            flushed: sender,
+            reported_drops: 0,
+        };
+        let (lines, guard) = NonBlockingBuilder::default()
+            .buffered_lines_limit(MAX_QUEUED_LINES)
+            .thread_name("log")
+            .finish(output);
+        // If the queue is full, dropping the guard prints to stdout, which a sink may own.
+        mem::forget(guard);
+
+        Self {
+            lines,
+            flushed: Mutex::new(receiver),
+        }
+    }
+}
 
 /// Logs text or JSON lines to stderr. The log level uses [`EnvFilter`] syntax.
 pub(super) fn init(config: &ProcessConfig) {
-    let (sender, receiver) = mpsc::channel();
-    let writer = thread::Builder::new().name("log".into());
-    // If the thread cannot start, `QUEUE` stays unset and lines are written directly to stderr.
-    if writer.spawn(|| write_queued(receiver)).is_ok() {
-        QUEUE.get_or_init(|| sender);
-    }
+    QUEUE.get_or_init(Queue::start);
 
     let filter = EnvFilter::new(&config.log_level);
     let is_debugging = filter.max_level_hint() > Some(LevelFilter::INFO);
@@ -86,38 +103,49 @@ pub(super) fn init(config: &ProcessConfig) {
 }
 
 /// Writes `line` to stderr, or queues it once logging has started. Never fails.
-pub(super) fn write_line(line: String) {
-    let Some(queue) = QUEUE.get() else {
-        let _ = io::stderr().write_all(line.as_bytes());
-        return;
+pub(super) fn write_line(line: &str) {
+    let _ = match QUEUE.get() {
+        Some(queue) => queue.lines.clone().write_all(line.as_bytes()),
+        None => io::stderr().write_all(line.as_bytes()),
     };
-
-    if QUEUED_BYTES.load(SeqCst) < MAX_QUEUED_BYTES {
-        QUEUED_BYTES.fetch_add(line.len(), SeqCst);
-        // The thread never ends.
-        let _ = queue.send(line);
-    } else {
-        DROPPED.fetch_add(1, SeqCst);
-    }
 }
 
 /// Waits up to [`FLUSH_TIMEOUT`] until the queued lines are written.
 pub(super) fn flush() {
-    let deadline = Instant::now() + FLUSH_TIMEOUT;
-    while QUEUED_BYTES.load(SeqCst) > 0 && Instant::now() < deadline {
-        thread::sleep(Duration::from_millis(1));
+    if let Some(queue) = QUEUE.get() {
+        write_line("");
+        let _ = lock(&queue.flushed).recv_timeout(FLUSH_TIMEOUT);
     }
 }
 
-fn write_queued(queue: Receiver<String>) {
-    for line in queue {
-        let result = io::stderr().write_all(line.as_bytes());
-        let has_caught_up = QUEUED_BYTES.fetch_sub(line.len(), SeqCst) == line.len();
-        if result.is_err() {
-            DROPPED.fetch_add(1, SeqCst);
-        } else if has_caught_up && let lines @ 1.. = DROPPED.swap(0, SeqCst) {
-            tracing::warn!(lines, "stderr was stalled or failing, dropped log lines");
+/// Writes the queued lines to stderr, on the queue's thread.
+struct QueueOutput {
+    flushed: Sender<()>,
+    reported_drops: usize,
+}
+
+impl Write for QueueOutput {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.write_all(line).map(|()| line.len())
+    }
+
+    fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
+        if line.is_empty() {
+            let _ = self.flushed.send(());
         }
+        io::stderr().write_all(line)
+    }
+
+    /// Runs whenever the queue has drained, so there is room for the warning.
+    fn flush(&mut self) -> io::Result<()> {
+        let drops = QUEUE
+            .get()
+            .map_or(0, |queue| queue.lines.error_counter().dropped_lines());
+        let lines = drops - mem::replace(&mut self.reported_drops, drops);
+        if lines > 0 {
+            tracing::warn!(lines, "stderr was stalled, dropped log lines");
+        }
+        Ok(())
     }
 }
 
@@ -130,11 +158,11 @@ struct EventWriter {
 impl Write for EventWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
-        write_line(if self.is_json {
-            format!("{}\n", Escaped(text.trim_end()))
+        if self.is_json {
+            write_line(&format!("{}\n", Escaped(text.trim_end())));
         } else {
-            text.into_owned()
-        });
+            write_line(&text);
+        }
         Ok(event.len())
     }
 
