@@ -32,7 +32,7 @@ pub(crate) fn init<'a>(sinks: impl Iterator<Item = (&'a str, &'static str)>) {
 ///
 /// The specification exports to `localhost` by default, but most sidecars have no collector there.
 fn is_requested() -> bool {
-    if Variable::get("OTEL_SDK_DISABLED").is_some_and(|flag| flag.is_true()) {
+    if Variable::get("OTEL_SDK_DISABLED").is_some_and(|flag| flag.is("true")) {
         return false;
     }
 

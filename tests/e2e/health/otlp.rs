@@ -248,8 +248,8 @@ async fn variables_turn_the_export_off_or_are_reported() {
     let mut fixture = exporting(&collector, &[("hook", "")]).await;
     let traces_url = collector.url("http/protobuf") + "/v1/traces";
     let (mut exported, mut silent) = (Vec::new(), Vec::new());
-    // The value, whether it is invalid, and whether spans are exported.
-    for (name, value, is_invalid, exports) in [
+    // The value, whether the log names the variable, and whether spans are exported.
+    for (name, value, is_named, exports) in [
         ("OTEL_SDK_DISABLED", "TRUE", false, false),
         ("OTEL_TRACES_EXPORTER", "none", false, false),
         ("OTEL_TRACES_EXPORTER", "zipkin", true, false),
@@ -257,7 +257,7 @@ async fn variables_turn_the_export_off_or_are_reported() {
         ("OTEL_TRACES_SAMPLER", "always_off", false, false),
         (
             "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
-            "collector:4318",
+            "http://a b/?token=hunter2",
             true,
             false,
         ),
@@ -269,10 +269,11 @@ async fn variables_turn_the_export_off_or_are_reported() {
         ),
         ("OTEL_EXPORTER_OTLP_CERTIFICATE", "/missing", true, false),
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json", true, true),
-        ("OTEL_EXPORTER_OTLP_COMPRESSION", "snappy", true, true),
-        ("OTEL_EXPORTER_OTLP_HEADERS", "token: hunter2", true, true),
-        ("OTEL_EXPORTER_OTLP_TIMEOUT", "10s", true, true),
-        ("OTEL_BSP_MAX_QUEUE_SIZE", "0", true, true),
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "snappy", false, true),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "token: hunter2", false, true),
+        ("OTEL_EXPORTER_OTLP_TIMEOUT", "10s", false, true),
+        ("OTEL_BSP_MAX_QUEUE_SIZE", "0", false, true),
+        ("OTEL_BSP_MAX_QUEUE_SIZE", "99999999999999", false, true),
         ("OTEL_TRACES_EXPORTER", "console, otlp", true, true),
         (
             "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
@@ -286,7 +287,7 @@ async fn variables_turn_the_export_off_or_are_reported() {
         let sidecar = Sidecar::start_with_config(settings, &fixture.config);
         let id = deliver(&fixture).await;
         sidecar.wait_for_log("starting toa-outbox").await;
-        assert_eq!(!sidecar.logs(name).is_empty(), is_invalid, "{name}={value}");
+        assert_eq!(!sidecar.logs(name).is_empty(), is_named, "{name}={value}");
         assert_eq!(sidecar.logs(SECRET), [""; 0]);
         assert!(sidecar.stop().await.success());
         if exports { &mut exported } else { &mut silent }.push(id);

@@ -1,5 +1,8 @@
 //! Sends spans to a collector over gRPC or HTTP, following the [OTLP exporter specification].
 //!
+//! The OTLP library reads the endpoint, the headers, the compression and the timeout. This module
+//! reads the certificates, which the library does not, and the protocol, which decides their type.
+//!
 //! [OTLP exporter specification]: https://opentelemetry.io/docs/specs/otel/protocol/exporter/
 
 use std::{
@@ -13,19 +16,15 @@ use std::{
 use async_trait::async_trait;
 use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use opentelemetry_otlp::{
-    OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, OTEL_EXPORTER_OTLP_TRACES_ENDPOINT, Protocol, SpanExporter,
-    WithExportConfig, WithHttpConfig, WithTonicConfig, tonic_types::transport as grpc,
+    OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Protocol, SpanExporter, WithExportConfig, WithHttpConfig,
+    WithTonicConfig, tonic_types::transport as grpc,
 };
 use opentelemetry_sdk::{
     Resource,
     error::{OTelSdkError, OTelSdkResult},
     trace::{self, SpanData},
 };
-use reqwest::{
-    Certificate, Client, Identity, Url,
-    header::{HeaderName, HeaderValue},
-    redirect,
-};
+use reqwest::{Certificate, Client, Identity, redirect};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use toa_outbox_core::{
     error::BoxError,
@@ -47,8 +46,6 @@ pub(super) struct Exporter {
     inner: SpanExporter,
     runtime: Handle,
     timeout: Duration,
-    /// The scheme, host and port, which are safe to log.
-    collector: String,
     network_error: NetworkError,
     log_throttle: Mutex<LogThrottle>,
 }
@@ -58,35 +55,35 @@ impl Exporter {
     /// in a multi-threaded runtime, which drives the exports while the SDK's own thread waits.
     pub(super) fn from_env() -> Result<Self, String> {
         let is_grpc = is_grpc();
-        let url = endpoint(is_grpc)?;
+        let endpoint = Variable::otlp("ENDPOINT");
+        // The HTTP libraries log the authority of a URL at the debug level.
+        if let Some(endpoint) = &endpoint
+            && endpoint.value.contains('@')
+        {
+            return Err(endpoint.error("move the credentials to OTEL_EXPORTER_OTLP_HEADERS"));
+        }
+
         let tls = Tls::from_env()?;
-        // Warns of invalid headers or compression, which the OTLP library reads by itself.
-        check_remaining_options();
+        // A plaintext export must work on a system without root certificates.
+        let tls = endpoint.as_ref().is_some_and(uses_tls).then_some(tls);
 
-        let request_timeout = Variable::otlp("TIMEOUT")
-            .and_then(Variable::millis)
-            .unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
-
-        // The library reports only "network error", so our HTTP client stores the real cause here.
         let network_error = NetworkError::default();
         let inner = if is_grpc {
-            grpc_exporter(&url, tls, request_timeout)
+            grpc_exporter(tls)
         } else {
-            http_exporter(&url, tls, request_timeout, network_error.clone())
+            http_exporter(tls, network_error.clone())
         }
-        .map_err(|error| root_cause(&*error))?;
+        .map_err(|error| describe_build_error(&*error, endpoint))?;
 
-        let collector = url.origin().ascii_serialization();
         let protocol = if is_grpc { "grpc" } else { "http/protobuf" };
-        tracing::info!(collector, protocol, "exporting traces");
+        tracing::info!(protocol, "exporting traces");
 
-        // Bounds a whole export with its retries, whereas `request_timeout` bounds one request.
+        // The SDK's batch processor does not enforce this timeout.
         let export_timeout = Variable::get("OTEL_BSP_EXPORT_TIMEOUT").and_then(Variable::millis);
         Ok(Self {
             inner,
             runtime: Handle::current(),
             timeout: export_timeout.unwrap_or(EXPORT_TIMEOUT),
-            collector,
             network_error,
             log_throttle: Mutex::default(),
         })
@@ -107,7 +104,6 @@ impl trace::SpanExporter for Exporter {
         let error = lock(&self.network_error).take().unwrap_or(error);
         lock(&self.log_throttle).log_similar(&error, |count| {
             tracing::warn!(
-                collector = self.collector,
                 error,
                 count,
                 "trace export failed, dropping spans; check the collector, and the endpoint, \
@@ -138,54 +134,11 @@ fn is_grpc() -> bool {
     })
 }
 
-/// Returns the URL to send spans to, by default on `localhost` at the protocol's standard port.
-fn endpoint(is_grpc: bool) -> Result<Url, String> {
-    let port = if is_grpc { 4317 } else { 4318 };
-    // `otlp` reads `OTEL_EXPORTER_OTLP_TRACES_<name>`, or else `OTEL_EXPORTER_OTLP_<name>`.
-    let endpoint = Variable::otlp("ENDPOINT").unwrap_or_else(|| Variable {
-        name: "default endpoint".into(),
-        value: format!("http://localhost:{port}"),
-    });
-
-    // A gRPC endpoint may omit its scheme.
-    let scheme = if !is_grpc || endpoint.value.contains("://") {
-        ""
-    } else if Variable::otlp("INSECURE").is_some_and(|flag| flag.is_true()) {
-        "http://"
-    } else {
-        "https://"
-    };
-
-    let mut url = Url::parse(&format!("{scheme}{}", endpoint.value))
-        .ok()
-        .filter(|url| ["http", "https"].contains(&url.scheme()))
-        .ok_or_else(|| endpoint.error(format!("expected a URL such as http://collector:{port}")))?;
-
-    if !url.username().is_empty() || url.password().is_some() {
-        return Err(endpoint.error("move the credentials to OTEL_EXPORTER_OTLP_HEADERS"));
-    }
-
-    // Over HTTP, the variable for traces has the full URL. The general one, which also serves
-    // metrics and logs, and the default are only base URLs.
-    if !is_grpc && endpoint.name != OTEL_EXPORTER_OTLP_TRACES_ENDPOINT {
-        url.set_path(&format!("{}/v1/traces", url.path().trim_end_matches('/')));
-    }
-    Ok(url)
-}
-
-/// Warns of invalid values in the variables that the OTLP exporter reads itself.
-fn check_remaining_options() {
-    if let Some(headers) = Variable::otlp("HEADERS") {
-        headers.pairs(|name, value| {
-            HeaderName::try_from(name).is_ok() && HeaderValue::try_from(value).is_ok()
-        });
-    }
-
-    if let Some(compression) = Variable::otlp("COMPRESSION")
-        && !compression.is("gzip")
-        && !compression.is("none")
-    {
-        compression.warn("expected `gzip` or `none`; ignoring it");
+/// Only a gRPC endpoint may omit its scheme, and then uses TLS by default.
+fn uses_tls(endpoint: &Variable) -> bool {
+    match endpoint.value.split_once("://") {
+        Some((scheme, _)) => scheme.eq_ignore_ascii_case("https"),
+        None => !Variable::otlp("INSECURE").is_some_and(|flag| flag.is("true")),
     }
 }
 
@@ -229,9 +182,9 @@ fn read_pem<T: PemObject>(option: &str, what: &str) -> Result<Option<Vec<u8>>, S
     Ok(Some(pem))
 }
 
-fn grpc_exporter(url: &Url, tls: Tls, timeout: Duration) -> Result<SpanExporter, BoxError> {
+fn grpc_exporter(tls: Option<Tls>) -> Result<SpanExporter, BoxError> {
     let mut builder = SpanExporter::builder().with_tonic();
-    if url.scheme() == "https" {
+    if let Some(tls) = tls {
         let config = grpc::ClientTlsConfig::new();
         let mut config = match tls.ca {
             Some(ca) => config.ca_certificate(grpc::Certificate::from_pem(ca)),
@@ -243,33 +196,31 @@ fn grpc_exporter(url: &Url, tls: Tls, timeout: Duration) -> Result<SpanExporter,
         builder = builder.with_tls_config(config);
     }
 
-    Ok(builder
-        .with_endpoint(url.as_str())
-        .with_timeout(timeout)
-        .build()?)
+    Ok(builder.build()?)
 }
 
 /// Builds an exporter for `http/protobuf`, whose client keeps its last failure in `network_error`.
-fn http_exporter(
-    url: &Url,
-    tls: Tls,
-    timeout: Duration,
-    network_error: NetworkError,
-) -> Result<SpanExporter, BoxError> {
+fn http_exporter(tls: Option<Tls>, network_error: NetworkError) -> Result<SpanExporter, BoxError> {
     // reqwest is built without a TLS crypto provider, so install one for the process. An error only
     // means that one is installed already.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 
+    // The library does not apply its timeout to a client that it has not built.
+    let timeout = Variable::otlp("TIMEOUT")
+        .and_then(Variable::millis)
+        .unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
+
     // A redirect would pass the headers, which may hold credentials, on to another host.
-    let client = Client::builder().redirect(redirect::Policy::none());
-    let mut client = match tls.ca {
-        Some(ca) => client.tls_certs_only(Certificate::from_pem_bundle(&ca)?),
-        // Plain HTTP must work on a system without root certificates.
-        None if url.scheme() == "http" => client.tls_certs_only([]),
-        None => client,
-    };
-    if let Some((cert, key)) = tls.identity {
-        client = client.identity(Identity::from_pem(&[cert, key].join(&b'\n'))?);
+    let mut client = Client::builder().redirect(redirect::Policy::none());
+    if let Some(tls) = tls {
+        if let Some(ca) = tls.ca {
+            client = client.tls_certs_only(Certificate::from_pem_bundle(&ca)?);
+        }
+        if let Some((cert, key)) = tls.identity {
+            client = client.identity(Identity::from_pem(&[cert, key].join(&b'\n'))?);
+        }
+    } else {
+        client = client.tls_certs_only([]);
     }
 
     let client = ReportingClient {
@@ -280,9 +231,7 @@ fn http_exporter(
     let builder = SpanExporter::builder()
         .with_http()
         .with_http_client(client)
-        .with_protocol(Protocol::HttpBinary)
-        .with_endpoint(url.as_str())
-        .with_timeout(timeout);
+        .with_protocol(Protocol::HttpBinary);
     Ok(builder.build()?)
 }
 
@@ -298,6 +247,15 @@ impl HttpClient for ReportingClient {
         let result = self.client.send_bytes(request).await;
         *lock(&self.network_error) = result.as_ref().err().map(|error| root_cause(&**error));
         result
+    }
+}
+
+/// The library quotes an invalid endpoint, whose path or query may hold a token.
+fn describe_build_error(error: &(dyn Error + 'static), endpoint: Option<Variable>) -> String {
+    let cause = root_cause(error);
+    match endpoint.filter(|endpoint| cause.contains(&endpoint.value)) {
+        Some(endpoint) => endpoint.error("expected a URL such as http://collector:4318"),
+        None => cause,
     }
 }
 

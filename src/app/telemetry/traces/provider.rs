@@ -5,9 +5,10 @@ use std::{sync::OnceLock, time::Duration};
 use opentelemetry::{InstrumentationScope, KeyValue, trace::TracerProvider};
 use opentelemetry_sdk::{
     Resource,
-    resource::TelemetryResourceDetector,
+    resource::{EnvResourceDetector, ResourceDetector, TelemetryResourceDetector},
     trace::{BatchConfig, BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider},
 };
+use percent_encoding::percent_decode_str;
 use toa_outbox_relay::pipeline::driver::spans::DeliveryTracer;
 use tokio::{task::spawn_blocking, time::timeout};
 
@@ -17,9 +18,11 @@ const NAME: &str = env!("CARGO_PKG_NAME");
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The standard 2,048 would overflow whenever a sink acknowledges all its rows in flight.
-const QUEUE_SIZE: u32 = 16_384;
-const EXPORT_BATCH_SIZE: u32 = 512;
-const SCHEDULE_DELAY: Duration = Duration::from_secs(5);
+const DEFAULT_QUEUE_SIZE: u32 = 16_384;
+
+/// The SDK allocates the queue up front, and a failed allocation aborts the process.
+const MAX_QUEUE_SIZE: u32 = 1 << 20;
+
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
@@ -57,33 +60,33 @@ pub(crate) async fn flush() {
     }
 }
 
+/// The builder reads the other `OTEL_BSP_*` variables.
 fn batch_config() -> BatchConfig {
-    let size = |name, default| {
-        let size = Variable::get(name).and_then(Variable::number);
-        size.unwrap_or(default) as usize
-    };
-    let delay = Variable::get("OTEL_BSP_SCHEDULE_DELAY").and_then(Variable::millis);
+    let queue_size = Variable::get("OTEL_BSP_MAX_QUEUE_SIZE")
+        .and_then(Variable::number)
+        .map_or(DEFAULT_QUEUE_SIZE, |size| size.min(MAX_QUEUE_SIZE));
 
     BatchConfigBuilder::default()
-        .with_max_queue_size(size("OTEL_BSP_MAX_QUEUE_SIZE", QUEUE_SIZE))
-        .with_max_export_batch_size(size("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", EXPORT_BATCH_SIZE))
-        .with_scheduled_delay(delay.unwrap_or(SCHEDULE_DELAY))
+        .with_max_queue_size(queue_size as usize)
         .build()
 }
 
-/// Later attributes replace earlier ones. The SDK's own detector does not percent-decode values.
+/// Later attributes replace earlier ones. `Resource::builder` would not percent-decode values, and
+/// would let `OTEL_RESOURCE_ATTRIBUTES` override `OTEL_SERVICE_NAME`.
 fn resource() -> Resource {
-    let attributes = Variable::get("OTEL_RESOURCE_ATTRIBUTES")
-        .map(|variable| variable.pairs(|_, _| true))
-        .into_iter()
-        .flatten();
+    let detected = EnvResourceDetector::new().detect();
+    let attributes = detected.iter().map(|(key, value)| {
+        let encoded = value.as_str();
+        let decoded = percent_decode_str(&encoded).decode_utf8_lossy();
+        KeyValue::new(key.clone(), decoded.into_owned())
+    });
     let name = Variable::get("OTEL_SERVICE_NAME");
 
     Resource::builder_empty()
         .with_detector(Box::new(TelemetryResourceDetector))
         .with_service_name(NAME)
         .with_attribute(KeyValue::new("service.version", VERSION))
-        .with_attributes(attributes.map(|(key, value)| KeyValue::new(key, value)))
+        .with_attributes(attributes)
         .with_attributes(name.map(|name| KeyValue::new("service.name", name.value)))
         .build()
 }

@@ -1,4 +1,4 @@
-//! Reads `OTEL_*` variables. The SDK would ignore most invalid values silently.
+//! Reads the `OTEL_*` variables whose handling the SDK leaves to the application.
 
 use std::env;
 
@@ -25,13 +25,6 @@ impl Variable {
         self.value.eq_ignore_ascii_case(value)
     }
 
-    pub(super) fn is_true(&self) -> bool {
-        if !self.is("true") && !self.is("false") {
-            self.warn("expected `true` or `false`; using `false`");
-        }
-        self.is("true")
-    }
-
     /// Logs `problem` without the value, which may be secret.
     pub(super) fn warn(&self, problem: &str) {
         tracing::warn!("invalid {}: {problem}", self.name);
@@ -44,39 +37,12 @@ impl Variable {
         format!("invalid {}: {problem}", self.name)
     }
 
+    /// Returns `None` unless the value is a positive integer.
     pub(super) fn number(self) -> Option<u32> {
-        let number = self.value.parse().ok().filter(|&number| number > 0);
-        if number.is_none() {
-            self.warn("expected a positive integer without a unit; using the default");
-        }
-        number
+        self.value.parse().ok().filter(|&number| number > 0)
     }
 
     pub(super) fn millis(self) -> Option<std::time::Duration> {
         Some(std::time::Duration::from_millis(self.number()?.into()))
-    }
-
-    /// Parses `key=value,key=value` with percent-encoded values, and keeps what `is_valid` accepts.
-    pub(super) fn pairs(&self, is_valid: impl Fn(&str, &str) -> bool) -> Vec<(String, String)> {
-        let parse = |entry: &str| {
-            let (key, value) = entry.split_once('=')?;
-            let key = key.trim();
-            let value = percent_encoding::percent_decode_str(value.trim())
-                .decode_utf8()
-                .ok()?;
-            (!key.is_empty() && is_valid(key, &value)).then(|| (key.into(), value.into()))
-        };
-
-        let pairs: Vec<_> = self
-            .value
-            .split(',')
-            .filter(|entry| !entry.trim().is_empty())
-            .map(parse)
-            .collect();
-        if pairs.contains(&None) {
-            self.warn("expected `key=value` pairs, separated by commas; ignoring other entries");
-        }
-
-        pairs.into_iter().flatten().collect()
     }
 }
