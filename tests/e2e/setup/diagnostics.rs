@@ -114,7 +114,7 @@ async fn mongodb_errors_are_actionable() {
 --store mongodb://me:hunter2@127.0.0.1:1/?{LONG_TIMEOUT} => running | 127.0.0.1:1 | Connection refused | check hosts | TOA_OUTBOX_STORE
 --store mongodb://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => running | nowhere.invalid | check hosts | TOA_OUTBOX_STORE
 --store mongodb+srv://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => running | nowhere.invalid | check hosts | TOA_OUTBOX_STORE
---store mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&replicaSet=rs7 => running | belongs to the replica set rs7 | correct `replicaSet`
+--store mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&replicaSet=rs7 => running | belongs to the replica set | Set Name: rs7 | correct `replicaSet`
 --store mongodb://127.0.0.1:{RABBIT}/?{SHORT_TIMEOUT} => running | 127.0.0.1:{RABBIT} | check hosts | TOA_OUTBOX_STORE
 --store mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT} => running | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_STORE
 --store mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&tls=true => running | 127.0.0.1:{MONGO} | tls | TOA_OUTBOX_STORE

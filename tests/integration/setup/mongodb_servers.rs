@@ -356,9 +356,10 @@ async fn replica_set_mistakes_are_explained() {
     })
     .await;
     proxy.disconnect();
-    let unreachable = format!("replica set advertises ({advertised}");
+    let unreachable = format!("Address: {advertised}");
     tokio::join!(
         assert_explained("", &unreachable),
+        assert_explained("", "replica set advertises"),
         assert_explained("&replicaSet=rs0", "add directConnection=true"),
         assert_explained("&replicaSet=rs7", "correct `replicaSet`"),
     );

@@ -5,7 +5,7 @@
 //! resulting [`Error::Driver`] must then print no secret, and know whether it is retryable.
 
 pub mod codes;
-pub mod topology;
+pub mod selection;
 
 use mongodb::error::{
     Error as DriverError, ErrorKind, TRANSIENT_TRANSACTION_ERROR, WriteFailure::WriteError,
@@ -105,7 +105,7 @@ pub fn classify(error: &DriverError) -> StoreErrorKind {
 /// the arguments of the command, which can hold rows or a validator.
 pub fn describe(error: &DriverError) -> String {
     if let ErrorKind::ServerSelection { message, .. } = error.kind.as_ref() {
-        return topology::diagnose(message).unwrap_or_else(|| topology::summarize(message));
+        return selection::describe(message, None);
     }
 
     // The details of a failed validation are long, and quote the document.

@@ -9,7 +9,7 @@ use mongodb::{
     options::{ClientOptions, Tls},
 };
 use toa_outbox_core::{
-    error::{Error, Result, mongo::topology, old_certificate_remedy},
+    error::{Error, Result, mongo::selection, old_certificate_remedy},
     store::{ConnectError, ConnectOptions, database::Purpose},
 };
 
@@ -101,30 +101,33 @@ pub fn describe_error(error: &Error) -> Option<String> {
     let remedy = remedy_for(source);
     Some(match source.kind.as_ref() {
         // Omit the operation, which is irrelevant when no server is reachable.
-        ErrorKind::ServerSelection { message, .. } => {
-            topology::diagnose(message).unwrap_or_else(|| topology::summarize(message) + remedy)
-        }
+        ErrorKind::ServerSelection { message, .. } => selection::describe(message, remedy),
         _ if error.is_timeout() => {
             format!("{error}; narrow the query, for example with --outbox or row ids")
         }
-        _ => format!("{error}{remedy}"),
+        _ => match remedy {
+            Some(remedy) => format!("{error}; {remedy}"),
+            None => error.to_string(),
+        },
     })
 }
 
-fn remedy_for(error: &mongodb::error::Error) -> &'static str {
+fn remedy_for(error: &mongodb::error::Error) -> Option<&'static str> {
     match error.kind.as_ref() {
         ErrorKind::ServerSelection { .. } | ErrorKind::DnsResolve { .. } | ErrorKind::Io(_) => {
-            "; check hosts, replicaSet and tls in TOA_OUTBOX_STORE, and that MongoDB is running \
-             at the addresses in rs.conf()"
+            Some(
+                "check hosts, replicaSet and tls in TOA_OUTBOX_STORE, and that MongoDB is running \
+                 at the addresses in rs.conf()",
+            )
         }
         ErrorKind::Authentication { .. } => {
-            "; check user, password and authSource in TOA_OUTBOX_STORE"
+            Some("check user, password and authSource in TOA_OUTBOX_STORE")
         }
-        ErrorKind::InvalidTlsConfig { .. } => {
-            "; check that tlsCAFile and tlsCertificateKeyFile in TOA_OUTBOX_STORE are readable PEM \
-             files, and decrypt an encrypted key with `openssl pkey`, keeping its \
-             certificate in the file"
-        }
-        _ => "",
+        ErrorKind::InvalidTlsConfig { .. } => Some(
+            "check that tlsCAFile and tlsCertificateKeyFile in TOA_OUTBOX_STORE are readable PEM \
+             files, and decrypt an encrypted key with `openssl pkey`, keeping its certificate in \
+             the file",
+        ),
+        _ => None,
     }
 }
