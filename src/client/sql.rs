@@ -18,7 +18,7 @@ use toa_outbox_core::{
     store::{DatabaseRef, StoreOptions, StoreRef},
 };
 use toa_outbox_relay::{admin::Admin, relay::ShutdownReport};
-use toa_outbox_sql::{NewPayload, NewRow, SqlDriver, SqlHandle, TableName, Writer};
+use toa_outbox_sql::{NewPayload, NewRow, SqlDriver, SqlHandle, StoredRow, TableName, Writer};
 
 use super::{
     backlog::BacklogLimiter,
@@ -283,9 +283,10 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
             // that the caller chose can be stored already. `compare` returns whether the stored
             // event is the same, or `None` if there is none. `false` says that no insert has shown
             // the id to exist.
-            Err(full) if row.has_own_id => {
-                writer.compare(connection, &row, false).await?.ok_or(full)?
-            }
+            Err(full) if row.has_own_id => writer
+                .compare(connection, &row, StoredRow::Possible)
+                .await?
+                .ok_or(full)?,
             Err(full) => return Err(full),
         };
 

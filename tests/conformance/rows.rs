@@ -4,7 +4,7 @@ use toa_outbox_core::{
     model::retention::Retention,
     settings::Settings,
     store::{
-        ReadLimit, RelayRole, RemainingRoutes, SampledContents,
+        KnownSchema, ReadLimit, RelayRole, RemainingRoutes, SampledContents,
         check::DriftKind,
         feed::{Insert, InsertFeed, OutboxSet},
     },
@@ -53,7 +53,7 @@ async fn schema_is_created_concurrently_and_discovered() {
 
     assert!(!store.has_rows().await.unwrap());
     assert!(matches!(
-        database.sample_contents(OUTBOX, false).await,
+        database.sample_contents(OUTBOX, KnownSchema::Unknown).await,
         Ok(SampledContents::Empty)
     ));
     fixture.insert(&[row("kept")]).await;
@@ -65,7 +65,7 @@ async fn schema_is_created_concurrently_and_discovered() {
     assert_eq!(drift(Some(hour)).await, []);
     assert!(store.has_rows().await.unwrap());
     assert!(matches!(
-        database.sample_contents(OUTBOX, false).await,
+        database.sample_contents(OUTBOX, KnownSchema::Unknown).await,
         Ok(SampledContents::Rows)
     ));
     assert_eq!(database.outbox_names().await.unwrap(), [OUTBOX]);

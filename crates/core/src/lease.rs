@@ -392,6 +392,14 @@ impl SinkLanes {
         }
     }
 
+    fn empty(deadline: LeaseDeadline) -> Self {
+        Self {
+            routes: (0..LANES).map(|_| RouteSet::default()).collect(),
+            owns_cursor: false,
+            deadline,
+        }
+    }
+
     fn routes(&self, lane: u8) -> RouteSet {
         let routes = self.routes.get(usize::from(lane));
         routes.copied().unwrap_or_default()

@@ -42,8 +42,8 @@ use inherited::InheritedRows;
 use inspect::Inspector;
 
 pub use database::{
-    ConnectError, ConnectOptions, Database, DatabaseRef, MONGODB, NewRows, RelayGuard, RelayRole,
-    SampledContents, StoreOptions, open_store,
+    ConnectError, ConnectOptions, Database, DatabaseRef, KnownSchema, MONGODB, NewRows, RelayGuard,
+    RelayRole, SampledContents, StoreOptions, open_store,
 };
 pub use fetched::{
     Defect, Fetched, Malformed, ReadLimit, RowBatch, RowCursor, fetched_ref, is_toa_managed,

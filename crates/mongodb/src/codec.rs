@@ -32,6 +32,11 @@ pub(super) const OUTSTANDING: &str = "outstanding";
 /// Toa's destination for the events of a component.
 pub(super) const EVENTS: &str = "events";
 
+/// Returns `true` if Toa wrote the row, whether or not it was taken over.
+pub(crate) fn is_written_by_toa(raw: &RawDocument) -> bool {
+    raw.get_array(OUTSTANDING).is_ok()
+}
+
 /// Returns `true` if [Toa manages](super::rows::toa) the row.
 pub(crate) fn is_toa_managed(raw: &RawDocument, takes_over: bool) -> bool {
     raw.get_array(OUTSTANDING).is_ok_and(|destinations| {
@@ -50,7 +55,7 @@ pub(crate) fn read_evidence(raw: &RawDocument) -> Evidence {
 
     let mut evidence = Evidence::parse(raw, is_published, time);
     // A takeover leaves the rows that Toa has finished to Toa.
-    evidence.is_toa_managed = is_toa_managed(raw, false);
+    evidence.is_toa_managed = is_written_by_toa(raw);
     evidence
 }
 

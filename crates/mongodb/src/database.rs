@@ -11,8 +11,8 @@ use toa_outbox_core::{
     routing::naming::Naming,
     settings::Settings,
     store::{
-        ConnectError, ConnectOptions, Database, DatabaseRef, NewRows, RelayRole, SampledContents,
-        StoreOptions, StoreRef,
+        ConnectError, ConnectOptions, Database, DatabaseRef, KnownSchema, NewRows, RelayRole,
+        SampledContents, StoreOptions, StoreRef,
         check::{ClockSkew, CommitStall, ServerReport, Wording},
         database::{Capabilities, NameFilter},
         documents::REGISTRY_COLLECTION,
@@ -192,7 +192,7 @@ impl Database for MongoDatabase {
         catalog::list_outboxes(&self.database(), is_known).await
     }
 
-    async fn sample_contents(&self, name: &str, _: bool) -> Result<SampledContents> {
+    async fn sample_contents(&self, name: &str, _: KnownSchema) -> Result<SampledContents> {
         catalog::sample_contents(&self.database(), name).await
     }
 

@@ -9,8 +9,8 @@ use toa_outbox_core::{
     routing::naming::{DEFAULT_OUTBOX, Naming},
     settings::Settings,
     store::{
-        ConnectError, ConnectOptions, Database, NewRows, RelayGuard, RelayRole, SampledContents,
-        StoreOptions, StoreRef,
+        ConnectError, ConnectOptions, Database, KnownSchema, NewRows, RelayGuard, RelayRole,
+        SampledContents, StoreOptions, StoreRef,
         backlog::RowFilter,
         check::{ClockSkew, CommitStall, ServerReport, Wording},
         database::{Capabilities, NameFilter},
@@ -24,7 +24,12 @@ use super::{
     feed::{MAX_POLL_DELAY, MIN_POLL_DELAY},
     names::{META, TableName},
     rows::table::Table,
-    schema::{columns::OUTBOX_COLUMNS, install::Presence, section::Section},
+    schema::{
+        access::Writes,
+        columns::OUTBOX_COLUMNS,
+        install::{IfIncomplete, Presence},
+        section::Section,
+    },
 };
 
 /// How long a stopping relay may hold its lock after the shutdown timeout, to leave its groups.
@@ -54,7 +59,9 @@ impl SqlHandle {
         for name in self.outbox_names().await? {
             match self.presence(Section::Outbox, &name).await {
                 Ok(Presence::Missing) => {
-                    let ensured = self.ensure(Section::Outbox, &name, false).await;
+                    let ensured = self
+                        .ensure(Section::Outbox, &name, IfIncomplete::Fail)
+                        .await;
                     error = ensured.err().unwrap_or(error);
                 }
                 Ok(_) => return Ok(()),
@@ -143,7 +150,10 @@ impl Database for SqlHandle {
             failures.push((IssueKind::NoOutbox, error));
         }
 
-        if let Err(error) = self.check_writes(META, "body", true).await {
+        if let Err(error) = self
+            .check_writes(META, "body", Writes::InsertUpdateDelete)
+            .await
+        {
             failures.push((IssueKind::Privileges, error));
         } else if let Err(error) = self.require_writable().await {
             failures.push((IssueKind::Database, error));
@@ -159,8 +169,12 @@ impl Database for SqlHandle {
     }
 
     async fn claim(&self, settings: &Settings) -> Result<RelayGuard> {
-        self.ensure(Section::Meta, META, settings.auto_migrate)
-            .await?;
+        self.ensure(
+            Section::Meta,
+            META,
+            IfIncomplete::create_if(settings.auto_migrate),
+        )
+        .await?;
         self.pool.connector.require_primary();
 
         let Some(file) = self.file() else {
@@ -243,8 +257,8 @@ impl Database for SqlHandle {
             .collect()
     }
 
-    async fn sample_contents(&self, name: &str, has_schema: bool) -> Result<SampledContents> {
-        if !has_schema {
+    async fn sample_contents(&self, name: &str, schema: KnownSchema) -> Result<SampledContents> {
+        if schema == KnownSchema::Unknown {
             match self.missing_columns(name, OUTBOX_COLUMNS).await? {
                 None => return Ok(SampledContents::Empty),
                 Some(missing) if !missing.is_empty() => {
@@ -279,7 +293,7 @@ impl Database for SqlHandle {
 
         let mut tables = Vec::new();
         for name in names {
-            let contents = self.sample_contents(&name, false).await?;
+            let contents = self.sample_contents(&name, KnownSchema::Unknown).await?;
             if !matches!(contents, SampledContents::Foreign(_)) {
                 tables.push(Table::new(self, &name, StoreOptions::default()));
             }
@@ -290,7 +304,7 @@ impl Database for SqlHandle {
 
     async fn check_server(&self) -> Result<ServerReport> {
         // Every other check needs this table. This also connects before the clock is timed.
-        self.ensure(Section::Meta, META, false).await?;
+        self.ensure(Section::Meta, META, IfIncomplete::Fail).await?;
         let skew = ClockSkew::estimate(now_millis(), self.now().await?, now_millis());
 
         let mut old_snapshots = Vec::new();

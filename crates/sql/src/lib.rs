@@ -39,4 +39,4 @@ mod text;
 
 pub use connection::{driver::SqlDriver, handle::SqlHandle};
 pub use names::TableName;
-pub use rows::writer::{Inserted, NewPayload, NewRow, Writer};
+pub use rows::writer::{Inserted, NewPayload, NewRow, StoredRow, Writer};

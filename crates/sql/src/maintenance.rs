@@ -25,9 +25,13 @@ use super::{
         request::retry_conflicts,
     },
     names::META,
-    rows::table::Table,
+    rows::{deliveries::RowScope, table::Table},
     schema::{
-        columns::State::Finished, install::Presence, key_triggers::Numbering, section::Section,
+        access::Writes,
+        columns::State::Finished,
+        install::{IfIncomplete, Presence},
+        key_triggers::Numbering,
+        section::Section,
     },
 };
 
@@ -51,15 +55,16 @@ impl Schema for Table {
     }
 
     async fn repair_index(&self, pause: Duration) -> Result<usize> {
-        self.reindex(self.indexed_rows(false).await?, pause).await
+        self.reindex(self.indexed_rows(RowScope::Unfinished).await?, pause)
+            .await
     }
 
     async fn check_access(&self, _: RelayRole) -> Result<()> {
         self.database
-            .check_writes(&self.name, "state", false)
+            .check_writes(&self.name, "state", Writes::UpdateDelete)
             .await?;
         self.database
-            .check_writes(&self.deliveries(), "due", true)
+            .check_writes(&self.deliveries(), "due", Writes::InsertUpdateDelete)
             .await
     }
 
@@ -70,16 +75,28 @@ impl Schema for Table {
     async fn ensure_schema(&self, auto_migrate: bool, role: RelayRole) -> Result<()> {
         let may_create = auto_migrate && role != RelayRole::Discovering;
         self.database
-            .ensure(Section::Outbox, &self.name, may_create)
+            .ensure(
+                Section::Outbox,
+                &self.name,
+                IfIncomplete::create_if(may_create),
+            )
             .await
     }
 
     async fn ensure_keys(&self, settings: &Settings) -> Result<()> {
         self.database
-            .ensure(Section::Outbox, &self.name, settings.auto_migrate)
+            .ensure(
+                Section::Outbox,
+                &self.name,
+                IfIncomplete::create_if(settings.auto_migrate),
+            )
             .await?;
         self.database
-            .ensure(Section::Keys, &self.name, settings.auto_migrate)
+            .ensure(
+                Section::Keys,
+                &self.name,
+                IfIncomplete::create_if(settings.auto_migrate),
+            )
             .await
     }
 
@@ -125,8 +142,7 @@ impl Schema for Table {
 
         for (section, name) in incomplete {
             database.create(section, name).await?;
-            // Verify the result. `false` forbids `ensure` to create anything itself.
-            database.ensure(section, name, false).await?;
+            database.ensure(section, name, IfIncomplete::Fail).await?;
         }
 
         // Bring the table of deliveries, the recorded size and the key counters in line with the

@@ -3,7 +3,7 @@
 mod backlog;
 pub(crate) mod codec;
 mod copied;
-mod deliveries;
+pub(crate) mod deliveries;
 mod inherited;
 mod mark;
 mod rebuild;

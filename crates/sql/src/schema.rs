@@ -1,6 +1,6 @@
 //! Creates and verifies the tables.
 
-mod access;
+pub(crate) mod access;
 mod catalog;
 pub(crate) mod columns;
 pub mod copy_trigger;

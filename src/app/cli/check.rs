@@ -18,7 +18,7 @@ use super::{
     options::Options,
     output::Output,
     run::listen,
-    status::{print_causes, severity_label, tally},
+    status::{Listing, print_causes, severity_label, tally},
     target::Target,
 };
 use crate::app::{check::inspect, config::Config, health::is_served_at, outboxes::check_patterns};
@@ -52,7 +52,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         let text = format!("{subject}: {message}");
         output.labeled(&document, (AnsiColor::Green, "ok"), text)?;
     }
-    print_causes(&mut output, &causes, target, false)?;
+    print_causes(&mut output, &causes, target, Listing::Urgent)?;
     for note in report.notes() {
         output.labeled(note, severity_label(note), note)?;
     }

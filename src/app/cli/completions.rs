@@ -11,5 +11,5 @@ pub(super) fn run(shell: Shell) -> CliResult {
     // Work around clap-rs/clap#6421: for a binary name with a hyphen, the bash script sets and
     // looks up subcommands under different names.
     let script = String::from_utf8_lossy(&script).replace("toa__subcmd__outbox", "toa__outbox");
-    Ok(Output::new(false).verbatim(script.trim_end())?)
+    Ok(Output::text().verbatim(script.trim_end())?)
 }

@@ -170,5 +170,5 @@ fn configure(database: &Path, url: &str, options: &Options) -> Result<Config> {
 }
 
 fn print(text: &str) -> CliResult {
-    Ok(Output::new(false).verbatim(text)?)
+    Ok(Output::text().verbatim(text)?)
 }

@@ -31,7 +31,10 @@ use toa_outbox_relay::{
     registry::{Author, Registry, RegistrySnapshot, moved::Move, renamed::RenamedOutbox},
 };
 
-use self::{from::FromTable, moved::Moved};
+use self::{
+    from::{FromTable, Statements},
+    moved::Moved,
+};
 use super::{
     failure::{CliError, CliResult, print_stderr},
     options::Options,
@@ -240,7 +243,7 @@ impl Init {
         options: &Options,
     ) -> CliResult {
         let statements = self.ddl(kind, config, trigger)?;
-        for warning in self.from.warnings(config, true) {
+        for warning in self.from.warnings(config, Statements::Printed) {
             print_stderr(&format!("warning: {warning}"));
         }
 
@@ -641,7 +644,7 @@ impl Initializer<'_> {
         report.definer = installed.definer;
 
         Ok([
-            self.args.from.warnings(self.config, false),
+            self.args.from.warnings(self.config, Statements::Executed),
             installed.warnings,
         ]
         .concat())

@@ -38,6 +38,12 @@ impl Output {
         }
     }
 
+    /// Prints text, whatever `--json` says.
+    pub(super) fn text() -> Self {
+        let is_json = false;
+        Self::new(is_json)
+    }
+
     /// Ignores a closed pipe, for commands whose side effects or exit code still matter.
     pub(super) fn best_effort(is_json: bool) -> Self {
         Self {

@@ -88,8 +88,8 @@ pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliRes
         .outboxes
         .iter()
         .all(|outbox| outbox.error.is_none());
-    // `None` leaves the error texts unmasked.
-    let status = Status::new(&outboxes.handles, backlogs, observed, None).await?;
+    let mask = None;
+    let status = Status::new(&outboxes.handles, backlogs, observed, mask).await?;
 
     let mut output = Output::new(options.json);
     if output.is_json {
@@ -138,14 +138,21 @@ fn print_json(
     Ok(())
 }
 
-/// Prints the most urgent `causes`, and says how many others there are. JSON always has them `all`.
+/// Which causes are printed as text. JSON always has them all.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Listing {
+    /// The most urgent ones, and the number of the others.
+    Urgent,
+    All,
+}
+
 pub(super) fn print_causes(
     output: &mut Output,
     causes: &[Cause<'_>],
     target: &Target,
-    all: bool,
+    listing: Listing,
 ) -> io::Result<()> {
-    if all || output.is_json {
+    if listing == Listing::All || output.is_json {
         return causes
             .iter()
             .try_for_each(|cause| print_cause(output, cause, target));
@@ -369,7 +376,8 @@ fn print_report(
         output.line(note)?;
     }
 
-    print_causes(output, &causes, target, all)?;
+    let listing = if all { Listing::All } else { Listing::Urgent };
+    print_causes(output, &causes, target, listing)?;
     if let Some(note) = uncounted_note(&status.failures) {
         output.line(note)?;
     }

@@ -59,8 +59,8 @@ impl Tail {
         // If neither the configuration nor `--outbox` names any, also follow future outboxes.
         let watch_all = config.components.is_empty() && !self.target.is_filtered();
 
-        // `self.state` is the flag `--state`, which includes each event's payload.
-        let mut stream = match RowTail::open(&outboxes, watch_all, self.state).await {
+        let with_payloads = self.state;
+        let mut stream = match RowTail::open(&outboxes, watch_all, with_payloads).await {
             Err(Error::Unsupported {
                 database, problem, ..
             }) => {

@@ -12,7 +12,7 @@ use super::{
     Console,
     auth::Session,
     form::{Fields, url},
-    view::{View, badge, button, empty_state, format_count, relative_time, row_link, table},
+    view::{View, badge, button, empty_state, format_number, relative_time, row_link, table},
 };
 
 /// A page of the audit log, newest first, or the single entry selected by `id`.
@@ -143,7 +143,7 @@ fn render_progress(entry: &AuditEntry, session: &Session) -> Markup {
     html! {
         @if let Some(progress) = entry.progress.filter(|progress| progress.selected > 0) {
             progress value=(progress.changed) max=(progress.selected) aria-label="Changed deliveries" {}
-            " " (format_count(progress.changed, false)) " of " (format_count(progress.selected, false))
+            " " (format_number(progress.changed)) " of " (format_number(progress.selected))
         } @else { "Running…" }
         @if entry.stopped_by.is_some() {
             " Stopping…"

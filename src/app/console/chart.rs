@@ -13,7 +13,7 @@ use toa_outbox_core::{
 };
 use toa_outbox_relay::admin::stats::{LastHour, SinkStats};
 
-use super::view::{empty_state, format_count};
+use super::view::{empty_state, format_number};
 
 /// The width of one minute and the height of the plot, in SVG user units.
 const STEP: usize = 10;
@@ -72,7 +72,7 @@ impl Series {
             (Self::Lag, ..1000) => format!("{value} ms"),
             (Self::Lag, ..60_000) => format!("{:.1} s", value as f64 / 1000.0),
             (Self::Lag, _) => format_millis(value),
-            _ => format_count(value.unsigned_abs(), false),
+            _ => format_number(value.unsigned_abs()),
         }
     }
 

@@ -28,7 +28,7 @@ use super::{
     chart::render_charts,
     form::{Fields, url},
     sinks,
-    view::{View, badge, empty_state, format_count, table},
+    view::{View, badge, empty_state, format_count, format_number, table},
 };
 
 pub(super) struct Overview {
@@ -137,7 +137,8 @@ fn stat_tiles(status: &Status) -> Markup {
         .map(|sink| (sink.dead, sink.dead_more))
         .chain(unregistered);
 
-    let tile = |href: &str, name: &str, value: String, is_bad: bool| {
+    let tile = |href: &str, name: &str, value: String, issue: Option<IssueKind>| {
+        let is_bad = issue.is_some_and(has_issue);
         html! {
             a.stat-tile.bad[is_bad] href=(href) { span { (name) } strong { (value) } }
         }
@@ -146,10 +147,10 @@ fn stat_tiles(status: &Status) -> Markup {
     html! {
         div.stat-tiles {
             // A backlog is normal, so this tile is never highlighted.
-            (tile("/rows", "Backlog", format_sum(backlog), false))
-            (tile("/rows", "Oldest in backlog", oldest.map_or_else(|| "-".into(), format_secs), has_issue(IssueKind::Lagging)))
-            (tile("/failures", "Retrying", format_sum(retrying), has_issue(IssueKind::Retrying)))
-            (tile("/rows?state=dead", "Dead letters", format_sum(dead), has_issue(IssueKind::DeadLetters)))
+            (tile("/rows", "Backlog", format_sum(backlog), None))
+            (tile("/rows", "Oldest in backlog", oldest.map_or_else(|| "-".into(), format_secs), Some(IssueKind::Lagging)))
+            (tile("/failures", "Retrying", format_sum(retrying), Some(IssueKind::Retrying)))
+            (tile("/rows?state=dead", "Dead letters", format_sum(dead), Some(IssueKind::DeadLetters)))
         }
     }
 }
@@ -180,7 +181,7 @@ fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
                         div.sources { (render_sources(&sources)) }
                         div.arrow {
                             @if let Some(hour) = hour {
-                                span.rate { strong { (format_count(hour.rate(name), false)) } " per min" }
+                                span.rate { strong { (format_number(hour.rate(name))) } " per min" }
                             }
                             a.backlog href=(url("/rows", [("sink", name)])) { strong { (format_sum(backlog)) } " in backlog" }
                         }
@@ -233,7 +234,7 @@ fn outbox_cells(outbox: &OutboxBacklog) -> Vec<Markup> {
         },
         html! { (outbox.format_oldest().unwrap_or_else(|| "-".into())) },
         html! { a href=(rows_url("dead")) { (format_count(outbox.dead, outbox.dead_more)) } },
-        html! { a href=(rows_url("delivered")) { (outbox.finished.map_or_else(|| "view".into(), |rows| format_count(rows, false))) } },
+        html! { a href=(rows_url("delivered")) { (outbox.finished.map_or_else(|| "view".into(), format_number)) } },
         instances_cell(outbox),
     ]
 }
@@ -265,6 +266,6 @@ fn instance_cells(instance: &InstanceStatus) -> Vec<Markup> {
             badge("bad", "unresponsive")
         },
         html! { (instance.format_lanes()) },
-        html! { (format_count(instance.backlog, false)) },
+        html! { (format_number(instance.backlog)) },
     ]
 }

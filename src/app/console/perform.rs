@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Console,
     request::{ActionKind, ActionRequest, RowsRequest},
-    view::format_count,
+    view::format_number,
 };
 use crate::app::outboxes::Outboxes;
 
@@ -185,7 +185,7 @@ fn describe_outcome(
     let parts: Vec<String> = counts
         .iter()
         .filter(|(count, _)| *count > 0)
-        .map(|(count, text)| format!("{} {text}", format_count(*count, false)))
+        .map(|(count, text)| format!("{} {text}", format_number(*count)))
         .chain(plan.warnings.iter().chain(&plan.order_warning).cloned())
         .collect();
     if !parts.is_empty() {

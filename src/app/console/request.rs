@@ -95,7 +95,8 @@ impl ActionRequest {
     pub(super) fn parse(fields: &Fields, show_payloads: bool) -> Result<Self> {
         let expected = "expected replay, discard, pause, resume or retry";
         let kind = required(fields, "action")?;
-        let kind = ActionKind::from_str(&kind, false)
+        let ignore_case = false;
+        let kind = ActionKind::from_str(&kind, ignore_case)
             .map_err(|_| invalid_arg("action", &kind, expected))?;
         check_names(fields, |name| kind.accepts(name))?;
 

@@ -33,8 +33,8 @@ use super::{
     request::{ActionKind, ActionRequest, RowsRequest},
     search::Search,
     view::{
-        View, empty_state, error_cell, event_name, format_count, list, relative_time, row_key,
-        row_link,
+        View, empty_state, error_cell, event_name, format_count, format_number, list,
+        relative_time, row_key, row_link,
     },
 };
 
@@ -226,7 +226,7 @@ impl Review {
             return Some(format!(
                 "Nothing was changed, because more deliveries match now than the {} that you \
                  reviewed. Confirm again to include them.",
-                format_count(reviewed, false)
+                format_number(reviewed)
             ));
         }
 

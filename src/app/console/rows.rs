@@ -27,7 +27,7 @@ use super::{
     form::{Fields, hidden_inputs},
     search::Search,
     view::{
-        View, button, error_cell, event_name, format_count, json_handler, list, page_handler,
+        View, button, error_cell, event_name, format_number, json_handler, list, page_handler,
         relative_time, row_key, row_link, state_badge,
     },
 };
@@ -217,7 +217,7 @@ impl Rows {
         html! {
             p.lead role="status" {
                 strong { "The search stopped" }
-                " after " (format_count(SCAN_WINDOW as u64, false))
+                " after " (format_number(SCAN_WINDOW as u64))
                 " rows per outbox, so more rows may match. "
                 a href=(self.page_url(self.page.next.as_ref(), self.effort)) { "Continue the search" }
                 " · "

@@ -168,8 +168,8 @@ pub(super) fn button(href: &str, text: &str) -> Markup {
     html! { a.button href=(href) { (text) } }
 }
 
-/// Formats a count with thousands separators, and a `+` suffix if it is a lower bound.
-pub(super) fn format_count(number: u64, truncated: bool) -> String {
+/// Formats a number with thousands separators.
+pub(super) fn format_number(number: u64) -> String {
     let digits = number.to_string();
     let groups: Vec<_> = digits
         .as_bytes()
@@ -177,8 +177,13 @@ pub(super) fn format_count(number: u64, truncated: bool) -> String {
         .rev()
         .map(String::from_utf8_lossy)
         .collect();
+    groups.join("\u{202f}")
+}
+
+/// Like [`format_number`], with a `+` suffix if `count` is a lower bound.
+pub(super) fn format_count(count: u64, truncated: bool) -> String {
     let suffix = if truncated { "+" } else { "" };
-    format!("{}{suffix}", groups.join("\u{202f}"))
+    format!("{}{suffix}", format_number(count))
 }
 
 /// Renders "5m ago" or "in 5m", with the exact time as a tooltip.

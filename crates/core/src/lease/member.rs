@@ -21,7 +21,9 @@ use tokio_util::sync::CancellationToken;
 use super::{
     LaneSubscriber, Revocation, SinkLanes, Subscriptions, UnhealthySinks,
     group::{self, GroupStoreRef, Owners, declaration_name, route_name},
-    protocol::{Epoch, GroupState, Input, Output, Ownership, Protocol, Route, Routes, Timing},
+    protocol::{
+        Epoch, GroupState, Input, Output, Ownership, Protocol, RevokeMode, Route, Routes, Timing,
+    },
 };
 use crate::{
     model::sink::IssueScope,
@@ -240,8 +242,8 @@ impl GroupMember {
                     request_id,
                     request,
                 } => self.requests.send(request_id, request),
-                Output::Drain { revocation } => self.revoke(revocation, false),
-                Output::Abort { revocation } => self.revoke(revocation, true),
+                Output::Drain { revocation } => self.revoke(revocation, RevokeMode::Drain),
+                Output::Abort { revocation } => self.revoke(revocation, RevokeMode::Abort),
                 Output::Assigned(assignment) => {
                     match &assignment {
                         Ok(ownership) => self.acquire(ownership, sample),
@@ -257,10 +259,10 @@ impl GroupMember {
     }
 
     /// Invalidates the deadline first, so that no send starts during the drain.
-    fn revoke(&mut self, id: u64, abort: bool) {
+    fn revoke(&mut self, id: u64, mode: RevokeMode) {
         self.release();
         let revocation = Revocation {
-            abort,
+            abort: mode == RevokeMode::Abort,
             id,
             acks: self.ack_tx.clone(),
         };
@@ -303,7 +305,7 @@ impl GroupMember {
         // The assignment was derived from this document, so the epochs match.
         let (Some(group), Some(member_id)) = (self.protocol.group(), self.protocol.member_id())
         else {
-            return SinkLanes::new(&[], false, deadline);
+            return SinkLanes::empty(deadline);
         };
 
         // All routes lead to one sink, so they have the same order.

@@ -243,9 +243,14 @@ enum Holding {
     Nothing,
     Lanes(Epoch),
     /// The latest revocation is not yet confirmed by [`Input::Drained`].
-    Releasing {
-        abort: bool,
-    },
+    Releasing(RevokeMode),
+}
+
+/// What a revocation asks the host to do with its sends in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum RevokeMode {
+    Drain,
+    Abort,
 }
 
 impl Holding {
@@ -322,7 +327,7 @@ impl Protocol {
     pub fn abort_deadline(&self) -> Option<BootInstant> {
         match self.holding {
             Holding::Nothing => None,
-            Holding::Lanes(_) | Holding::Releasing { .. } => self.abort_at(),
+            Holding::Lanes(_) | Holding::Releasing(_) => self.abort_at(),
         }
     }
 
@@ -387,7 +392,7 @@ impl Protocol {
         if let State::Member(member) = &mut self.state {
             member.lease_expired = member.group.is_some();
         }
-        self.revoke(true);
+        self.revoke(RevokeMode::Abort);
     }
 
     fn set_timing(&mut self, timing: Timing) {
@@ -425,7 +430,7 @@ impl Protocol {
             // older revocation, because a newer one is still in progress.
             Input::Drained { revocation } => {
                 if revocation == self.last_revocation
-                    && matches!(self.holding, Holding::Releasing { .. })
+                    && matches!(self.holding, Holding::Releasing(_))
                 {
                     self.holding = Holding::Nothing;
                 }
@@ -534,7 +539,9 @@ impl Protocol {
     fn reconcile(&mut self) {
         let member = match &self.state {
             State::Member(member) if !self.leaving => member,
-            State::Member(_) | State::Outside(_) | State::Left => return self.revoke(false),
+            State::Member(_) | State::Outside(_) | State::Left => {
+                return self.revoke(RevokeMode::Drain);
+            }
         };
         let Some(GroupState { epoch, .. }) = &member.group else {
             return;
@@ -543,25 +550,24 @@ impl Protocol {
         let is_granted = self.renewed_at.is_some() && member.granted_epoch(&self.timing).is_some();
         match &self.holding {
             Holding::Nothing if is_granted => self.holding = Holding::Lanes(epoch.clone()),
-            Holding::Lanes(held) if held != epoch => self.revoke(false),
-            Holding::Nothing | Holding::Lanes(_) | Holding::Releasing { .. } => {}
+            Holding::Lanes(held) if held != epoch => self.revoke(RevokeMode::Drain),
+            Holding::Nothing | Holding::Lanes(_) | Holding::Releasing(_) => {}
         }
     }
 
-    fn revoke(&mut self, abort: bool) {
+    fn revoke(&mut self, mode: RevokeMode) {
         match self.holding {
             Holding::Lanes(_) => self.last_revocation += 1,
             // A drain can escalate to an abort, but not the reverse.
-            Holding::Releasing { abort: false } if abort => {}
-            Holding::Nothing | Holding::Releasing { .. } => return,
+            Holding::Releasing(RevokeMode::Drain) if mode == RevokeMode::Abort => {}
+            Holding::Nothing | Holding::Releasing(_) => return,
         }
 
         let revocation = self.last_revocation;
-        self.holding = Holding::Releasing { abort };
-        self.outputs.push(if abort {
-            Output::Abort { revocation }
-        } else {
-            Output::Drain { revocation }
+        self.holding = Holding::Releasing(mode);
+        self.outputs.push(match mode {
+            RevokeMode::Drain => Output::Drain { revocation },
+            RevokeMode::Abort => Output::Abort { revocation },
         });
     }
 

@@ -81,7 +81,8 @@ impl Format {
     #[doc(hidden)]
     pub fn reaches_toa(&self) -> bool {
         let destination = self.destination.as_ref().map(Template::outline);
-        self.envelope.is_toa(true) && destination.as_deref() == Some(EVENT_NAME)
+        matches!(self.envelope, Envelope::Toa | Envelope::Auto)
+            && destination.as_deref() == Some(EVENT_NAME)
     }
 
     /// Evaluates the templates of the destination, the routing key and the headers for `message`.

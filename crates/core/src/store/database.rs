@@ -97,9 +97,8 @@ pub trait Database: Documents + GroupStore {
     /// our schema. The flag is arbitrary for an outbox that `is_known`.
     async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>>;
 
-    /// Returns what a table or collection holds. One that does not exist is empty. Pass
-    /// `has_schema` if [`list_outboxes`](Self::list_outboxes) has just found that, to save requests.
-    async fn sample_contents(&self, name: &str, has_schema: bool) -> Result<SampledContents>;
+    /// Returns what a table or collection holds. One that does not exist is empty.
+    async fn sample_contents(&self, name: &str, schema: KnownSchema) -> Result<SampledContents>;
 
     /// Returns the tables or collections that are not named like an outbox and not `is_known`, but
     /// hold rows that no relay has routed. Leaves out those that the user may not read.
@@ -149,6 +148,14 @@ pub struct Capabilities<'a> {
     /// `None` if the database has no triggers.
     pub copy_triggers: Option<&'a dyn CopyTriggers>,
     pub wording: Wording,
+}
+
+/// What the caller of [`Database::sample_contents`] knows about the schema.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KnownSchema {
+    /// [`Database::list_outboxes`] has just found our schema, so it is not checked again.
+    Ours,
+    Unknown,
 }
 
 /// What a table or collection that is named like an outbox holds.

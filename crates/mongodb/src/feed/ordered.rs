@@ -299,8 +299,7 @@ impl Feed<'_> {
             phase: self.start.phase,
             row: inserted.and_then(|inserted| self.resolve(inserted, stored)),
             read_at: is_checked.then_some(pointer.read_at),
-            is_deleted_toa_row: stored.is_none()
-                && inserted.is_some_and(|raw| codec::is_toa_managed(raw, false)),
+            is_deleted_toa_row: stored.is_none() && inserted.is_some_and(codec::is_written_by_toa),
             token: pointer.token,
             passed_rows: passed.map(|(rows, _)| rows).unwrap_or_default(),
         }

@@ -74,7 +74,7 @@ impl<'a> PointerStream<'a> {
         // Boxed, so that the future for each row stays small.
         let stream = Box::pin(InsertStream::resume_outbox(outbox, start.time, token))
             .await
-            .map_err(|error| classify(error, false))?;
+            .map_err(classify)?;
 
         let (sender, unread) = mpsc::channel(MAX_ROWS);
         let mut reader = JoinSet::new();
@@ -190,8 +190,12 @@ impl<'a> PointerStream<'a> {
 async fn read(mut stream: InsertStream, pointers: mpsc::Sender<Pointer>) -> Result<(), FeedError> {
     loop {
         let result = stream.next_event().await;
-        // The stream closes if the collection is dropped or renamed.
-        let event = result.map_err(|error| classify(error, stream.is_closed))?;
+        let event = match result {
+            Ok(event) => event,
+            // The stream closes if the collection is dropped or renamed.
+            Err(error) if stream.is_closed => return Err(history_lost(error)),
+            Err(error) => return Err(classify(error)),
+        };
         let (token, position) = match &event {
             Some(event) => (event.document().and(event.resume_token()), None),
             None => (stream.resume_token(), stream.cluster_time()),
@@ -211,12 +215,19 @@ async fn read(mut stream: InsertStream, pointers: mpsc::Sender<Pointer>) -> Resu
     }
 }
 
-fn classify(error: Error, is_closed: bool) -> FeedError {
+fn classify(error: Error) -> FeedError {
+    if error.is_history_lost() {
+        history_lost(error)
+    } else {
+        FeedError::Failed(error)
+    }
+}
+
+/// Only an error of the driver can mean that the history is lost.
+fn history_lost(error: Error) -> FeedError {
     match error.mongo_source() {
         // Leave out the operation, whose mention of privileges would mislead.
-        Some(source) if is_closed || error.is_history_lost() => {
-            FeedError::HistoryLost(source.kind.to_string())
-        }
-        _ => FeedError::Failed(error),
+        Some(source) => FeedError::HistoryLost(source.kind.to_string()),
+        None => FeedError::Failed(error),
     }
 }

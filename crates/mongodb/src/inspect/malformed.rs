@@ -64,6 +64,14 @@ fn unpublished_filters() -> [(Document, Option<&'static str>); 2] {
     [RowFilter::New, RowFilter::Partial].map(|kind| (class_filter(kind), Some(class_index(kind))))
 }
 
+/// Which rows [`MongoStore::suspect_filters`] cover.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SuspectScope {
+    Indexed,
+    /// Also those whose `published` is not a boolean, which takes a collection scan.
+    All,
+}
+
 impl MongoStore {
     /// Returns why the row cannot be delivered, if it cannot.
     pub(super) fn diagnose(&self, raw: &RawDocument) -> Option<Diagnosis> {
@@ -94,15 +102,14 @@ impl MongoStore {
         ))
     }
 
-    /// Returns filters for possibly undeliverable rows, each with its index. No index covers rows
-    /// whose `published` is not a boolean, so they are included only with `full_scan`.
-    pub(super) fn suspect_filters(full_scan: bool) -> Vec<(Document, Option<&'static str>)> {
+    /// Returns filters for possibly undeliverable rows, each with its index.
+    pub(super) fn suspect_filters(scope: SuspectScope) -> Vec<(Document, Option<&'static str>)> {
         // "Not a date" as a negated range, which can use the index, unlike a negated `$type`.
         let undated = doc! { "$not": { "$gte": bson::DateTime::MIN } };
         let incomplete = doc! { "published": true, "publishedAt": undated, "dead": null };
         let mut filters = vec![(incomplete, Some(ddl::TTL_INDEX))];
         filters.extend(unpublished_filters());
-        if full_scan {
+        if scope == SuspectScope::All {
             filters.push((doc! { "published": { "$nin": [true, false] } }, None));
         }
         filters
@@ -132,9 +139,13 @@ impl MongoStore {
         let (filters, limit) = match depth {
             // A sample covers only the first unpublished rows of each index.
             ScanDepth::Sample => (unpublished_filters().to_vec(), Some(SAMPLE_ROWS.into())),
-            // Without a validator, `published` may not be a boolean. Finding such rows takes a
-            // collection scan.
-            ScanDepth::Full { has_validator } => (Self::suspect_filters(!has_validator), None),
+            ScanDepth::Full {
+                has_validator: true,
+            } => (Self::suspect_filters(SuspectScope::Indexed), None),
+            // Without a validator, `published` may not be a boolean.
+            ScanDepth::Full {
+                has_validator: false,
+            } => (Self::suspect_filters(SuspectScope::All), None),
         };
 
         let collection = &self.rows();

@@ -11,7 +11,7 @@ use toa_outbox_core::{
     },
 };
 
-use super::query::Conditions;
+use super::{malformed::SuspectScope, query::Conditions};
 use crate::{
     collection::MongoStore,
     rows::{
@@ -141,7 +141,7 @@ impl Scan {
     /// Scans the rows that may be unreadable.
     pub(super) fn suspects() -> Vec<Self> {
         let mut scans = Vec::new();
-        for (mut base, index) in MongoStore::suspect_filters(true) {
+        for (mut base, index) in MongoStore::suspect_filters(SuspectScope::All) {
             if index == Some(DUE_INDEX) {
                 scans.push(Self::new_rows());
                 base.insert("lane", doc! { "$not": list_lanes(0..LANES) });

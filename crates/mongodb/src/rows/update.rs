@@ -27,7 +27,8 @@ use toa_outbox_core::{
         row::{Date, RowRef, Stamp},
         transition::{
             Attempt, DeliveryUpdate, PARKED, RegisteredRoute, RegisteredRoutes, SkipCause,
-            Transition, UpdateGroup, Waiting, history::TimelineKind,
+            Transition, UpdateGroup, Waiting,
+            history::{Attempted, TimelineKind},
         },
     },
     store::{
@@ -572,7 +573,11 @@ fn note_failure(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
     let entry = if matches!(update, DeliveryUpdate::FailedEarlier { .. }) {
         doc! { "$literal": bson::serialize_to_bson(&entry).ok()? }
     } else {
-        history::entry(entry.kind, entry.detail.as_deref(), entry.attempts > 0)
+        history::entry(
+            entry.kind,
+            entry.detail.as_deref(),
+            Attempted::from(entry.attempts > 0),
+        )
     };
 
     let is_new = doc! { "$or": [
@@ -595,7 +600,7 @@ fn note_first_success(route: &RouteId) -> Document {
 
     let at =
         doc! { "$cond": [is_backfilled, waiting::finished_at(), format!("${FIRST_PUBLISHED_AT}")] };
-    let mut entry = history::entry(TimelineKind::Delivered, None, true);
+    let mut entry = history::entry(TimelineKind::Delivered, None, Attempted::Yes);
     entry.insert("at", doc! { "$ifNull": [at, "$$NOW"] });
     add_notes([note(vec![route_entry(route, doc! {})], &condition, entry)])
 }
@@ -681,7 +686,7 @@ fn with_error(mut fields: Document, error: &Reason) -> Document {
 /// Dead-letters the delivery on `route`, and keeps its last error if it has one.
 fn dead_letter_abandoned(route: &RouteId) -> [Document; 2] {
     let error = doc! { "$ifNull": ["$$this.error", ABANDONED] };
-    let mut entry = history::entry(TimelineKind::DeadLettered, None, false);
+    let mut entry = history::entry(TimelineKind::DeadLettered, None, Attempted::No);
     entry.insert("detail", &error);
 
     let fields = doc! {
@@ -777,7 +782,7 @@ fn reopen(route: &RouteId) -> [Document; 3] {
         "reopened": replace_entry("$reopened", route, reopened),
     };
 
-    let entry = history::entry(TimelineKind::Replayed, None, false);
+    let entry = history::entry(TimelineKind::Replayed, None, Attempted::No);
     [
         add_notes([note_skipped(&is_route)]),
         change,

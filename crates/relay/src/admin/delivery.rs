@@ -13,7 +13,7 @@ use toa_outbox_core::{
         row::Row,
         transition::{
             Attempt, DeadDelivery, PARKED, PendingDelivery, SkipCause, SkippedDelivery,
-            history::HistoryEntry,
+            history::{Attempted, HistoryEntry},
         },
     },
     store::inspect::{DeliveryState, RouteState, RowSummary},
@@ -327,7 +327,7 @@ fn has_own_time(row: &RowSummary, route: &RouteId) -> bool {
 /// Returns the stored history of `route`, followed by the step that only its state tells.
 fn history(row: &RowSummary, route: &RouteId) -> Vec<HistoryEntry> {
     let mut history = row.history.get(route).cloned().unwrap_or_default();
-    let attempt = |kind, error, at| HistoryEntry::new(kind, error, at, true);
+    let attempt = |kind, error, at| HistoryEntry::new(kind, error, at, Attempted::Yes);
 
     let current = match row.state(route) {
         RouteState::Dead(dead) => attempt(

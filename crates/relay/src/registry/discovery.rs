@@ -5,7 +5,7 @@ use futures::{StreamExt, stream};
 use toa_outbox_core::{
     error::Result,
     routing::component::Component,
-    store::{DatabaseRef, FinishedRows, SampledContents, StoreOptions},
+    store::{DatabaseRef, FinishedRows, KnownSchema, SampledContents, StoreOptions},
     telemetry::command::CliCommand,
 };
 
@@ -240,7 +240,12 @@ pub async fn discover(
 
     let mut sampled: Vec<_> = stream::iter(outboxes)
         .map(async |(name, is_initialized)| {
-            let contents = database.sample_contents(&name, is_initialized).await;
+            let schema = if is_initialized {
+                KnownSchema::Ours
+            } else {
+                KnownSchema::Unknown
+            };
+            let contents = database.sample_contents(&name, schema).await;
             (name, contents, is_initialized)
         })
         .buffered(CONCURRENCY)

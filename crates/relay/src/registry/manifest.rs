@@ -30,7 +30,7 @@ use toa_outbox_core::{
     },
     settings::Settings,
     store::{
-        FinishedRows, SampledContents, Store,
+        FinishedRows, KnownSchema, SampledContents, Store,
         migration::{LATEST, Migration},
         try_set_retention,
     },
@@ -429,7 +429,11 @@ impl Registry {
         if self.database.check_name(outbox).is_err() {
             return Ok(false);
         }
-        match self.database.sample_contents(outbox, false).await {
+        match self
+            .database
+            .sample_contents(outbox, KnownSchema::Unknown)
+            .await
+        {
             Err(error) if error.is_unauthorized() => Ok(false),
             result => Ok(matches!(
                 result?,

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use toa_outbox_core::{
     error::{Error, Result},
-    store::{SampledContents, StoreOptions, StoreRef, StoredId, inherited::CopyTime},
+    store::{KnownSchema, SampledContents, StoreOptions, StoreRef, StoredId, inherited::CopyTime},
 };
 
 use super::{
@@ -206,7 +206,9 @@ impl Registry {
 
     /// Returns `true` if the table of `outbox` holds the rows of an outbox.
     async fn is_filled(&self, outbox: &MovedOutbox) -> Result<bool> {
-        let contents = self.database.sample_contents(outbox.store.outbox(), false);
+        let contents = self
+            .database
+            .sample_contents(outbox.store.outbox(), KnownSchema::Unknown);
         Ok(matches!(
             contents.await?,
             SampledContents::Rows | SampledContents::Incomplete(_)

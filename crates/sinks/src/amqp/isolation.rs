@@ -43,16 +43,17 @@ impl Isolation {
         touch(&mut lock(&self.0), exchange).failed_at = Some(Instant::now());
     }
 
-    /// Returns the connection for a batch, or `None` if it may use the shared one.
-    pub(super) fn connection(
-        &self,
-        exchange: &str,
-        is_retry: bool,
-    ) -> Option<Arc<IsolatedConnection>> {
+    /// Returns the own connection of `exchange`, or `None` if it may use the shared one.
+    pub(super) fn connection_if_isolated(&self, exchange: &str) -> Option<Arc<IsolatedConnection>> {
         let mut entries = lock(&self.0);
         let failed_at = entries.get(exchange).and_then(|entry| entry.failed_at);
-        let is_isolated = is_retry || failed_at.is_some_and(|at| at.elapsed() < ISOLATION_TIME);
+        let is_isolated = failed_at.is_some_and(|at| at.elapsed() < ISOLATION_TIME);
         is_isolated.then(|| touch(&mut entries, exchange).connection.clone())
+    }
+
+    /// Returns the own connection of `exchange`, whether or not it is isolated.
+    pub(super) fn connection(&self, exchange: &str) -> Arc<IsolatedConnection> {
+        touch(&mut lock(&self.0), exchange).connection.clone()
     }
 
     pub(super) fn abort(&self) {

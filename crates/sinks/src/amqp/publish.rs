@@ -108,7 +108,12 @@ impl Shared {
         }
 
         let is_retry = batch.iter().any(|message| message.attempt > 1);
-        let isolated = self.isolation.connection(batch[0].destination(), is_retry);
+        let exchange = batch[0].destination();
+        let isolated = if is_retry {
+            Some(self.isolation.connection(exchange))
+        } else {
+            self.isolation.connection_if_isolated(exchange)
+        };
         let result = match &isolated {
             None => self.publish(&session, addressing, batch).await,
             Some(connection) => {
@@ -142,7 +147,7 @@ impl Shared {
             .chunk_by(|a, b| a.destination() == b.destination())
             .any(|chunk| {
                 self.isolation
-                    .connection(chunk[0].destination(), false)
+                    .connection_if_isolated(chunk[0].destination())
                     .is_some()
             })
     }

@@ -45,10 +45,16 @@ pub(super) struct Destinations {
 
 #[derive(Default)]
 struct Isolated {
-    /// Maps each URL's name to whether its latest failure was a timeout.
-    names: HashMap<String, bool>,
+    /// Maps each URL's name to its latest failure.
+    names: HashMap<String, Failure>,
     /// How many were added since the last delivery.
     in_a_row: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Failure {
+    Timeout,
+    Other,
 }
 
 impl Destinations {
@@ -134,8 +140,7 @@ impl Destinations {
                 ..
             }) => (reason.clone(), retry_after.unwrap_or(PAUSE)),
             _ => {
-                // Any other failure. `false` records that it was not a timeout.
-                self.isolate(message, false);
+                self.isolate(message, Failure::Other);
                 return result;
             }
         };
@@ -143,7 +148,7 @@ impl Destinations {
         if is_shared {
             // `isolate` returns `false` if so many URLs have failed in a row that the host is the
             // likely cause. The delay then applies to the shared partition.
-            if self.isolate(message, false) {
+            if self.isolate(message, Failure::Other) {
                 // This attempt still belongs to the shared partition, where a delay would stop all
                 // URLs. The next attempt is isolated, and its response repeats the delay.
                 return Ok(vec![Outcome::throttled(reason, None)]);
@@ -158,11 +163,11 @@ impl Destinations {
             return false;
         }
         self.name(message)
-            .is_some_and(|name| lock(&self.isolated).names.get(&name) == Some(&true))
+            .is_some_and(|name| lock(&self.isolated).names.get(&name) == Some(&Failure::Timeout))
     }
 
     /// Returns `false` if the URL stays in the shared partition, because the host seems to fail.
-    fn isolate(&self, message: &Message, is_timeout: bool) -> bool {
+    fn isolate(&self, message: &Message, failure: Failure) -> bool {
         let Some(name) = self.name(message) else {
             return false;
         };
@@ -177,7 +182,7 @@ impl Destinations {
             }
             isolated.in_a_row += 1;
         }
-        isolated.names.insert(name, is_timeout);
+        isolated.names.insert(name, failure);
         true
     }
 }
@@ -192,7 +197,7 @@ struct Unanswered<'a> {
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
         if let Some(message) = self.message {
-            self.destinations.isolate(message, true);
+            self.destinations.isolate(message, Failure::Timeout);
         }
     }
 }

@@ -64,9 +64,12 @@ impl Table for KafkaConfig {
 
         let config = &mut kafka.config;
         config.content.apply(section, &mut kafka.format)?;
-        // TOML reads an unquoted `linger.ms` as nested tables, so restore the dotted property
-        // names. `""` is the name prefix at the top level.
-        flatten("", &config.property_table, &mut config.properties, section)?;
+        flatten(
+            &config.property_table,
+            NO_PREFIX,
+            &mut config.properties,
+            section,
+        )?;
         if config.tls == Some(false) && config.uses_tls() {
             return Err(section.error("tls", "other settings configure TLS; remove them or this"));
         }
@@ -109,17 +112,19 @@ impl KafkaConfig {
     }
 }
 
+const NO_PREFIX: &str = "";
+
 /// Collects the values in `table` under dotted names. TOML reads an unquoted one as nested tables.
 fn flatten(
-    prefix: &str,
     table: &Map<String, RawValue>,
+    prefix: &str,
     properties: &mut Vec<(String, String)>,
     section: &Section,
 ) -> Result<()> {
     for (key, value) in table {
         let name = join(prefix, key);
         match &value.kind {
-            ValueKind::Table(table) => flatten(&name, table, properties, section)?,
+            ValueKind::Table(table) => flatten(table, &name, properties, section)?,
             ValueKind::String(text) => properties.push((name, text.clone())),
             _ => return Err(section.error(&join("properties", &name), "expected a single value")),
         }

@@ -291,10 +291,10 @@ impl Producer {
         self.client.client().fatal_error().is_some()
     }
 
-    /// Fails all records without waiting. With `close`, later ones fail too.
-    fn purge(&self, close: bool) {
+    /// Fails all records without waiting.
+    fn purge(&self, then: AfterPurge) {
         let mut is_closed = lock(&self.is_closed);
-        if close {
+        if then == AfterPurge::Close {
             *is_closed = true;
         }
 
@@ -313,9 +313,9 @@ impl Producer {
         }
 
         match (new_stall, is_gapless(&self.properties)) {
-            (Some(_), false) => self.purge(false),
+            (Some(_), false) => self.purge(AfterPurge::Continue),
             // A gap is fatal, and the next producer cannot fence a request that a leader still has.
-            (Some(Cause::NoLeader), true) => self.purge(true),
+            (Some(Cause::NoLeader), true) => self.purge(AfterPurge::Close),
             (Some(Cause::NoAcknowledgement), true) | (None, _) => {}
         }
     }
@@ -331,13 +331,20 @@ impl Producer {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AfterPurge {
+    Continue,
+    /// Later records fail too.
+    Close,
+}
+
 /// Closes the producer when dropped, unless it has been set to `None`.
 struct CloseOnDrop<'a>(Option<&'a Producer>);
 
 impl Drop for CloseOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(producer) = self.0 {
-            producer.purge(true);
+            producer.purge(AfterPurge::Close);
         }
     }
 }
@@ -376,9 +383,9 @@ impl Supervisor {
 
             if self.monitor.is_disconnected() {
                 // Otherwise a shutdown or a rebalance would wait for the timeout.
-                producer.purge(false);
+                producer.purge(AfterPurge::Continue);
                 let gapless = lock(&producer.gapless).take();
-                gapless.inspect(|gapless| gapless.purge(true));
+                gapless.inspect(|gapless| gapless.purge(AfterPurge::Close));
             }
 
             let is_spent =

@@ -89,13 +89,18 @@ impl Connector {
     pub(crate) async fn connect(&self) -> Result<PhysicalConnection, BoxError> {
         let hosts = lock(&self.hosts).clone();
         if let [host] = &hosts[..] {
-            return self.open(host, self.needs_primary()).await;
+            let role = if self.needs_primary() {
+                HostRole::Primary
+            } else {
+                HostRole::Any
+            };
+            return self.open(host, role).await;
         }
 
         let first = self.primary.load(Relaxed);
         let mut failures = Vec::new();
         for index in (0..hosts.len()).map(|offset| (first + offset) % hosts.len()) {
-            match self.open(&hosts[index], true).await {
+            match self.open(&hosts[index], HostRole::Primary).await {
                 Ok(physical) => {
                     self.primary.store(index, Relaxed);
                     return Ok(physical);
@@ -108,7 +113,7 @@ impl Connector {
     }
 
     /// Connects to `host` and greets it, within the time limit.
-    async fn open(&self, host: &Host, must_write: bool) -> Result<PhysicalConnection, BoxError> {
+    async fn open(&self, host: &Host, role: HostRole) -> Result<PhysicalConnection, BoxError> {
         let handshake = async {
             if let Some(file) = &self.file {
                 file.verify()?;
@@ -120,7 +125,7 @@ impl Connector {
                 defaults: PostgresDefaults::default(),
                 files: None,
             };
-            self.greet(&mut physical, must_write).await?;
+            self.greet(&mut physical, role).await?;
             Ok(physical)
         };
 
@@ -136,12 +141,11 @@ impl Connector {
     }
 
     /// Sends the [greeting](settings::greeting), a connection's first request, and records the
-    /// server's defaults. Fails if the server is too old, stalled, or read-only although we
-    /// `must_write`.
+    /// server's defaults. Fails if the server is too old, stalled, or does not have `role`.
     async fn greet(
         &self,
         physical: &mut PhysicalConnection,
-        must_write: bool,
+        role: HostRole,
     ) -> Result<(), BoxError> {
         let greeting = settings::greeting(self.dialect);
         let output = physical.connection().run(&greeting).await?;
@@ -156,7 +160,7 @@ impl Connector {
         // default schema, the encoding, `synchronous_commit` and the database.
         let server = Record::single(output.records());
         check_version(self.dialect, server.text(0)?)?;
-        if must_write && server.flag(1)? {
+        if role == HostRole::Primary && server.flag(1)? {
             return Err(ConnectionError::ReadOnly.into());
         }
 
@@ -180,6 +184,14 @@ impl Connector {
 
         Ok(())
     }
+}
+
+/// The role that a host must have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HostRole {
+    /// It accepts writes.
+    Primary,
+    Any,
 }
 
 pub(super) fn timed_out(problem: String) -> BoxError {

@@ -77,18 +77,29 @@ pub fn dialect(url: &str) -> Option<Dialect> {
     Some(split_scheme(url)?.0)
 }
 
-/// Returns the dialect, whether the scheme names a driver, and what follows the scheme.
-fn split_scheme(url: &str) -> Option<(Dialect, bool, &str)> {
+/// Whether a scheme names a driver, as `sqlite+aiosqlite:` does.
+enum Scheme {
+    Plain,
+    WithDriver,
+}
+
+/// Returns the dialect, the form of the scheme, and what follows it.
+fn split_scheme(url: &str) -> Option<(Dialect, Scheme, &str)> {
     let (scheme, rest) = url.strip_prefix("jdbc:").unwrap_or(url).split_once(':')?;
     // Prisma resolves a relative path against its schema file, which we do not know.
     if scheme == "file" && rest.starts_with('/') {
-        return Some((Dialect::Sqlite, false, rest));
+        return Some((Dialect::Sqlite, Scheme::Plain, rest));
     }
 
     let (product, driver) = scheme.split_once('+').unwrap_or((scheme, ""));
     // `srv` changes the meaning of the host.
     let dialect = Dialect::from_name(product).filter(|_| driver != "srv")?;
-    Some((dialect, !driver.is_empty(), rest))
+    let form = if driver.is_empty() {
+        Scheme::Plain
+    } else {
+        Scheme::WithDriver
+    };
+    Some((dialect, form, rest))
 }
 
 /// Returns one URL for each of the comma-separated hosts in `rest`, which follows the scheme.
@@ -124,9 +135,8 @@ impl Target {
     /// Parses `url` by the rules of its dialect. The error never quotes the URL.
     fn try_parse(url: &str) -> Result<Self, String> {
         match split_scheme(url) {
-            // `true` means that the scheme names a driver, as in `sqlite+aiosqlite:`. Drivers
-            // disagree on whether `///path` is relative, so only `////path` is unambiguous.
-            Some((Dialect::Sqlite, true, rest)) if !rest.starts_with("////") => {
+            // Drivers disagree on whether `///path` is relative, so only `////path` is unambiguous.
+            Some((Dialect::Sqlite, Scheme::WithDriver, rest)) if !rest.starts_with("////") => {
                 Err(AMBIGUOUS_PATH.into())
             }
             #[cfg(feature = "sqlite")]

@@ -292,7 +292,7 @@ impl Feed<'_> {
             }
         } else {
             self.delay = MAX_POLL_DELAY.min(self.delay * 2);
-            table.record_activity(false);
+            table.record_quiet();
         }
 
         self.drained_until = entries.is_empty().then_some(mark.expires_at);

@@ -176,6 +176,14 @@ impl<'a> Entry<'a> {
     }
 }
 
+/// Which rows are searched for entries.
+#[derive(Clone, Copy)]
+pub(crate) enum RowScope {
+    /// Omits scheduled and finished rows. Few of them have entries, and none is outstanding.
+    Unfinished,
+    All,
+}
+
 impl Table {
     /// Replaces the index entries of `rows` with those that each row's given state calls for. The
     /// transaction of `session` must have locked the rows.
@@ -215,21 +223,19 @@ impl Table {
         Ok(())
     }
 
-    /// Returns the rows that have entries. Few scheduled or finished rows do, and none of those
-    /// entries is outstanding, so they are searched only if `is_thorough`.
-    pub(crate) async fn indexed_rows(&self, is_thorough: bool) -> Result<Rows> {
-        let scans = if is_thorough {
-            vec![
+    /// Returns the rows that have entries.
+    pub(crate) async fn indexed_rows(&self, scope: RowScope) -> Result<Rows> {
+        let scans = match scope {
+            RowScope::All => vec![
                 self.scan_state(Partial),
                 self.scan_state(Dead),
                 self.scan_new().and("not_before IS NOT NULL"),
                 self.scan_state(Finished),
-            ]
-        } else {
-            vec![
+            ],
+            RowScope::Unfinished => vec![
                 self.marked_state(Partial).await?,
                 self.marked_state(Dead).await?,
-            ]
+            ],
         };
 
         Ok(self

@@ -23,7 +23,10 @@ use toa_outbox_core::{
     util::text::{at_least, counted, plural},
 };
 
-use super::{deliveries::OPERATION, table::Table};
+use super::{
+    deliveries::{OPERATION, RowScope},
+    table::Table,
+};
 use crate::{
     connection::{
         driver::{NO_PARAMS, list},
@@ -83,8 +86,8 @@ impl Table {
         let deliveries = self.deliveries();
         let mut drift = Vec::new();
 
-        // Find the rows whose entries differ. `true` includes the scheduled and finished rows.
-        let mut rows = self.indexed_rows(true).await?;
+        // Find the rows whose entries differ.
+        let mut rows = self.indexed_rows(RowScope::All).await?;
         let mut count = 0;
         let started = Instant::now();
         while started.elapsed() < SCAN_TIMEOUT
@@ -142,8 +145,8 @@ impl Table {
             }
         }
 
-        // `true` includes the scheduled and finished rows. There is no pause between pages.
-        self.reindex(self.indexed_rows(true).await?, Duration::ZERO)
+        let pause = Duration::ZERO;
+        self.reindex(self.indexed_rows(RowScope::All).await?, pause)
             .await?;
         if self.has_wrong_usage().await? {
             // The DDL recounts the usage, and restores the triggers that maintain it.

@@ -136,12 +136,16 @@ impl Table {
 
     /// Records whether a successful poll for new rows has found any.
     pub(crate) fn record_activity(&self, has_new_rows: bool) {
-        let mut since = lock(&self.quiet_since);
         if has_new_rows {
-            *since = None;
+            *lock(&self.quiet_since) = None;
         } else {
-            since.get_or_insert_with(Instant::now);
+            self.record_quiet();
         }
+    }
+
+    /// Records that there are no new rows.
+    pub(crate) fn record_quiet(&self) {
+        lock(&self.quiet_since).get_or_insert_with(Instant::now);
     }
 
     /// Looks up the names of the indexes, unless they are known or the database takes no hints.

@@ -50,6 +50,15 @@ pub struct NewRow {
     pub has_digest: bool,
 }
 
+/// What is known about a stored row with the id of a new one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum StoredRow {
+    /// No insert was tried yet.
+    Possible,
+    /// An insert has shown that it exists.
+    Duplicate,
+}
+
 impl NewRow {
     pub const MAX_BYTES: usize = codec::MAX_BYTES;
 
@@ -158,7 +167,7 @@ impl Writer {
         if self.dialect == Dialect::MySql
             && row.has_own_id
             && self.may_exist(connection, &row.id, "TRUE").await?
-            && let Some(is_same) = self.compare(connection, row, false).await?
+            && let Some(is_same) = self.compare(connection, row, StoredRow::Possible).await?
         {
             return Ok(is_same);
         }
@@ -168,7 +177,7 @@ impl Writer {
             if self.insert_row(connection, row).await? == Inserted::New {
                 return Ok(true);
             }
-            if let Some(is_same) = self.compare(connection, row, true).await? {
+            if let Some(is_same) = self.compare(connection, row, StoredRow::Duplicate).await? {
                 return Ok(is_same);
             }
         }
@@ -339,13 +348,14 @@ impl Writer {
     }
 
     /// Returns whether the stored row with the id of `row` has the same name, key and payload, or
-    /// `None` if there is none. Pass `is_duplicate` once an insert has shown that there is.
+    /// `None` if there is none.
     pub async fn compare(
         &self,
         connection: &mut dyn Connection,
         row: &NewRow,
-        is_duplicate: bool,
+        expected: StoredRow,
     ) -> Result<Option<bool>> {
+        let is_duplicate = expected == StoredRow::Duplicate;
         if self.dialect == Dialect::Sqlite && !is_duplicate {
             // SQLite cannot wait for the write lock in a transaction that has already read, and the
             // caller may insert next. So take the lock first, with a write that changes nothing.

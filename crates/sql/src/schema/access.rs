@@ -49,6 +49,13 @@ fn mysql_grantees(tables: &str, privileges: &str) -> String {
     queries.join(" UNION ")
 }
 
+/// The statements that a relay runs on a table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Writes {
+    UpdateDelete,
+    InsertUpdateDelete,
+}
+
 impl SqlHandle {
     /// Returns `None` on SQLite, where the permissions of the file decide.
     pub(crate) async fn list_writers(&self, outbox: &str) -> Result<Option<Writers>> {
@@ -89,20 +96,20 @@ impl SqlHandle {
         }))
     }
 
-    /// Fails unless the user may update `column` and delete from `table`, and insert into it if
-    /// `inserts` is set. Changes nothing, and passes if the table does not exist.
+    /// Fails unless the user may make the `writes` to `table`, with an update of `column`. Changes
+    /// nothing, and passes if the table does not exist.
     pub(crate) async fn check_writes(
         &self,
         table: &str,
         column: &str,
-        inserts: bool,
+        writes: Writes,
     ) -> Result<()> {
         let quoted = self.dialect.quote(table);
         let mut sql = format!(
             "EXPLAIN UPDATE {quoted} SET {column} = {column} WHERE 1 = 0; \
              EXPLAIN DELETE FROM {quoted} WHERE 1 = 0"
         );
-        if inserts {
+        if writes == Writes::InsertUpdateDelete {
             sql += &format!("; EXPLAIN INSERT INTO {quoted} SELECT * FROM {quoted} WHERE 1 = 0");
         }
 

@@ -28,6 +28,20 @@ use crate::{
     names::META,
 };
 
+/// What [`SqlHandle::ensure`] does with an incomplete section.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfIncomplete {
+    /// Creates or repairs it.
+    Create,
+    Fail,
+}
+
+impl IfIncomplete {
+    pub(crate) fn create_if(may_create: bool) -> Self {
+        if may_create { Self::Create } else { Self::Fail }
+    }
+}
+
 /// The key of the PostgreSQL advisory lock that serializes DDL.
 const DDL_LOCK: i64 = i64::from_be_bytes(*b"toa-outb");
 
@@ -105,14 +119,15 @@ impl SqlHandle {
         })
     }
 
-    /// Checks that the section is complete, and first creates or repairs it if `may_create` is set.
-    /// Otherwise fails with an error that names the `init` command to run.
+    /// Checks that the section is complete, or else fails with an error that names the `init`
+    /// command to run.
     pub(crate) async fn ensure(
         &self,
         section: Section,
         table: &str,
-        may_create: bool,
+        if_incomplete: IfIncomplete,
     ) -> Result<()> {
+        let may_create = if_incomplete == IfIncomplete::Create;
         let mut presence = self.presence(section, table).await?;
         // Building an index of an existing outbox blocks its writers, so that is left to `init`.
         let is_broken_outbox =
@@ -153,15 +168,18 @@ impl SqlHandle {
 
     /// Checks the tables of an outbox, and creates those that are missing.
     pub async fn ensure_outbox(&self, table: &str, is_ordered: bool) -> Result<()> {
-        self.ensure(Section::Outbox, table, true).await?;
+        self.ensure(Section::Outbox, table, IfIncomplete::Create)
+            .await?;
         if is_ordered {
-            self.ensure(Section::Keys, table, true).await?;
+            self.ensure(Section::Keys, table, IfIncomplete::Create)
+                .await?;
         }
-        self.ensure(Section::Meta, META, true).await
+        self.ensure(Section::Meta, META, IfIncomplete::Create).await
     }
 
     pub async fn ensure_inbox(&self, table: &str) -> Result<()> {
-        self.ensure(Section::Inbox, table, true).await
+        self.ensure(Section::Inbox, table, IfIncomplete::Create)
+            .await
     }
 
     /// Returns `true` if the outbox is ready for a writer, who may have no access to other tables.

@@ -230,7 +230,7 @@ impl FromTable {
 
     /// Returns a warning for each `--header` that a sink would not forward. If the statements are
     /// only printed, also warns that the column types were not checked.
-    pub(super) fn warnings(&self, config: &Config, is_printed: bool) -> Vec<String> {
+    pub(super) fn warnings(&self, config: &Config, statements: Statements) -> Vec<String> {
         let mut warnings = Vec::new();
         // No trigger is being installed.
         if self.source.is_none() || self.remove {
@@ -262,7 +262,7 @@ impl FromTable {
             }));
         }
 
-        if is_printed {
+        if statements == Statements::Printed {
             warnings.push(UNCHECKED_TYPES.into());
         }
         warnings
@@ -288,11 +288,19 @@ fn dropping_sinks(name: &str) -> Option<&'static str> {
     }
 }
 
+/// What `init` does with the statements that install a trigger.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Statements {
+    Executed,
+    Printed,
+}
+
 fn parse_column(text: &str) -> Result<(Field, Option<Identifier>), &'static str> {
     let expected = "expected FIELD=COLUMN, where FIELD is id, aggregatetype, aggregateid, type or \
                     payload; for other columns, use --header";
     let (field, column) = text.split_once('=').ok_or(expected)?;
-    let field = Field::from_str(field, true).map_err(|_| expected)?;
+    let ignore_case = true;
+    let field = Field::from_str(field, ignore_case).map_err(|_| expected)?;
     let column = if column == "none" {
         None
     } else {

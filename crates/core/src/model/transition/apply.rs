@@ -12,7 +12,7 @@
 use super::{
     Attempt, DeadDelivery, DeliveryUpdate, PARKED, PendingDelivery, RegisteredRoutes, SkipCause,
     SkippedDelivery, Transition, Waiting,
-    history::{History, HistoryEntry, TimelineKind},
+    history::{Attempted, History, HistoryEntry, TimelineKind},
 };
 use crate::{
     model::{
@@ -267,27 +267,37 @@ impl Attempt {
 impl DeliveryUpdate {
     /// Returns the attempt that has failed at `now`, and its entry for the history.
     pub fn failure(&self, now: Date) -> Option<(Attempt, HistoryEntry)> {
-        let (kind, attempt, error, is_sent) = match self {
+        let (kind, attempt, error, attempted) = match self {
             Self::FailedEarlier { attempt, entry } => return Some((*attempt, entry.clone())),
-            Self::Failed { attempt, error, .. } => (TimelineKind::Failed, attempt, error, true),
-            Self::FailedInOrder { error } => {
-                (TimelineKind::Failed, &Attempt::default(), error, true)
+            Self::Failed { attempt, error, .. } => {
+                (TimelineKind::Failed, attempt, error, Attempted::Yes)
             }
-            Self::Dead { attempt, error } => (TimelineKind::DeadLettered, attempt, error, true),
+            Self::FailedInOrder { error } => (
+                TimelineKind::Failed,
+                &Attempt::default(),
+                error,
+                Attempted::Yes,
+            ),
+            Self::Dead { attempt, error } => {
+                (TimelineKind::DeadLettered, attempt, error, Attempted::Yes)
+            }
             // Handing a delivery over to the pump is no failure.
             Self::Postponed {
                 attempt,
                 error,
                 is_sent,
                 ..
-            } if error.fault != Some(Fault::PassedOver) => {
-                (TimelineKind::Failed, attempt, error, *is_sent)
-            }
+            } if error.fault != Some(Fault::PassedOver) => (
+                TimelineKind::Failed,
+                attempt,
+                error,
+                Attempted::from(*is_sent),
+            ),
             _ => return None,
         };
         Some((
             *attempt,
-            HistoryEntry::new(kind, Some(error), Some(now), is_sent),
+            HistoryEntry::new(kind, Some(error), Some(now), attempted),
         ))
     }
 
@@ -441,7 +451,8 @@ impl RowState {
         for route in succeeded {
             let is_told = finishes && !self.was_reopened(route);
             if !is_told && !self.history.contains_key(route) {
-                let entry = HistoryEntry::new(TimelineKind::Delivered, None, Some(now), true);
+                let entry =
+                    HistoryEntry::new(TimelineKind::Delivered, None, Some(now), Attempted::Yes);
                 self.note(route, entry);
             }
         }
@@ -519,7 +530,8 @@ impl RowState {
         if *update == DeliveryUpdate::Delivered {
             self.note_skipped(route);
             if self.history.contains_key(route) {
-                let entry = HistoryEntry::new(TimelineKind::Delivered, None, Some(now), true);
+                let entry =
+                    HistoryEntry::new(TimelineKind::Delivered, None, Some(now), Attempted::Yes);
                 self.note(route, entry);
             }
         } else if let Some((attempt, entry)) = update.failure(now)
@@ -553,7 +565,12 @@ impl RowState {
         } else {
             return;
         };
-        let entry = HistoryEntry::new(TimelineKind::Delivered, None, at.or(Some(now)), true);
+        let entry = HistoryEntry::new(
+            TimelineKind::Delivered,
+            None,
+            at.or(Some(now)),
+            Attempted::Yes,
+        );
         self.note(route, entry);
     }
 
@@ -563,7 +580,7 @@ impl RowState {
             let kind = TimelineKind::DeadLettered;
             self.note(
                 route,
-                HistoryEntry::new(kind, Some(&error), Some(now), false),
+                HistoryEntry::new(kind, Some(&error), Some(now), Attempted::No),
             );
             self.dead_letter(route, entry.attempt, error, now);
         }
@@ -676,7 +693,7 @@ impl RowState {
         self.note_skipped(route);
         self.note(
             route,
-            HistoryEntry::new(TimelineKind::Replayed, None, Some(now), false),
+            HistoryEntry::new(TimelineKind::Replayed, None, Some(now), Attempted::No),
         );
 
         self.clear(route);

@@ -56,6 +56,19 @@ impl TimelineKind {
     }
 }
 
+/// Whether a step sent the message, and so counts as an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Attempted {
+    Yes,
+    No,
+}
+
+impl From<bool> for Attempted {
+    fn from(is_sent: bool) -> Self {
+        if is_sent { Self::Yes } else { Self::No }
+    }
+}
+
 /// One step of a delivery, or consecutive failures with one error, in its stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -73,12 +86,12 @@ pub struct HistoryEntry {
 }
 
 impl HistoryEntry {
-    /// Returns a single step, which `is_attempt` if the message was sent.
+    /// Returns a single step.
     pub fn new(
         kind: TimelineKind,
         detail: Option<&str>,
         at: Option<Date>,
-        is_attempt: bool,
+        attempted: Attempted,
     ) -> Self {
         Self {
             kind,
@@ -87,14 +100,14 @@ impl HistoryEntry {
             last_at: None,
             count: 1,
             total: 1,
-            attempts: is_attempt.into(),
+            attempts: u32::from(attempted == Attempted::Yes),
         }
     }
 
     pub fn skipped(skipped: &SkippedDelivery) -> Self {
         let cause = Some(skipped.cause.as_str());
-        let is_attempt = skipped.cause == SkipCause::Unroutable;
-        Self::new(TimelineKind::Skipped, cause, Some(skipped.at), is_attempt)
+        let attempted = Attempted::from(skipped.cause == SkipCause::Unroutable);
+        Self::new(TimelineKind::Skipped, cause, Some(skipped.at), attempted)
     }
 
     /// Appends the entry to those of a route, or merges it with the last one.

@@ -5,7 +5,7 @@
 use bson::{Bson, Document, doc};
 use toa_outbox_core::model::transition::{
     SkipCause,
-    history::{MAX_ENTRIES, TimelineKind},
+    history::{Attempted, MAX_ENTRIES, TimelineKind},
 };
 
 use super::{entry_key, entry_keys, literal, without};
@@ -23,10 +23,10 @@ pub(super) fn no_notes() -> Document {
 }
 
 /// Returns an expression for the entry of a single step that happens now.
-pub(super) fn entry(kind: TimelineKind, detail: Option<&str>, is_attempt: bool) -> Document {
+pub(super) fn entry(kind: TimelineKind, detail: Option<&str>, attempted: Attempted) -> Document {
     doc! {
         "kind": kind.as_str(), "detail": detail.map(literal), "at": "$$NOW",
-        "count": 1, "total": 1, "attempts": i32::from(is_attempt),
+        "count": 1, "total": 1, "attempts": i32::from(attempted == Attempted::Yes),
     }
 }
 
@@ -47,7 +47,7 @@ pub(super) fn add_notes(notes: impl IntoIterator<Item = Document>) -> Document {
 /// Returns notes of the entries of `skipped` that meet `condition`, and are about to be replaced.
 pub(super) fn note_skipped(condition: &Document) -> Document {
     let is_attempt = doc! { "$eq": ["$$this.reason", SkipCause::Unroutable.as_str()] };
-    let mut entry = entry(TimelineKind::Skipped, None, false);
+    let mut entry = entry(TimelineKind::Skipped, None, Attempted::No);
     entry.extend(doc! {
         "detail": "$$this.reason", "at": "$$this.at", "attempts": { "$toInt": is_attempt },
     });
@@ -72,7 +72,7 @@ pub(super) fn note_delivered(
     note(
         routes,
         is_delivered,
-        entry(TimelineKind::Delivered, None, true),
+        entry(TimelineKind::Delivered, None, Attempted::Yes),
     )
 }
 

@@ -100,7 +100,8 @@ impl Generator {
         for _ in 0..self.pick(&[1, 20]) {
             let kind = self.pick(&[Failed, Failed, DeadLettered, Replayed, Delivered]);
             let detail = self.pick(&[None, Some("503")]);
-            HistoryEntry::new(kind, detail, Some(self.past()), true).append_to(&mut entries);
+            HistoryEntry::new(kind, detail, Some(self.past()), Attempted::Yes)
+                .append_to(&mut entries);
         }
         doc! { "entries": bson::serialize_to_bson(&entries).unwrap() }
     }
@@ -220,7 +221,12 @@ impl Generator {
             4 => DeliveryUpdate::Parked,
             5 => DeliveryUpdate::FailedEarlier {
                 attempt,
-                entry: HistoryEntry::new(TimelineKind::Failed, Some(text), Some(self.past()), true),
+                entry: HistoryEntry::new(
+                    TimelineKind::Failed,
+                    Some(text),
+                    Some(self.past()),
+                    Attempted::Yes,
+                ),
             },
             6 => DeliveryUpdate::FailedInOrder { error },
             7 => DeliveryUpdate::Unselected,
@@ -252,7 +258,7 @@ fn parse(raw: &RawDocument) -> RowState {
         },
         pending: codec::get_i64(raw, "pending"),
         not_before: date("notBefore"),
-        is_toa_managed: codec::is_toa_managed(raw, false),
+        is_toa_managed: codec::is_written_by_toa(raw),
         has_malformed_dead: raw.get_bool("dead").is_ok(),
         is_published: raw.get_bool("published").unwrap(),
         deliveries: match parse_remaining(raw).unwrap() {

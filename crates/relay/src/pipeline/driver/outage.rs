@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use toa_outbox_core::{
     model::{
         row::{Date, RowId},
-        transition::history::{HistoryEntry, TimelineKind},
+        transition::history::{Attempted, HistoryEntry, TimelineKind},
     },
     store::sanitize_error,
 };
@@ -54,7 +54,8 @@ impl LastOutage {
             && self.told.insert((row.clone(), route));
 
         let at = Some(since.max(due));
-        is_told.then(|| HistoryEntry::new(TimelineKind::Failed, Some(&self.error), at, false))
+        is_told
+            .then(|| HistoryEntry::new(TimelineKind::Failed, Some(&self.error), at, Attempted::No))
     }
 }
 

@@ -10,7 +10,7 @@ use toa_outbox_core::{
         row::{Date, RowId},
         transition::{
             Attempt, DeliveryUpdate,
-            history::{HistoryEntry, TimelineKind},
+            history::{Attempted, HistoryEntry, TimelineKind},
         },
     },
     store::sanitize_error,
@@ -27,8 +27,12 @@ pub(crate) struct UnrecordedFailures(Mutex<BTreeMap<(RowId, usize), (u32, Histor
 impl UnrecordedFailures {
     pub(crate) fn add(&self, row: &RowId, route: usize, attempt: Attempt, error: &str) {
         let error = sanitize_error(error);
-        let mut entry =
-            HistoryEntry::new(TimelineKind::Failed, Some(&error), Some(Date::now()), true);
+        let mut entry = HistoryEntry::new(
+            TimelineKind::Failed,
+            Some(&error),
+            Some(Date::now()),
+            Attempted::Yes,
+        );
 
         let key = (row.clone(), route);
         let mut failures = lock(&self.0);
