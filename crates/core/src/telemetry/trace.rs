@@ -8,9 +8,9 @@ mod headers;
 pub use headers::{in_trace, inject, writer_context};
 
 #[cfg(not(feature = "opentelemetry"))]
-pub(crate) fn inject(_: &mut bson::Document) {}
+pub fn inject(_: &mut bson::Document) {}
 
 #[cfg(not(feature = "opentelemetry"))]
-pub(crate) fn in_trace<F>(_headers: &bson::Document, _label: &str, _row: &str, future: F) -> F {
+pub fn in_trace<F>(_headers: &bson::Document, _label: &str, _row: &str, future: F) -> F {
     future
 }
