@@ -23,7 +23,7 @@ use toa_outbox_core::{
 
 use super::{
     history::has_key,
-    scan::{Scan, SortField},
+    scan::{Scan, SortField, time_range},
 };
 use crate::rows::{toa, update::has_entry};
 
@@ -39,26 +39,6 @@ impl Deref for Conditions<'_> {
 }
 
 impl Conditions<'_> {
-    /// Returns the condition that `field` is between `since` and `until`.
-    pub(super) fn time_range(&self, field: &str) -> Document {
-        let mut bounds = Document::new();
-        for (operator, time) in [("$gte", self.since), ("$lt", self.until)] {
-            let Some(time) = time else { continue };
-            // `pending` is a number, and the other times are dates.
-            if field == "pending" {
-                bounds.insert(operator, time.0);
-            } else {
-                bounds.insert(operator, time);
-            }
-        }
-
-        if bounds.is_empty() {
-            bounds
-        } else {
-            doc! { field: bounds }
-        }
-    }
-
     /// Returns the condition that a selected route carries the row's event, or `None` if no row can
     /// match. New and delivered rows do not store their routes, so they are matched by this.
     fn implied(&self, routes: &[KnownRoute]) -> Option<Document> {
@@ -219,7 +199,7 @@ impl Conditions<'_> {
     /// Scans the rows with a selected dead letter. The time range applies to that entry.
     fn scan_dead(&self) -> Scan {
         let mut entry = self.has_error();
-        entry.extend(self.time_range("at"));
+        entry.extend(time_range(self, "at"));
 
         Scan::of(RowFilter::AnyDead, self.lists("dead", entry)).sorted_by(SortField::DeadAt)
     }
@@ -289,7 +269,7 @@ impl Conditions<'_> {
         };
 
         for scan in &mut scans {
-            let times = self.time_range(scan.field.name());
+            let times = time_range(self, scan.field.name());
             scan.residual = doc! { "$and": [&scan.residual, times] };
         }
         scans

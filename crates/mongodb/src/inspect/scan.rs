@@ -11,7 +11,7 @@ use toa_outbox_core::{
     },
 };
 
-use super::{malformed::SuspectScope, query::Conditions};
+use super::malformed::SuspectScope;
 use crate::{
     collection::MongoStore,
     rows::{
@@ -185,7 +185,7 @@ impl Scan {
     /// Returns the condition for the index range, within the time range of `filter` if possible.
     pub(super) fn index_range(&self, filter: &RowQuery) -> Document {
         if self.is_sorted && matches!(self.field, SortField::Pending | SortField::PublishedAt) {
-            doc! { "$and": [&self.base, Conditions(filter).time_range(self.field.name())] }
+            doc! { "$and": [&self.base, time_range(filter, self.field.name())] }
         } else {
             self.base.clone()
         }
@@ -197,4 +197,24 @@ impl Scan {
 pub(super) fn has_dead_letter(sink: Option<&str>, time: Bson) -> Document {
     let sink = sink.map_or_else(|| doc! { "$gte": Bson::MinKey }.into(), Bson::from);
     doc! { "dead": { "$elemMatch": { "sink": sink, "at": time } } }
+}
+
+/// Returns the condition that `field` is between `since` and `until`.
+pub(super) fn time_range(filter: &RowQuery, field: &str) -> Document {
+    let mut bounds = Document::new();
+    for (operator, time) in [("$gte", filter.since), ("$lt", filter.until)] {
+        let Some(time) = time else { continue };
+        // `pending` is a number, and the other times are dates.
+        if field == "pending" {
+            bounds.insert(operator, time.0);
+        } else {
+            bounds.insert(operator, time);
+        }
+    }
+
+    if bounds.is_empty() {
+        bounds
+    } else {
+        doc! { field: bounds }
+    }
 }
