@@ -143,6 +143,28 @@ async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
     );
 }
 
+/// A store knows no field of a registry document, so a new field needs no change to it.
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
+async fn registry_queries_return_whole_documents() {
+    let fixture = Fixture::new().await;
+    let database = &fixture.database;
+    let id = &doc! { "outbox": OUTBOX };
+    let record = doc! {
+        "_id": id,
+        "future": { "values": [1, 1_i64, 1.5, null, Date(PAST)] },
+        "now": "stored",
+        "record": "stored",
+    };
+    let swap = database.swap_document(OPERATION, Key::Registry(id), None, Some(&record), FUTURE);
+    assert!(swap.await.unwrap());
+
+    for query in [Query::Registry, Query::Routes(OUTBOX)] {
+        let (records, read_at) = database.list_documents(OPERATION, query).await.unwrap();
+        assert_eq!(records, std::slice::from_ref(&record));
+        assert!(read_at > PAST);
+    }
+}
+
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn contended_swap_has_one_winner() {
     let fixture = Fixture::new().await;

@@ -23,7 +23,7 @@ use toa_outbox_core::{
     model::stats::SinkMinute,
     store::documents::{
         AUDIT_COLLECTION, AUDIT_RETENTION, Documents, Key, Query, REGISTRY_COLLECTION,
-        REGISTRY_FIELDS, STATS_RETENTION, outbox_id,
+        STATS_RETENTION, outbox_id,
     },
 };
 
@@ -113,19 +113,14 @@ impl MongoDatabase {
         filter: Document,
     ) -> Result<(Vec<Document>, i64)> {
         let sinks = self.registry();
-        let mut projection: Document = REGISTRY_FIELDS
-            .iter()
-            .map(|&field| (field.into(), 1.into()))
-            .collect();
-        projection.insert("now", "$$NOW");
         let query = sinks
             .find(filter)
-            .projection(projection)
+            .projection(with_time())
             .read_concern(ReadConcern::majority());
-        let documents = fetch_all(&sinks, operation, query).await?;
+        let replies = fetch_all(&sinks, operation, query).await?;
 
-        let now = self.read_time(operation, documents.last()).await?;
-        Ok((documents, now))
+        let now = self.read_time(operation, replies.last()).await?;
+        Ok((replies.into_iter().filter_map(into_record).collect(), now))
     }
 
     /// Returns the server's time from the `result` of a query, or else with another request.
@@ -181,14 +176,14 @@ impl Documents for MongoDatabase {
         let (collection, id) = self.locate(key);
         let query = collection
             .find_one(doc! { "_id": id })
-            .projection(doc! { "record": "$$ROOT", "now": "$$NOW" })
+            .projection(with_time())
             .read_concern(ReadConcern::local());
         let reply = timed(&collection, operation, query)
             .await?
             .unwrap_or_default();
 
         let now = self.read_time(operation, Some(&reply)).await?;
-        Ok((reply.get_document("record").ok().cloned(), now))
+        Ok((into_record(reply), now))
     }
 
     /// Compare-and-swap: replaces, deletes or inserts the document only if it still equals `old`.
@@ -344,6 +339,16 @@ fn sum_minutes(since: i64) -> [Document; 3] {
             "counts": { "delivered": "$delivered", "failed": "$failed", "lagMillis": "$lagMillis" },
         } },
     ]
+}
+
+/// Returns the projection that puts a whole document beside the server's time.
+fn with_time() -> Document {
+    doc! { "record": "$$ROOT", "now": "$$NOW" }
+}
+
+/// Returns the document in a result of [`with_time`].
+fn into_record(mut reply: Document) -> Option<Document> {
+    reply.get_document_mut("record").ok().map(std::mem::take)
 }
 
 /// Returns the `$$NOW` that a query added to its result, in Unix milliseconds.

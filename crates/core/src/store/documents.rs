@@ -20,50 +20,6 @@ pub const STATS_RETENTION: Duration = Duration::from_hours(2);
 /// The deadline of a swap that may take any time.
 pub const NO_DEADLINE: i64 = i64::MAX;
 
-/// The registry fields that a snapshot needs. The rest, such as resume tokens, can be large.
-pub const REGISTRY_FIELDS: &[&str] = &[
-    "kind",
-    "order",
-    "since",
-    "activeAt",
-    "routes",
-    "removed",
-    "abandonAfter",
-    "abandoned",
-    "selector",
-    "phase",
-    "name",
-    "namespace",
-    "database",
-    "originalName",
-    "adopted",
-    "retention",
-    "version",
-    "minVersion",
-    "ids",
-    "renames",
-    "formerName",
-    "declared",
-    "embedded",
-    "discoveredBy",
-    "omitWindow",
-    "replayingUntil",
-    "mandatory",
-    "consumed",
-    "events",
-    "overflow",
-    "forgotten",
-    "paused",
-    "retryAt",
-    "heldUntil",
-    "health",
-    "streak",
-    "failure",
-    "orderLoss",
-    "toaRow",
-    "deleted",
-];
-
 /// The kind and the `_id` of a document.
 #[derive(Clone, Copy)]
 pub enum Key<'a> {
@@ -75,7 +31,7 @@ pub enum Key<'a> {
 /// A set of documents of one kind.
 #[derive(Clone, Copy)]
 pub enum Query<'a> {
-    /// The durable registry documents, possibly without the fields that a snapshot ignores.
+    /// The durable registry documents, each with all of its fields.
     Registry,
     /// Like `Registry`, but possibly only the documents that decide the routes of this outbox.
     Routes(&'a str),
